@@ -9,7 +9,7 @@ use std::{
 };
 
 use self::output::Output;
-use crate::{error::KinesisError, status::health::HealthLimits, util::cut::cut};
+use crate::{error::KinesisError, status::health::HealthLimits, util::truncate::truncate};
 
 mod collector;
 mod line;
@@ -123,7 +123,7 @@ impl CloudWatchMetrics {
         let rule = "a namespace has 1 to 255 ASCII letters, digits, spaces and .-_/#: and begins with no : or AWS/";
         let problem = match &self.output {
             Ok(output) if line::is_namespace(&self.namespace) => return Ok(Arc::clone(output)),
-            Ok(_) => format!("{rule}; given: {:?}", cut(&self.namespace)),
+            Ok(_) => format!("{rule}; given: {:?}", truncate(&self.namespace)),
             Err(kind) => format!("no thread can be started for the output: {kind}"),
         };
         Err(KinesisError::invalid("cloudwatch_metrics", problem))

@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use crate::{
     error::{
-        chain::Chain,
-        service::{Action, FailureKind, ServiceFailure, StoreError, shortened},
+        chain::ErrorChain,
+        service::{Action, FailureKind, ServiceFailure, StoreError, truncate_source},
     },
     types::{
         close_report::CloseReport,
@@ -76,7 +76,7 @@ pub enum KinesisError {
     },
 
     /// The credentials are missing, wrong or expired, or do not allow this call.
-    #[error("{}", denial(*action, stream, source))]
+    #[error("{}", denied_message(*action, stream, source))]
     #[non_exhaustive]
     Denied {
         /// The permission that is missing.
@@ -286,7 +286,7 @@ pub enum KinesisError {
         data.len(),
         if *lacks_keys { "lacks the keys of its user records; correct its producer, and set `dead_letter`" }
         else { "is not split into its user records; set `deaggregate()` to read them" },
-        after_restart(*is_skipped)
+        restart_hint(*is_skipped)
     )]
     #[non_exhaustive]
     AggregatedRecord {
@@ -323,10 +323,10 @@ pub enum KinesisError {
         "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. {}",
         record.stream(), record.shard(), record.sequence_number(),
         if *rejected { "rejected in" } else { "given up after" },
-        crate::util::redacted::without_values(reason),
+        crate::util::redacted::redact_values(reason),
         if source.is_some() { "it cannot be a dead letter either" }
         else { "set `dead_letter` to keep such records and continue" },
-        after_restart(*is_skipped)
+        restart_hint(*is_skipped)
     )]
     #[non_exhaustive]
     AttemptsSpent {
@@ -527,7 +527,7 @@ pub enum KinesisError {
 }
 
 /// The text of [`KinesisError::Denied`]. Missing credentials must not read like a missing permission.
-fn denial(action: Action, stream: &str, source: &ServiceFailure) -> String {
+fn denied_message(action: Action, stream: &str, source: &ServiceFailure) -> String {
     if source.lacks_credentials() {
         format!(
             "no credentials were found for stream {stream}: log in to AWS, set AWS_PROFILE or AWS_ACCESS_KEY_ID and \
@@ -574,12 +574,12 @@ pub enum ErrorClass {
 
 impl fmt::Debug for KinesisError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "KinesisError::{:?}({})", self.class(), Chain(self))
+        write!(f, "KinesisError::{:?}({})", self.class(), ErrorChain(self))
     }
 }
 
 /// What becomes of a record that an error carries (A7, Z7).
-fn after_restart(is_skipped: bool) -> &'static str {
+fn restart_hint(is_skipped: bool) -> &'static str {
     if is_skipped {
         "The record is skipped: a restart delivers it again only if the checkpoint has not passed it"
     } else {
@@ -598,7 +598,7 @@ impl KinesisError {
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
-            Self::Store { source, .. } if source.ended_start() => ErrorClass::Fatal,
+            Self::Store { source, .. } if source.is_start_failure() => ErrorClass::Fatal,
             Self::List { .. }
             | Self::Read { .. }
             | Self::Store { .. }
@@ -636,12 +636,12 @@ impl KinesisError {
     }
 
     /// Fails if this report of a bounded read shows work left (B6).
-    pub(crate) fn if_incomplete(report: Arc<CloseReport>) -> Result<(), Self> {
+    pub(crate) fn check_complete(report: Arc<CloseReport>) -> Result<(), Self> {
         if report.reached_stop && report.unfinished.is_empty() { Ok(()) } else { Err(Self::Incomplete { report }) }
     }
 
     /// The error for a failed call that concerns the whole stream.
-    pub(crate) fn of_stream_call(stream: &str, source: ServiceFailure) -> Self {
+    pub(crate) fn from_stream_call(stream: &str, source: ServiceFailure) -> Self {
         let stream = Arc::from(stream);
         match source.kind() {
             FailureKind::NotFound | FailureKind::NotReady => Self::Stream { stream, source },
@@ -658,7 +658,7 @@ impl KinesisError {
         failures: u32,
         source: Box<dyn std::error::Error + Send + Sync>,
     ) -> Self {
-        Self::Resume { stream, shard, epoch, failures, source: shortened(source.into()) }
+        Self::Resume { stream, shard, epoch, failures, source: truncate_source(source.into()) }
     }
 
     pub(crate) fn invalid(what: &'static str, problem: impl Into<String>) -> Self {
@@ -686,7 +686,7 @@ mod tests {
         assert!(debug.starts_with("KinesisError::Record(stream s, shard a, sequence number 5"), "{debug}");
         assert!(debug.len() < 300 && !debug.contains("secret") && !debug.contains("xxx"), "{debug}");
         let source = ServiceFailure::new(Action::GetRecords, FailureKind::Other, "out of order");
-        let refused = KinesisError::of_stream_call("s", source);
+        let refused = KinesisError::from_stream_call("s", source);
         assert!(format!("{refused:?}").ends_with("out of order)"), "{refused:?}");
     }
 }

@@ -35,7 +35,7 @@ use crate::{
         id::{SequenceNumber, ShardId},
         record::Record,
     },
-    util::clock::millis_of,
+    util::clock::to_unix_millis,
 };
 
 /// December 2013, when Kinesis began, in Unix milliseconds. Seconds in the place of milliseconds are a time in 1970.
@@ -113,7 +113,7 @@ impl KinesisPosition {
     /// The first record of each shard that arrived at or after this time: see [`timestamp`](Self::timestamp).
     #[must_use]
     pub fn at(time: SystemTime) -> Self {
-        Self::timestamp(millis_of(time))
+        Self::timestamp(to_unix_millis(time))
     }
 
     /// The records of the last minutes, hours or days: the first record of each shard that arrived at most this long

@@ -13,7 +13,7 @@
 //! - `starvation`: whether the current task has gone on for long without a yield.
 //! - `stopwatch`: the total time for which any of several holders was in some state.
 //! - `surrogates`: mends JSON that has half a surrogate pair.
-//! - `task_mark`: whether the current task has yielded since an earlier moment.
+//! - `coop_snapshot`: whether the current task has yielded since an earlier moment.
 //! - `timer`: a timer for hand-written streams.
 //! - `watched`: a shared value. Tasks can wait for a change; the first to wait wakes first.
 //! - `yielding`: how a loop that always has work lets others run.
@@ -24,9 +24,9 @@ pub(crate) mod atomics;
 pub(crate) mod backoff;
 pub(crate) mod circuit;
 pub(crate) mod clock;
-pub(crate) mod cut;
+pub(crate) mod coop_snapshot;
 pub(crate) mod mutex;
-pub(crate) mod queued;
+pub(crate) mod pool_wait;
 pub(crate) mod redacted;
 #[cfg(feature = "serde")]
 pub(crate) mod serialized;
@@ -34,7 +34,7 @@ pub(crate) mod signals;
 pub(crate) mod starvation;
 pub(crate) mod stopwatch;
 pub(crate) mod surrogates;
-pub(crate) mod task_mark;
 pub(crate) mod timer;
+pub(crate) mod truncate;
 pub(crate) mod watched;
 pub(crate) mod yielding;

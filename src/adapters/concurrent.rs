@@ -417,7 +417,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled
     /// then, and the step has ended (B9). Call it whenever the step is pending, with what the caller keeps.
     pub(super) fn poll_standstill(&mut self, kept: KeptItems, cx: &mut Context<'_>) -> Poll<()> {
-        self.yield_point.note_idle();
+        self.yield_point.reset();
         self.input.note_saturation(!poll_scope::is_held_back() && self.slots.are_the_limit());
         if self.input.is_open() {
             self.input.overtime.end();

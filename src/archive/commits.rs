@@ -20,7 +20,7 @@ use super::{
 use crate::{
     adapters::fold::shard_folds::Folded,
     delivery::step::{Hold, ShardHandle},
-    error::{KinesisError, chain::Chain, service::StoreError},
+    error::{KinesisError, chain::ErrorChain, service::StoreError},
 };
 
 /// The requests that all commits may make at once, which stay below the usual limit of open files. A commit counts for
@@ -124,11 +124,11 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
                 acks.ack();
             }
             Err(failure) => {
-                let (stream, error) = (shard.stream(), Chain(&failure));
+                let (stream, error) = (shard.stream(), ErrorChain(&failure));
                 tracing::warn!(
                     %stream, shard = %shard.id(), %error, "a commit to the archive failed; its records are read again"
                 );
-                if failure.needs_person() {
+                if failure.may_need_operator() {
                     shard.sink_denied(&error);
                 }
                 acks.nack_because(error);

@@ -41,7 +41,7 @@ impl From<ArchiveError> for StoreError {
         let (kind, what) = match &error {
             ArchiveError::Store(error) => of_store(error).unwrap_or((Temporary, "the object store failed")),
             ArchiveError::Fenced | ArchiveError::NotCopied(_) => return Self::new(error.to_string()),
-            _ => return Self::new(crate::util::cut::cut(&error.to_string())).with_kind(Unusable),
+            _ => return Self::new(crate::util::truncate::truncate(&error.to_string())).with_kind(Unusable),
         };
         Self::new(what).with_kind(kind).caused_by(Flat(error.to_string()))
     }

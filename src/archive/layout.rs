@@ -6,7 +6,7 @@ use aws_smithy_types::{DateTime, date_time::Format};
 use object_store::path::{Error, Path};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::{types::id::ShardId, util::cut::cut_at};
+use crate::{types::id::ShardId, util::truncate::truncate_to};
 
 /// One page of an S3 listing. Two listings find the last of a million entries.
 const ENTRIES_PER_FOLDER: u64 = 1_000;
@@ -91,7 +91,7 @@ pub(super) fn folder<'a>(
             return Err(format!(
                 "the partition {} is too long: one may have {LONGEST_PARTITION} bytes, and all {LONGEST_PARTITIONS}; \
                  shorten it in `partition_by`",
-                cut_at(&partition, 60)
+                truncate_to(&partition, 60)
             ));
         }
     }
@@ -109,12 +109,12 @@ pub(super) fn check_names<'a>(partitions: impl Iterator<Item = &'a str>, time: &
     if let Some(name) = of_time().find(|name| name.is_empty() || escaped(name).to_string().len() > LONGEST_TIME_NAME) {
         return Err(format!(
             "a time folder needs a name of 1 to {LONGEST_TIME_NAME} bytes; given: {:?}",
-            cut_at(name, 60)
+            truncate_to(name, 60)
         ));
     }
     let mut seen = HashSet::new();
     partitions.chain(of_time()).find(|name| !seen.insert(name.to_lowercase())).map_or(Ok(()), |name| {
-        let name = cut_at(name, 60);
+        let name = truncate_to(name, 60);
         Err(format!("two folders have the name {name:?}; rename one with `partition_by`, `hourly` or `daily`"))
     })
 }

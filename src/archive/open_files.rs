@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     delivery::Delivery,
-    util::clock::{millis_of, unix_millis},
+    util::clock::{to_unix_millis, unix_millis},
 };
 
 /// What an open file takes besides its items: its names, its encoder and its place in the map.
@@ -77,7 +77,7 @@ impl<C> OpenFiles<C> {
         C: Encoder<T>,
     {
         let time = || files.time.as_ref().map(|time| time(item)).or_else(|| item.arrived_at());
-        self.key.0 = files.time_folders.period(|| time().map_or_else(unix_millis, millis_of));
+        self.key.0 = files.time_folders.period(|| time().map_or_else(unix_millis, to_unix_millis));
         self.key.1.clear();
         self.key.1.extend(files.partitions.iter().map(|(_, value)| value(item)));
         let (before, added, overhead) = match self.files.0.get_mut(&self.key) {

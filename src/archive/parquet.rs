@@ -38,7 +38,7 @@ use super::encoder::{EncodeError, Encoder};
 use crate::{
     delivery::Delivery,
     error::KinesisError,
-    util::{cut::cut, mutex::lock},
+    util::{mutex::lock, truncate::truncate},
 };
 
 /// Encodes each payload as one row of a `.parquet` file, with zstd at level 3. Needs the feature `parquet`.
@@ -109,7 +109,8 @@ impl Parquet {
     /// [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed above.
     /// The error names the line.
     pub fn new(schema: &str) -> Result<Self, KinesisError> {
-        let schema = Schema::parse(schema).map_err(|problem| KinesisError::invalid("Parquet schema", cut(&problem)))?;
+        let schema =
+            Schema::parse(schema).map_err(|problem| KinesisError::invalid("Parquet schema", truncate(&problem)))?;
         Ok(Self {
             columns: vec![Column::default(); schema.root.columns.len()],
             schema: schema.into(),

@@ -16,7 +16,7 @@ use crate::{
         config::{self, Access},
         credentials::{self, BackgroundCredentials},
     },
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
 };
 
 /// The configuration of a broker without an endpoint that was given for Kinesis alone, such as that of a VPC. A local
@@ -83,7 +83,7 @@ impl CredentialProvider for SdkCredentials {
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let keys = self.0.provide_credentials().await.map_err(|error| object_store::Error::Generic {
             store: CREDENTIALS,
-            source: io::Error::other(Chain(&error).to_string()).into(),
+            source: io::Error::other(ErrorChain(&error).to_string()).into(),
         })?;
         Ok(Arc::new(AwsCredential {
             key_id: keys.access_key_id().into(),

@@ -27,7 +27,7 @@ use crate::{
     archive::gate::Gate,
     config::position_sink::{OwnSink, PositionSink},
     delivery::{Delivery, step::ShardHandle},
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     position::resume::SinkKey,
     subscription::descriptor::KinesisStream,
     util::mutex::lock,
@@ -130,8 +130,9 @@ impl Archive {
                 lock(&gate).poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx)
             });
             let open = |first: &Delivery<T>| OpenFiles::new(self.logs.names(first.handle().id()), &memory);
-            let folds = items
-                .fold_by_shard(open, |open, item| open.add(&files, item).map_err(|error| Chain(&*error).to_string()));
+            let folds = items.fold_by_shard(open, |open, item| {
+                open.add(&files, item).map_err(|error| ErrorChain(&*error).to_string())
+            });
             let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
             let commits = Commits::new(&self.logs, &files);
             let mut committed = pin!(commits.commit_all(folds, &queued));

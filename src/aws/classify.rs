@@ -13,7 +13,7 @@ use aws_sdk_kinesis::{
 
 use crate::{
     error::service::{Action, FailureKind, NO_CREDENTIALS, ServiceFailure},
-    util::cut::cut,
+    util::truncate::truncate,
 };
 
 /// Classifies an error by how a caller reacts to it, and describes it. The error becomes the source.
@@ -30,12 +30,12 @@ where
         failure = failure.with_status(response.status().as_u16());
     }
     if lost_the_connection(&error) {
-        failure = failure.on_a_lost_connection();
+        failure = failure.with_lost_connection();
     }
     if kind == FailureKind::Denied && !forbids_the_action(&error) {
-        failure = failure.for_unknown_credentials();
+        failure = failure.with_unknown_credentials();
     }
-    if is_answer(&error) { failure.summing_up(error) } else { failure.caused_by(error) }
+    if is_answer(&error) { failure.with_included_source(error) } else { failure.caused_by(error) }
 }
 
 /// Whether the service answered with an error: [`kind_and_detail`] then says all of it.
@@ -97,7 +97,7 @@ fn refused(meta: &ErrorMetadata, status: u16) -> (FailureKind, String) {
         (None, Some(message)) => format!("HTTP {status}: {message}"),
         (None, None) => format!("HTTP {status} without an error code"),
     };
-    (kind, cut(&detail).into_owned())
+    (kind, truncate(&detail).into_owned())
 }
 
 /// The kind for an error code and its message. A signature is refused if it does not match, and also if it is too old
@@ -223,7 +223,7 @@ mod tests {
     use aws_smithy_types::{body::SdkBody, retry::ErrorKind};
 
     use super::*;
-    use crate::error::chain::Chain;
+    use crate::error::chain::ErrorChain;
 
     type Failed = SdkError<GetRecordsError, HttpResponse>;
 
@@ -340,7 +340,7 @@ mod tests {
         let refused = dispatch(ConnectorError::io(Around("client error (Connect)", io::Error::other(refused)).into()));
         assert_eq!(refused.kind(), FailureKind::Unreachable);
         assert_eq!(
-            Chain(&refused).to_string(),
+            ErrorChain(&refused).to_string(),
             "kinesis:GetRecords failed: no answer: dispatch failure: io error: client error (Connect): tcp connect error: \
              Connection refused (os error 111)"
         );
@@ -348,12 +348,12 @@ mod tests {
         let late = failure(Action::ListShards, Failed::timeout_error("operation timeout occurred after 30s"));
         assert_eq!(late.kind(), FailureKind::Unreachable);
         assert_eq!(late.to_string(), "kinesis:ListShards failed: no answer");
-        assert!(Chain(&late).to_string().ends_with(": operation timeout occurred after 30s"));
+        assert!(ErrorChain(&late).to_string().ends_with(": operation timeout occurred after 30s"));
 
         let unmade = failure(Action::PutRecord, Failed::construction_failure("no such field"));
         assert_eq!(unmade.kind(), FailureKind::Other);
         assert_eq!(unmade.to_string(), "kinesis:PutRecord failed: the request could not be sent");
-        assert!(Chain(&unmade).to_string().ends_with(": no such field"));
+        assert!(ErrorChain(&unmade).to_string().ends_with(": no such field"));
     }
 
     // H7
@@ -380,7 +380,7 @@ mod tests {
         let denied = dispatch(ConnectorError::other(none.into(), None));
         assert_eq!(denied.kind(), FailureKind::Credentials);
         assert_eq!(
-            Chain(&denied).to_string(),
+            ErrorChain(&denied).to_string(),
             "kinesis:GetRecords failed: no credentials: dispatch failure: other: the credential provider was not enabled: \
              no providers in chain provided credentials"
         );

@@ -274,7 +274,7 @@ mod tests {
     use crate::{
         aws::canned::Canned,
         config::wire_format::WireFormat,
-        error::chain::Chain,
+        error::chain::ErrorChain,
         kinesis::{SdkService, Service},
     };
 
@@ -298,7 +298,7 @@ mod tests {
         assert!(bare.behavior_version().is_none() && bare.sleep_impl().is_none() && bare.http_client().is_none());
         check(&bare, KINESIS).unwrap();
         let failed = SdkService::new(&bare, WireFormat::Json).describe("orders").await.unwrap_err();
-        assert!(Chain(&failed).to_string().contains("Connection refused"), "{}", Chain(&failed));
+        assert!(ErrorChain(&failed).to_string().contains("Connection refused"), "{}", ErrorChain(&failed));
     }
 
     // L3

@@ -337,7 +337,7 @@ mod tests {
     use crate::{
         aws::canned::Canned,
         config::wire_format::WireFormat,
-        error::{chain::Chain, service::FailureKind},
+        error::{chain::ErrorChain, service::FailureKind},
         kinesis::{Listing, SdkService, Service},
     };
 
@@ -435,7 +435,7 @@ mod tests {
         for _ in 0..2 {
             let failed = service.list(Listing::Stream("s")).await.unwrap_err();
             assert_eq!(failed.kind(), FailureKind::Credentials);
-            let text = Chain(&failed).to_string();
+            let text = ErrorChain(&failed).to_string();
             assert!(text.starts_with("kinesis:ListShards failed in us-east-1: no credentials: "), "{text}");
             assert!(text.ends_with("the login has expired"), "{text}");
             service.list(Listing::Stream("s")).await.unwrap_err();
@@ -451,8 +451,8 @@ mod tests {
         let provider = ScriptedCredentials::new().delay(seconds(100_000.0));
         let credentials = BackgroundCredentials::new(SharedCredentialsProvider::new(provider.clone()));
         let late = credentials.ready(seconds(60.0)).await.unwrap_err();
-        assert_eq!(Chain(&late).to_string(), "no credentials: the credentials are still being loaded after 60s");
-        let text = Chain(&credentials.ready(seconds(90.0)).await.unwrap_err()).to_string();
+        assert_eq!(ErrorChain(&late).to_string(), "no credentials: the credentials are still being loaded after 60s");
+        let text = ErrorChain(&credentials.ready(seconds(90.0)).await.unwrap_err()).to_string();
         assert!(text.contains("120"), "{text}");
         assert_eq!(provider.loads(), 1);
         sleep(FAILURE_PAUSE).await;

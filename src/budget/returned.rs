@@ -13,7 +13,7 @@ use std::sync::{
 use tokio::sync::{Notify, futures::Notified};
 
 use super::share::{ShardCount, Usage};
-use crate::types::record::Kept;
+use crate::types::record::RetainedRecord;
 
 /// What a record that waits takes besides its payload, key and headers, in bytes (bench `memory`).
 const OVERHEAD: usize = 700;
@@ -70,7 +70,7 @@ impl ReturnedBytes {
 
 impl ShardReturnedBytes {
     /// Counts this record until the result is dropped.
-    pub(crate) fn count(&self, record: &Kept) -> CountedBytes {
+    pub(crate) fn count(&self, record: &RetainedRecord) -> CountedBytes {
         self.count_bytes(record.bytes())
     }
 
@@ -159,8 +159,8 @@ mod tests {
     use super::*;
     use crate::types::record::Headers;
 
-    fn record(payload: usize, headers: Headers) -> Kept {
-        Kept {
+    fn record(payload: usize, headers: Headers) -> RetainedRecord {
+        RetainedRecord {
             payload: Bytes::from(vec![0; payload - OVERHEAD]),
             headers,
             partition_key: None,

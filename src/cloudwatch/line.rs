@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use crate::util::cut::cut_at;
+use crate::util::truncate::truncate_to;
 
 /// A dimension has at most 1,024 characters, and a pipe keeps a write whole only up to 4 KiB.
 const MAX_TEXT_BYTES: usize = 1_000;
@@ -41,7 +41,7 @@ impl Line {
 
     /// Adds a member that log queries can read, and that makes no metric.
     pub(super) fn text(mut self, name: &str, text: &str) -> Self {
-        self.members.insert(name.to_owned(), cut_at(text, MAX_TEXT_BYTES).into());
+        self.members.insert(name.to_owned(), truncate_to(text, MAX_TEXT_BYTES).into());
         self
     }
 

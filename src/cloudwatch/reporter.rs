@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     error::KinesisError,
-    util::{cut::cut, mutex::lock},
+    util::{mutex::lock, truncate::truncate},
 };
 
 const TICK: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl Reporter {
         let stats = snapshot();
         if !line::is_dimension_value(&stats.consumer) {
             tracing::warn!(
-                stream = %stats.stream, consumer = ?cut(&stats.consumer),
+                stream = %stats.stream, consumer = ?truncate(&stats.consumer),
                 "CloudWatch makes no metrics for this consumer: its name is a dimension, which must be printable ASCII \
                  and not blank. A renamed consumer has no checkpoints, so give it a start position"
             );

@@ -77,7 +77,7 @@ impl OwnSink {
         let reports: Vec<_> = taken.into_iter().chain(ended).filter_map(|report| report()).collect();
         async move {
             for report in reports {
-                crate::error::KinesisError::if_incomplete(report.await)?;
+                crate::error::KinesisError::check_complete(report.await)?;
             }
             Ok(())
         }

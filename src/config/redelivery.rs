@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     config::dead_letter_function::DeadLetterFunction,
-    util::{backoff::doubled, redacted::without_values},
+    util::{backoff::exponential_backoff, redacted::redact_values},
 };
 
 /// The most bytes of a reason that are kept: it travels in a header of the dead letter, whose size has a limit.
@@ -68,7 +68,7 @@ impl Retries {
 
     /// The usual pause after this many attempts.
     pub(crate) fn backoff(&self, attempts: u32) -> Duration {
-        doubled(self.first_pause, self.longest_pause, attempts)
+        exponential_backoff(self.first_pause, self.longest_pause, attempts)
     }
 }
 
@@ -113,7 +113,7 @@ impl Reason {
 
     /// The text for a log or a status page, without the values that serde and PostgreSQL quote from a payload (X3).
     pub(crate) fn redacted(&self) -> String {
-        without_values(&self.to_string())
+        redact_values(&self.to_string())
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
         #[test]
         fn any_pause_lies_within_its_limits_and_never_shrinks(first in 1_u64..100_000, more in 0_u64..100_000_000, nth: u32) {
             let (first, longest) = (Duration::from_millis(first), Duration::from_millis(first + more));
-            let pause = |nth| doubled(first, longest, nth);
+            let pause = |nth| exponential_backoff(first, longest, nth);
             prop_assert_eq!(pause(1), first);
             prop_assert!(first <= pause(nth) && pause(nth) <= pause(nth.saturating_add(1)) && pause(nth) <= longest);
             prop_assert_eq!(pause(nth.max(2)), longest.min(pause(nth.max(2) - 1) * 2));

@@ -35,7 +35,7 @@ use crate::{
         first_read::{FirstRead, endpoints, log_unread_table},
         planner::{Action, FleetGauges, Input, ListingResult, Local, Planner, StartVerdict},
     },
-    error::{KinesisError, service::StoreError, work::Work},
+    error::{KinesisError, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Lease, Leases},
     position::Plan,
     reading::read_ahead::Pages,
@@ -45,7 +45,7 @@ use crate::{
         shard::{Exit, Shard, Shards},
     },
     types::id::ShardId,
-    util::{cut::cut, mutex::lock, timer::sleep_until_some},
+    util::{mutex::lock, timer::sleep_until_some, truncate::truncate},
 };
 
 mod listing;
@@ -187,7 +187,7 @@ impl Coordinator {
             is_trial_due: health.is_trial_due(now),
             elsewhere: Shares::new(),
             cadence: siblings.cadence(),
-            failures: self.context.failing().iter().filter_map(|failing| failing.error.interrupts()).collect(),
+            failures: self.context.failing().iter().filter_map(|failing| failing.error.interrupted_work()).collect(),
         };
         siblings.with_shares(&self.context.stream, |elsewhere| {
             local.elsewhere.clone_from(elsewhere);
@@ -288,7 +288,7 @@ impl Coordinator {
             self.context.events.finish(false);
             self.context.gauges.handed_over.fetch_add(1, Ordering::Relaxed);
             tracing::info!(
-                %shard, epoch, requester = %cut(requester), "handing the shard over to the instance that requested it"
+                %shard, epoch, requester = %truncate(requester), "handing the shard over to the instance that requested it"
             );
         }
     }
@@ -304,7 +304,7 @@ impl Coordinator {
             (StartVerdict::Started, _) => self.answer(Ok(())),
             (StartVerdict::Again, Some(error)) => self.context.log_start_without_leases(&error),
             (StartVerdict::Failed, Some(KinesisError::Store { stream, shard, action, source })) => {
-                self.answer(Err(KinesisError::Store { stream, shard, action, source: source.ending_start() }));
+                self.answer(Err(KinesisError::Store { stream, shard, action, source: source.into_start_failure() }));
                 self.context.lifecycle.closing().await;
             }
             // A forced start waits for the listing, or the failure has ended since.
@@ -317,7 +317,7 @@ async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) 
     context.warnings.log_repeats(Some(&context.stream));
     let rows = endpoints(&context).during(context.leases(consistency)).await;
     match &rows {
-        Ok(_) => context.succeeded(Work::ReadLeases),
+        Ok(_) => context.succeeded(SubscriptionWork::ReadLeases),
         Err(error) => context.report_store("reading the leases", error.clone()),
     }
     rows

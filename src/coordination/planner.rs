@@ -51,7 +51,7 @@ use self::{
 use crate::{
     config::settings::Settings,
     coordination::lineage::ShardVerdict,
-    error::{KinesisError, chain::Chain, service::StoreError, work::Work},
+    error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Leases, is_same_stream},
     position::start::Start,
     state::{context::Identity, service::siblings::Shares, shard::ShardView},
@@ -396,7 +396,7 @@ impl Planner {
         let was_open = self.known.stream.is_open();
         if self.known.stream.open(&self.known.table, &self.known.settings, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
-            tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
+            tracing::error!(error = %ErrorChain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
             self.actions.push_back(Action::Report(None, error));
         }
         let unlisted = self.to_look_up(local);
@@ -523,8 +523,8 @@ impl Planner {
             self.actions.extend(would_take.first().cloned().map(Action::Trial));
         }
         if !self.notes.has_unconfirmed && !self.has_asked && local.count(ShardView::is_held) == 0 {
-            self.actions.push_back(Action::Idle(Work::WriteLeases));
-            self.actions.extend(local.pause.is_none().then_some(Action::Idle(Work::ReadShards)));
+            self.actions.push_back(Action::Idle(SubscriptionWork::WriteLeases));
+            self.actions.extend(local.pause.is_none().then_some(Action::Idle(SubscriptionWork::ReadShards)));
         }
         if self.known.settings.stop_at.is_some() {
             let is_waiting = self.has_asked || self.listings.is_in_flight() || self.misses_children(local, now);

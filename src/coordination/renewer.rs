@@ -46,9 +46,9 @@ use crate::{
     coordination::due_queue::DueQueue,
     error::{
         KinesisError,
-        chain::Chain,
+        chain::ErrorChain,
         service::{StoreError, StoreErrorKind},
-        work::Work,
+        work::SubscriptionWork,
     },
     lease::{Lease, Renewal, Write},
     position::sink::progress::Note,
@@ -59,7 +59,7 @@ use crate::{
         traces,
     },
     types::{close_report::CloseReport, id::ShardId},
-    util::{cut::cut, timer::sleep_until_some},
+    util::{timer::sleep_until_some, truncate::truncate},
 };
 
 /// How many renewals, and writes for leases that are being given up, are under way at once, unless they are late.
@@ -250,7 +250,7 @@ impl LeaseRenewer {
     /// Applies the response to a call, and starts the next call for its shard.
     fn complete(&mut self, (shard, op, sent_at, answer): StoreResponse) {
         if answer.is_ok() {
-            self.context.succeeded(Work::WriteLeases);
+            self.context.succeeded(SubscriptionWork::WriteLeases);
         }
         match answer {
             Ok(Write::Applied(())) => self.applied(&shard, &op, sent_at),
@@ -304,7 +304,7 @@ impl LeaseRenewer {
             return;
         }
         let (stream, shard_id) = (Arc::clone(&self.context.stream), shard.id.clone());
-        let owner = row.as_ref().and_then(|row| row.owner.as_ref()).map(|owner| Arc::from(cut(owner)));
+        let owner = row.as_ref().and_then(|row| row.owner.as_ref()).map(|owner| Arc::from(truncate(owner)));
         match row {
             Some(Lease { owner: Some(owner), epoch, .. }) if owner == op.held.owner && epoch > op.held.epoch => {
                 self.context.fail(KinesisError::DuplicateOwner { stream, shard: shard_id, owner, epoch });
@@ -312,7 +312,7 @@ impl LeaseRenewer {
             _ => {
                 let lost = KinesisError::LeaseLost { stream, shard: shard_id, epoch: op.held.epoch, owner };
                 self.context.gauges.lost.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(error = %Chain(&lost), "a lease is lost");
+                tracing::warn!(error = %ErrorChain(&lost), "a lease is lost");
                 shard.report(lost);
             }
         }

@@ -110,7 +110,7 @@ impl<D: SinkDatabase> Suite<D> {
         let key = &SinkKey { arn: Some("a".repeat(3_500).into()), ..self.key("stale") };
         let note = |delivery| {
             let record = crate::ExtendedSequenceNumber::new("9".repeat(129), 0);
-            let front = Some(SinkPosition::of_delivery(key.shard.clone(), 2, delivery, record));
+            let front = Some(SinkPosition::for_delivery(key.shard.clone(), 2, delivery, record));
             Note { epoch: 2, front, began: Some(0), is_end: true, ..Note::default() }
         };
         works("a claim", self.first.claim_row(key, 2).await);

@@ -22,7 +22,7 @@ use crate::{
         resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
         sink::progress::{Note, Progress},
     },
-    util::queued::within,
+    util::pool_wait::timeout_with_pool_wait,
 };
 
 /// The timeout of a transaction without rows of the user's.
@@ -103,7 +103,7 @@ impl<D: SinkDatabase> Rows<D> {
         limit: Duration,
         call: impl Future<Output = Result<T, D::Error>> + Send,
     ) -> Result<T, Failed> {
-        let answer = within(limit, call).await.map_err(|late| {
+        let answer = timeout_with_pool_wait(limit, call).await.map_err(|late| {
             let advice = Some(late.advice()).filter(|advice| !advice.is_empty());
             let advice = advice.unwrap_or(": check the network, the load, and locks on the table");
             Fault::Outage.because(format_args!("the database gave no response in {limit:?}{advice}"))

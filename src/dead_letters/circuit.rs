@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{
     error::service::FailureKind,
-    util::{backoff::doubled, circuit::Circuit},
+    util::{backoff::exponential_backoff, circuit::Circuit},
 };
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ impl WriteCircuit {
 
     /// A write succeeded.
     pub(super) fn succeeded(&mut self) {
-        self.0.succeed();
+        self.0.on_success();
     }
 
     /// A write that was sent at `sent_at` failed. Several that were under way together count once.
@@ -45,10 +45,10 @@ impl WriteCircuit {
         if self.0.failed_since(sent_at) {
             return;
         }
-        self.0.fail(now, |failures| match kind {
+        self.0.on_failure(now, |failures| match kind {
             // An operator has to create the stream or to grant the permission.
             FailureKind::NotFound | FailureKind::Denied => LONGEST_PAUSE,
-            _ => doubled(FIRST_PAUSE, LONGEST_PAUSE, failures),
+            _ => exponential_backoff(FIRST_PAUSE, LONGEST_PAUSE, failures),
         });
     }
 }

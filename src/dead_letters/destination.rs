@@ -13,7 +13,7 @@ use crate::{
     dead_letters::record::{DeadLetterRecord, record, reference},
     error::{
         KinesisError,
-        service::{Action, FailureKind, ServiceFailure, shortened},
+        service::{Action, FailureKind, ServiceFailure, truncate_source},
     },
     kinesis::PutEntry,
     state::{context::SubscriptionContext, failures::panics::Panic},
@@ -78,7 +78,7 @@ impl Destination {
                     Ok(Err(panic)) => return Err(WriteFailure::Panicked(panic)),
                     Err(_) => format!("it did not return within {FUNCTION_TIMEOUT:?}").into(),
                 };
-                let source = shortened(source.into());
+                let source = truncate_source(source.into());
                 let error = KinesisError::DeadLetterFunction { stream, shard, sequence_number, source };
                 Err(WriteFailure::Transient(FailureKind::Other, error))
             }

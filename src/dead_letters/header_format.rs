@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::{
     dead_letters::dead_letter::{DeadLetter, no_dead_letter},
     error::KinesisError,
-    types::record::{Aggregated, Headers, Record},
+    types::record::{AggregateInfo, Headers, Record},
     wire::envelope,
 };
 
@@ -102,11 +102,11 @@ impl<'a, I: Iterator<Item = (&'a str, &'a Bytes)>> Added<I> {
     }
 
     /// What a user record of an aggregated record has.
-    fn aggregated(&mut self) -> Result<Option<Box<Aggregated>>, KinesisError> {
+    fn aggregated(&mut self) -> Result<Option<Box<AggregateInfo>>, KinesisError> {
         let Some(sub_sequence_number) = self.optional("sub-sequence-number")? else { return Ok(None) };
         let sub_sequence_number = number("sub-sequence-number", sub_sequence_number)?;
         let explicit_hash_key = self.optional("explicit-hash-key")?.map(Into::into);
-        Ok(Some(Box::new(Aggregated { sub_sequence_number, explicit_hash_key })))
+        Ok(Some(Box::new(AggregateInfo { sub_sequence_number, explicit_hash_key })))
     }
 
     fn text(&mut self, name: &str) -> Result<&'a str, KinesisError> {

@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use crate::{
     dead_letters::dead_letter::{DeadLetter, no_dead_letter},
     error::KinesisError,
-    types::record::{Aggregated, Headers, Record},
+    types::record::{AggregateInfo, Headers, Record},
 };
 
 /// Names the format and its version. A field that is added later does not change the version.
@@ -197,7 +197,7 @@ impl Fields {
     }
 
     /// What a user record of an aggregated record has.
-    fn aggregated(&mut self) -> Result<Option<Box<Aggregated>>, KinesisError> {
+    fn aggregated(&mut self) -> Result<Option<Box<AggregateInfo>>, KinesisError> {
         let explicit_hash_key = self.optional_text("explicit_hash_key")?.map(Into::into);
         let sub_sequence_number = match self.0.remove("sub_sequence_number") {
             None | Some(Value::Null) => return Ok(None),
@@ -205,7 +205,7 @@ impl Fields {
                 number.as_u64().ok_or_else(|| no_dead_letter("its field sub_sequence_number is no number"))?
             }
         };
-        Ok(Some(Box::new(Aggregated { sub_sequence_number, explicit_hash_key })))
+        Ok(Some(Box::new(AggregateInfo { sub_sequence_number, explicit_hash_key })))
     }
 
     fn attempts(&mut self) -> Result<u32, KinesisError> {

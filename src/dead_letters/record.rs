@@ -52,7 +52,7 @@ mod tests {
     use super::*;
     use crate::{
         dead_letters::tests::with,
-        types::record::{Aggregated, Record},
+        types::record::{AggregateInfo, Record},
     };
 
     fn read(letter: &DeadLetter, format: DeadLetterFormat) -> (usize, DeadLetter) {
@@ -86,7 +86,7 @@ mod tests {
         let names = prop_oneof![Just("kinesis-dead-letter-reason".to_owned()), Just("a".to_owned()), ".{0,8}"];
         let place = (".{1,8}", ".{1,8}", "[0-9]{1,56}", option::of("[^0-9].{0,8}"));
         let aggregated = (any::<u64>(), option::of("[0-9]{1,39}")).prop_map(|(sub_sequence_number, key)| {
-            Box::new(Aggregated { sub_sequence_number, explicit_hash_key: key.map(Into::into) })
+            Box::new(AggregateInfo { sub_sequence_number, explicit_hash_key: key.map(Into::into) })
         });
         let why = (".{0,8}", any::<u32>(), any::<bool>(), ".{0,20}");
         let arrived_at = option::of(-62_135_596_800_000..253_402_300_800_000_i64);

@@ -16,7 +16,7 @@ use crate::{
     error::{
         KinesisError,
         service::{FailureKind, ServiceFailure},
-        work::Work,
+        work::SubscriptionWork,
     },
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
@@ -108,7 +108,7 @@ impl DeadLetterWriter {
         }
         if self.context.dead_letter_queue.is_idle() {
             // Those that failed are no longer due, for example because their shard moved.
-            self.context.succeeded(Work::WriteDeadLetters);
+            self.context.succeeded(SubscriptionWork::WriteDeadLetters);
         }
         let circuit = self.circuit.retry_at().filter(|at| *at > now && !self.context.dead_letter_queue.is_empty());
         circuit.or(doubt)
@@ -131,7 +131,7 @@ impl DeadLetterWriter {
             Ok(()) => {
                 self.circuit.succeeded();
                 self.panicked.clear();
-                self.context.succeeded(Work::WriteDeadLetters);
+                self.context.succeeded(SubscriptionWork::WriteDeadLetters);
                 Self::written(&shard, spent);
             }
             Err(WriteFailure::Rejected(failure)) => Self::refused(&shard, spent, failure),

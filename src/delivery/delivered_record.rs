@@ -41,7 +41,7 @@ use crate::{
         verdicts::OpenVerdict,
         watchdog::failed_records::Setback,
     },
-    types::record::Kept,
+    types::record::RetainedRecord,
     util::mutex::lock,
 };
 
@@ -102,15 +102,15 @@ pub(crate) enum RetryPlace {
 
 /// Where a delivery finds its record.
 pub(super) enum RecordHolder {
-    Whole(Kept),
+    Whole(RetainedRecord),
     Part(Arc<SplitRecord>, PartRank),
 }
 
 impl Deref for RecordHolder {
-    type Target = Kept;
+    type Target = RetainedRecord;
 
     #[inline]
-    fn deref(&self) -> &Kept {
+    fn deref(&self) -> &RetainedRecord {
         match self {
             Self::Whole(record) => record,
             Self::Part(split, _) => &split.whole.record,
@@ -141,7 +141,7 @@ impl DeliveredRecord {
 
     /// Moves the duty to settle out, and leaves a record without any.
     pub(super) fn take(&mut self) -> Self {
-        let spent = Self::new(self.handle.clone(), RecordHolder::Whole(Kept::clone(&self.record)), 0);
+        let spent = Self::new(self.handle.clone(), RecordHolder::Whole(RetainedRecord::clone(&self.record)), 0);
         mem::replace(self, Self { settled: true, ..spent })
     }
 
@@ -401,7 +401,7 @@ impl DeliveredRecord {
             return if shard.assignment(ticket.generation()).redelivers() { decided } else { Disposition::Stale };
         }
         // A record that waits must not keep its whole page in memory.
-        let record = if nack == Nack::TooOld(TooOld::Skip) { Kept::clone(record) } else { record.detached() };
+        let record = if nack == Nack::TooOld(TooOld::Skip) { RetainedRecord::clone(record) } else { record.detached() };
         let nacked = Nacked {
             ticket: *ticket,
             shard: shard.id.clone(),

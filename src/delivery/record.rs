@@ -41,7 +41,7 @@ use crate::{
         commit::Commit,
         extended_sequence_number::ExtendedSequenceNumber,
         id::{SequenceNumber, ShardId},
-        record::{Aggregated, Headers, Kept, Record, system_time},
+        record::{AggregateInfo, Headers, Record, RetainedRecord, system_time},
         sink_position::SinkPosition,
     },
     util::{mutex::lock, redacted::HiddenPayload},
@@ -104,7 +104,7 @@ impl<T> Payload<T> {
 
 impl Delivery {
     #[inline]
-    pub(crate) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: Kept, attempts: u32) -> Self {
+    pub(crate) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: RetainedRecord, attempts: u32) -> Self {
         let handle = ShardHandle { state: shard, ticket, epoch };
         let mut delivered = Box::new(DeliveredRecord::new(handle, RecordHolder::Whole(record), attempts));
         delivered.open_verdict();
@@ -192,7 +192,7 @@ impl<T> Delivery<T> {
         self.aggregated().is_some()
     }
 
-    fn aggregated(&self) -> Option<&Aggregated> {
+    fn aggregated(&self) -> Option<&AggregateInfo> {
         self.acker.delivered.record.aggregated.as_deref()
     }
 

@@ -1,4 +1,4 @@
-//! [`Chain`]: an error with its causes, for logs.
+//! [`ErrorChain`]: an error with its causes, for logs.
 
 use std::{error::Error, fmt, iter};
 
@@ -6,9 +6,9 @@ use crate::error::service::{ServiceFailure, StoreError};
 
 /// Displays an error and then each of its causes, with `: ` in between. An error prints only its own text, so a log
 /// that is to show the cause needs the chain.
-pub(crate) struct Chain<'a>(pub(crate) &'a (dyn Error + 'static));
+pub(crate) struct ErrorChain<'a>(pub(crate) &'a (dyn Error + 'static));
 
-impl fmt::Display for Chain<'_> {
+impl fmt::Display for ErrorChain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if cause(self.0).is_none() {
             return fmt::Display::fmt(self.0, f);
@@ -30,9 +30,9 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 }
 
 fn cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
-    let says_all = error.downcast_ref().is_some_and(ServiceFailure::says_all)
-        || error.downcast_ref().is_some_and(StoreError::says_all);
-    if says_all { None } else { error.source() }
+    let includes_source = error.downcast_ref().is_some_and(ServiceFailure::includes_source)
+        || error.downcast_ref().is_some_and(StoreError::includes_source);
+    if includes_source { None } else { error.source() }
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
         let error = service(failure.caused_by(io::Error::other("Connection refused")));
         assert_eq!(error.to_string(), "stream orders: a call on Kinesis failed");
         assert_eq!(
-            Chain(&error).to_string(),
+            ErrorChain(&error).to_string(),
             "stream orders: a call on Kinesis failed: kinesis:ListShards failed: no answer: Connection refused"
         );
     }
@@ -64,15 +64,15 @@ mod tests {
     #[test]
     fn a_chain_ends_at_a_failure_that_says_what_its_source_says() {
         let failure = ServiceFailure::new(Action::ListShards, FailureKind::Other, "InternalFailure: oh");
-        let error = service(failure.summing_up(io::Error::other("service error")));
+        let error = service(failure.with_included_source(io::Error::other("service error")));
         assert_eq!(
-            Chain(&error).to_string(),
+            ErrorChain(&error).to_string(),
             "stream orders: a call on Kinesis failed: kinesis:ListShards failed: InternalFailure: oh"
         );
         assert_eq!(error.source().unwrap().source().unwrap().to_string(), "service error");
-        let store = StoreError::new("the table refused it").summing_up(io::Error::other("service error"));
-        assert_eq!(Chain(&store).to_string(), "the table refused it");
+        let store = StoreError::new("the table refused it").with_included_source(io::Error::other("service error"));
+        assert_eq!(ErrorChain(&store).to_string(), "the table refused it");
         let store = StoreError::new("the table refused it").caused_by(io::Error::other("the disk is full"));
-        assert_eq!(Chain(&store).to_string(), "the table refused it: the disk is full");
+        assert_eq!(ErrorChain(&store).to_string(), "the table refused it: the disk is full");
     }
 }

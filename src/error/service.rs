@@ -4,7 +4,7 @@
 
 use std::{error::Error, fmt, iter, num::NonZeroU16, sync::Arc};
 
-use crate::util::cut::{LONGEST, cut, cut_at};
+use crate::util::truncate::{MAX_EXTERNAL_TEXT_BYTES, truncate, truncate_to};
 
 /// A call on Kinesis. Displays as the permission that the call needs, as in `kinesis:GetRecords`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -91,7 +91,7 @@ pub struct ServiceFailure {
     kind: FailureKind,
     detail: Arc<str>,
     source: Option<Arc<dyn Error + Send + Sync>>,
-    says_all: bool,
+    includes_source: bool,
     lost_connection: bool,
     unknown_credentials: bool,
     /// The HTTP status, if a response came.
@@ -118,13 +118,13 @@ impl fmt::Display for CallTarget {
 
 impl ServiceFailure {
     pub(crate) fn new(action: Action, kind: FailureKind, detail: impl AsRef<str>) -> Self {
-        let detail = cut(detail.as_ref()).into();
+        let detail = truncate(detail.as_ref()).into();
         Self {
             action,
             kind,
             detail,
             source: None,
-            says_all: false,
+            includes_source: false,
             lost_connection: false,
             unknown_credentials: false,
             status: None,
@@ -133,32 +133,32 @@ impl ServiceFailure {
     }
 
     pub(crate) fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
-        self.source = Some(kept(source));
+        self.source = Some(into_source(source));
         self
     }
 
     /// Names the region and the endpoint.
-    pub(crate) fn at(self, target: &Arc<CallTarget>) -> Self {
+    pub(crate) fn with_target(self, target: &Arc<CallTarget>) -> Self {
         Self { target: Some(Arc::clone(target)), ..self }
     }
 
     /// Names the proxy on the way.
-    pub(crate) fn through(self, proxy: &str) -> Self {
+    pub(crate) fn with_proxy(self, proxy: &str) -> Self {
         Self { detail: format!("{} through the proxy {proxy}", self.detail).into(), ..self }
     }
 
     /// Keeps a source whose text is already part of the detail.
-    pub(crate) fn summing_up(self, source: impl Error + Send + Sync + 'static) -> Self {
-        Self { says_all: true, ..self.caused_by(source) }
+    pub(crate) fn with_included_source(self, source: impl Error + Send + Sync + 'static) -> Self {
+        Self { includes_source: true, ..self.caused_by(source) }
     }
 
     /// Whether the text says what the source says, so that a log need not show both.
-    pub(crate) fn says_all(&self) -> bool {
-        self.says_all
+    pub(crate) fn includes_source(&self) -> bool {
+        self.includes_source
     }
 
     /// Notes that the connection broke before a response began.
-    pub(crate) fn on_a_lost_connection(self) -> Self {
+    pub(crate) fn with_lost_connection(self) -> Self {
         Self { lost_connection: true, ..self }
     }
 
@@ -177,7 +177,7 @@ impl ServiceFailure {
     }
 
     /// Notes that the service does not accept the credentials, whatever the call.
-    pub(crate) fn for_unknown_credentials(self) -> Self {
+    pub(crate) fn with_unknown_credentials(self) -> Self {
         Self { unknown_credentials: true, ..self }
     }
 
@@ -192,7 +192,7 @@ impl ServiceFailure {
     }
 
     /// Whether Kinesis has throttled the call, rather than KMS.
-    pub(crate) fn is_throttle_of_stream(&self) -> bool {
+    pub(crate) fn is_kinesis_throttle(&self) -> bool {
         self.kind == FailureKind::Throttled && !self.detail.contains("KMSThrottling")
     }
 
@@ -271,26 +271,26 @@ fn causes(error: &(dyn Error + 'static)) -> impl Iterator<Item = String> {
 
 /// The error as a source. One whose text is very long, because a server sent a long message, is replaced by the
 /// beginning of its text.
-fn kept(source: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
-    shortened(Arc::new(source))
+fn into_source(source: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
+    truncate_source(Arc::new(source))
 }
 
 /// Like [`kept`], for an error whose type is not known.
-pub(crate) fn shortened(source: Arc<dyn Error + Send + Sync>) -> Arc<dyn Error + Send + Sync> {
-    let long = iter::once(source.to_string()).chain(causes(&*source)).find(|text| text.len() > MESSAGE_LIMIT);
+pub(crate) fn truncate_source(source: Arc<dyn Error + Send + Sync>) -> Arc<dyn Error + Send + Sync> {
+    let long = iter::once(source.to_string()).chain(causes(&*source)).find(|text| text.len() > MAX_MESSAGE_BYTES);
     match long {
         None => source,
-        Some(text) => Arc::new(Shortened(cut(&text).into())),
+        Some(text) => Arc::new(TruncatedError(truncate(&text).into())),
     }
 }
 
 /// The beginning of the text of an error.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Shortened(Box<str>);
+struct TruncatedError(Box<str>);
 
 /// The longest text of an error that holds texts from outside, each already cut, and words of this library.
-const MESSAGE_LIMIT: usize = 3 * LONGEST;
+const MAX_MESSAGE_BYTES: usize = 3 * MAX_EXTERNAL_TEXT_BYTES;
 
 /// Why a call on a lease store failed, grouped by how the library reacts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -318,9 +318,9 @@ pub struct StoreError {
     message: Arc<str>,
     kind: StoreErrorKind,
     source: Option<Arc<dyn Error + Send + Sync>>,
-    says_all: bool,
-    ended_start: bool,
-    may_last: bool,
+    includes_source: bool,
+    is_start_failure: bool,
+    may_persist: bool,
 }
 
 impl StoreError {
@@ -328,14 +328,15 @@ impl StoreError {
     /// long text is cut.
     pub fn new(message: impl Into<Arc<str>>) -> Self {
         let message = message.into();
-        let message = if message.len() > MESSAGE_LIMIT { cut_at(&message, MESSAGE_LIMIT).into() } else { message };
+        let message =
+            if message.len() > MAX_MESSAGE_BYTES { truncate_to(&message, MAX_MESSAGE_BYTES).into() } else { message };
         Self {
             message,
             kind: StoreErrorKind::default(),
             source: None,
-            says_all: false,
-            ended_start: false,
-            may_last: false,
+            includes_source: false,
+            is_start_failure: false,
+            may_persist: false,
         }
     }
 
@@ -354,39 +355,39 @@ impl StoreError {
     /// Keeps the database's error as [`source`](Error::source).
     #[must_use]
     pub fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
-        self.source = Some(kept(source));
+        self.source = Some(into_source(source));
         self
     }
 
     /// Keeps a source whose text the message holds already.
     #[cfg(any(test, feature = "dynamodb"))]
-    pub(crate) fn summing_up(self, source: impl Error + Send + Sync + 'static) -> Self {
-        Self { says_all: true, ..self.caused_by(source) }
+    pub(crate) fn with_included_source(self, source: impl Error + Send + Sync + 'static) -> Self {
+        Self { includes_source: true, ..self.caused_by(source) }
     }
 
     /// Marks the failure with which `subscribe` gives up.
-    pub(crate) fn ending_start(self) -> Self {
-        Self { ended_start: true, ..self }
+    pub(crate) fn into_start_failure(self) -> Self {
+        Self { is_start_failure: true, ..self }
     }
 
     /// Whether `subscribe` gave up with this failure.
-    pub(crate) fn ended_start(&self) -> bool {
-        self.ended_start
+    pub(crate) fn is_start_failure(&self) -> bool {
+        self.is_start_failure
     }
 
     /// Whether the text says what the source says, so that a log need not show both.
-    pub(crate) fn says_all(&self) -> bool {
-        self.says_all
+    pub(crate) fn includes_source(&self) -> bool {
+        self.includes_source
     }
 
     /// Marks a transient failure that an operator has to end if it stays, such as a full disk (X2).
     #[cfg(feature = "postgres")]
-    pub(crate) fn lasting_if(self, may_last: bool) -> Self {
-        Self { may_last, ..self }
+    pub(crate) fn with_may_persist(self, may_persist: bool) -> Self {
+        Self { may_persist, ..self }
     }
 
-    pub(super) fn may_last(&self) -> bool {
-        self.may_last
+    pub(super) fn may_persist(&self) -> bool {
+        self.may_persist
     }
 }
 
@@ -405,7 +406,7 @@ mod tests {
     use std::io;
 
     use super::*;
-    use crate::error::{KinesisError, chain::Chain};
+    use crate::error::{KinesisError, chain::ErrorChain};
 
     // X3
     #[test]
@@ -414,7 +415,7 @@ mod tests {
         let service = |summing_up: bool| {
             let failure = ServiceFailure::new(Action::GetRecords, FailureKind::Other, &long);
             let source = io::Error::other(io::Error::other(long.clone()));
-            if summing_up { failure.summing_up(source) } else { failure.caused_by(source) }
+            if summing_up { failure.with_included_source(source) } else { failure.caused_by(source) }
         };
         let store = || StoreError::new(long.as_str()).caused_by(io::Error::other(long.clone()));
         let errors = [
@@ -423,10 +424,10 @@ mod tests {
             KinesisError::Store { stream: "s".into(), shard: None, action: "reading", source: store() },
         ];
         for error in errors {
-            let mut texts = vec![format!("{error:?}"), format!("{error:#?}"), Chain(&error).to_string()];
+            let mut texts = vec![format!("{error:?}"), format!("{error:#?}"), ErrorChain(&error).to_string()];
             texts.extend(iter::successors(error.source(), |cause| (*cause).source()).map(|cause| format!("{cause:?}")));
             for text in texts {
-                assert!(text.len() < 6_000, "{} bytes: {}", text.len(), cut(&text));
+                assert!(text.len() < 6_000, "{} bytes: {}", text.len(), truncate(&text));
                 assert!(text.contains("300000 bytes"), "{text}");
             }
         }

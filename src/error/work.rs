@@ -7,7 +7,7 @@ use crate::error::{
 
 /// Work of a subscription that continues while it runs, and that can fail as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Work {
+pub(crate) enum SubscriptionWork {
     ReadLeases,
     WriteLeases,
     ListShards,
@@ -30,19 +30,19 @@ pub(crate) enum Recovery {
 
 impl KinesisError {
     /// The work that this error interrupts, and what can end it. None for errors that are no failed call.
-    pub(crate) fn interrupts(&self) -> Option<(Work, Recovery)> {
+    pub(crate) fn interrupted_work(&self) -> Option<(SubscriptionWork, Recovery)> {
         match self {
             // It holds back one shard, and the others continue.
             Self::Store { source, .. } if source.kind() == StoreErrorKind::UnreadableRow => None,
-            Self::Store { shard: None, source, .. } => Some((Work::ReadLeases, source.recovery())),
-            Self::Store { shard: Some(_), source, .. } => Some((Work::WriteLeases, source.recovery())),
-            Self::List { source, .. } => Some((Work::ListShards, source.kind().recovery())),
-            Self::Read { source, .. } => Some((Work::ReadShards, source.kind().recovery())),
+            Self::Store { shard: None, source, .. } => Some((SubscriptionWork::ReadLeases, source.recovery())),
+            Self::Store { shard: Some(_), source, .. } => Some((SubscriptionWork::WriteLeases, source.recovery())),
+            Self::List { source, .. } => Some((SubscriptionWork::ListShards, source.kind().recovery())),
+            Self::Read { source, .. } => Some((SubscriptionWork::ReadShards, source.kind().recovery())),
             Self::DeadLetter { source, .. } if source.kind() == FailureKind::NotFound => {
-                Some((Work::WriteDeadLetters, Recovery::NeedsOperator))
+                Some((SubscriptionWork::WriteDeadLetters, Recovery::NeedsOperator))
             }
-            Self::DeadLetter { source, .. } => Some((Work::WriteDeadLetters, source.kind().recovery())),
-            Self::DeadLetterFunction { .. } => Some((Work::WriteDeadLetters, Recovery::Automatic)),
+            Self::DeadLetter { source, .. } => Some((SubscriptionWork::WriteDeadLetters, source.kind().recovery())),
+            Self::DeadLetterFunction { .. } => Some((SubscriptionWork::WriteDeadLetters, Recovery::Automatic)),
             _ => None,
         }
     }
@@ -50,7 +50,7 @@ impl KinesisError {
 
 impl StoreError {
     /// Whether a person may have to end it.
-    pub(crate) fn needs_person(&self) -> bool {
+    pub(crate) fn may_need_operator(&self) -> bool {
         self.recovery() != Recovery::Automatic
     }
 
@@ -59,7 +59,7 @@ impl StoreError {
         match self.kind() {
             StoreErrorKind::Unusable => Recovery::NeedsOperator,
             StoreErrorKind::Credentials => Recovery::Uncertain,
-            _ if self.may_last() => Recovery::Uncertain,
+            _ if self.may_persist() => Recovery::Uncertain,
             _ => Recovery::Automatic,
         }
     }
@@ -108,29 +108,32 @@ mod tests {
             source: call(kind),
         };
         let table = [
-            (store(None, StoreErrorKind::Unusable), Some((Work::ReadLeases, Recovery::NeedsOperator))),
-            (store(None, StoreErrorKind::Temporary), Some((Work::ReadLeases, Recovery::Automatic))),
-            (store(Some("a"), StoreErrorKind::Unusable), Some((Work::WriteLeases, Recovery::NeedsOperator))),
-            (store(Some("a"), StoreErrorKind::Temporary), Some((Work::WriteLeases, Recovery::Automatic))),
-            (store(None, StoreErrorKind::Credentials), Some((Work::ReadLeases, Recovery::Uncertain))),
-            (store(Some("a"), StoreErrorKind::Credentials), Some((Work::WriteLeases, Recovery::Uncertain))),
+            (store(None, StoreErrorKind::Unusable), Some((SubscriptionWork::ReadLeases, Recovery::NeedsOperator))),
+            (store(None, StoreErrorKind::Temporary), Some((SubscriptionWork::ReadLeases, Recovery::Automatic))),
+            (
+                store(Some("a"), StoreErrorKind::Unusable),
+                Some((SubscriptionWork::WriteLeases, Recovery::NeedsOperator)),
+            ),
+            (store(Some("a"), StoreErrorKind::Temporary), Some((SubscriptionWork::WriteLeases, Recovery::Automatic))),
+            (store(None, StoreErrorKind::Credentials), Some((SubscriptionWork::ReadLeases, Recovery::Uncertain))),
+            (store(Some("a"), StoreErrorKind::Credentials), Some((SubscriptionWork::WriteLeases, Recovery::Uncertain))),
             (store(Some("a"), StoreErrorKind::UnreadableRow), None),
-            (list(FailureKind::Denied), Some((Work::ListShards, Recovery::NeedsOperator))),
-            (list(FailureKind::Unavailable), Some((Work::ListShards, Recovery::Automatic))),
-            (list(FailureKind::Throttled), Some((Work::ListShards, Recovery::Automatic))),
-            (read(FailureKind::Denied), Some((Work::ReadShards, Recovery::NeedsOperator))),
-            (read(FailureKind::KeyUnusable), Some((Work::ReadShards, Recovery::NeedsOperator))),
-            (read(FailureKind::ConsumerNotFound), Some((Work::ReadShards, Recovery::NeedsOperator))),
-            (read(FailureKind::Credentials), Some((Work::ReadShards, Recovery::Uncertain))),
-            (read(FailureKind::NotFound), Some((Work::ReadShards, Recovery::Automatic))),
-            (read(FailureKind::Unreachable), Some((Work::ReadShards, Recovery::Automatic))),
-            (letter(FailureKind::NotFound), Some((Work::WriteDeadLetters, Recovery::NeedsOperator))),
-            (letter(FailureKind::Denied), Some((Work::WriteDeadLetters, Recovery::NeedsOperator))),
-            (letter(FailureKind::Other), Some((Work::WriteDeadLetters, Recovery::Automatic))),
+            (list(FailureKind::Denied), Some((SubscriptionWork::ListShards, Recovery::NeedsOperator))),
+            (list(FailureKind::Unavailable), Some((SubscriptionWork::ListShards, Recovery::Automatic))),
+            (list(FailureKind::Throttled), Some((SubscriptionWork::ListShards, Recovery::Automatic))),
+            (read(FailureKind::Denied), Some((SubscriptionWork::ReadShards, Recovery::NeedsOperator))),
+            (read(FailureKind::KeyUnusable), Some((SubscriptionWork::ReadShards, Recovery::NeedsOperator))),
+            (read(FailureKind::ConsumerNotFound), Some((SubscriptionWork::ReadShards, Recovery::NeedsOperator))),
+            (read(FailureKind::Credentials), Some((SubscriptionWork::ReadShards, Recovery::Uncertain))),
+            (read(FailureKind::NotFound), Some((SubscriptionWork::ReadShards, Recovery::Automatic))),
+            (read(FailureKind::Unreachable), Some((SubscriptionWork::ReadShards, Recovery::Automatic))),
+            (letter(FailureKind::NotFound), Some((SubscriptionWork::WriteDeadLetters, Recovery::NeedsOperator))),
+            (letter(FailureKind::Denied), Some((SubscriptionWork::WriteDeadLetters, Recovery::NeedsOperator))),
+            (letter(FailureKind::Other), Some((SubscriptionWork::WriteDeadLetters, Recovery::Automatic))),
             (KinesisError::NotConnected, None),
         ];
         for (error, interrupts) in table {
-            assert_eq!(error.interrupts(), interrupts, "{error:?}");
+            assert_eq!(error.interrupted_work(), interrupts, "{error:?}");
         }
     }
 }

@@ -45,7 +45,7 @@ fn is_admitted(length: usize) -> bool {
     let judge = |gate: &Arc<BodyGate>| {
         let is_admitted = (gate.admits)(length);
         if !is_admitted {
-            gate.refused.change(|refused| *refused = Some(length));
+            gate.refused.modify(|refused| *refused = Some(length));
         }
         is_admitted
     };

@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     error::{
-        chain::Chain,
+        chain::ErrorChain,
         service::{FailureKind, ServiceFailure},
     },
     kinesis::{Described, Service, StreamStatus},
@@ -86,7 +86,7 @@ impl Describes {
                 Err(failure) if failure.kind() == FailureKind::Throttled && !left.is_zero() => {
                     if !has_warned {
                         tracing::warn!(
-                            stream, error = %Chain(failure),
+                            stream, error = %ErrorChain(failure),
                             "the start is throttled; the library repeats the call for up to ten minutes"
                         );
                     }

@@ -16,7 +16,7 @@ use tokio::time::{Duration, Instant};
 use crate::{
     kinesis::{Fetched, ListedShard, Pushed, RawRecord, Records},
     types::id::ShardId,
-    util::{mutex::lock, surrogates::without_half_pairs},
+    util::{mutex::lock, surrogates::replace_lone_surrogates},
     wire::hash_keys::HashKeys,
 };
 
@@ -72,7 +72,7 @@ pub(super) fn pushed(payload: &[u8]) -> Option<Pushed> {
 /// Records, and where to continue by the member of this name.
 fn page(json: &[u8], next: &str) -> Option<Fetched> {
     let json = lossy(json).into_bytes();
-    let page: Value = serde_json::from_slice(&without_half_pairs(&json).unwrap_or(json)).ok()?;
+    let page: Value = serde_json::from_slice(&replace_lone_surrogates(&json).unwrap_or(json)).ok()?;
     let records = list(&page["Records"], record).filter(|records| !records.is_empty())?;
     Some(Fetched {
         records: Records::copied(&records).ok()?,

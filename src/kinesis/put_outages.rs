@@ -8,7 +8,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     error::{
-        chain::Chain,
+        chain::ErrorChain,
         service::{FailureKind, ServiceFailure},
     },
     kinesis::PutResults,
@@ -55,7 +55,7 @@ impl PutOutages {
         if now - outage.since >= WARN_AFTER && !outage.logged.contains(&failure.kind()) {
             outage.logged.push(failure.kind());
             tracing::warn!(
-                error = %Chain(failure), lasted = ?now - outage.since,
+                error = %ErrorChain(failure), lasted = ?now - outage.since,
                 "no record can be published: records wait and are retried until `delivery_timeout`"
             );
         }

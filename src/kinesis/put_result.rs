@@ -119,7 +119,7 @@ impl PutResults {
             if let Row::Other(result) = row
                 && let Err(failure) = &mut **result
             {
-                *failure = failure.clone().at(target);
+                *failure = failure.clone().with_target(target);
             }
         }
         self

@@ -42,7 +42,7 @@ use crate::{
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
-    util::timer::when_late,
+    util::timer::notify_if_slow,
     wire::hash_keys::HashKeys,
 };
 
@@ -127,19 +127,19 @@ impl SdkService {
     where
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
     {
-        let failure = failure(action, error).at(&self.target);
+        let failure = failure(action, error).with_target(&self.target);
         if failure.kind() == FailureKind::Credentials || failure.has_unknown_credentials() {
             self.credentials.iter().for_each(BackgroundCredentials::refused);
         }
         match &self.proxy {
-            Some(proxy) if failure.kind() == FailureKind::Unreachable => failure.through(proxy),
+            Some(proxy) if failure.kind() == FailureKind::Unreachable => failure.with_proxy(proxy),
             _ => failure,
         }
     }
 
     /// The response reports success but lacks the requested value.
     fn incomplete(&self, action: Action, missing: &str) -> ServiceFailure {
-        incomplete(action, missing).at(&self.target)
+        incomplete(action, missing).with_target(&self.target)
     }
 
     fn warn_of_silence(&self, stream: &str, endpoint: Option<&str>) {
@@ -154,7 +154,7 @@ impl SdkService {
         let Some(credentials) = &self.credentials else { return Ok(()) };
         let unready = |error: LoadError| {
             let failure = ServiceFailure::new(action, FailureKind::Credentials, NO_CREDENTIALS);
-            failure.at(&self.target).caused_by(error.cause())
+            failure.with_target(&self.target).caused_by(error.cause())
         };
         credentials.ready(CREDENTIALS_WAIT).await.map_err(unready)
     }
@@ -179,7 +179,7 @@ impl Service for SdkService {
             let destination = OnDestination(move |url: String| _ = noted.set(url));
             let call = call.customize().interceptor(time.clone()).interceptor(destination);
             let warn = || self.warn_of_silence(stream, endpoint.get().map(String::as_str));
-            let output = when_late(DESCRIBE_SILENCE, Box::pin(call.send()), warn).await;
+            let output = notify_if_slow(DESCRIBE_SILENCE, Box::pin(call.send()), warn).await;
             let output = output.map_err(|error| self.failed(Action::DescribeStreamSummary, error))?;
             let Some(summary) = output.stream_description_summary else {
                 return Err(self.incomplete(Action::DescribeStreamSummary, "stream description"));
@@ -334,7 +334,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::error::chain::Chain;
+    use crate::error::chain::ErrorChain;
     use crate::{
         aws::canned::{Canned, DATE_MILLIS},
         kinesis::ServiceTime,
@@ -510,7 +510,7 @@ mod tests {
         let failed = service(&canned).read("s", "i", 1).await.unwrap_err();
         assert_eq!(failed.kind(), FailureKind::Unreachable);
         assert_eq!(start.elapsed().as_secs(), ATTEMPT_TIMEOUT.as_secs());
-        assert!(Chain(&failed).to_string().contains("timeout"), "{}", Chain(&failed));
+        assert!(ErrorChain(&failed).to_string().contains("timeout"), "{}", ErrorChain(&failed));
     }
 
     #[tokio::test(start_paused = true)]

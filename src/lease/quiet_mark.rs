@@ -29,7 +29,7 @@ use crate::{
         Checkpoint,
         marks::{Marks, Move},
     },
-    types::sink_position::Order,
+    types::sink_position::PositionOrder,
 };
 
 const QUIET: &str = "quiet/1";
@@ -70,11 +70,11 @@ impl QuietMark {
     pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
         let (quiet, front) = (marks.quiet_until.zip(checkpoint), marks.front.zip(checkpoint));
         let has_room = marks.moved.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
-        let has_written = front.is_some_and(|(needs, _)| needs > Order::NONE);
+        let has_written = front.is_some_and(|(needs, _)| needs > PositionOrder::NONE);
         let empty_front = marks.empty_front.as_ref().filter(|_| has_written && marks.moved.is_none());
         let mut parts = [
             marks.stopped_at.zip(checkpoint).map(|(time, checkpoint)| format!("{QUIET} 0 {time} {checkpoint}")),
-            empty_front.map(|at| format!("{FRONT} {} {at}", Order::NONE)),
+            empty_front.map(|at| format!("{FRONT} {} {at}", PositionOrder::NONE)),
             quiet.map(|(until, checkpoint)| format!("{QUIET} {epoch} {until} {checkpoint}")),
             quiet.and(marks.front).map(|needs| format!("{SINK} {needs}")),
             marks.moved.as_ref().map(|Move { from, place }| format!("{MOVE} {from} {place}")),
@@ -132,16 +132,16 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
                 let counts = epoch.parse() == Ok(row.epoch) && Some(Checkpoint::parse(checkpoint)?) == row.checkpoint;
                 marks.quiet_until = counts.then_some(millis.parse().ok()?);
             }
-            (SINK, order) => marks.front = marks.quiet_until.and(Some(Order::parse(order)?)),
+            (SINK, order) => marks.front = marks.quiet_until.and(Some(PositionOrder::parse(order)?)),
             (MOVE, rest) => {
                 let (from, place) = rest.split_once(' ')?;
-                marks.moved = Some(Move { from: Order::parse(from)?, place: Checkpoint::parse(place)? });
+                marks.moved = Some(Move { from: PositionOrder::parse(from)?, place: Checkpoint::parse(place)? });
             }
             (FRONT, rest) => {
                 let (needs, checkpoint) = rest.split_once(' ')?;
-                let needs = Order::parse(needs)?;
+                let needs = PositionOrder::parse(needs)?;
                 marks.front = is_rows(checkpoint).then_some(needs);
-                if needs == Order::NONE {
+                if needs == PositionOrder::NONE {
                     marks.empty_front = Checkpoint::parse(checkpoint);
                 }
             }
@@ -151,7 +151,7 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
         }
     }
     // Without a later front that counts, another program may have moved the checkpoint since.
-    marks.empty_front.take_if(|_| marks.front <= Some(Order::NONE));
+    marks.empty_front.take_if(|_| marks.front <= Some(PositionOrder::NONE));
     Some(marks)
 }
 
@@ -195,13 +195,13 @@ mod tests {
             (Some(7), "front/1 0.0 after 8; quiet/1 3 7 after 49; sink/1 3.41"),
         ];
         for (quiet_until, text) in table {
-            let front = Some(Order { epoch: 3, delivery: 41 });
+            let front = Some(PositionOrder { epoch: 3, delivery: 41 });
             let marks = Marks { quiet_until, front, empty_front: Checkpoint::parse("after 8"), ..Marks::default() };
             assert_eq!(QuietMark::new(3, checkpoint.as_ref(), &marks).as_str(), text);
             assert_eq!(read(text), marks);
         }
         assert_eq!(read("front/1 0.0 after 8"), Marks::default());
-        assert_eq!(read("front/1 0.0 after 49"), Marks { front: Some(Order::NONE), ..Marks::default() });
+        assert_eq!(read("front/1 0.0 after 49"), Marks { front: Some(PositionOrder::NONE), ..Marks::default() });
     }
 
     // R14, Z1. Rows hold these texts, too.
@@ -209,8 +209,8 @@ mod tests {
     fn the_marks_for_a_sink_are_their_text() {
         let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 2));
         let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(Some(checkpoint.clone()));
-        let (quiet, front) = (Some(7), Some(Order { epoch: 3, delivery: 41 }));
-        let moved = |place| Some(Move { from: Order { epoch: 2, delivery: 5 }, place });
+        let (quiet, front) = (Some(7), Some(PositionOrder { epoch: 3, delivery: 41 }));
+        let moved = |place| Some(Move { from: PositionOrder { epoch: 2, delivery: 5 }, place });
         let table = [
             ("none", None, None),
             ("move/1 2.5 since 0 ms", None, moved(Checkpoint::Since(0))),
@@ -248,7 +248,7 @@ mod tests {
         let checkpoint = Checkpoint::parse("after 49");
         let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(checkpoint.clone());
         let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
-        let front = Some(Order { epoch: 3, delivery: 41 });
+        let front = Some(PositionOrder { epoch: 3, delivery: 41 });
         let table = [
             (None, None, "quiet/1 0 9 after 49"),
             (None, front, "quiet/1 0 9 after 49; front/1 3.41 after 49"),

@@ -6,7 +6,7 @@ use crate::{
         Checkpoint,
         marks::{Marks, Move},
     },
-    types::sink_position::Order,
+    types::sink_position::PositionOrder,
 };
 
 /// What [`LeaseStore::renew_with`](crate::LeaseStore::renew_with) stores. A part that is `None` stays as it is.
@@ -41,7 +41,7 @@ impl Renewal {
     /// ```
     #[must_use]
     pub fn moving_to(held: &Held, checkpoint: Checkpoint) -> Self {
-        let from = Order::first_of(held.epoch.saturating_add(1));
+        let from = PositionOrder::first_in_epoch(held.epoch.saturating_add(1));
         let moved = (!checkpoint.is_end()).then(|| Move { from, place: checkpoint.clone() });
         let mark = QuietMark::new(held.epoch, None, &Marks { moved, ..Marks::default() });
         Self { checkpoint: Some(checkpoint), quiet: Some(mark), weight: None }

@@ -147,5 +147,5 @@ fn as_text<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> 
 }
 
 fn as_millis<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_i64(crate::util::clock::millis_of(*time))
+    serializer.serialize_i64(crate::util::clock::to_unix_millis(*time))
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::util::cut::cut;
+use crate::util::truncate::truncate;
 
 /// Why a payload cannot be decoded. Retrying does not help, so reject the record. The message includes the cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +28,6 @@ pub enum PayloadError {
 
 impl PayloadError {
     pub(super) fn malformed(format: &'static str, cause: impl fmt::Display) -> Self {
-        Self::Malformed { format, cause: cut(&cause.to_string()).into_owned() }
+        Self::Malformed { format, cause: truncate(&cause.to_string()).into_owned() }
     }
 }

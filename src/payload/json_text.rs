@@ -7,7 +7,7 @@ use super::{
     error::PayloadError,
     magic::{Codec, has_zlib_header},
 };
-use crate::util::surrogates::tolerating_half_pairs;
+use crate::util::surrogates::parse_with_lone_surrogates;
 
 /// Decodes one JSON value in UTF-8. Skips a byte order mark. An escape for half a surrogate pair becomes U+FFFD.
 ///
@@ -42,14 +42,14 @@ pub fn json_lines<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) ->
 /// [`json_lines`], with the error type of `serde_json`.
 pub(super) fn all_values<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>, Error> {
     let text = without_bom(payload);
-    tolerating_half_pairs(text, |text| Deserializer::from_slice(text).into_iter().collect())
+    parse_with_lone_surrogates(text, |text| Deserializer::from_slice(text).into_iter().collect())
         .map_err(|error| explained(error, |error| wrong_encoding(text).or_else(|| foreign_token(text, error))))
 }
 
 /// [`json`], with the error type of `serde_json`.
 pub(crate) fn one_value<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Error> {
     let text = without_bom(payload);
-    tolerating_half_pairs(text, |text| serde_json::from_slice(text))
+    parse_with_lone_surrogates(text, |text| serde_json::from_slice(text))
         .map_err(|error| explained(error, |_| wrong_encoding(text).or_else(|| several_values(text))))
 }
 

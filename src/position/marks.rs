@@ -2,14 +2,14 @@
 
 use crate::{
     position::Checkpoint,
-    types::sink_position::{Order, SinkPosition},
+    types::sink_position::{PositionOrder, SinkPosition},
 };
 
 /// A seek, a reset, or the restart after a lost checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Move {
     /// Positions from this one on are of records that were read after the shard was repositioned.
-    pub(crate) from: Order,
+    pub(crate) from: PositionOrder,
     pub(crate) place: Checkpoint,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Marks {
     /// A bounded read has left nothing unread before this time. It has no safety margin, so no reader opens there (H7).
     pub(crate) stopped_at: Option<i64>,
     /// A sink whose position has this stamp lacks nothing up to the checkpoint: the later records had no rows.
-    pub(crate) front: Option<Order>,
+    pub(crate) front: Option<PositionOrder>,
     /// An earlier checkpoint up to which a sink without a position lacks nothing. It is kept until the sink is seen to
     /// have a position, because an acknowledged record may have had no row.
     pub(crate) empty_front: Option<Checkpoint>,

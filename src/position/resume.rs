@@ -190,13 +190,13 @@ impl fmt::Debug for ResumeFrom {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::sink_position::Order;
+    use crate::types::sink_position::PositionOrder;
 
     // Z1, Z2
     #[tokio::test]
     async fn a_users_sink_confirms_a_note_only_with_its_claim_and_all_that_it_has_held() {
         let key = SinkKey { consumer: "c".into(), stream: "s".into(), arn: None, shard: "a".into() };
-        let note = Note { epoch: 3, known: Order { epoch: 3, delivery: 40 }, ..Note::default() };
+        let note = Note { epoch: 3, known: PositionOrder { epoch: 3, delivery: 40 }, ..Note::default() };
         // The epoch and the position of the sink, and whether the note holds.
         let table = [(3, "a.3.40.9.0", true), (4, "a.3.40.9.0", false), (3, "a.3.39.8.0", false), (4, "", false)];
         for (epoch, position, holds) in table {

@@ -7,7 +7,7 @@ use aws_smithy_types::date_time::{DateTime, Format};
 use crate::{
     error::KinesisError,
     position::{AskedPosition, KinesisPosition, Origin, Position},
-    util::cut::cut,
+    util::truncate::truncate,
 };
 
 /// The units of a time that has passed, the longest first, in milliseconds.
@@ -76,7 +76,7 @@ impl FromStr for KinesisPosition {
             _ if text.eq_ignore_ascii_case("latest") => Some(Self::latest()),
             _ => text.strip_suffix("ago").and_then(passed).map(Self::ago).or_else(|| time(text).map(Self::timestamp)),
         };
-        let given = || KinesisError::invalid("position", format!("expected {FORMS}; given: {:?}", cut(text)));
+        let given = || KinesisError::invalid("position", format!("expected {FORMS}; given: {:?}", truncate(text)));
         position.ok_or_else(given)
     }
 }

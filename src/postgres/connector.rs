@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     error::KinesisError,
-    util::{mutex::lock, queued::within},
+    util::{mutex::lock, pool_wait::timeout_with_pool_wait},
 };
 
 /// Less than the default renewal interval, so that one call on a lease store gets past a host that is gone.
@@ -205,7 +205,7 @@ impl Login {
                 (connected, _) => connected,
             }
         };
-        within(limit, both).await.map_err(Failure::Timeout)?.map_err(Failure::Connect)
+        timeout_with_pool_wait(limit, both).await.map_err(Failure::Timeout)?.map_err(Failure::Connect)
     }
 }
 

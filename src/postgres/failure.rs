@@ -7,13 +7,13 @@ use tokio_postgres::{Error, error::SqlState};
 
 use super::name::TableName;
 use crate::error::{
-    chain::Chain,
+    chain::ErrorChain,
     service::{
         StoreError,
         StoreErrorKind::{self, Credentials, Temporary, Unusable},
     },
 };
-use crate::util::queued::Late;
+use crate::util::pool_wait::CallTimedOut;
 
 const NO_DATABASE: &str = "there is no such database: create it, or correct the connection string";
 const READ_ONLY: &str = "the server is read-only: connect to the primary, or list all hosts in the connection string";
@@ -56,7 +56,7 @@ pub(crate) enum Failure {
     NoStandby,
     Pool(Box<dyn StdError + Send + Sync>),
     Statement(Error),
-    Timeout(Late),
+    Timeout(CallTimedOut),
     /// A column of the library is null, or has another type.
     Column(Error),
 }
@@ -74,14 +74,14 @@ impl Failure {
 
     fn of_login(&self) -> Option<Diagnosis> {
         let Self::Connect(error) = self else { return None };
-        diagnose_login(error.code().map_or("", SqlState::code), &Chain(error).to_string())
+        diagnose_login(error.code().map_or("", SqlState::code), &ErrorChain(error).to_string())
     }
 
     /// The error of a call on this table.
     pub(super) fn on(self, name: &TableName, table: &TableKind, hides_database: bool) -> StoreError {
         let said = |(kind, what): (_, &str)| {
             let error = StoreError::new(format!("PostgreSQL table {name}: {what}")).with_kind(kind);
-            error.lasting_if([READ_ONLY, DISK_FULL].iter().any(|lasting| what.starts_with(lasting)))
+            error.with_may_persist([READ_ONLY, DISK_FULL].iter().any(|lasting| what.starts_with(lasting)))
         };
         let refused = |(kind, what): Diagnosis, error: Error, may_show_password: bool| {
             if !may_show_password {
@@ -131,7 +131,7 @@ pub(super) fn most_telling(failures: Vec<Failure>) -> Failure {
 
 /// Whether a login may succeed with TLS if it had none, or the other way round.
 pub(super) fn is_of_encryption(error: &Error) -> bool {
-    let text = Chain(error).to_string();
+    let text = ErrorChain(error).to_string();
     error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
         || ["TLS handshake", "SSL required"].iter().any(|phrase| text.contains(phrase))
 }

@@ -16,7 +16,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::util::queued::in_queue;
+use crate::util::pool_wait::track_pool_wait;
 
 /// How long a place stays closed.
 const CLOSED_FOR: Duration = Duration::from_secs(15);
@@ -43,7 +43,8 @@ impl Places {
         let is_full = self.free.available_permits() == 0;
         let place = Arc::clone(&self.free).acquire_owned();
         // A wait in the queue gets the advice to raise `max_connections`, which is wrong while places are closed.
-        let place = if is_full && self.open.load(Relaxed) == self.count { in_queue(place).await } else { place.await };
+        let place =
+            if is_full && self.open.load(Relaxed) == self.count { track_pool_wait(place).await } else { place.await };
         place.expect("the semaphore is never closed")
     }
 

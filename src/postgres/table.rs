@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     error::{KinesisError, service::StoreError},
-    util::queued::within,
+    util::pool_wait::timeout_with_pool_wait,
 };
 
 /// The limit of a statement, with the wait for its connection.
@@ -164,7 +164,7 @@ impl PooledTable {
             connection.end(rows.is_ok());
             rows.map_err(Failure::Statement)
         };
-        within(STATEMENT_TIMEOUT, run).await.map_err(Failure::Timeout)?
+        timeout_with_pool_wait(STATEMENT_TIMEOUT, run).await.map_err(Failure::Timeout)?
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
         row_state::RowState,
         rows::unreadable,
     },
-    error::{KinesisError, chain::Chain, service::StoreError},
+    error::{KinesisError, chain::ErrorChain, service::StoreError},
     position::{
         resume::{Elsewhere, SinkFuture, SinkKey},
         sink::progress::Progress,
@@ -33,7 +33,7 @@ use crate::{
         table::{BE_DURABLE, Parameter, PooledTable, StatementKind},
     },
     types::sink_position::SinkPosition,
-    util::cut::cut,
+    util::truncate::truncate,
 };
 
 /// The version in the column `format`.
@@ -93,7 +93,7 @@ impl PositionTable {
                 match self.text(&row, "holder")? {
                     None => elsewhere.began = Progress::parse(None, writer.unwrap_or_default()).began,
                     Some(holder) => {
-                        elsewhere.holders.push(cut(holder).to_string());
+                        elsewhere.holders.push(truncate(holder).to_string());
                         elsewhere.has_migrated |= writer.is_none();
                     }
                 }
@@ -158,7 +158,7 @@ impl PositionTable {
             Fault::Setup | Fault::RowOrSetup => Fault::Setup.because(format_args!(
                 "the position cannot be stored, as if its function had changed the role or search_path; restore them, \
                  or name the schema of the table of positions: {}",
-                Chain(&error)
+                ErrorChain(&error)
             )),
             _ => self.own(Failure::Statement(error)),
         }

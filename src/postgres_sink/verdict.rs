@@ -52,7 +52,7 @@ pub(super) fn of_commit(error: &tokio_postgres::Error) -> Failed {
 /// Judges an error of a connection, or of a statement on the table of positions.
 pub(super) fn of_positions(error: StoreError) -> Failed {
     let fault = match error.kind() {
-        StoreErrorKind::Temporary if !error.needs_person() => Fault::Outage,
+        StoreErrorKind::Temporary if !error.may_need_operator() => Fault::Outage,
         StoreErrorKind::Temporary | StoreErrorKind::Credentials => Fault::Denied,
         StoreErrorKind::Unusable | StoreErrorKind::UnreadableRow => Fault::Setup,
     };

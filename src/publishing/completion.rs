@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 
 use super::error::PublishError;
-use crate::{delivery::Acker, error::chain::Chain, publishing::record::Published};
+use crate::{delivery::Acker, error::chain::ErrorChain, publishing::record::Published};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -38,10 +38,10 @@ impl Completion {
     pub(super) fn fail(self, error: PublishError) -> Result<(), PublishError> {
         let Self::Acker(acker) = self else { return Err(error) };
         if error.is_poison() && acker.has_dead_letters() {
-            acker.reject(Chain(&error));
+            acker.reject(ErrorChain(&error));
             return Ok(());
         }
-        acker.nack_because(Chain(&error));
+        acker.nack_because(ErrorChain(&error));
         Err(error)
     }
 

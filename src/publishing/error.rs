@@ -3,7 +3,7 @@
 use std::{error::Error, fmt};
 
 use crate::{
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     publishing::record::Outgoing,
 };
 
@@ -66,7 +66,7 @@ impl PublishError {
 impl fmt::Display for PublishError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a record of {} bytes was not published", self.0.record.payload.len())?;
-        if f.alternate() { write!(f, ": {}", Chain(&self.0.cause)) } else { Ok(()) }
+        if f.alternate() { write!(f, ": {}", ErrorChain(&self.0.cause)) } else { Ok(()) }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
         id::{SequenceNumber, ShardId},
         record::Record,
     },
-    util::redacted::Length,
+    util::redacted::ByteCount,
 };
 
 /// A record to publish: a partition key, a payload, and headers if any.
@@ -39,10 +39,10 @@ pub struct Outgoing {
 
 impl fmt::Debug for Outgoing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let headers: Vec<_> = self.headers.iter().map(|(name, value)| (name, Length(value.len()))).collect();
+        let headers: Vec<_> = self.headers.iter().map(|(name, value)| (name, ByteCount(value.len()))).collect();
         f.debug_struct("Outgoing")
-            .field("partition_key", &Length(self.partition_key.len()))
-            .field("payload", &Length(self.payload.len()))
+            .field("partition_key", &ByteCount(self.partition_key.len()))
+            .field("payload", &ByteCount(self.payload.len()))
             .field("headers", &headers)
             .finish_non_exhaustive()
     }

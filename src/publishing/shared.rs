@@ -25,7 +25,7 @@ use crate::{
         Connection,
         sinks::{Sending, Unsent},
     },
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     kinesis::Service,
     publishing::{
         completion::Completion,
@@ -220,7 +220,7 @@ impl SinkShared {
     /// Logs failures that no handle can report. Only the first is a warning: an outage fails thousands of records.
     fn warn(&self, failures: impl IntoIterator<Item = PublishError>) {
         for failure in failures {
-            let (stream, error) = (&self.stream, Chain(&failure));
+            let (stream, error) = (&self.stream, ErrorChain(&failure));
             if self.unreported.fetch_add(1, Ordering::Relaxed) == 0 {
                 tracing::warn!(%stream, %error, "a record was not published, and its sink is dropped");
             } else {
@@ -282,7 +282,7 @@ impl Drop for WithdrawOnDrop<'_> {
         if withdrawn.is_some() {
             // The records behind it may have room now.
             self.shared.work.notify_one();
-            self.shared.settled.change(|_| ());
+            self.shared.settled.modify(|_| ());
         }
     }
 }

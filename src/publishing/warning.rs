@@ -2,7 +2,7 @@
 
 use crate::{
     connection::Connection,
-    error::{chain::Chain, service::ServiceFailure},
+    error::{chain::ErrorChain, service::ServiceFailure},
 };
 
 /// See the module.
@@ -40,7 +40,7 @@ impl Warning {
                  `PublishTo::order(PublishOrder::Relaxed)`, or use more keys"
             ),
             Self::NoShardMap(failure) => tracing::warn!(
-                error = failure.as_ref().map(|failure| tracing::field::display(Chain(failure))),
+                error = failure.as_ref().map(|failure| tracing::field::display(ErrorChain(failure))),
                 "records of different keys are not aggregated: the sink needs `kinesis:ListShards` to show the open \
                  shards, and keeps listing them"
             ),

@@ -11,7 +11,7 @@ use crate::{
     config::fan_out::{FanOut, FanOutConsumer},
     error::{
         KinesisError,
-        chain::Chain,
+        chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
     },
     kinesis::{ConsumerRef, ConsumerStatus, RegisteredConsumer, Service},
@@ -35,7 +35,7 @@ pub(crate) async fn begin(context: &SubscriptionContext, stream_arn: &str) -> Re
         Ok(consumer) => context.push_consumer.set(consumer),
         Err(source) if fan_out.or_polling => {
             tracing::warn!(
-                stream = %context.stream, consumer = %fan_out.consumer, error = %Chain(&source),
+                stream = %context.stream, consumer = %fan_out.consumer, error = %ErrorChain(&source),
                 "enhanced fan-out cannot be used, so the subscription polls"
             );
         }

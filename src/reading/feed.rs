@@ -172,7 +172,7 @@ async fn receive(mut events: PushedEvents, buffer: mpsc::Sender<Handed>, patienc
 
 /// A connection whose peer is gone: like one that broke, it is made anew.
 fn lost(detail: String) -> ServiceFailure {
-    ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail).on_a_lost_connection()
+    ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail).with_lost_connection()
 }
 
 #[cfg(test)]

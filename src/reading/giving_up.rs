@@ -11,7 +11,7 @@ use std::mem;
 
 use tokio::time::{Duration, Instant};
 
-use crate::util::backoff::doubled;
+use crate::util::backoff::exponential_backoff;
 
 /// The number of failures in a row, and the time of nothing but failures, after which a reader gives up.
 const MOST_FAILURES: u32 = 11;
@@ -69,7 +69,7 @@ impl FailedCalls {
         if others_in_sight || self.lasted >= LONGEST_ALONE && !open_deliveries {
             return AfterFailure::GiveUp;
         }
-        self.retry(doubled(PAUSE, LONGEST_PAUSE, self.count.saturating_sub(MOST_FAILURES - 1)))
+        self.retry(exponential_backoff(PAUSE, LONGEST_PAUSE, self.count.saturating_sub(MOST_FAILURES - 1)))
     }
 
     fn retry(&mut self, pause: Duration) -> AfterFailure {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::util::backoff::doubled;
+use crate::util::backoff::exponential_backoff;
 
 /// The pauses after unconfirmed ends in a row. The first leaves time for one listing.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -19,7 +19,7 @@ impl UnconfirmedEnds {
     /// Counts one. Returns the pause before the next read.
     pub(crate) fn count(&mut self) -> Duration {
         self.0 = self.0.saturating_add(1);
-        doubled(FIRST_PAUSE, LONGEST_PAUSE, self.0)
+        exponential_backoff(FIRST_PAUSE, LONGEST_PAUSE, self.0)
     }
 
     /// How many there were, if that is an error.

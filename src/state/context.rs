@@ -24,9 +24,9 @@ use crate::{
     },
     error::{
         ErrorClass, KinesisError,
-        chain::{Chain, root_cause},
+        chain::{ErrorChain, root_cause},
         service::StoreError,
-        work::Work,
+        work::SubscriptionWork,
     },
     kinesis::Service,
     lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
@@ -58,7 +58,7 @@ use crate::{
     },
     util::{
         mutex::lock,
-        queued::{Late, within},
+        pool_wait::{CallTimedOut, timeout_with_pool_wait},
     },
 };
 
@@ -201,8 +201,8 @@ impl SubscriptionContext {
     /// has failed. The meter knows the call by this name.
     pub(crate) async fn answer<T>(&self, name: &'static str, call: StoreFuture<'_, T>) -> Result<T, StoreError> {
         let (sent_at, limit) = (Instant::now(), self.settings.renew_interval);
-        let late = |late: Late| Err(StoreError::new(format!("no answer within {limit:?}{}", late.advice())));
-        let answer = within(limit, call).await.unwrap_or_else(late);
+        let late = |late: CallTimedOut| Err(StoreError::new(format!("no answer within {limit:?}{}", late.advice())));
+        let answer = timeout_with_pool_wait(limit, call).await.unwrap_or_else(late);
         self.meter.store_call(name, sent_at.elapsed(), answer.is_ok());
         answer
     }
@@ -234,7 +234,7 @@ impl SubscriptionContext {
         read: impl Future<Output = Result<Leases, StoreError>> + Send,
     ) -> Result<Leases, StoreError> {
         let (begun, limit) = (Instant::now(), self.lease_read_limit.current());
-        let answer = within(limit, read).await;
+        let answer = timeout_with_pool_wait(limit, read).await;
         self.meter.store_call("read_leases", begun.elapsed(), matches!(answer, Ok(Ok(_))));
         let advice = match answer {
             Ok(answer) => return answer.inspect(|_| self.lease_read_limit.answered(begun.elapsed())),
@@ -259,21 +259,21 @@ impl SubscriptionContext {
     pub(crate) fn log_error(&self, what: &'static str, error: &KinesisError) {
         let reason = root_cause(error);
         let severity = self.warnings.severity(Cause::of_error(what, error).because(&reason));
-        log_failure!(severity, error = %Chain(error), "{what}");
+        log_failure!(severity, error = %ErrorChain(error), "{what}");
     }
 
     /// Logs a failed call on the lease store. Called by tasks, whose spans name stream and consumer.
     pub(crate) fn log_store_failure(&self, shard: Option<&ShardId>, action: &'static str, error: &StoreError) {
         let what = "the lease store failed while";
         let severity = self.warnings.severity(Cause::of_store(what, action, error).because(&root_cause(error)));
-        log_failure!(severity, shard = shard.map(ShardId::as_str), error = %Chain(error), "{what} {action}");
+        log_failure!(severity, shard = shard.map(ShardId::as_str), error = %ErrorChain(error), "{what} {action}");
     }
 
     /// Logs that `subscribe` waits for the lease store, and counts the repeats.
     pub(crate) fn log_start_without_leases(&self, error: &(dyn Error + 'static)) {
         let what = "the leases cannot be read, and the start waits";
         let severity = self.warnings.severity(Cause::of_consumer(what).because(&root_cause(error)));
-        log_failure!(severity, stream = %self.stream, error = %Chain(error), "{what}");
+        log_failure!(severity, stream = %self.stream, error = %ErrorChain(error), "{what}");
         self.warnings.log_repeats(Some(&self.stream));
     }
 
@@ -282,7 +282,7 @@ impl SubscriptionContext {
         let error = lock(&self.failures).failed(error, Instant::now());
         if error.class() == ErrorClass::Lasting {
             tracing::error!(
-                stream = %self.stream, consumer = %self.consumer, error = %Chain(&error),
+                stream = %self.stream, consumer = %self.consumer, error = %ErrorChain(&error),
                 "retries have not ended a failure: fix the cause that the error names"
             );
         }
@@ -305,7 +305,7 @@ impl SubscriptionContext {
     }
 
     /// Notes that a call of this work succeeded.
-    pub(crate) fn succeeded(&self, work: Work) {
+    pub(crate) fn succeeded(&self, work: SubscriptionWork) {
         lock(&self.failures).succeeded(work);
     }
 
@@ -473,7 +473,7 @@ impl SubscriptionContext {
 
     /// Why dead letters are not written, if they fail.
     pub(crate) fn dead_letter_failure(&self) -> Option<Reason> {
-        lock(&self.failures).last(Work::WriteDeadLetters).map(|error| Reason::because(Chain(error)))
+        lock(&self.failures).last(SubscriptionWork::WriteDeadLetters).map(|error| Reason::because(ErrorChain(error)))
     }
 
     /// How many errors of each class there were.
@@ -493,7 +493,7 @@ impl SubscriptionContext {
             return self.events.end();
         };
         tracing::error!(
-            stream = %self.stream, consumer = %self.consumer, error = %Chain(error), "the subscription ends"
+            stream = %self.stream, consumer = %self.consumer, error = %ErrorChain(error), "the subscription ends"
         );
         self.count_error(error);
         // The error comes first, so that whoever sees the close also finds the error.

@@ -126,7 +126,7 @@ impl Lifecycle {
         let has_drain = !matches!(cause, CloseCause::Dropped { .. } | CloseCause::Failed(_));
         let drain = if has_drain { drain_timeout } else { Duration::ZERO };
         let mut drains_until = None;
-        self.stage.change(|stage| {
+        self.stage.modify(|stage| {
             if self.is_running() {
                 // The cause comes first, because readers of both take no lock.
                 _ = self.cause.set(cause.clone());
@@ -145,7 +145,7 @@ impl Lifecycle {
             (CloseCause::Request, None) if matches!(self.cause(), Some(CloseCause::InputMovedOn)) => Instant::now(),
             _ => return,
         };
-        self.request.change(|request| {
+        self.request.modify(|request| {
             let request = request.get_or_insert(CloseRequest { until, is_signal: false });
             request.is_signal |= matches!(cause, CloseCause::Signal);
         });
@@ -157,12 +157,12 @@ impl Lifecycle {
 
     /// Ends the drain now, if one has begun.
     pub(crate) fn end_drain(&self) {
-        self.request.change(|request| {
+        self.request.modify(|request| {
             if let Some(request) = request {
                 request.until = request.until.min(Instant::now());
             }
         });
-        self.stage.change(|stage| {
+        self.stage.modify(|stage| {
             if let LifecycleStage::Closing { until, drains } = stage {
                 (*until, *drains) = (Instant::now().min(*until), false);
             }
@@ -171,7 +171,7 @@ impl Lifecycle {
 
     /// Ends the lifecycle with this report.
     pub(crate) fn finish(&self, report: CloseReport) {
-        self.stage.change(|stage| {
+        self.stage.modify(|stage| {
             self.is_running.store(false, SeqCst);
             *stage = LifecycleStage::Over(Arc::new(report));
         });

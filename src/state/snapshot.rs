@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     config::position_sink::PositionSink,
-    error::work::Work,
+    error::work::SubscriptionWork,
     state::{
         context::SubscriptionContext,
         shard::{Shard, Shards},
@@ -78,7 +78,9 @@ fn failing_work(context: &SubscriptionContext, shards: &[Arc<Shard>]) -> Vec<Ong
     let mut failing = context.failing();
     let gravity = |failure: &OngoingFailure| (failure.needs_person, failure.lasted);
     if let Some(of_shard) = shards.iter().filter_map(|shard| shard.write_failure()).max_by_key(gravity) {
-        let is_write = |failure: &OngoingFailure| matches!(failure.error.interrupts(), Some((Work::WriteLeases, _)));
+        let is_write = |failure: &OngoingFailure| {
+            matches!(failure.error.interrupted_work(), Some((SubscriptionWork::WriteLeases, _)))
+        };
         match failing.iter().position(is_write) {
             Some(index) if gravity(&of_shard) > gravity(&failing[index]) => failing[index] = of_shard,
             Some(_) => {}

@@ -150,7 +150,7 @@ mod log {
     #[cold]
     fn open(log: &Watched<HashMap<RecordPlace, Vec<OpenVerdict>>>, place: RecordPlace) -> OpenVerdict {
         let verdict = OpenVerdict(Arc::default());
-        log.change(|records| records.entry(place).or_default().push(verdict.clone()));
+        log.modify(|records| records.entry(place).or_default().push(verdict.clone()));
         verdict
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::{
     error::{
         ErrorClass, KinesisError,
-        work::{Recovery, Work},
+        work::{Recovery, SubscriptionWork},
     },
     status::stats::{ErrorCounts, OngoingFailure},
 };
@@ -22,7 +22,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Failures {
     patience: Duration,
-    ongoing: BTreeMap<Work, Ongoing>,
+    ongoing: BTreeMap<SubscriptionWork, Ongoing>,
     errors: ErrorCounts,
     last_loss: Option<(KinesisError, Instant)>,
 }
@@ -47,9 +47,9 @@ impl Failures {
         if error.class() == ErrorClass::Loss {
             self.last_loss = Some((error.clone(), now));
         }
-        let error = match error.interrupts() {
+        let error = match error.interrupted_work() {
             // Single reads fail while others succeed, so only a cause that concerns all of them counts.
-            None | Some((Work::ReadShards, Recovery::Automatic)) => error,
+            None | Some((SubscriptionWork::ReadShards, Recovery::Automatic)) => error,
             Some((work, recovery)) => self.interrupted(work, recovery, error, now),
         };
         self.count(&error);
@@ -68,7 +68,13 @@ impl Failures {
         *count += 1;
     }
 
-    fn interrupted(&mut self, work: Work, recovery: Recovery, error: KinesisError, now: Instant) -> KinesisError {
+    fn interrupted(
+        &mut self,
+        work: SubscriptionWork,
+        recovery: Recovery,
+        error: KinesisError,
+        now: Instant,
+    ) -> KinesisError {
         let patience = self.patience;
         let new = || Ongoing { since: now, needs_person_since: None, told_at: None, last: error.clone() };
         let ongoing = self.ongoing.entry(work).or_insert_with(new);
@@ -86,19 +92,19 @@ impl Failures {
 
     /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
     pub(crate) fn held_back(&mut self, error: Option<KinesisError>, now: Instant) {
-        let Some(last) = error else { return self.succeeded(Work::ReadRows) };
-        let since = self.ongoing.get(&Work::ReadRows).map_or(now, |ongoing| ongoing.since);
+        let Some(last) = error else { return self.succeeded(SubscriptionWork::ReadRows) };
+        let since = self.ongoing.get(&SubscriptionWork::ReadRows).map_or(now, |ongoing| ongoing.since);
         let ongoing = Ongoing { since, needs_person_since: Some(since), told_at: None, last };
-        self.ongoing.insert(Work::ReadRows, ongoing);
+        self.ongoing.insert(SubscriptionWork::ReadRows, ongoing);
     }
 
     /// Notes that a call of this work succeeded.
-    pub(crate) fn succeeded(&mut self, work: Work) {
+    pub(crate) fn succeeded(&mut self, work: SubscriptionWork) {
         self.ongoing.remove(&work);
     }
 
     /// The last error of this work, unless a call has succeeded since.
-    pub(crate) fn last(&self, work: Work) -> Option<&KinesisError> {
+    pub(crate) fn last(&self, work: SubscriptionWork) -> Option<&KinesisError> {
         self.ongoing.get(&work).map(|ongoing| &ongoing.last)
     }
 
@@ -173,7 +179,7 @@ mod tests {
             let now = start + Duration::from_secs(second);
             let lasted = match event {
                 None => {
-                    failures.succeeded(Work::ListShards);
+                    failures.succeeded(SubscriptionWork::ListShards);
                     assert!(failures.ongoing(now).is_empty());
                     None
                 }
@@ -201,9 +207,9 @@ mod tests {
         assert!(
             matches!(&ongoing[0].error, KinesisError::List { source, .. } if source.kind() == FailureKind::Throttled)
         );
-        failures.succeeded(Work::ReadLeases);
+        failures.succeeded(SubscriptionWork::ReadLeases);
         assert_eq!(failures.ongoing(at(10)).len(), 1);
-        failures.succeeded(Work::ListShards);
+        failures.succeeded(SubscriptionWork::ListShards);
         assert!(failures.ongoing(at(11)).is_empty());
     }
 

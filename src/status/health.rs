@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use crate::{
     config::timing::{STALL_DIVISOR, UNSETTLED_LIMIT},
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     status::{
         stall::Judgement,
         stats::{ShardStats, SinkFailure, SubscriptionState, SubscriptionStats},
@@ -309,7 +309,7 @@ impl fmt::Display for Health {
                 write!(f, "behind: shard {shard} is {} s behind its tip", behind.as_secs())
             }
             Self::Stalled(stall) => write!(f, "stalled: {stall}"),
-            Self::Denied { error, lasted } => write!(f, "denied for {} s: {}", lasted.as_secs(), Chain(error)),
+            Self::Denied { error, lasted } => write!(f, "denied for {} s: {}", lasted.as_secs(), ErrorChain(error)),
             Self::Ended => f.write_str("ended"),
             Self::Paused { shards } => write!(f, "paused: {shards} of its shards"),
         }
@@ -319,10 +319,10 @@ impl fmt::Display for Health {
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Failing { error, lasted } => write!(f, "failing for {} s: {}", lasted.as_secs(), Chain(error)),
+            Self::Failing { error, lasted } => write!(f, "failing for {} s: {}", lasted.as_secs(), ErrorChain(error)),
             Self::Unanswered { shard, lasted, error } => {
                 write!(f, "the reads of shard {shard} have had no answer for {} s", lasted.as_secs())?;
-                error.as_ref().map_or(Ok(()), |error| write!(f, ": {}", Chain(error)))
+                error.as_ref().map_or(Ok(()), |error| write!(f, ": {}", ErrorChain(error)))
             }
             Self::Unsettled { shard, sequence_number, age, cause } => {
                 write!(f, "record {sequence_number} of shard {shard} has been unsettled for {} s", age.as_secs())?;

@@ -27,13 +27,13 @@ mod serialized;
 #[non_exhaustive]
 pub struct SubscriptionStats {
     /// The stream.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub stream: Arc<str>,
     /// The consumer.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub consumer: Arc<str>,
     /// This instance: the owner in its lease rows.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub owner: Arc<str>,
     /// Whether the subscription runs.
     pub state: SubscriptionState,
@@ -249,7 +249,7 @@ pub struct ShardStats {
     pub state: ShardState,
     /// The instance that holds the shard: this one, or another one according to the last read of the leases, which is
     /// at most one [`renew_interval`](crate::KinesisStream::renew_interval) old.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::some_text"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::optional_arc_str"))]
     pub owner: Option<Arc<str>>,
     /// The epoch of the owner's lease.
     pub epoch: Option<u64>,

@@ -70,7 +70,7 @@ impl<'a> Cause<'a> {
             KinesisError::Read { source, .. } | KinesisError::List { source, .. } => Some(source.kind()),
             _ => None,
         };
-        let recovery = error.interrupts().map_or(Recovery::Automatic, |(_, recovery)| recovery);
+        let recovery = error.interrupted_work().map_or(Recovery::Automatic, |(_, recovery)| recovery);
         Self { line: Line { what, action: "", error: Some(mem::discriminant(error)), kind }, recovery, reason: None }
     }
 

@@ -121,7 +121,7 @@ impl StopListener {
         for context in &alive {
             asked.apply_to(context);
         }
-        self.stop.change(|stop| *stop = asked);
+        self.stop.modify(|stop| *stop = asked);
     }
 
     /// Waits for a request to stop.

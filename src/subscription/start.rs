@@ -21,7 +21,7 @@ use crate::{
     dead_letters,
     error::{
         KinesisError,
-        chain::{Chain, root_cause},
+        chain::{ErrorChain, root_cause},
         service::{Action, FailureKind, ServiceFailure, StoreErrorKind},
         work::Recovery,
     },
@@ -35,7 +35,7 @@ use crate::{
     state::{context::SubscriptionContext, shard::Shards, watchdog},
     status::warnings::{Cause, log_failure},
     types::close_report::CloseReport,
-    util::{clock, timer::when_late},
+    util::{clock, timer::notify_if_slow},
 };
 
 /// How long `subscribe` waits for a stream to become usable, and for calls that fail for now.
@@ -136,7 +136,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
     let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
     let first = quota.in_turn(&*context.service, &context.stream).await;
     let described = usable(context, quota, &context.stream, create, first).await;
-    let described = described.map_err(|failure| KinesisError::of_stream_call(&context.stream, failure))?;
+    let described = described.map_err(|failure| KinesisError::from_stream_call(&context.stream, failure))?;
     context.distribution.note(&context.stream, &described);
     let Described { arn, created, now, max_record_kib, retention, .. } = described;
     context.arn.get_or_init(|| Arc::clone(&arn));
@@ -173,7 +173,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
 async fn check_name_before(context: &SubscriptionContext, created: Option<i64>) -> Result<(), KinesisError> {
     let (Some(StreamArn { name, .. }), Some(_)) = (StreamArn::parse(&context.stream), created) else { return Ok(()) };
     let by_arn = Box::pin(endpoints(context).during(leases_of(context, &context.stream)));
-    if !when_late(UNREAD_LIMIT, by_arn, || log_unread_table(context)).await?.rows.is_empty() {
+    if !notify_if_slow(UNREAD_LIMIT, by_arn, || log_unread_table(context)).await?.rows.is_empty() {
         return Ok(());
     }
     let by_name = match leases_of(context, name).await {
@@ -207,7 +207,7 @@ async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases
         let is_slow = asked_at.elapsed() >= context.settings.renew_interval;
         let limit = if is_slow { SLOW_TABLE_LIMIT } else { START_LIMIT };
         if source.recovery() == Recovery::NeedsOperator || begun.elapsed() >= limit {
-            let (stream, source) = (Arc::clone(&context.stream), source.ending_start());
+            let (stream, source) = (Arc::clone(&context.stream), source.into_start_failure());
             return Err(KinesisError::Store { stream, shard: None, action: "reading the leases", source });
         }
         context.log_start_without_leases(&source);
@@ -240,10 +240,10 @@ async fn check_dead_letter(
             dead_letter: Arc::clone(dead_letter),
             source,
         }),
-        (_, Action::CreateStream) => Err(KinesisError::of_stream_call(dead_letter, source)),
+        (_, Action::CreateStream) => Err(KinesisError::from_stream_call(dead_letter, source)),
         _ => {
             tracing::warn!(
-                stream = %context.stream, %dead_letter, error = %Chain(&source),
+                stream = %context.stream, %dead_letter, error = %ErrorChain(&source),
                 "it is not known whether the dead-letter stream exists"
             );
             Ok(None)
@@ -322,7 +322,7 @@ fn pause_after(
     }
     let what = "a call of the start failed: the library repeats it for up to a minute";
     let severity = context.warnings.severity(Cause::of_consumer(what).because(&root_cause(&failure)));
-    log_failure!(severity, stream, error = %Chain(&failure), "{what}");
+    log_failure!(severity, stream, error = %ErrorChain(&failure), "{what}");
     context.warnings.log_repeats(Some(stream));
     let left = deadline.saturating_duration_since(Instant::now());
     Ok(pauses.next().unwrap_or(LONGEST_PAUSE).min(left))

@@ -8,7 +8,7 @@ use crate::{
     kinesis::RawRecord,
     types::{
         id::{SequenceNumber, ShardId},
-        record::{Headers, Kept},
+        record::{Headers, RetainedRecord},
     },
     util::clock,
     wire::envelope,
@@ -84,8 +84,8 @@ impl TestRecord {
     }
 
     /// The record as a delivery keeps it.
-    pub(super) fn into_kept(self, index: usize) -> Kept {
-        Kept {
+    pub(super) fn into_kept(self, index: usize) -> RetainedRecord {
+        RetainedRecord {
             sequence_number: self.number(index),
             arrived_at: Some(self.unix_millis()),
             payload: self.payload,

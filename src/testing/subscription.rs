@@ -9,7 +9,7 @@ use super::{deliveries::identity, item::TestItem, kinesis::ScriptedKinesis, verd
 use crate::{
     error::{
         ErrorClass, KinesisError,
-        chain::Chain,
+        chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
     },
     lease::MemoryLeaseStore,
@@ -45,7 +45,8 @@ impl TestSubscription {
     }
 
     async fn start(self) -> (Subscription, Verdicts) {
-        let refused = |error: KinesisError| -> ! { panic!("the test subscription does not start: {}", Chain(&error)) };
+        let refused =
+            |error: KinesisError| -> ! { panic!("the test subscription does not start: {}", ErrorChain(&error)) };
         let (name, mut settings) = self.stream.checked().unwrap_or_else(|error| refused(error));
         (settings.start_at, settings.resume_from) = (None, None);
         settings.initial_position = Some(KinesisPosition::horizon());

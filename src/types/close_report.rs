@@ -16,10 +16,10 @@ use crate::types::{
 #[non_exhaustive]
 pub struct CloseReport {
     /// The stream.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub stream: Arc<str>,
     /// The consumer that read the stream.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub consumer: Arc<str>,
     /// The shards with deliveries that were still in hand when their leases were released: a handler is stuck, or takes
     /// longer than the [`drain_timeout`](crate::KinesisStream::drain_timeout). These records are redelivered. Empty

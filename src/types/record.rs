@@ -14,7 +14,7 @@ use crate::{
         extended_sequence_number::ExtendedSequenceNumber,
         id::{SequenceNumber, ShardId},
     },
-    util::redacted::{HiddenPayload, Length},
+    util::redacted::{ByteCount, HiddenPayload},
 };
 
 /// The headers of a record: names and values in the order in which the producer put them. Cheap to clone.
@@ -107,7 +107,7 @@ impl IntoIterator for Headers {
 
 impl fmt::Debug for Headers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.iter().map(|(name, value)| (name, Length(value.len())))).finish()
+        f.debug_map().entries(self.iter().map(|(name, value)| (name, ByteCount(value.len())))).finish()
     }
 }
 
@@ -124,12 +124,12 @@ pub struct Record<T = Bytes> {
     pub(crate) shard: ShardId,
     pub(crate) sequence_number: SequenceNumber,
     pub(crate) arrived_at: Option<i64>,
-    pub(crate) aggregated: Option<Box<Aggregated>>,
+    pub(crate) aggregated: Option<Box<AggregateInfo>>,
 }
 
 /// What a user record has that came in an aggregated record of the Kinesis Producer Library.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Aggregated {
+pub(crate) struct AggregateInfo {
     /// The index of the user record in the aggregated record.
     pub(crate) sub_sequence_number: u64,
     /// The hash that the record's producer set in place of that of the partition key: a decimal number, if the producer
@@ -209,7 +209,7 @@ impl<T: fmt::Debug> fmt::Debug for Record<T> {
             .field("shard", &self.shard)
             .field("sequence_number", &self.extended_sequence_number())
             .field("arrived_at", &self.arrived_at)
-            .field("partition_key", &self.partition_key.as_ref().map(|key| Length(key.len())))
+            .field("partition_key", &self.partition_key.as_ref().map(|key| ByteCount(key.len())))
             .field("headers", &self.headers)
             .field("payload", &HiddenPayload(&self.payload))
             .finish_non_exhaustive()
@@ -219,7 +219,7 @@ impl<T: fmt::Debug> fmt::Debug for Record<T> {
 /// The part of a record that is kept for as long as the record may be redelivered. The stream and the shard are not
 /// in it: the state of the shard knows them.
 #[derive(Clone)]
-pub(crate) struct Kept {
+pub(crate) struct RetainedRecord {
     pub(crate) payload: Bytes,
     pub(crate) headers: Headers,
     /// Valid text, and like the payload a slice of the page.
@@ -227,12 +227,12 @@ pub(crate) struct Kept {
     pub(crate) sequence_number: SequenceNumber,
     pub(crate) arrived_at: Option<i64>,
     /// Set for a user record of an aggregated record. Boxed, so that a plain record pays for one empty pointer.
-    pub(crate) aggregated: Option<Box<Aggregated>>,
+    pub(crate) aggregated: Option<Box<AggregateInfo>>,
 }
 
-impl fmt::Debug for Kept {
+impl fmt::Debug for RetainedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bytes = Length(self.payload.len());
+        let bytes = ByteCount(self.payload.len());
         f.debug_struct("Kept")
             .field("sequence_number", &self.extended_sequence_number())
             .field("payload", &bytes)
@@ -240,7 +240,7 @@ impl fmt::Debug for Kept {
     }
 }
 
-impl Kept {
+impl RetainedRecord {
     pub(crate) fn partition_key(&self) -> Option<&str> {
         str::from_utf8(self.partition_key.as_ref()?).ok()
     }
@@ -275,7 +275,7 @@ impl Kept {
     }
 }
 
-fn extended(number: &SequenceNumber, aggregated: Option<&Aggregated>) -> ExtendedSequenceNumber {
+fn extended(number: &SequenceNumber, aggregated: Option<&AggregateInfo>) -> ExtendedSequenceNumber {
     ExtendedSequenceNumber::new(number.clone(), aggregated.map_or(0, |aggregated| aggregated.sub_sequence_number))
 }
 
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn a_detached_record_holds_no_slice_of_its_page() {
         let page = Bytes::from(b"keydatavalue".to_vec());
-        let kept = Kept {
+        let kept = RetainedRecord {
             payload: page.slice(3..7),
             headers: Headers::from_iter([("name", page.slice(7..))]),
             partition_key: Some(page.slice(..3)),

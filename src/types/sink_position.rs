@@ -36,16 +36,16 @@ pub struct SinkPosition {
 
 /// The place of a position among those of its shard. Its text is `EPOCH.DELIVERY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Order {
+pub(crate) struct PositionOrder {
     pub(crate) epoch: u64,
     pub(crate) delivery: u64,
 }
 
-impl Order {
+impl PositionOrder {
     /// Before every delivery.
-    pub(crate) const NONE: Self = Self::first_of(0);
+    pub(crate) const NONE: Self = Self::first_in_epoch(0);
 
-    pub(crate) const fn first_of(epoch: u64) -> Self {
+    pub(crate) const fn first_in_epoch(epoch: u64) -> Self {
         Self { epoch, delivery: 0 }
     }
 
@@ -55,7 +55,7 @@ impl Order {
     }
 }
 
-impl fmt::Display for Order {
+impl fmt::Display for PositionOrder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.epoch, self.delivery)
     }
@@ -68,20 +68,22 @@ impl SinkPosition {
         Self { shard: shard.into(), epoch: 0, delivery: 0, record: record.into() }
     }
 
-    pub(crate) fn of_delivery(shard: ShardId, epoch: u64, delivery: u64, record: ExtendedSequenceNumber) -> Self {
+    pub(crate) fn for_delivery(shard: ShardId, epoch: u64, delivery: u64, record: ExtendedSequenceNumber) -> Self {
         Self { shard, epoch, delivery, record }
     }
 
-    pub(crate) fn order(&self) -> Order {
-        Order { epoch: self.epoch, delivery: self.delivery }
+    pub(crate) fn order(&self) -> PositionOrder {
+        PositionOrder { epoch: self.epoch, delivery: self.delivery }
     }
 
     /// Equal for equal positions of a shard, and else different. A position without an epoch has no order, so its stamp
     /// is the FNV-1a hash of its record. Lease rows store it.
-    pub(crate) fn stamp(&self) -> Order {
+    pub(crate) fn fingerprint(&self) -> PositionOrder {
         let hash = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         match self.epoch {
-            0 => Order { epoch: 0, delivery: self.record.to_string().bytes().fold(0xcbf2_9ce4_8422_2325, hash) },
+            0 => {
+                PositionOrder { epoch: 0, delivery: self.record.to_string().bytes().fold(0xcbf2_9ce4_8422_2325, hash) }
+            }
             _ => self.order(),
         }
     }
@@ -151,9 +153,9 @@ impl FromStr for SinkPosition {
             let number = parts.next().filter(|number| !number.is_empty())?;
             let (delivery, epoch) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
             let shard = parts.next().filter(|shard| !shard.is_empty())?;
-            Some(Self::of_delivery(shard.into(), epoch, delivery, ExtendedSequenceNumber::new(number, sub)))
+            Some(Self::for_delivery(shard.into(), epoch, delivery, ExtendedSequenceNumber::new(number, sub)))
         };
-        position().ok_or_else(|| ParseSinkPositionError { given: crate::util::cut::cut(text).into() })
+        position().ok_or_else(|| ParseSinkPositionError { given: crate::util::truncate::truncate(text).into() })
     }
 }
 

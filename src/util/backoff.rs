@@ -9,9 +9,9 @@ use std::{
 use backon::{BackoffBuilder, ConstantBuilder};
 
 /// The pause after the `nth` failure in a row: `first`, doubled with each failure, at most `longest`.
-pub(crate) fn doubled(first: Duration, longest: Duration, nth: u32) -> Duration {
-    let times = 1_u32.checked_shl(nth.saturating_sub(1)).unwrap_or(u32::MAX);
-    first.saturating_mul(times).min(longest)
+pub(crate) fn exponential_backoff(initial: Duration, max: Duration, nth: u32) -> Duration {
+    let factor = 1_u32.checked_shl(nth.saturating_sub(1)).unwrap_or(u32::MAX);
+    initial.saturating_mul(factor).min(max)
 }
 
 /// Draws pauses from a seed, so that a simulation replays.
@@ -24,10 +24,10 @@ impl Jitter {
     }
 
     /// A random time between half of the pause and all of it.
-    pub(crate) fn second_half(&self, pause: Duration) -> Duration {
+    pub(crate) fn equal_jitter(&self, delay: Duration) -> Duration {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.0.fetch_add(1, Relaxed));
         // The jitter of `backon` adds up to the delay itself.
-        let mut drawn = ConstantBuilder::new().with_delay(pause / 2).with_jitter().with_jitter_seed(seed).build();
-        drawn.next().unwrap_or(pause).min(pause)
+        let mut jittered = ConstantBuilder::new().with_delay(delay / 2).with_jitter().with_jitter_seed(seed).build();
+        jittered.next().unwrap_or(delay).min(delay)
     }
 }

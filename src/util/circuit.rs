@@ -41,13 +41,13 @@ impl Circuit {
     }
 
     /// Counts a failure. `pause` gets the number of failures in a row, this one included.
-    pub(crate) fn fail(&mut self, now: Instant, pause: impl FnOnce(u32) -> Duration) {
+    pub(crate) fn on_failure(&mut self, now: Instant, backoff: impl FnOnce(u32) -> Duration) {
         let failures = self.0.map_or(0, |open| open.failures).saturating_add(1);
-        self.0 = Some(OpenCircuit { since: now, retry_at: now + pause(failures), failures });
+        self.0 = Some(OpenCircuit { since: now, retry_at: now + backoff(failures), failures });
     }
 
     /// Closes the circuit after a success.
-    pub(crate) fn succeed(&mut self) {
+    pub(crate) fn on_success(&mut self) {
         self.0 = None;
     }
 }
@@ -62,11 +62,11 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         assert!(circuit.is_closed());
         for failures in 1..4 {
-            circuit.fail(start, |count| Duration::from_secs(count.into()));
+            circuit.on_failure(start, |count| Duration::from_secs(count.into()));
             assert_eq!(circuit.retry_at(), Some(at(failures)));
         }
         assert_eq!([2, 3].map(|seconds| circuit.open_until(at(seconds))), [Some(at(3)), None]);
-        circuit.succeed();
+        circuit.on_success();
         assert_eq!((circuit.is_closed(), circuit.retry_at()), (true, None));
     }
 
@@ -75,7 +75,7 @@ mod tests {
         let (mut circuit, start) = (Circuit::default(), Instant::now());
         let later = start + Duration::from_millis(1);
         assert!(!circuit.failed_since(start));
-        circuit.fail(later, |_| Duration::ZERO);
+        circuit.on_failure(later, |_| Duration::ZERO);
         assert_eq!((circuit.failed_since(start), circuit.failed_since(later)), (true, false));
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// Wall time that is ahead of the monotonic clock by less than this is no suspension: a wall clock that is being
 /// corrected runs a little faster.
-const SLACK: Duration = Duration::from_secs(1);
+const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Milliseconds since 1970 (UTC) by this host's clock, which may be wrong.
 #[expect(clippy::disallowed_methods, reason = "the one place that reads wall time")]
@@ -20,7 +20,7 @@ pub(crate) fn unix_millis() -> i64 {
 }
 
 /// A time in milliseconds since 1970 (UTC), rounded down.
-pub(crate) fn millis_of(time: SystemTime) -> i64 {
+pub(crate) fn to_unix_millis(time: SystemTime) -> i64 {
     let millis = |distance: Duration| i64::try_from(distance.as_millis()).unwrap_or(i64::MAX);
     match time.duration_since(UNIX_EPOCH) {
         Ok(since) => millis(since),
@@ -31,12 +31,12 @@ pub(crate) fn millis_of(time: SystemTime) -> i64 {
 /// The monotonic clock and the wall clock, read at one time. While a host is suspended, the monotonic clock of most
 /// systems stands still, and wall time continues. A wall clock that is set forward looks the same.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BothClocks {
+pub(crate) struct DualInstant {
     monotonic: Instant,
     wall_millis: i64,
 }
 
-impl BothClocks {
+impl DualInstant {
     pub(crate) fn now() -> Self {
         Self::at(Instant::now())
     }
@@ -56,15 +56,15 @@ impl BothClocks {
         let wall = u64::try_from(self.wall_millis.saturating_sub(earlier.wall_millis)).unwrap_or_default();
         let wall = Duration::from_millis(wall);
         // This is asked once per delivery.
-        if wall < SLACK {
+        if wall < SUSPENSION_THRESHOLD {
             return Duration::ZERO;
         }
         let gap = wall.saturating_sub(self.monotonic - earlier.monotonic);
-        if gap >= SLACK { gap } else { Duration::ZERO }
+        if gap >= SUSPENSION_THRESHOLD { gap } else { Duration::ZERO }
     }
 
     /// This time on the monotonic clock, moved back by how long the host was suspended since.
-    pub(crate) fn with_suspension(self) -> Instant {
+    pub(crate) fn adjusted_for_suspension(self) -> Instant {
         let gap = Self::now().suspended_since(self);
         self.monotonic.checked_sub(gap).unwrap_or(self.monotonic)
     }
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn the_host_was_suspended_where_wall_time_ran_ahead() {
         let start = Instant::now();
-        let at = |monotonic: u64, wall_millis| BothClocks {
+        let at = |monotonic: u64, wall_millis| DualInstant {
             monotonic: start + Duration::from_millis(monotonic),
             wall_millis,
         };

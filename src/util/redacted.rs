@@ -3,12 +3,12 @@
 use std::fmt::{self, Debug, Write};
 
 /// How many characters of a payload the alternate form shows.
-const SHOWN: usize = 64;
+const PREVIEW_CHARS: usize = 64;
 
 /// A number of bytes.
-pub(crate) struct Length(pub(crate) usize);
+pub(crate) struct ByteCount(pub(crate) usize);
 
-impl Debug for Length {
+impl Debug for ByteCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "<{} bytes>", self.0)
     }
@@ -22,8 +22,8 @@ impl<T: Debug> Debug for HiddenPayload<'_, T> {
         if !f.alternate() {
             return f.write_str("..");
         }
-        let mut beginning = FirstCharacters { f, left: SHOWN };
-        if write!(beginning, "{:?}", self.0).is_err() {
+        let mut preview = PreviewWriter { f, remaining: PREVIEW_CHARS };
+        if write!(preview, "{:?}", self.0).is_err() {
             f.write_str("..")?;
         }
         Ok(())
@@ -31,16 +31,16 @@ impl<T: Debug> Debug for HiddenPayload<'_, T> {
 }
 
 /// Writes some characters, and then fails so that the rest is not even formatted.
-struct FirstCharacters<'a, 'b> {
+struct PreviewWriter<'a, 'b> {
     f: &'a mut fmt::Formatter<'b>,
-    left: usize,
+    remaining: usize,
 }
 
-impl Write for FirstCharacters<'_, '_> {
+impl Write for PreviewWriter<'_, '_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        for letter in text.chars() {
-            self.left = self.left.checked_sub(1).ok_or(fmt::Error)?;
-            self.f.write_char(letter)?;
+        for character in text.chars() {
+            self.remaining = self.remaining.checked_sub(1).ok_or(fmt::Error)?;
+            self.f.write_char(character)?;
         }
         Ok(())
     }
@@ -64,10 +64,10 @@ const QUOTES: [char; 2] = ['"', '`'];
 const MYSQL_VALUES: [(&str, &str); 2] = [("Duplicate entry '", "' for key"), (" value: '", "' for column")];
 
 /// A reason without the values that serde, PostgreSQL and MySQL quote from a payload (X3).
-pub(crate) fn without_values(reason: &str) -> String {
+pub(crate) fn redact_values(reason: &str) -> String {
     let mut text = reason.to_owned();
     for (before, after) in MYSQL_VALUES {
-        if let Some(start) = text.find(before).map(|at| at + before.len()) {
+        if let Some(start) = text.find(before).map(|index| index + before.len()) {
             text.replace_range(start..text.rfind(after).filter(|end| start <= *end).unwrap_or(text.len()), "..");
         }
     }
@@ -90,9 +90,9 @@ mod tests {
 
     #[test]
     fn debug_shows_a_payload_in_its_alternate_form_alone_and_only_its_beginning() {
-        assert_eq!(format!("{:?} {:?}", Length(5), HiddenPayload(&"secret")), "<5 bytes> ..");
+        assert_eq!(format!("{:?} {:?}", ByteCount(5), HiddenPayload(&"secret")), "<5 bytes> ..");
         assert_eq!(format!("{:#?}", HiddenPayload(&"short")), "\"short\"");
         let long = "x".repeat(1_000_000);
-        assert_eq!(format!("{:#?}", HiddenPayload(&long)), format!("\"{}..", "x".repeat(SHOWN - 1)));
+        assert_eq!(format!("{:#?}", HiddenPayload(&long)), format!("\"{}..", "x".repeat(PREVIEW_CHARS - 1)));
     }
 }

@@ -6,14 +6,14 @@ use futures::{Stream, StreamExt, stream};
 use tokio::runtime::{Builder, Runtime};
 
 /// Calls `hear` at each signal that comes after this has returned, on a thread that lasts as long as the process.
-pub(crate) fn listen(hear: fn()) -> io::Result<()> {
+pub(crate) fn listen(on_signal: fn()) -> io::Result<()> {
     let (started, outcome) = mpsc::channel();
     // The thread makes its runtime itself: dropping one after an error would panic in the caller's task.
     thread::Builder::new().name("kinesis-signals".into()).spawn(move || match register() {
         Ok((runtime, signals)) => {
             _ = started.send(Ok(()));
             runtime.block_on(signals.for_each(|()| {
-                hear();
+                on_signal();
                 ready(())
             }));
         }
@@ -26,14 +26,14 @@ fn register() -> io::Result<(Runtime, impl Stream<Item = ()>)> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let signals = {
         let _entered = runtime.enter();
-        requests_to_end()?
+        shutdown_signals()?
     };
     Ok((runtime, signals))
 }
 
 /// Yields at each Ctrl-C and SIGTERM.
 #[cfg(unix)]
-fn requests_to_end() -> io::Result<impl Stream<Item = ()>> {
+fn shutdown_signals() -> io::Result<impl Stream<Item = ()>> {
     use tokio::signal::unix::{SignalKind, signal};
 
     let listen = |kind| signal(kind).map(|mut signal| stream::poll_fn(move |cx| signal.poll_recv(cx)));
@@ -42,7 +42,7 @@ fn requests_to_end() -> io::Result<impl Stream<Item = ()>> {
 
 /// Yields at each Ctrl-C and Ctrl-Break, when the console closes, and when the system or the container shuts down.
 #[cfg(windows)]
-fn requests_to_end() -> io::Result<impl Stream<Item = ()>> {
+fn shutdown_signals() -> io::Result<impl Stream<Item = ()>> {
     use tokio::signal::windows::{ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown};
 
     let (mut c, mut pause, mut close, mut shutdown) = (ctrl_c()?, ctrl_break()?, ctrl_close()?, ctrl_shutdown()?);
@@ -54,6 +54,6 @@ fn requests_to_end() -> io::Result<impl Stream<Item = ()>> {
 }
 
 #[cfg(not(any(unix, windows)))]
-fn requests_to_end() -> io::Result<stream::Empty<()>> {
+fn shutdown_signals() -> io::Result<stream::Empty<()>> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -1,7 +1,7 @@
 //! Whether the current task has gone on for long without a yield (B12).
 //!
 //! A stream sees time pass between its items, but not whether its consumer has computed or awaited. A needless
-//! `Pending` would cut a chunk of `ready_chunks` short, or fire an idle timeout. So this asks a [`TaskMark`].
+//! `Pending` would cut a chunk of `ready_chunks` short, or fire an idle timeout. So this asks a [`CoopSnapshot`].
 
 use std::cell::Cell;
 
@@ -10,32 +10,32 @@ use tokio::{
     time::{Duration, Instant},
 };
 
-use super::task_mark::TaskMark;
+use super::coop_snapshot::CoopSnapshot;
 
 /// The time between two checks, each of which costs some microseconds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// Setting a mark outdates all others of its task, so the watches share one.
-    static SHARED: Cell<Option<SharedMark>> = const { Cell::new(None) };
+    static SHARED_SNAPSHOT: Cell<Option<SharedCoopSnapshot>> = const { Cell::new(None) };
 }
 
 #[derive(Clone, Copy)]
-struct SharedMark {
-    mark: TaskMark,
+struct SharedCoopSnapshot {
+    snapshot: CoopSnapshot,
     task: Option<Id>,
-    set_at: Instant,
+    taken_at: Instant,
 }
 
 /// Since when the task has surely not yielded. None if it has no budget that would show that.
 fn running_since(now: Instant) -> Option<Instant> {
     let task = try_id();
-    let shared = match SHARED.get() {
-        Some(shared) if shared.task == task && shared.mark.is_current() => shared,
-        _ => SharedMark { mark: TaskMark::try_set()?, task, set_at: now },
+    let shared = match SHARED_SNAPSHOT.get() {
+        Some(shared) if shared.task == task && shared.snapshot.is_current() => shared,
+        _ => SharedCoopSnapshot { snapshot: CoopSnapshot::try_capture()?, task, taken_at: now },
     };
-    SHARED.set(Some(shared));
-    Some(shared.set_at)
+    SHARED_SNAPSHOT.set(Some(shared));
+    Some(shared.taken_at)
 }
 
 /// Watches the task that polls one stream.

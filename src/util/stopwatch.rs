@@ -6,29 +6,29 @@ use tokio::time::{Duration, Instant};
 
 use super::mutex::lock;
 
-/// Runs while at least one [`Lap`] lives.
+/// Runs while at least one [`StopwatchGuard`] lives.
 #[derive(Debug, Default)]
-pub(crate) struct Stopwatch(Arc<Mutex<Laps>>);
+pub(crate) struct Stopwatch(Arc<Mutex<StopwatchState>>);
 
 #[derive(Debug, Default)]
-struct Laps {
-    open: usize,
+struct StopwatchState {
+    guards: usize,
     running_since: Option<Instant>,
-    earlier: Duration,
+    accumulated: Duration,
 }
 
-impl Laps {
+impl StopwatchState {
     fn total(&self) -> Duration {
-        self.earlier + self.running_since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.accumulated + self.running_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
 impl Stopwatch {
-    pub(crate) fn start(&self) -> Lap {
-        let mut laps = lock(&self.0);
-        laps.open += 1;
-        laps.running_since.get_or_insert_with(Instant::now);
-        Lap(Arc::clone(&self.0))
+    pub(crate) fn start(&self) -> StopwatchGuard {
+        let mut state = lock(&self.0);
+        state.guards += 1;
+        state.running_since.get_or_insert_with(Instant::now);
+        StopwatchGuard(Arc::clone(&self.0))
     }
 
     pub(crate) fn total(&self) -> Duration {
@@ -38,15 +38,15 @@ impl Stopwatch {
 
 /// Keeps its stopwatch running until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Lap(Arc<Mutex<Laps>>);
+pub(crate) struct StopwatchGuard(Arc<Mutex<StopwatchState>>);
 
-impl Drop for Lap {
+impl Drop for StopwatchGuard {
     fn drop(&mut self) {
-        let mut laps = lock(&self.0);
-        laps.open -= 1;
-        if laps.open == 0 {
-            laps.earlier = laps.total();
-            laps.running_since = None;
+        let mut state = lock(&self.0);
+        state.guards -= 1;
+        if state.guards == 0 {
+            state.accumulated = state.total();
+            state.running_since = None;
         }
     }
 }

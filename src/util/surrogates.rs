@@ -1,33 +1,33 @@
 //! Half a surrogate pair in JSON. Producers in Java and JavaScript write one where they cut a text, and Rust's parsers
 //! refuse it.
 
-/// Parses JSON, and once more [without half pairs](without_half_pairs) if that fails and it has any.
+/// Parses JSON, and once more [without half pairs](replace_lone_surrogates) if that fails and it has any.
 #[cfg(feature = "json")]
 #[inline]
-pub(crate) fn tolerating_half_pairs<T, E>(json: &[u8], parse: impl Fn(&[u8]) -> Result<T, E>) -> Result<T, E> {
-    parse(json).or_else(|error| without_half_pairs(json).map_or(Err(error), |mended| parse(&mended)))
+pub(crate) fn parse_with_lone_surrogates<T, E>(json: &[u8], parse: impl Fn(&[u8]) -> Result<T, E>) -> Result<T, E> {
+    parse(json).or_else(|error| replace_lone_surrogates(json).map_or(Err(error), |repaired| parse(&repaired)))
 }
 
 /// JSON in which each escape for half a pair is that for a replacement character, which is as long. None if there is
 /// no such escape.
-pub(crate) fn without_half_pairs(json: &[u8]) -> Option<Vec<u8>> {
-    let unit = |at: usize| {
-        let digits = json.get(at..at + 6)?.strip_prefix(br"\u")?;
+pub(crate) fn replace_lone_surrogates(json: &[u8]) -> Option<Vec<u8>> {
+    let unit = |index: usize| {
+        let digits = json.get(index..index + 6)?.strip_prefix(br"\u")?;
         u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
     };
-    let (mut mended, mut at) = (None, 0);
-    while let Some(skipped) = json.get(at..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
-        at += skipped;
-        at += match (unit(at), unit(at + 6)) {
+    let (mut repaired, mut index) = (None, 0);
+    while let Some(skipped) = json.get(index..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
+        index += skipped;
+        index += match (unit(index), unit(index + 6)) {
             (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => 12,
             (Some(0xd800..=0xdfff), _) => {
-                mended.get_or_insert_with(|| json.to_vec())[at..at + 6].copy_from_slice(br"\ufffd");
+                repaired.get_or_insert_with(|| json.to_vec())[index..index + 6].copy_from_slice(br"\ufffd");
                 6
             }
             _ => 2,
         };
     }
-    mended
+    repaired
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
             (r"\\ud83d\n\u00e4\ud8\", None),
         ];
         for (json, mended) in table {
-            assert_eq!(without_half_pairs(json.as_bytes()).as_deref(), mended.map(str::as_bytes), "{json}");
+            assert_eq!(replace_lone_surrogates(json.as_bytes()).as_deref(), mended.map(str::as_bytes), "{json}");
         }
     }
 }

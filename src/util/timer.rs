@@ -24,9 +24,9 @@ impl Timer {
 
     /// A sleep until this time. Moving a running timer to a later time takes no lock of the runtime.
     pub(crate) fn set(&mut self, at: Instant) -> Pin<&mut Sleep> {
-        let here = Handle::current().id();
-        self.0.take_if(|(runtime, _)| *runtime != here);
-        let (_, sleep) = self.0.get_or_insert_with(|| (here, Box::pin(sleep_until(at))));
+        let current_runtime = Handle::current().id();
+        self.0.take_if(|(runtime, _)| *runtime != current_runtime);
+        let (_, sleep) = self.0.get_or_insert_with(|| (current_runtime, Box::pin(sleep_until(at))));
         if sleep.deadline() != at {
             sleep.as_mut().reset(at);
         }
@@ -47,14 +47,14 @@ pub(crate) async fn sleep_until_some(at: Option<Instant>) {
 }
 
 /// Awaits a future to its end, and calls `late` once if that takes longer than `limit`.
-pub(crate) async fn when_late<T: Send>(
+pub(crate) async fn notify_if_slow<T: Send>(
     limit: Duration,
     mut future: impl Future<Output = T> + Send + Unpin,
-    late: impl FnOnce() + Send,
+    on_slow: impl FnOnce() + Send,
 ) -> T {
     if let Ok(output) = timeout(limit, &mut future).await {
         return output;
     }
-    late();
+    on_slow();
     future.await
 }

@@ -45,8 +45,8 @@ impl<T> Watched<T> {
     }
 
     /// Changes the value.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut T)) {
-        change(&mut lock(&self.0.state).value);
+    pub(crate) fn modify(&self, modify: impl FnOnce(&mut T)) {
+        modify(&mut lock(&self.0.state).value);
         self.0.changed.notify_waiters();
     }
 
@@ -93,7 +93,7 @@ mod tests {
         };
         assert_eq!(at(0).now_or_never(), Some(Some(0)));
         let changes = async {
-            watched.change(|value| *value = 1);
+            watched.modify(|value| *value = 1);
             tokio::task::yield_now().await;
             watched.close();
         };

@@ -13,7 +13,7 @@ use tokio::{
 use super::starvation::StarvationWatch;
 
 /// The longest time for which a subscription, or one poll of a step, works without being pending.
-pub(crate) const LONGEST_BUSY: Duration = Duration::from_millis(10);
+pub(crate) const MAX_BUSY_TIME: Duration = Duration::from_millis(10);
 
 /// Wakes the task once its thread has served timers and sockets. After a plain wake, tokio would first poll the task
 /// up to 61 more times.
@@ -37,7 +37,7 @@ enum YieldRule {
 }
 
 impl YieldPoint {
-    /// For a loop that runs within one poll. It is pending after [`LONGEST_BUSY`].
+    /// For a loop that runs within one poll. It is pending after [`MAX_BUSY_TIME`].
     #[inline]
     pub(crate) fn within_poll() -> Self {
         Self { rounds: 0, rule: YieldRule::WithinPoll { due_at: None } }
@@ -63,7 +63,7 @@ impl YieldPoint {
 
     /// Notes that the loop is pending because it has nothing to do.
     #[inline]
-    pub(crate) fn note_idle(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = match self.rule {
             YieldRule::WithinPoll { .. } => Self::within_poll(),
             YieldRule::BetweenItems(_) => Self::between_items(),
@@ -74,13 +74,13 @@ impl YieldPoint {
     fn poll_clock(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let now = Instant::now();
         let is_due = match &mut self.rule {
-            YieldRule::WithinPoll { due_at } => now > *due_at.get_or_insert_with(|| now + LONGEST_BUSY),
+            YieldRule::WithinPoll { due_at } => now > *due_at.get_or_insert_with(|| now + MAX_BUSY_TIME),
             YieldRule::BetweenItems(watch) => watch.is_starving(now),
         };
         if !is_due {
             return Poll::Ready(());
         }
-        self.note_idle();
+        self.reset();
         wake_after_others(cx);
         Poll::Pending
     }

@@ -5,7 +5,7 @@
 
 use std::{cell::Cell, error::Error, fmt, iter, time::Duration};
 
-use crate::{config::redelivery::Reason, delivery::step::Nack, error::chain::Chain};
+use crate::{config::redelivery::Reason, delivery::step::Nack, error::chain::ErrorChain};
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -182,7 +182,7 @@ impl HandlerError {
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         note(|before| match before {
-            Displayed::Nothing => Displayed::Word(self.0.meaning, Reason::because(Chain(&self.0))),
+            Displayed::Nothing => Displayed::Word(self.0.meaning, Reason::because(ErrorChain(&self.0))),
             earlier => earlier,
         });
         f.write_str(match self.0.meaning {
@@ -242,12 +242,12 @@ pub(crate) fn meaning_of(error: &(dyn Error + 'static), has_dead_letters: bool) 
     // A context displays only the word. An error that merely quotes a `HandlerError` does not take its meaning.
     let is_context = |link| matches!(&*Reason::because(link).to_string(), "rejected" | "unavailable" | "overloaded");
     if marked.is_none() && chain().any(is_context) {
-        let (meaning, reason) = meaning_in(Chain(error));
+        let (meaning, reason) = meaning_in(ErrorChain(error));
         return (meaning.unless_lossy(has_dead_letters), reason);
     }
     // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
     let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
-    (marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning), Reason::because(Chain(shown)))
+    (marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning), Reason::because(ErrorChain(shown)))
 }
 
 /// What an error means that can only be displayed, with its text as the reason.

@@ -295,7 +295,7 @@ impl<A> ShardFolds<A> {
             // The last record of this fold may have ended an earlier fold. No generation has ordinals this low.
             self.stragglers.fetch_add(1, Relaxed) + 1
         };
-        let position = SinkPosition::of_delivery(self.shard.id().clone(), epoch, ordinal, number);
+        let position = SinkPosition::for_delivery(self.shard.id().clone(), epoch, ordinal, number);
         Some(Folded { value, acks, position })
     }
 }

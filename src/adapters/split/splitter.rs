@@ -75,7 +75,7 @@ impl<U> Splitter<U> {
                 return Poll::Ready(Some(Ok(part)));
             }
             if !wants_input {
-                self.yield_point.note_idle();
+                self.yield_point.reset();
                 if self.held.len() == 0 {
                     return if mem::take(&mut self.held.has_ended) { Poll::Ready(None) } else { Poll::Pending };
                 }

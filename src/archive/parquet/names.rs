@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::schema::Node;
-use crate::util::cut::cut_at;
+use crate::util::truncate::truncate_to;
 
 /// How many ignored fields, and how many empty columns, the warning names.
 const MOST_NAMED: usize = 100;
@@ -20,7 +20,7 @@ pub(super) struct Naming {
 impl Naming {
     pub(super) fn ignore(&mut self, name: &str) {
         if self.ignored.len() < MOST_NAMED && !self.ignored.contains(name) {
-            self.ignored.insert(cut_at(name, 60).to_string());
+            self.ignored.insert(truncate_to(name, 60).to_string());
         }
     }
 }

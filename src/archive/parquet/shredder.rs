@@ -20,8 +20,8 @@ use super::{
     names::Naming,
     schema::{Node, Shape},
 };
-use crate::util::cut::cut_at;
-use crate::util::surrogates::without_half_pairs;
+use crate::util::surrogates::replace_lone_surrogates;
+use crate::util::truncate::truncate_to;
 
 /// Why a value was not written. No text shows a value (X3).
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +74,7 @@ impl<'a> RowSlot<'a> {
             Err(Misfit::Indirect) => {
                 let json = serde_json::to_string(value).map_err(|error| self.problem(error))?;
                 // A `RawValue` may hold half a surrogate pair, which `payload::json` tolerates.
-                let mended = without_half_pairs(json.as_bytes()).and_then(|mended| String::from_utf8(mended).ok());
+                let mended = replace_lone_surrogates(json.as_bytes()).and_then(|mended| String::from_utf8(mended).ok());
                 self.write_json(&mended.unwrap_or(json))
             }
             Err(Misfit::Custom(problem)) => Err(self.problem(problem)),
@@ -209,7 +209,7 @@ impl<'a> Compound<'a> {
             self.slot.naming.ignore(name);
             return Ok(());
         }
-        let name = cut_at(name, 100);
+        let name = truncate_to(name, 100);
         Err(self.slot.problem(match alike {
             Some(alike) => format!("`{name}` is a second spelling of `{}`; rename one of them", alike.name),
             None => format!("the schema lacks `{name}`; add it, or set ignore_unknown_fields()"),

@@ -18,9 +18,9 @@ use crate::{
     coordination::{planner::ListingResult, shard_list::Lookup},
     error::{
         ErrorClass, KinesisError,
-        chain::Chain,
+        chain::ErrorChain,
         service::{FailureKind, ServiceFailure},
-        work::Work,
+        work::SubscriptionWork,
     },
     kinesis::listing_pages::{ListedAt, ListingPages},
     position::Origin,
@@ -39,7 +39,7 @@ pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>)
         let Err(failure) = context.service.place(&context.stream, &shard, &Origin::Latest).await else {
             return Some((shard, Lookup::Found));
         };
-        tracing::debug!(%shard, error = %Chain(&failure), "the lookup of an unlisted shard has failed");
+        tracing::debug!(%shard, error = %ErrorChain(&failure), "the lookup of an unlisted shard has failed");
         match failure.kind() {
             FailureKind::NotFound => Some((shard, Lookup::NotFound)),
             FailureKind::Denied | FailureKind::Rejected => Some((shard, Lookup::Refused)),
@@ -55,7 +55,7 @@ pub(super) async fn list(context: Arc<SubscriptionContext>, sightings: Sightings
     let created = if context.wakeups.take_stream_check() { created(&context).await } else { None };
     let shards = shards(&context, &sightings).await;
     match &shards {
-        Ok(_) => context.succeeded(Work::ListShards),
+        Ok(_) => context.succeeded(SubscriptionWork::ListShards),
         Err(error) if error.class() == ErrorClass::Fatal => context.fail(error.clone()),
         Err(error) => {
             context.log_error("the shards could not be listed", error);

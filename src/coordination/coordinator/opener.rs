@@ -32,9 +32,9 @@ use super::{
 use crate::{
     coordination::planner::{Purpose, ReaderPlan, Step, StepOutcome},
     error::{
-        chain::Chain,
+        chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure, StoreError},
-        work::Work,
+        work::SubscriptionWork,
     },
     lease::{Take, Write},
     position::{Checkpoint, Origin, start::tip_at},
@@ -49,7 +49,7 @@ use crate::{
         shard::{Exit, OpenCause, OpenedGeneration, Shard, ShardOpening, Shards},
     },
     types::id::ShardId,
-    util::clock::BothClocks,
+    util::clock::DualInstant,
 };
 
 /// How many throttled calls for the iterator of a seek are retried before its shard stays where it is. All shards of
@@ -133,7 +133,7 @@ impl Opener {
     }
 
     async fn take(&self, shard: &Shard, take: &Take, step: &Step) -> Result<(), StepOutcome> {
-        let sent = BothClocks::now();
+        let sent = DualInstant::now();
         let lease = match self.context.answer("take", self.context.store.take(take)).await {
             Ok(Write::Applied(lease)) => lease,
             Ok(Write::Refused(row)) => {
@@ -146,9 +146,9 @@ impl Opener {
                 return Err(StepOutcome::Unconfirmed(error));
             }
         };
-        self.context.succeeded(Work::WriteLeases);
+        self.context.succeeded(SubscriptionWork::WriteLeases);
         self.context.pipeline.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
-        shard.begin(&lease, step.acks.as_ref(), sent.with_suspension());
+        shard.begin(&lease, step.acks.as_ref(), sent.adjusted_for_suspension());
         // Somebody changed the checkpoint and not the counter. The next pass plans with the new one.
         if step.purpose == Purpose::Resume && lease.checkpoint.as_ref() != Some(&step.place.checkpoint) {
             shard.leave(Exit::Drain { until: Instant::now() });
@@ -280,20 +280,20 @@ impl Opener {
     }
 
     async fn release(&self, SentTake { take, acks, .. }: SentTake) {
-        let sent = BothClocks::now();
+        let sent = DualInstant::now();
         let lease = match self.context.answer("take", self.context.store.take(&take)).await {
             Ok(Write::Applied(lease)) => lease,
             Ok(Write::Refused(Some(row))) if was_left_by(&take, &row) => row,
             Ok(Write::Refused(_)) => return,
             Err(error) => {
                 return tracing::warn!(
-                    shard = %take.key.shard, error = %Chain(&error),
+                    shard = %take.key.shard, error = %ErrorChain(&error),
                     "the take has no response: if the store applied it, the lease expires after its time to live"
                 );
             }
         };
         let shard = self.shards.get_or_open(&self.context, &take.key.shard);
-        shard.begin(&lease, acks.as_ref(), sent.with_suspension());
+        shard.begin(&lease, acks.as_ref(), sent.adjusted_for_suspension());
         shard.leave(Exit::Drain { until: Instant::now() });
     }
 }

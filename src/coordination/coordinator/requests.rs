@@ -5,11 +5,11 @@ use tokio::time::timeout;
 
 use super::CALLS_AT_ONCE;
 use crate::{
-    error::{chain::Chain, service::FailureKind, work::Work},
+    error::{chain::ErrorChain, service::FailureKind, work::SubscriptionWork},
     lease::{Held, Lease, Take, Write},
     position::{Checkpoint, Origin},
     state::context::SubscriptionContext,
-    util::cut::cut,
+    util::truncate::truncate,
 };
 
 /// How often a request is made or taken back whose row changes meanwhile. Its owner writes once per renewal or
@@ -27,8 +27,8 @@ async fn ask_for(context: &SubscriptionContext, mut row: Lease) {
     for _ in 0..TRIES {
         match context.answer("ask", context.store.ask(&row.key, row.seen(), &context.owner)).await {
             Ok(Write::Applied(())) => {
-                context.succeeded(Work::WriteLeases);
-                let owner = row.owner.as_deref().map(cut);
+                context.succeeded(SubscriptionWork::WriteLeases);
+                let owner = row.owner.as_deref().map(truncate);
                 return tracing::info!(shard = %shard_id, owner = owner.as_deref(), "requested the shard");
             }
             Ok(Write::Refused(Some(newer)))
@@ -42,7 +42,7 @@ async fn ask_for(context: &SubscriptionContext, mut row: Lease) {
             Ok(Write::Refused(_)) => break,
             Err(error) => {
                 return tracing::debug!(
-                    shard = %shard_id, error = %Chain(&error), "the request for the shard failed"
+                    shard = %shard_id, error = %ErrorChain(&error), "the request for the shard failed"
                 );
             }
         }
@@ -58,7 +58,7 @@ pub(super) async fn withdraw(context: &SubscriptionContext) {
     {
         Ok(leases) => leases.rows,
         Err(error) => {
-            return tracing::debug!(error = %Chain(&error), "the requests for shards were not taken back");
+            return tracing::debug!(error = %ErrorChain(&error), "the requests for shards were not taken back");
         }
     };
     let asked = rows.into_iter().filter(|row| row.wanted_by.as_ref() == Some(&context.owner));
@@ -74,7 +74,7 @@ async fn withdraw_ask(context: &SubscriptionContext, mut row: Lease) {
             Err(error) => {
                 let shard_id = &row.key.shard;
                 return tracing::debug!(
-                    shard = %shard_id, error = %Chain(&error), "the request for the shard was not taken back"
+                    shard = %shard_id, error = %ErrorChain(&error), "the request for the shard was not taken back"
                 );
             }
         }
@@ -104,7 +104,7 @@ pub(super) async fn end(context: &SubscriptionContext, rows: Vec<Lease>) {
 pub(super) async fn delete(context: &SubscriptionContext, rows: Vec<Lease>) {
     let delete = |row: Lease| async move {
         if let Err(error) = context.answer("delete", context.store.delete(&row.key, row.seen())).await {
-            tracing::debug!(error = %Chain(&error), "the row of a removed shard was not deleted");
+            tracing::debug!(error = %ErrorChain(&error), "the row of a removed shard was not deleted");
         }
     };
     stream::iter(rows).for_each_concurrent(CALLS_AT_ONCE, delete).await;

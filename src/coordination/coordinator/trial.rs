@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant, timeout};
 
 use crate::{
     error::{
-        chain::Chain,
+        chain::ErrorChain,
         service::{FailureKind, ServiceFailure},
     },
     position::Origin,
@@ -37,7 +37,7 @@ pub(super) async fn try_read(context: Arc<SubscriptionContext>, shard: ShardId) 
         Ok(Ok(shown)) => Ok(shown),
         // The service answered. A reader does not fail on this either (R9).
         Ok(Err(failure)) if failure.kind() == FailureKind::Throttled => Ok(Trial::Accepted),
-        Ok(Err(failure)) => Err(Chain(&failure).to_string()),
+        Ok(Err(failure)) => Err(ErrorChain(&failure).to_string()),
         Err(_) => Err(format!("no answer within {TRIAL_LIMIT:?}")),
     };
     match shown {

@@ -12,7 +12,7 @@ use crate::{
     error::{
         KinesisError,
         service::{ServiceFailure, StoreError},
-        work::{Recovery, Work},
+        work::{Recovery, SubscriptionWork},
     },
     kinesis::ListedShard,
     lease::{Consistency, Lease, Leases, QuietMark, Take},
@@ -76,7 +76,7 @@ pub(crate) struct Local {
     /// The time from which their routine passes count their interval.
     pub(crate) cadence: Option<Instant>,
     /// The work that fails at present.
-    pub(crate) failures: Vec<(Work, Recovery)>,
+    pub(crate) failures: Vec<(SubscriptionWork, Recovery)>,
 }
 
 impl Local {
@@ -130,7 +130,7 @@ pub(crate) enum Action {
     Fail(KinesisError),
     Gauges(FleetGauges),
     /// No call of this work is made, so no success would end an old failure.
-    Idle(Work),
+    Idle(SubscriptionWork),
     /// Whether a bounded read has read everything.
     AllRead(bool),
     SeekDone(Result<(), KinesisError>),

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{scene::Scene, table::Holder};
 use crate::{
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     lease::Lease,
 };
 
@@ -41,7 +41,7 @@ impl Namesake {
         match *self {
             Self::None => *self = Self::SeenSince(table.read_at),
             Self::SeenSince(since) if table.read_at >= since + 2 * settings.lease_ttl => {
-                tracing::error!(error = %Chain(&error), "the leases belong to another stream: shards are not read");
+                tracing::error!(error = %ErrorChain(&error), "the leases belong to another stream: shards are not read");
                 *self = Self::Reported;
             }
             Self::SeenSince(_) | Self::Reported => {}

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{io::Action, resets::Resets, scene::Scene};
 use crate::{
     coordination::{lineage::ShardVerdict, shard_list::RemovedShard},
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     lease::Lease,
     types::id::ShardId,
 };
@@ -67,7 +67,7 @@ pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard, defers_loss: bool)
     // An owner that lives reports the loss itself.
     let loss = (was_opened && is_unread && !table.is_elsewhere(shard)).then(|| {
         let error = KinesisError::ShardGone { stream: Arc::clone(&scene.identity.stream), shard: shard.clone() };
-        tracing::error!(error = %Chain(&error), "a shard is gone");
+        tracing::error!(error = %ErrorChain(&error), "a shard is gone");
         match removed.report_at {
             Some(at) if defers_loss => Action::ReportDeferred(at, error),
             _ => Action::Report(Some(shard.clone()), error),

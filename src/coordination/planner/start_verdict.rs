@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::io::StartVerdict;
-use crate::error::work::{Recovery, Work};
+use crate::error::work::{Recovery, SubscriptionWork};
 
 /// How long the first pass repeats a read of the leases that fails.
 const START_LIMIT: Duration = Duration::from_mins(1);
@@ -19,17 +19,20 @@ const SLOW_LIMIT: Duration = Duration::from_secs(5);
 /// Judges the failures of a pass of the start: pure. `is_slow`: the read of the leases took too long. `waited`: the
 /// time since the first one began.
 pub(super) fn judge(
-    failures: impl IntoIterator<Item = (Work, Recovery)>,
+    failures: impl IntoIterator<Item = (SubscriptionWork, Recovery)>,
     is_slow: bool,
     waited: Duration,
 ) -> StartVerdict {
     let mut verdict = StartVerdict::Started;
     for failure in failures {
         match failure {
-            (Work::ReadLeases | Work::WriteLeases, Recovery::NeedsOperator) => return StartVerdict::Failed,
-            (Work::ReadLeases, Recovery::Automatic | Recovery::Uncertain) if is_slow && waited >= SLOW_LIMIT => {}
-            (Work::ReadLeases, _) if !is_slow && waited >= START_LIMIT => verdict = StartVerdict::Failed,
-            (Work::ReadLeases, _) => verdict = StartVerdict::Again,
+            (SubscriptionWork::ReadLeases | SubscriptionWork::WriteLeases, Recovery::NeedsOperator) => {
+                return StartVerdict::Failed;
+            }
+            (SubscriptionWork::ReadLeases, Recovery::Automatic | Recovery::Uncertain)
+                if is_slow && waited >= SLOW_LIMIT => {}
+            (SubscriptionWork::ReadLeases, _) if !is_slow && waited >= START_LIMIT => verdict = StartVerdict::Failed,
+            (SubscriptionWork::ReadLeases, _) => verdict = StartVerdict::Again,
             // A take that failed is repeated by the next pass, and the other shards are read meanwhile.
             _ => {}
         }
@@ -48,18 +51,28 @@ mod tests {
         // The failures, whether the read was slow, the seconds waited, and the verdict.
         let table = [
             (vec![], false, 0, StartVerdict::Started),
-            (vec![(Work::ReadLeases, person)], false, 0, StartVerdict::Failed),
-            (vec![(Work::WriteLeases, person)], false, 0, StartVerdict::Failed),
-            (vec![(Work::ReadLeases, time)], false, 59, StartVerdict::Again),
-            (vec![(Work::ReadLeases, time)], false, 60, StartVerdict::Failed),
-            (vec![(Work::ReadLeases, Recovery::Uncertain)], false, 59, StartVerdict::Again),
-            (vec![(Work::ReadLeases, Recovery::Uncertain)], false, 60, StartVerdict::Failed),
-            (vec![(Work::WriteLeases, Recovery::Uncertain)], false, 60, StartVerdict::Started),
-            (vec![(Work::ReadLeases, time)], true, 4, StartVerdict::Again),
-            (vec![(Work::ReadLeases, time)], true, 5, StartVerdict::Started),
-            (vec![(Work::ReadLeases, time), (Work::WriteLeases, person)], true, 5, StartVerdict::Failed),
-            (vec![(Work::WriteLeases, time)], false, 60, StartVerdict::Started),
-            (vec![(Work::ListShards, person), (Work::ReadShards, person)], false, 60, StartVerdict::Started),
+            (vec![(SubscriptionWork::ReadLeases, person)], false, 0, StartVerdict::Failed),
+            (vec![(SubscriptionWork::WriteLeases, person)], false, 0, StartVerdict::Failed),
+            (vec![(SubscriptionWork::ReadLeases, time)], false, 59, StartVerdict::Again),
+            (vec![(SubscriptionWork::ReadLeases, time)], false, 60, StartVerdict::Failed),
+            (vec![(SubscriptionWork::ReadLeases, Recovery::Uncertain)], false, 59, StartVerdict::Again),
+            (vec![(SubscriptionWork::ReadLeases, Recovery::Uncertain)], false, 60, StartVerdict::Failed),
+            (vec![(SubscriptionWork::WriteLeases, Recovery::Uncertain)], false, 60, StartVerdict::Started),
+            (vec![(SubscriptionWork::ReadLeases, time)], true, 4, StartVerdict::Again),
+            (vec![(SubscriptionWork::ReadLeases, time)], true, 5, StartVerdict::Started),
+            (
+                vec![(SubscriptionWork::ReadLeases, time), (SubscriptionWork::WriteLeases, person)],
+                true,
+                5,
+                StartVerdict::Failed,
+            ),
+            (vec![(SubscriptionWork::WriteLeases, time)], false, 60, StartVerdict::Started),
+            (
+                vec![(SubscriptionWork::ListShards, person), (SubscriptionWork::ReadShards, person)],
+                false,
+                60,
+                StartVerdict::Started,
+            ),
         ];
         for (failures, is_slow, waited, verdict) in table {
             assert_eq!(judge(failures.clone(), is_slow, Duration::from_secs(waited)), verdict, "{failures:?}");

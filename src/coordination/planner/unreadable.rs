@@ -12,7 +12,7 @@ use tokio::time::{Duration, Instant};
 
 use super::{io::Action, scene::Scene};
 use crate::{
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     lease::UnreadableLease,
     types::id::ShardId,
 };
@@ -47,7 +47,7 @@ impl UnreadableRows {
         for row in self.due_reports(&table.unreadable, table.read_at) {
             let (shard, error) = (&row.key.shard, error_of(&identity.stream, row));
             tracing::error!(
-                %shard, error = %Chain(&error),
+                %shard, error = %ErrorChain(&error),
                 "the shard is held back, and its children wait: its lease row is malformed"
             );
             actions.push(Action::Report(Some(shard.clone()), error));

@@ -16,7 +16,7 @@ use crate::{
         watchdog::overloads::{OverloadId, RefusedRecord},
     },
     util::{
-        backoff::{Jitter, doubled},
+        backoff::{Jitter, exponential_backoff},
         mutex::lock,
     },
 };
@@ -130,9 +130,9 @@ impl<T> Delivery<T> {
 
 /// The `nth` pause in a row. The items that were `asked` to wait for one time must not all come back at once.
 fn draw_pause(first: Duration, nth: u32, asked: Duration, jitter: &Jitter) -> Duration {
-    let own = jitter.second_half(doubled(first, LONGEST_OVERLOAD_PAUSE, nth));
+    let own = jitter.equal_jitter(exponential_backoff(first, LONGEST_OVERLOAD_PAUSE, nth));
     let spread = (asked / 10).min(LONGEST_OVERLOAD_PAUSE);
-    own.max(asked + jitter.second_half(2 * spread).saturating_sub(spread))
+    own.max(asked + jitter.equal_jitter(2 * spread).saturating_sub(spread))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::{
         lifecycle::{CloseCause, input_end::AnnouncedEnd},
     },
     types::close_report::CloseReport,
-    util::stopwatch::Lap,
+    util::stopwatch::StopwatchGuard,
 };
 
 /// `Sync`, as the streams are that keep one.
@@ -36,7 +36,7 @@ pub(super) struct Source {
     pub(super) is_polled: bool,
     pub(super) announced_end: Option<AnnouncedEnd>,
     /// Set while the step lacks a slot.
-    pub(super) saturation: Option<Lap>,
+    pub(super) saturation: Option<StopwatchGuard>,
     pub(super) open_read: Option<OpenRead>,
     pub(super) chunk_call: Option<WatchedChunkCall>,
     /// None until the step first [listens](Self::listen_for_waiting_shards).
@@ -111,6 +111,6 @@ impl Source {
             let (stream, shard) = (Arc::clone(&report.stream), Some(shard.clone()));
             return Err(KinesisError::Store { stream, shard, action: "closing", source });
         }
-        if self.context.settings.must_reach_stop { KinesisError::if_incomplete(Arc::clone(report)) } else { Ok(()) }
+        if self.context.settings.must_reach_stop { KinesisError::check_complete(Arc::clone(report)) } else { Ok(()) }
     }
 }

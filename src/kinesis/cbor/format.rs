@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant};
 use super::CONTENT_TYPE;
 use crate::{
     config::wire_format::WireFormat,
-    util::{backoff::doubled, mutex::lock},
+    util::{backoff::exponential_backoff, mutex::lock},
 };
 
 /// How long CBOR is not tried after the second doubtful refusal, and at most.
@@ -58,7 +58,7 @@ impl CborSupport {
             (Self::Open { .. }, Refusal::Plain) => Self::Decided(WireFormat::Json),
             // Calls that fail together count as one, or two.
             (Self::Open { refusals, .. }, Refusal::Doubtful) if self.is_cbor(now) => {
-                let json_until = (refusals > 0).then(|| now + doubled(PAUSES[0], PAUSES[1], refusals));
+                let json_until = (refusals > 0).then(|| now + exponential_backoff(PAUSES[0], PAUSES[1], refusals));
                 Self::Open { refusals: refusals.saturating_add(1), json_until }
             }
             _ => self,

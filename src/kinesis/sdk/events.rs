@@ -184,7 +184,7 @@ pub(super) fn pushed(event: SubscribeToShardEvent) -> Result<Pushed, ServiceFail
 
 fn broke(cause: BoxError) -> ServiceFailure {
     let failure = ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, "the connection broke");
-    failure.caused_by(io::Error::other(cause)).on_a_lost_connection()
+    failure.caused_by(io::Error::other(cause)).with_lost_connection()
 }
 
 /// The failure for a frame that is an error of the service, or that the SDK cannot read.
@@ -196,9 +196,9 @@ where
     let (code, message) = (code(answer), answer.message());
     let kind = of_answer(code, message).unwrap_or(FailureKind::Other);
     let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
-    let failure = ServiceFailure::new(Action::SubscribeToShard, kind, detail).summing_up(error);
+    let failure = ServiceFailure::new(Action::SubscribeToShard, kind, detail).with_included_source(error);
     // The service routinely ends healthy subscriptions with an internal failure.
-    if kind == FailureKind::Unavailable { failure.on_a_lost_connection() } else { failure }
+    if kind == FailureKind::Unavailable { failure.with_lost_connection() } else { failure }
 }
 
 /// The code of an error in the event stream. There it is in a header, from which the SDK makes the variant alone.

@@ -262,7 +262,7 @@ mod tests {
     use super::*;
     use crate::{
         aws::canned::Canned,
-        error::chain::Chain,
+        error::chain::ErrorChain,
         lease::{DynamoDbLeaseStore, LeaseStore},
     };
 
@@ -330,7 +330,7 @@ mod tests {
         let late = slow.leases("default", "orders").await.unwrap_err();
         assert_eq!(late.kind(), StoreErrorKind::Credentials);
         assert_eq!(
-            Chain(&late).to_string(),
+            ErrorChain(&late).to_string(),
             "no credentials for DynamoDB: the credentials are still being loaded after 2s"
         );
         assert!(slow.leases("default", "orders").await.unwrap().is_empty());

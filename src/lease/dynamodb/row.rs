@@ -19,7 +19,7 @@ use crate::{
     lease::{InMemory, Lease, LeaseKey},
     position::Checkpoint,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
-    util::cut::cut,
+    util::truncate::truncate,
 };
 
 /// A row as DynamoDB returned it.
@@ -159,7 +159,7 @@ impl<'a> Row<'a> {
 
     pub(super) fn malformed(&self, attribute: &str, needed: &str) -> StoreError {
         let given = format!("{:?}", self.item.get(attribute));
-        let given = cut(&given);
+        let given = truncate(&given);
         StoreError::new(format!(
             "table {:?}, row {:?}: {attribute} is malformed: expected {needed}; given: {given}; fix the row, \
              because deleting it can skip records",

@@ -8,7 +8,7 @@ use crate::{
     position::{Checkpoint, marks::Move},
     types::{
         id::ShardId,
-        sink_position::{Order, SinkPosition},
+        sink_position::{PositionOrder, SinkPosition},
     },
 };
 
@@ -29,7 +29,7 @@ pub(crate) struct Resumption {
     /// The row holds a checkpoint that this sink has never reached.
     pub(crate) is_row_foreign: bool,
     /// The stamp of the sink's position.
-    pub(crate) stamp: Order,
+    pub(crate) stamp: PositionOrder,
     /// The last repositioning of the shard, if it still holds.
     pub(crate) moved: Option<Move>,
     /// See [`Marks::began`](crate::position::marks::Marks::began).
@@ -96,7 +96,7 @@ impl<'a> Opening<'a> {
             place if place.is_end() || self.is_row_foreign() => return None,
             // The position precedes every delivery of this lease.
             Checkpoint::After(record) if self.records.moved().is_none() => {
-                Some(SinkPosition::of_delivery(shard.clone(), epoch.saturating_sub(1), 0, record.clone()))
+                Some(SinkPosition::for_delivery(shard.clone(), epoch.saturating_sub(1), 0, record.clone()))
             }
             _ => None,
         };

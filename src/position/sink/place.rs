@@ -6,7 +6,7 @@ use crate::{
         Checkpoint,
         marks::{Marks, Move},
     },
-    types::sink_position::Order,
+    types::sink_position::PositionOrder,
 };
 
 /// What the two records of progress say about a shard.
@@ -101,7 +101,7 @@ impl<'a> Records<'a> {
 
     /// Where the shard opens. It is finished if that is its end.
     pub(crate) fn place(self, setup: &Setup) -> (Checkpoint, Basis) {
-        let has_written = self.marks.front > Some(Order::NONE);
+        let has_written = self.marks.front > Some(PositionOrder::NONE);
         match self.resumes().unwrap_or_else(|| self.begins(setup)) {
             (place @ (Checkpoint::After(_) | Checkpoint::ShardEnd), Basis::Adoption | Basis::Checkpoint)
                 if has_written =>
@@ -119,7 +119,7 @@ impl<'a> Records<'a> {
     fn resumes(self) -> Option<(Checkpoint, Basis)> {
         let moved = self.moved();
         // Any other position is older, as after a restore, or newer than the checkpoint, as after a crash.
-        let is_front = |needs| needs == self.sink.stamp() || needs == Order::NONE && moved.is_some();
+        let is_front = |needs| needs == self.sink.stamp() || needs == PositionOrder::NONE && moved.is_some();
         let position = self.sink.position.as_ref().map(|at| Checkpoint::After(at.extended_sequence_number().clone()));
         Some(match (self.row, moved) {
             (row, None) if row == position.as_ref() && !self.sink.has_end() => (position?, Basis::Position),
@@ -198,7 +198,7 @@ mod tests {
             ("end", "a.2.99.70.0|end/1 2.99 -", "since 5 ms", true),
             ("end", "a.4.99.70.0|end/1 4.99 -", "end", false),
         ];
-        let moved = Move { from: Order { epoch: 3, delivery: 40 }, place: Checkpoint::Since(5) };
+        let moved = Move { from: PositionOrder { epoch: 3, delivery: 40 }, place: Checkpoint::Since(5) };
         let marks = Marks { moved: Some(moved), ..Marks::default() };
         for (row, sink, expected, holds) in table {
             let (place, basis) = place(row, &marks, sink, &setup("horizon"));
@@ -209,7 +209,7 @@ mod tests {
     // R14, Z1
     #[test]
     fn a_checkpoint_counts_for_the_one_position_that_lacks_nothing_before_it() {
-        let (written, none) = (Some(Order { epoch: 3, delivery: 40 }), Some(Order::NONE));
+        let (written, none) = (Some(PositionOrder { epoch: 3, delivery: 40 }), Some(PositionOrder::NONE));
         let without_epoch = Some(Progress::parse("a.0.0.10.0".parse().ok(), "").stamp());
         // What the mark needs, the sink, and the place.
         let table = [
@@ -241,7 +241,7 @@ mod tests {
             ("horizon adopts", "at 10", Basis::Adoption),
             ("horizon", "after 20", Basis::Initial),
         ];
-        let written = Marks { front: Some(Order { epoch: 3, delivery: 40 }), ..Marks::default() };
+        let written = Marks { front: Some(PositionOrder { epoch: 3, delivery: 40 }), ..Marks::default() };
         for (name, row, basis) in table {
             assert_eq!(place(row, &written, "", &setup(name)).1, basis, "{name}, {row}");
         }
@@ -256,7 +256,7 @@ mod tests {
             ("latest adopts", "", "after 20", Basis::LostRows),
             ("horizon", "", "since 0 ms", Basis::Initial),
         ];
-        let front = Some(Order { epoch: 3, delivery: 40 });
+        let front = Some(PositionOrder { epoch: 3, delivery: 40 });
         let marks = Marks { front, empty_front: checkpoint("after 5"), ..Marks::default() };
         for (name, sink, expected, basis) in table {
             assert_eq!(place("after 20", &marks, sink, &setup(name)), (checkpoint(expected), basis), "{name}, {sink}");

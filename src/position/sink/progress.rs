@@ -8,7 +8,7 @@
 //!
 //! The marks share one text, separated by `; `. A release that does not know a mark ignores and drops it.
 
-use crate::types::sink_position::{Order, SinkPosition};
+use crate::types::sink_position::{PositionOrder, SinkPosition};
 
 const BEGAN: &str = "began/1";
 const END: &str = "end/1";
@@ -31,7 +31,7 @@ pub(crate) struct Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct End {
     /// The [stamp](Progress::stamp) that the sink's position must have for this end to count.
-    stamp: Order,
+    stamp: PositionOrder,
     /// When the stream was created. One that replaces it has shards with the same ids.
     pub(crate) created: Option<i64>,
 }
@@ -45,7 +45,8 @@ impl Progress {
                 [BEGAN, millis] => progress.began = millis.parse().ok(),
                 [STREAM, millis] => progress.created = millis.parse().ok(),
                 [END, stamp, created] => {
-                    progress.end = Order::parse(stamp).map(|stamp| End { stamp, created: created.parse().ok() });
+                    progress.end =
+                        PositionOrder::parse(stamp).map(|stamp| End { stamp, created: created.parse().ok() });
                 }
                 _ => {}
             }
@@ -67,13 +68,13 @@ impl Progress {
         marks.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
-    pub(crate) fn order(&self) -> Order {
-        self.position.as_ref().map_or(Order::NONE, SinkPosition::order)
+    pub(crate) fn order(&self) -> PositionOrder {
+        self.position.as_ref().map_or(PositionOrder::NONE, SinkPosition::order)
     }
 
     /// Tells the position from every other one of its shard.
-    pub(crate) fn stamp(&self) -> Order {
-        self.position.as_ref().map_or(Order::NONE, SinkPosition::stamp)
+    pub(crate) fn stamp(&self) -> PositionOrder {
+        self.position.as_ref().map_or(PositionOrder::NONE, SinkPosition::fingerprint)
     }
 
     /// Whether the sink has begun with this shard of the present stream.
@@ -92,7 +93,7 @@ pub(crate) struct Note {
     /// The epoch of the claim, which must still hold.
     pub(crate) epoch: u64,
     /// The sink is known to have held this position.
-    pub(crate) known: Order,
+    pub(crate) known: PositionOrder,
     /// All up to this position is settled.
     pub(crate) front: Option<SinkPosition>,
     pub(crate) began: Option<i64>,
@@ -158,7 +159,7 @@ mod tests {
             ("", "a.3.50.19.0", None),
         ];
         for (stored, front, expected) in table {
-            let (known, front) = (Order { epoch: 3, delivery: 40 }, front.parse().ok());
+            let (known, front) = (PositionOrder { epoch: 3, delivery: 40 }, front.parse().ok());
             let note = Note { known, front, began: Some(7), is_end: true, ..Note::default() };
             let noted = note.apply(&Progress::parse(stored.parse().ok(), "began/1 5"));
             assert!(noted.iter().all(|noted| noted.has_end() && noted.began == Some(5)));

@@ -141,6 +141,6 @@ impl SinkShared {
         let upto = state.accumulator.open_from();
         drop(state);
         self.warn(unheard);
-        self.settled.change(|settled| *settled = (*settled).max(upto));
+        self.settled.modify(|settled| *settled = (*settled).max(upto));
     }
 }

@@ -11,7 +11,7 @@ use super::{CheckpointLoss, Cursor, ReadStep, Reader, response::Arrival};
 use crate::{
     error::{
         KinesisError,
-        chain::Chain,
+        chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
     },
     position::{AskedPosition, Origin, Position},
@@ -24,7 +24,7 @@ use crate::{
     state::{service::retention::Unavailable, shard::Exit},
     status::warnings::{Cause, log_failure},
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
-    util::backoff::doubled,
+    util::backoff::exponential_backoff,
 };
 
 /// How many iterators in a row may expire without a report (R8).
@@ -80,7 +80,7 @@ impl Reader {
             0 => ReadOutcome::Void,
             again => {
                 let [first, longest] = EXPIRY_PAUSES;
-                ReadOutcome::Failed(doubled(first, longest, again))
+                ReadOutcome::Failed(exponential_backoff(first, longest, again))
             }
         }
     }
@@ -178,7 +178,7 @@ impl Reader {
         self.restart();
         let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
         let lost = KinesisError::CheckpointLost { stream, shard, checkpoint, source };
-        tracing::error!(error = %Chain(&lost), "a checkpoint is lost");
+        tracing::error!(error = %ErrorChain(&lost), "a checkpoint is lost");
         self.context.note_loss(&lost);
         self.shard.count(|counts| counts.last_error = Some((lost.clone(), Instant::now())));
         self.loss = CheckpointLoss::Unreported(Box::new(lost));
@@ -320,7 +320,7 @@ impl Reader {
     fn report(&self, source: ServiceFailure, failures: u32, gave_up: bool) {
         let what = if gave_up { "a reader gave up" } else { "a read failed" };
         let severity = self.context.warnings.severity(Cause::of_kind(what, source.kind()));
-        log_failure!(severity, failures, gave_up, error = %Chain(&source), "{what}");
+        log_failure!(severity, failures, gave_up, error = %ErrorChain(&source), "{what}");
         self.shard.report(KinesisError::Read {
             stream: Arc::clone(&self.context.stream),
             shard: self.shard.id.clone(),

@@ -11,7 +11,7 @@ use super::{Cursor, ReadStep, Reader, holding, response::Arrival};
 use crate::{
     budget::{Grant, Turn},
     error::{
-        chain::Chain,
+        chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
     },
     kinesis::Pushed,
@@ -27,7 +27,7 @@ use crate::{
     },
     state::shard::ShardCounts,
     types::id::SequenceNumber,
-    util::backoff::doubled,
+    util::backoff::exponential_backoff,
 };
 
 /// The pause after a subscription that was refused: the service allows one such call a second for each shard.
@@ -53,7 +53,7 @@ impl Reader {
     /// How long the next subscription may be silent. On a slow line a large event takes long, and a subscription that
     /// is dropped in the middle of it would never get any further.
     pub(super) fn patience(&self) -> Duration {
-        doubled(SILENT, LONGEST_SILENCE, self.last_subscription.silences.saturating_add(1))
+        exponential_backoff(SILENT, LONGEST_SILENCE, self.last_subscription.silences.saturating_add(1))
     }
 
     /// Waits until the service accepts another subscription, if the last one was short.
@@ -247,7 +247,7 @@ impl Reader {
     fn poll_instead(&mut self, failure: &ServiceFailure) -> ReadStep {
         if self.context.push_consumer.poll_instead() {
             tracing::warn!(
-                error = %Chain(failure),
+                error = %ErrorChain(failure),
                 "the service keeps refusing enhanced fan-out, so the subscription polls until it ends"
             );
         }

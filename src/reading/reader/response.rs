@@ -8,7 +8,7 @@ use super::{CheckpointLoss, Cursor, LATE_AFTER, ReadStep, Reader};
 use crate::{
     budget::Grant,
     config::settings::Aggregates,
-    error::{service::Action, work::Work},
+    error::{service::Action, work::SubscriptionWork},
     kinesis::{Fetched, Records},
     position::{Checkpoint, Origin},
     reading::{
@@ -149,7 +149,7 @@ impl Reader {
         (self.failed_calls, self.expired, self.placed_at) = (FailedCalls::default(), 0, Instant::now());
         self.unconfirmed_ends = UnconfirmedEnds::default();
         self.context.read_health.good_read();
-        self.context.succeeded(Work::ReadShards);
+        self.context.succeeded(SubscriptionWork::ReadShards);
         self.shard.set_not_found(false);
     }
 

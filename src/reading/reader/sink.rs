@@ -14,7 +14,7 @@ use super::{Cursor, OpeningLine, Reader};
 use crate::{
     budget::Forecast,
     config::timing::SINK_RETRY_PAUSES,
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     position::{
         Checkpoint, Origin,
         resume::{Elsewhere, SinkError},
@@ -31,7 +31,7 @@ use crate::{
         sink_calls::{SinkCalls, of_this_stream},
     },
     types::id::ShardId,
-    util::backoff::doubled,
+    util::backoff::exponential_backoff,
 };
 
 /// What the answer of the sink decides.
@@ -79,7 +79,7 @@ impl Reader {
         while let Some(SinkQuestion { failures, .. }) = self.question {
             if failures > 0 {
                 let [first, longest] = SINK_RETRY_PAUSES;
-                sleep(doubled(first, longest, failures)).await;
+                sleep(exponential_backoff(first, longest, failures)).await;
             }
             if self.ask_sink().await == Asked::Left {
                 return None;
@@ -185,7 +185,7 @@ impl Reader {
 
     fn report_gone(&self, shard: ShardId) {
         let error = KinesisError::ShardGone { stream: Arc::clone(&self.context.stream), shard };
-        tracing::error!(error = %Chain(&error), "a shard is gone");
+        tracing::error!(error = %ErrorChain(&error), "a shard is gone");
         self.shard.report(error);
     }
 

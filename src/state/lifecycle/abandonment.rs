@@ -15,14 +15,14 @@ use std::{
 
 use tokio::time::{Duration, Instant};
 
-use crate::util::{mutex::lock, task_mark::TaskMark};
+use crate::util::{coop_snapshot::CoopSnapshot, mutex::lock};
 
 /// The longest time for which the mark of a stream's end is trusted. A task without a budget shows no yield.
 const AT_THE_END: Duration = Duration::from_millis(10);
 
 thread_local! {
     /// The serial number of the last teardown on this thread, and when that began.
-    static TEARDOWN: Cell<Option<(u64, TaskMark)>> = const { Cell::new(None) };
+    static TEARDOWN: Cell<Option<(u64, CoopSnapshot)>> = const { Cell::new(None) };
 }
 
 /// The teardown that is under way on this thread.
@@ -36,7 +36,7 @@ fn current_teardown() -> Option<u64> {
 fn begin_teardown() -> u64 {
     static SERIALS: AtomicU64 = AtomicU64::new(0);
     let serial = SERIALS.fetch_add(1, Relaxed);
-    TEARDOWN.set(Some((serial, TaskMark::set())));
+    TEARDOWN.set(Some((serial, CoopSnapshot::capture())));
     serial
 }
 
@@ -50,12 +50,12 @@ pub(crate) fn end_teardown() {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StreamEnd {
     Closed,
-    AtStop(Instant, TaskMark),
+    AtStop(Instant, CoopSnapshot),
 }
 
 impl StreamEnd {
     pub(crate) fn now(has_reached_stop: bool) -> Self {
-        if has_reached_stop { Self::AtStop(Instant::now(), TaskMark::set()) } else { Self::Closed }
+        if has_reached_stop { Self::AtStop(Instant::now(), CoopSnapshot::capture()) } else { Self::Closed }
     }
 }
 

@@ -6,7 +6,7 @@ use crate::{
     types::{
         extended_sequence_number::ExtendedSequenceNumber,
         id::SequenceNumber,
-        record::{Aggregated, Kept},
+        record::{AggregateInfo, RetainedRecord},
     },
     wire::{aggregate::UserRecords, envelope, hash_keys::HashKeys},
 };
@@ -65,13 +65,13 @@ impl OpenAggregate {
             return PageEntry::Foreign;
         }
         let (headers, payload) = envelope::decode(user_record.data);
-        PageEntry::Plain(Kept {
+        PageEntry::Plain(RetainedRecord {
             payload,
             headers,
             partition_key: Some(String::from(user_record.partition_key).into()),
             sequence_number: self.sequence_number.clone(),
             arrived_at: self.arrived_at,
-            aggregated: Some(Box::new(Aggregated { sub_sequence_number, explicit_hash_key })),
+            aggregated: Some(Box::new(AggregateInfo { sub_sequence_number, explicit_hash_key })),
         })
     }
 }

@@ -4,7 +4,7 @@ use crate::{
     kinesis::RecordView,
     types::{
         id::SequenceNumber,
-        record::{Headers, Kept},
+        record::{Headers, RetainedRecord},
     },
     wire::{aggregate::Contents, envelope},
 };
@@ -13,9 +13,9 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum PageEntry {
     /// One user record.
-    Plain(Kept),
+    Plain(RetainedRecord),
     /// An aggregated record that is not split into its user records (R12).
-    Aggregated { record: Kept, lacks_keys: bool },
+    Aggregated { record: RetainedRecord, lacks_keys: bool },
     /// An aggregated record without user records.
     Nothing,
     /// A user record that belongs to another shard, and that the subscription discards.
@@ -28,7 +28,7 @@ impl PageEntry {
     pub(super) fn new(record: RecordView, sequence_number: SequenceNumber, aggregate: Option<Contents>) -> Self {
         let RecordView { data, partition_key, arrived_at } = record;
         let (headers, payload) = if aggregate.is_some() { (Headers::default(), data) } else { envelope::decode(data) };
-        let record = Kept { payload, headers, partition_key, sequence_number, arrived_at, aggregated: None };
+        let record = RetainedRecord { payload, headers, partition_key, sequence_number, arrived_at, aggregated: None };
         match aggregate {
             Some(aggregate) => Self::Aggregated { record, lacks_keys: !aggregate.has_all_keys },
             None => Self::Plain(record),

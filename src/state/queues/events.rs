@@ -22,13 +22,13 @@ use tokio::time::Instant;
 use crate::{
     budget::CountedBytes,
     config::redelivery::Reason,
-    error::{ErrorClass, KinesisError, service::ServiceFailure, work::Work},
+    error::{ErrorClass, KinesisError, service::ServiceFailure, work::SubscriptionWork},
     state::{
         failures::evidence::FailureHistory,
         progress::{settlement::Settlement, tracker::Ticket},
         queues::shard_queue::{OfShard, ShardQueue},
     },
-    types::{id::ShardId, record::Kept},
+    types::{id::ShardId, record::RetainedRecord},
     util::{atomics::AtomicBool, mutex::lock},
 };
 
@@ -37,7 +37,7 @@ use crate::{
 pub(crate) struct Nacked {
     pub(crate) ticket: Ticket,
     pub(crate) shard: ShardId,
-    pub(crate) record: Kept,
+    pub(crate) record: RetainedRecord,
     /// How often the record was delivered.
     pub(crate) attempts: u32,
     pub(crate) history: Option<FailureHistory>,
@@ -122,7 +122,7 @@ enum Rank {
     CheckpointLost,
     ShardGone,
     OtherLoss,
-    Lasting(Option<Work>),
+    Lasting(Option<SubscriptionWork>),
     /// The newest error of this rank stays. In all other ranks, the first error stays.
     Passing,
 }
@@ -132,7 +132,7 @@ impl Rank {
         match error {
             KinesisError::CheckpointLost { .. } => Self::CheckpointLost,
             KinesisError::ShardGone { .. } => Self::ShardGone,
-            KinesisError::Lasting { source, .. } => Self::Lasting(source.interrupts().map(|(work, _)| work)),
+            KinesisError::Lasting { source, .. } => Self::Lasting(source.interrupted_work().map(|(work, _)| work)),
             other if other.class() == ErrorClass::Loss => Self::OtherLoss,
             _ => Self::Passing,
         }

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    error::chain::Chain,
+    error::chain::ErrorChain,
     kinesis::{Described, Service},
     state::page::Page,
     wire::hash_keys::HashKeys,
@@ -112,7 +112,7 @@ impl Distribution {
                 self.note(stream, &described);
                 return true;
             }
-            Ok(Err(failure)) => Chain(&failure).to_string(),
+            Ok(Err(failure)) => ErrorChain(&failure).to_string(),
             Err(_) => format!("no answer within {LIMIT:?}"),
         };
         self.first_failure.call_once(|| {

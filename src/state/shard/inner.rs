@@ -26,8 +26,8 @@ use crate::{
         },
         watchdog::{calls::CallCounts, watch::ShardWatch},
     },
-    types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId, sink_position::Order},
-    util::{clock::BothClocks, mutex::lock},
+    types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId, sink_position::PositionOrder},
+    util::{clock::DualInstant, mutex::lock},
     wire::hash_keys::HashKeys,
 };
 
@@ -105,7 +105,7 @@ pub(super) struct Inquiry {
     /// The highest epoch that the sink is known to hold. 0 if it was not asked.
     pub(super) epoch: u64,
     /// The stamp of the sink's position at the end of the shard, for a lease store that keeps no marks.
-    pub(super) end_stamp: Option<Order>,
+    pub(super) end_stamp: Option<PositionOrder>,
     /// Nobody knows whether the records from before this time are owed to the sink.
     pub(super) in_doubt_until: Option<i64>,
     /// Ancestors that the coordinator has to open again, each with the epoch of its row.
@@ -213,7 +213,7 @@ impl Shard {
     /// once. `now` was read just before.
     pub(super) fn notice_suspension(&self, inner: &mut ShardInner, now: Instant) {
         let Some(term) = &mut inner.term else { return };
-        if term.notice_suspension(BothClocks::at(now)) {
+        if term.notice_suspension(DualInstant::at(now)) {
             self.context.wakeups.wake_renewer(&self.id);
         }
     }

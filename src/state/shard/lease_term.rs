@@ -47,8 +47,8 @@ use crate::{
             store_op::{StoreOp, StoredProgress},
         },
     },
-    types::sink_position::{Order, SinkPosition},
-    util::{backoff::doubled, clock::BothClocks, watched::Watched},
+    types::sink_position::{PositionOrder, SinkPosition},
+    util::{backoff::exponential_backoff, clock::DualInstant, watched::Watched},
 };
 
 mod checkpointer;
@@ -112,7 +112,7 @@ pub(crate) struct LeaseTerm {
     /// The host was suspended since the call under way was sent.
     suspended_in_call: bool,
     /// When the term last checked whether the host was suspended.
-    clocks: BothClocks,
+    clocks: DualInstant,
 }
 
 impl LeaseTerm {
@@ -142,7 +142,7 @@ impl LeaseTerm {
             retry: None,
             is_busy: false,
             suspended_in_call: false,
-            clocks: BothClocks::now(),
+            clocks: DualInstant::now(),
         }
     }
 
@@ -181,7 +181,7 @@ impl LeaseTerm {
     /// Counts the time for which the host was suspended since the last check: other instances have seen it pass (E3).
     /// Returns whether there was any.
     #[inline]
-    pub(crate) fn notice_suspension(&mut self, clocks: BothClocks) -> bool {
+    pub(crate) fn notice_suspension(&mut self, clocks: DualInstant) -> bool {
         let gap = clocks.suspended_since(mem::replace(&mut self.clocks, clocks));
         if gap.is_zero() {
             return false;
@@ -246,7 +246,7 @@ impl LeaseTerm {
     /// See [`Checkpointer::found_first`].
     pub(crate) fn found_first(&mut self, first: Checkpoint) {
         self.checkpointer.found_first(first);
-        self.progress.change(|progress| progress.has_begun = self.checkpointer.has_begun());
+        self.progress.modify(|progress| progress.has_begun = self.checkpointer.has_begun());
     }
 
     /// Asks for this place to be stored instead of a position that is lost, and of each record read before.
@@ -260,7 +260,7 @@ impl LeaseTerm {
             self.discard_acks(AfterDiscard::Continue);
         }
         self.checkpointer.begin_at(place, self.read(tracker));
-        self.progress.change(|progress| progress.has_begun = self.checkpointer.has_begun());
+        self.progress.modify(|progress| progress.has_begun = self.checkpointer.has_begun());
     }
 
     /// The ticket of the next record that is read.
@@ -293,11 +293,11 @@ impl LeaseTerm {
         }
         self.sink.is_tentative = false;
         self.checkpointer.owe_marks();
-        self.progress.change(|progress| progress.has_begun = false);
+        self.progress.modify(|progress| progress.has_begun = false);
     }
 
     /// Notes that the sink has this position.
-    pub(crate) fn sink_has(&mut self, position: Order, now: Instant) {
+    pub(crate) fn sink_has(&mut self, position: PositionOrder, now: Instant) {
         self.checkpointer.sink_has(position);
         self.sink.committed(position, now);
     }
@@ -309,8 +309,8 @@ impl LeaseTerm {
             return None;
         }
         self.sink.sent();
-        let front = settled.front.zip(tracker.watermark()).map(|(Order { epoch, delivery }, mark)| {
-            SinkPosition::of_delivery(self.held.key.shard.clone(), epoch, delivery, mark.number.clone())
+        let front = settled.front.zip(tracker.watermark()).map(|(PositionOrder { epoch, delivery }, mark)| {
+            SinkPosition::for_delivery(self.held.key.shard.clone(), epoch, delivery, mark.number.clone())
         });
         let (epoch, known, created) = (self.held.epoch, self.sink.holds(), self.created);
         Some(Note { epoch, known, front, began: None, is_end: settled.is_drained, created })
@@ -340,8 +340,8 @@ impl LeaseTerm {
         self.sink.written(self.order(ticket));
     }
 
-    fn order(&self, ticket: Ticket) -> Order {
-        Order { epoch: self.held.epoch, delivery: ticket.ordinal() }
+    fn order(&self, ticket: Ticket) -> PositionOrder {
+        PositionOrder { epoch: self.held.epoch, delivery: ticket.ordinal() }
     }
 
     /// Asks for a checkpoint at once that covers every record below this offset.
@@ -488,7 +488,7 @@ impl LeaseTerm {
         let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
         let marks = if settings.sink_decides() {
             // An empty front serves only a sink that has no position yet.
-            let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == Order::NONE);
+            let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == PositionOrder::NONE);
             Marks { quiet_until, stopped_at, front, empty_front, moved, began: *began, is_tentative: *is_tentative }
         } else {
             let began = if keeps_acks { None } else { self.first_start };
@@ -547,7 +547,7 @@ impl LeaseTerm {
         if is_current && *checkpoint == Checkpoint::ShardEnd {
             self.reading = Reading::EndStored;
         }
-        self.progress.change(|progress| {
+        self.progress.modify(|progress| {
             progress.has_begun = self.checkpointer.has_begun();
             progress.upto = self.checkpointer.stored();
             progress.error = None;
@@ -561,9 +561,9 @@ impl LeaseTerm {
         let failures = self.retry.as_ref().map_or(0, |retry| retry.failures).saturating_add(1);
         let saves = matches!(store_op, StoreOp::Save(..));
         let longest = if error.kind() == StoreErrorKind::UnreadableRow { lease_ttl } else { LONGEST_RETRY };
-        self.retry = Some(Retry { at: now + doubled(FIRST_RETRY, longest, failures), failures, saves });
+        self.retry = Some(Retry { at: now + exponential_backoff(FIRST_RETRY, longest, failures), failures, saves });
         if saves {
-            self.progress.change(|progress| {
+            self.progress.modify(|progress| {
                 progress.failures += 1;
                 progress.error = Some(error.clone());
             });

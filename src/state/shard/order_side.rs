@@ -140,6 +140,6 @@ impl Shard {
 
     /// The position of a record of this shard.
     pub(crate) fn position(&self, epoch: u64, (ticket, number): Place) -> SinkPosition {
-        SinkPosition::of_delivery(self.id.clone(), epoch, ticket.ordinal(), number)
+        SinkPosition::for_delivery(self.id.clone(), epoch, ticket.ordinal(), number)
     }
 }

@@ -180,7 +180,7 @@ impl Shard {
     /// Reports that the sink has not answered, and that the shard waits for it.
     pub(crate) fn sink_failed(&self, epoch: u64, failures: u32, source: SinkError) {
         // Only an error of this type says what can end it.
-        let needs_person = source.downcast_ref().is_some_and(StoreError::needs_person);
+        let needs_person = source.downcast_ref().is_some_and(StoreError::may_need_operator);
         let error = self.resume_error(epoch, failures, source);
         self.context.log_error("the sink did not say where to resume", &error);
         self.report(error.clone());

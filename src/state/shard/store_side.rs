@@ -275,7 +275,7 @@ impl Shard {
 
     /// Records a failed write to the lease row for the statistics.
     pub(super) fn record_write_failure(&self, error: &KinesisError) {
-        let Some((_, recovery)) = error.interrupts() else { return };
+        let Some((_, recovery)) = error.interrupted_work() else { return };
         self.write(|inner| {
             let failure = LeaseWriteFailure::new(inner.write_failure.as_ref(), error.clone(), recovery, Instant::now());
             inner.write_failure = Some(failure);

@@ -8,7 +8,7 @@ use crate::{
         inner::{ServiceStatus, Shard},
         lease_term::{LeaseTerm, reading_state::TermView},
     },
-    types::sink_position::Order,
+    types::sink_position::PositionOrder,
     wire::hash_keys::HashKeys,
 };
 
@@ -21,7 +21,7 @@ pub(crate) struct ShardView {
     gave_up: bool,
     ended_here: bool,
     sink_epoch: u64,
-    end_stamp: Option<Order>,
+    end_stamp: Option<PositionOrder>,
 }
 
 impl Shard {
@@ -92,7 +92,7 @@ impl ShardView {
     }
 
     /// The stamp of the position that the sink had when this subscription finished the shard.
-    pub(crate) fn end_stamp(&self) -> Option<Order> {
+    pub(crate) fn end_stamp(&self) -> Option<PositionOrder> {
         self.end_stamp
     }
 

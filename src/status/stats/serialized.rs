@@ -7,7 +7,7 @@ use std::{fmt::Display, time::Duration};
 use serde::{Serialize, Serializer, ser::SerializeStruct};
 
 use crate::{
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     status::{
         health::Health,
         stats::{ShardState, SubscriptionState},
@@ -27,7 +27,7 @@ pub(super) fn some_time<S: Serializer>(time: &Option<std::time::SystemTime>, ser
 }
 
 pub(super) fn error<S: Serializer>(error: &KinesisError, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(&Chain(error))
+    serializer.collect_str(&ErrorChain(error))
 }
 
 pub(super) fn aged<T: Display, S: Serializer>(value: &Option<(T, Duration)>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -39,7 +39,7 @@ pub(super) fn aged_error<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let aged =
-        |(error, age): &(KinesisError, Duration)| Aged { value: Chain(error).to_string(), age: age.as_secs_f64() };
+        |(error, age): &(KinesisError, Duration)| Aged { value: ErrorChain(error).to_string(), age: age.as_secs_f64() };
     error.as_ref().map(aged).serialize(serializer)
 }
 

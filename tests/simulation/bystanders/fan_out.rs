@@ -9,7 +9,7 @@ use tokio::{select, time::sleep};
 use crate::{
     Delivery, DeliveryStreamExt, FanOut, Subscription, TryChunkStreamExt,
     simulation::model::harness::{Harness, horizon, millis},
-    util::{clock::millis_of, mutex::lock},
+    util::{clock::to_unix_millis, mutex::lock},
 };
 
 const QUIET: [&str; 4] = ["w", "x", "y", "z"];
@@ -42,7 +42,7 @@ impl Scene {
 
     fn note_written(&self, record: &Delivery) {
         if QUIET.contains(&record.shard().as_str()) {
-            lock(&self.latencies).push(self.harness.kinesis.millis() - millis_of(record.arrived_at().unwrap()));
+            lock(&self.latencies).push(self.harness.kinesis.millis() - to_unix_millis(record.arrived_at().unwrap()));
         }
     }
 

@@ -18,7 +18,7 @@ use crate::{
         harness::{Harness, millis},
         kinesis::EPOCH,
     },
-    util::{clock::millis_of, mutex::lock},
+    util::{clock::to_unix_millis, mutex::lock},
 };
 
 pub(super) const FAILURE: &str = "the service is busy";
@@ -33,7 +33,7 @@ pub(super) struct Row {
 impl Row {
     pub(super) fn of(delivery: &Delivery) -> Self {
         let shard = delivery.shard().as_str().trim_end_matches('-').parse().unwrap();
-        let arrived_at = millis_of(delivery.arrived_at().unwrap()) - EPOCH;
+        let arrived_at = to_unix_millis(delivery.arrived_at().unwrap()) - EPOCH;
         Self { shard, arrived_at: arrived_at.try_into().unwrap() }
     }
 }

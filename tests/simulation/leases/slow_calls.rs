@@ -3,7 +3,7 @@
 use tokio::time::{Duration, sleep};
 
 use crate::{
-    error::{KinesisError, chain::Chain},
+    error::{KinesisError, chain::ErrorChain},
     simulation::model::{
         harness::{Harness, error, horizon, item, name, seconds},
         script::{Fault, Rule},
@@ -23,7 +23,7 @@ async fn records(subscription: &mut Subscription, count: usize) -> (Vec<String>,
                 record.ack();
             }
             Err(error @ (KinesisError::Store { .. } | KinesisError::List { .. })) => {
-                errors.push(Chain(&error).to_string());
+                errors.push(ErrorChain(&error).to_string());
             }
             Err(error) => panic!("{error}"),
         }
@@ -94,7 +94,7 @@ async fn a_listing_without_an_end_is_an_error_of_that_listing() {
     let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let error = error(&mut subscription).await;
     assert_eq!(
-        Chain(&error).to_string(),
+        ErrorChain(&error).to_string(),
         "stream s: the shards could not be listed; the library retries: kinesis:ListShards failed: the listing has no \
          end: it returned the same token twice in a row"
     );

@@ -4,7 +4,7 @@ use futures::StreamExt;
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
-    error::{ErrorClass, KinesisError, chain::Chain},
+    error::{ErrorClass, KinesisError, chain::ErrorChain},
     lease::MemoryLeaseStore,
     position::KinesisPosition,
     simulation::model::{
@@ -43,7 +43,7 @@ async fn a_spoilt_row_holds_back_its_own_shard_and_children_alone() {
         let told = error(&mut subscription).await;
         assert_eq!(told.class(), ErrorClass::Transient);
         assert_eq!(
-            Chain(&told).to_string(),
+            ErrorChain(&told).to_string(),
             "stream s, shard a: the lease store failed while reading the row of the lease: table \"t\", row \"test/s/a\": \
              leaseCounter is malformed"
         );

@@ -5,7 +5,7 @@ use tokio::time::sleep;
 use crate::{
     error::{
         ErrorClass, KinesisError,
-        chain::Chain,
+        chain::ErrorChain,
         service::{FailureKind, StoreError, StoreErrorKind},
     },
     kinesis::StreamStatus,
@@ -111,7 +111,7 @@ async fn a_lease_store_that_cannot_work_fails_the_start() {
         let error = refusal(&me).await;
         assert!(matches!(&error, KinesisError::Store { action: doing, .. } if *doing == action), "{error}");
         assert_eq!((error.class(), harness.millis()), (ErrorClass::Fatal, 0), "{error}");
-        assert!(Chain(&error).to_string().ends_with("AccessDeniedException"), "{}", Chain(&error));
+        assert!(ErrorChain(&error).to_string().ends_with("AccessDeniedException"), "{}", ErrorChain(&error));
         // Nothing of it stays: the next attempt succeeds at once.
         me.table.script.heal();
         assert!(me.subscribe(latest()).await.close().await.is_clean());

@@ -89,7 +89,7 @@ impl ScriptedService {
             answer.map_err(|kind| {
                 let failure = ServiceFailure::new(op, kind, format!("{kind:?}"));
                 let is_lost = kind == FailureKind::Unreachable && self.loses_connections.load(Ordering::Relaxed);
-                if is_lost { failure.on_a_lost_connection() } else { failure }
+                if is_lost { failure.with_lost_connection() } else { failure }
             })
         };
         answer.boxed()

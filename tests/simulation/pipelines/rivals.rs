@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     KinesisError, Subscription,
-    error::chain::Chain,
+    error::chain::ErrorChain,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, range, seconds},
         sinks::database::produce,
@@ -64,7 +64,7 @@ async fn a_rival_that_stays_is_reported_also_on_a_quiet_stream() {
                 (ended, ..) = select_all(programs) => ended,
                 () = produce(&harness, "a", usize::MAX, seconds(gap)) => Ok(()),
             };
-            assert!(ended.is_err_and(|error| Chain(&error).to_string().contains("`consumer`")), "{gap} s, {kind}");
+            assert!(ended.is_err_and(|error| ErrorChain(&error).to_string().contains("`consumer`")), "{gap} s, {kind}");
         }
     }
 }

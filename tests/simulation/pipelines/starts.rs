@@ -13,7 +13,7 @@ use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, t
 use super::targets::{Target, forgetting, plain};
 use crate::{
     Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, SinkPosition, Subscription,
-    error::chain::Chain,
+    error::chain::ErrorChain,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, latest, millis, range, seconds},
@@ -396,7 +396,7 @@ async fn two_programs_that_share_a_position_are_told_to_name_their_consumers() {
             (ended, ..) = select_all(programs) => ended,
             () = produce(&one, "a", 3_000, seconds(1)) => Ok(()),
         };
-        let error = Chain(&ended.unwrap_err()).to_string();
+        let error = ErrorChain(&ended.unwrap_err()).to_string();
         assert!(error.contains("`consumer`"), "{kind}: {error}");
         assert!(!logs.with("another program writes the same positions").is_empty(), "{kind}");
     }

@@ -8,7 +8,7 @@ use super::{assert_in_order, cause, records, result_texts, send, sink, to};
 use crate::simulation::model::put_service::{Outcome, PutService};
 
 use crate::{
-    error::{chain::Chain, service::FailureKind},
+    error::{chain::ErrorChain, service::FailureKind},
     publishing::record::Outgoing,
     simulation::model::harness::{CapturedLogs, seconds},
 };
@@ -141,7 +141,11 @@ async fn a_record_fails_once_its_time_or_its_attempts_are_used_up() {
     assert!((10_000..=10_020).contains(&waited), "{waited}");
     let error = results[0].clone().unwrap_err();
     assert_eq!(error.record(), &Outgoing::new("a", "0"));
-    assert!(Chain(&error).to_string().contains("s: kinesis:PutRecords failed: Unreachable"), "{}", Chain(&error));
+    assert!(
+        ErrorChain(&error).to_string().contains("s: kinesis:PutRecords failed: Unreachable"),
+        "{}",
+        ErrorChain(&error)
+    );
     assert!(results[1].clone().unwrap_err().cause().to_string().contains("in 0 attempts and 10"), "{results:?}");
 
     let put_service = out_of_reach();

@@ -10,7 +10,7 @@ use kinesis_stream_seeds::Rng;
 use crate::{
     adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt},
     delivery::Delivery,
-    error::{ErrorClass, KinesisError, chain::Chain},
+    error::{ErrorClass, KinesisError, chain::ErrorChain},
     simulation::{
         model::{
             harness::{millis, seconds},
@@ -183,7 +183,7 @@ fn check(oracle: &mut Oracle, error: &KinesisError) {
     // Chance may deny every call of a kind for longer than the patience of the subscription.
     let passes = matches!(error.class(), ErrorClass::Transient | ErrorClass::Loss | ErrorClass::Lasting);
     if gone || !passes && !twin {
-        oracle.violation(Chain(error).to_string());
+        oracle.violation(ErrorChain(error).to_string());
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::time::{Duration, sleep};
 
 use crate::{
     ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream,
-    error::{chain::Chain, service::FailureKind},
+    error::{chain::ErrorChain, service::FailureKind},
     position::Origin,
     reading::consumer,
     simulation::model::{
@@ -249,7 +249,7 @@ async fn subscriptions_that_fail_or_end_before_their_first_event_are_told() {
             None => harness.kinesis.end_subscriptions_at_once(),
         }
         let mut subscription = instance.subscribe(pushed(horizon())).await;
-        let told = Chain(&error(&mut subscription).await).to_string();
+        let told = ErrorChain(&error(&mut subscription).await).to_string();
         assert!(told.contains(text), "{told}");
         assert!(harness.millis() < 20_000, "{text} after {} ms", harness.millis());
     }
@@ -268,7 +268,7 @@ async fn one_takeover_is_silent_and_the_next_ones_are_errors_and_none_loses_a_re
     harness.kinesis.put("a", 1);
     let told = error(&mut subscription).await;
     assert_eq!(told.class(), ErrorClass::Transient);
-    assert!(Chain(&told).to_string().contains("NotReady"), "{}", Chain(&told));
+    assert!(ErrorChain(&told).to_string().contains("NotReady"), "{}", ErrorChain(&told));
     assert_eq!(acked(&mut subscription, seconds(14)).await, ["a1"]);
 }
 
@@ -297,7 +297,7 @@ async fn a_consumer_that_cannot_be_registered_again_is_an_error() {
     sleep(seconds(6)).await;
     instance.service.fail(Rule::on(ServiceOp::RegisterStreamConsumer).always(), FailureKind::Throttled);
     harness.kinesis.deregister_consumer("alerts").unwrap();
-    let told = Chain(&error(&mut subscription).await).to_string();
+    let told = ErrorChain(&error(&mut subscription).await).to_string();
     assert!(told.contains("RegisterStreamConsumer failed"), "{told}");
 }
 
@@ -312,7 +312,7 @@ async fn a_consumer_that_is_gone_by_its_arn_is_an_error_or_ends_fan_out_if_that_
     sleep(seconds(6)).await;
     harness.kinesis.deregister_consumer("alerts").unwrap();
     harness.kinesis.put("a", 1);
-    let told = Chain(&error(&mut subscription).await).to_string();
+    let told = ErrorChain(&error(&mut subscription).await).to_string();
     assert!(told.contains("the stream has no consumer with this ARN"), "{told}");
     drop(subscription);
 

@@ -20,7 +20,7 @@ use crate::{
     types::{
         commit::Commit,
         extended_sequence_number::ExtendedSequenceNumber,
-        record::{Headers, Kept},
+        record::{Headers, RetainedRecord},
     },
 };
 
@@ -136,7 +136,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
         else {
             panic!("there is room")
         };
-        let record = Kept {
+        let record = RetainedRecord {
             payload: "a0".into(),
             headers: Headers::default(),
             partition_key: None,

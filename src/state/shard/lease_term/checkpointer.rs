@@ -6,7 +6,7 @@
 use crate::{
     position::{Checkpoint, marks::Move},
     state::progress::tracker::Watermark,
-    types::sink_position::Order,
+    types::sink_position::PositionOrder,
 };
 
 /// A checkpoint that says where reading begins, and not what was settled.
@@ -87,7 +87,7 @@ impl Checkpointer {
     }
 
     /// Notes that the sink has this position. A move before it must not outrank a sink that is restored later.
-    pub(super) fn sink_has(&mut self, position: Order) {
+    pub(super) fn sink_has(&mut self, position: PositionOrder) {
         self.moved.take_if(|moved| moved.from <= position);
     }
 
@@ -96,7 +96,7 @@ impl Checkpointer {
     pub(super) fn outrank(&mut self, epoch: u64) {
         let row = self.beginning.as_ref().map(|beginning| &beginning.checkpoint);
         if let Some(moved) = self.moved.take_if(|moved| row.is_some_and(|row| moved.is_fresh(row))) {
-            self.owe_move(Move { from: Order::first_of(epoch.saturating_add(1)), ..moved });
+            self.owe_move(Move { from: PositionOrder::first_in_epoch(epoch.saturating_add(1)), ..moved });
         }
     }
 
@@ -258,7 +258,7 @@ mod tests {
                     mark = Some(Watermark { upto, number: ExtendedSequenceNumber::new((upto - 1).to_string(), 0) });
                 }
                 "send" => checkpointer.sent(),
-                "move" => checkpointer.owe_move(Move { from: Order::first_of(2), place: after(9) }),
+                "move" => checkpointer.owe_move(Move { from: PositionOrder::first_in_epoch(2), place: after(9) }),
                 "late" => checkpointer.saved(&after(9), None),
                 "store" => {
                     let (checkpoint, upto) = checkpointer.owed(mark.as_ref()).unwrap();

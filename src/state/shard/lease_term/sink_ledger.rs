@@ -9,13 +9,13 @@ use tokio::time::Instant;
 use crate::{
     config::timing::{FRONT_INTERVAL, LETTER_FRONT_INTERVAL, LETTER_FRONT_WAIT, SINK_RETRY_PAUSES},
     position::{Checkpoint, marks::Marks, sink::progress::Progress},
-    types::sink_position::Order,
-    util::backoff::doubled,
+    types::sink_position::PositionOrder,
+    util::backoff::exponential_backoff,
 };
 
 /// The front of a row whose sink has records beyond the checkpoint, or has lost those before it. No position has this
 /// stamp, so the mark says only that a sink has written.
-const HAS_WRITTEN: Order = Order::first_of(u64::MAX);
+const HAS_WRITTEN: PositionOrder = PositionOrder::first_in_epoch(u64::MAX);
 
 /// The state of the notes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ enum Notes {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settled {
     /// The last record of the settled run, if the sink takes notes.
-    pub(super) front: Option<Order>,
+    pub(super) front: Option<PositionOrder>,
     /// The shard has ended, and all its records are settled.
     pub(super) is_drained: bool,
     /// The lease is released next.
@@ -45,15 +45,15 @@ pub(super) struct Settled {
 #[derive(Debug, Default)]
 pub(crate) struct SinkLedger {
     /// The sink has held this position.
-    holds: Order,
+    holds: PositionOrder,
     /// The stamp of the position with which the sink has every acknowledged record.
-    needs: Option<Order>,
+    needs: Option<PositionOrder>,
     /// The last record that became a dead letter.
-    letter: Option<Order>,
+    letter: Option<PositionOrder>,
     /// The checkpoint of the row is not where reading began, until a record is settled.
     is_row_foreign: bool,
     /// The front of the row at its take.
-    taken_front: Option<Order>,
+    taken_front: Option<PositionOrder>,
     /// See [`Marks::empty_front`].
     pub(super) empty_front: Option<Checkpoint>,
     /// See [`Marks::began`].
@@ -86,25 +86,26 @@ impl SinkLedger {
     }
 
     /// Notes that reading begins where a sink with this stamp lacks nothing.
-    pub(super) fn resumed(&mut self, stamp: Order, is_row_foreign: bool) {
+    pub(super) fn resumed(&mut self, stamp: PositionOrder, is_row_foreign: bool) {
         (self.needs, self.is_row_foreign, self.is_tentative) = (Some(stamp), is_row_foreign, false);
     }
 
     /// Notes a seek or a forced start. The sink is owed nothing before this place.
     pub(crate) fn moved_to(&mut self, place: &Checkpoint) {
-        (self.needs, self.is_row_foreign, self.has_end) = ((!place.is_end()).then_some(Order::NONE), false, false);
+        (self.needs, self.is_row_foreign, self.has_end) =
+            ((!place.is_end()).then_some(PositionOrder::NONE), false, false);
         (self.began, self.is_tentative) = (self.began.and(place.time()), false);
         self.empty_front = None;
     }
 
     /// Notes that a record was acknowledged, and not skipped.
     #[inline]
-    pub(super) fn written(&mut self, record: Order) {
+    pub(super) fn written(&mut self, record: PositionOrder) {
         self.needs = self.needs.max(Some(record));
     }
 
     /// Notes that a record became a dead letter.
-    pub(super) fn letter_written(&mut self, record: Order) {
+    pub(super) fn letter_written(&mut self, record: PositionOrder) {
         self.letter = self.letter.max(Some(record));
     }
 
@@ -119,7 +120,7 @@ impl SinkLedger {
     }
 
     /// Notes that the sink has stored this position.
-    pub(super) fn committed(&mut self, position: Order, now: Instant) {
+    pub(super) fn committed(&mut self, position: PositionOrder, now: Instant) {
         self.written(position);
         if self.holds < position {
             self.holds = position;
@@ -129,7 +130,7 @@ impl SinkLedger {
         }
     }
 
-    pub(super) fn holds(&self) -> Order {
+    pub(super) fn holds(&self) -> PositionOrder {
         self.holds
     }
 
@@ -139,12 +140,14 @@ impl SinkLedger {
 
     /// See [`Marks::front`]. The checkpoint covers the records before `next`, of which `is_first` says that there is
     /// none in this generation.
-    pub(super) fn front(&self, checkpoint: &Checkpoint, next: Order, is_first: bool) -> Option<Order> {
+    pub(super) fn front(&self, checkpoint: &Checkpoint, next: PositionOrder, is_first: bool) -> Option<PositionOrder> {
         match self.needs? {
             needs if checkpoint.is_end() => Some(needs),
-            _ if is_first && self.is_row_foreign => (self.taken_front > Some(Order::NONE)).then_some(HAS_WRITTEN),
+            _ if is_first && self.is_row_foreign => {
+                (self.taken_front > Some(PositionOrder::NONE)).then_some(HAS_WRITTEN)
+            }
             needs if needs < next => Some(needs),
-            Order::NONE => None,
+            PositionOrder::NONE => None,
             _ => Some(HAS_WRITTEN),
         }
     }
@@ -156,7 +159,7 @@ impl SinkLedger {
         let due_at = match (settled.is_drained, self.failures) {
             (true, _) if self.has_end => return false,
             (true, 0) => now,
-            (true, failures) => at + doubled(first, longest, failures),
+            (true, failures) => at + exponential_backoff(first, longest, failures),
             (false, _) if settled.front <= Some(self.holds) => return false,
             (false, 0) if self.is_before_letter() => at + LETTER_FRONT_INTERVAL,
             (false, _) => at + FRONT_INTERVAL,
@@ -197,7 +200,7 @@ mod tests {
     // Z1
     #[test]
     fn a_front_is_due_once_a_minute_and_before_the_release_and_an_end_at_once() {
-        let (start, order) = (Instant::now(), |delivery| Order { epoch: 1, delivery });
+        let (start, order) = (Instant::now(), |delivery| PositionOrder { epoch: 1, delivery });
         // The front, whether it is the end, whether the release follows, failed notes, and the first second it is due.
         let table = [
             (None, false, true, 0, None),
@@ -223,17 +226,17 @@ mod tests {
     // Z1
     #[test]
     fn a_checkpoint_that_lies_before_a_written_record_is_no_front() {
-        let (mut ledger, order) = (SinkLedger::default(), |delivery| Order { epoch: 1, delivery });
+        let (mut ledger, order) = (SinkLedger::default(), |delivery| PositionOrder { epoch: 1, delivery });
         let checkpoint = Checkpoint::parse("after 9").unwrap();
         ledger.written(order(5));
         assert_eq!(
             [5, 6].map(|next| ledger.front(&checkpoint, order(next), false)),
             [Some(HAS_WRITTEN), Some(order(5))]
         );
-        ledger.resumed(Order::NONE, true);
+        ledger.resumed(PositionOrder::NONE, true);
         assert_eq!(
             [true, false].map(|is_first| ledger.front(&checkpoint, order(1), is_first)),
-            [None, Some(Order::NONE)]
+            [None, Some(PositionOrder::NONE)]
         );
     }
 }

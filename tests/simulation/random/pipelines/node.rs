@@ -35,7 +35,7 @@ use crate::{
     Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription, SubscriptionState,
     archive::Archive,
     database::sink::DatabaseSink,
-    error::chain::Chain,
+    error::chain::ErrorChain,
     kinesis::Service,
     lease::LeaseStore,
     simulation::model::{
@@ -294,7 +294,7 @@ impl Program {
             plan.has(Setting::Bounded) && (is_handled || matches!(plan.sink, Sink::Archive(_) | Sink::Transactions(_)));
         match result {
             Err(error @ KinesisError::Invalid { .. }) if !is_backfill && !plan.explains(error) => {
-                self.world.oracle().violate(format!("error: {}", Chain(error)));
+                self.world.oracle().violate(format!("error: {}", ErrorChain(error)));
             }
             Err(error) => self.world.oracle().note(&format!("{} ends: {error}", self.owner)),
             Ok(()) if self.is_closing() => {}

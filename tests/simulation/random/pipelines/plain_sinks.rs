@@ -25,7 +25,7 @@ use crate::{
     TryChunkStreamExt, commit_all,
     simulation::model::{harness::millis, kinesis::EPOCH},
     testing,
-    util::{clock::millis_of, mutex::lock},
+    util::{clock::to_unix_millis, mutex::lock},
 };
 
 /// The length of a window, in milliseconds.
@@ -212,7 +212,7 @@ pub(super) async fn sets(
     stats: &[StatsHandle],
     by_watermark: bool,
 ) -> Result<(), KinesisError> {
-    let window = |time: SystemTime| millis_of(time) / WINDOW;
+    let window = |time: SystemTime| to_unix_millis(time) / WINDOW;
     let mut windows = Windows::new();
     let mut has_ended = false;
     while !has_ended {
@@ -251,7 +251,7 @@ pub(super) async fn sets(
 fn check_watermarks(world: &World, watermarks: &[Option<SystemTime>], windows: &Windows) {
     for (stream, until) in watermarks.iter().enumerate() {
         let Some(until) = until.filter(|_| world.plan.weather == Weather::Calm) else { continue };
-        let until = u64::try_from(millis_of(until) - EPOCH).unwrap_or_default();
+        let until = u64::try_from(to_unix_millis(until) - EPOCH).unwrap_or_default();
         let is_late = |(item, place): &(Item, Place)| {
             item.record.stream == stream
                 && *place == Place::Sink

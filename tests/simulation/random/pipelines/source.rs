@@ -24,7 +24,7 @@ use crate::{
     archive::Archive,
     config::timing::KEPT_ERROR_WAIT,
     database::sink::DatabaseSink,
-    error::chain::Chain,
+    error::chain::ErrorChain,
     simulation::model::{
         harness::{millis, seconds},
         kinesis::EPOCH,
@@ -228,7 +228,7 @@ impl Watch {
         }
         self.world.note_lost_rows(error);
         if error.class() != ErrorClass::Lasting && !self.world.plan.explains(error) {
-            self.world.oracle().violate(format!("error: {}", Chain(error)));
+            self.world.oracle().violate(format!("error: {}", ErrorChain(error)));
         }
         self.world.oracle().note(&format!("{} yields: {error}", self.owner));
         true

@@ -11,7 +11,7 @@ use crate::simulation::model::{
 
 use crate::{
     delivery::Delivery,
-    error::{ErrorClass, KinesisError, chain::Chain, service::FailureKind},
+    error::{ErrorClass, KinesisError, chain::ErrorChain, service::FailureKind},
     simulation::model::harness::{
         Harness, error, horizon, item, latest, millis, name, names, next, range, seconds, take, within,
     },
@@ -208,7 +208,7 @@ async fn expired_credentials_yield_errors_that_name_action_and_stream_and_lose_n
     while said.len() < 40 {
         match item(&mut subscription).await.unwrap() {
             Ok(delivery) => panic!("{delivery:?}"),
-            Err(error) => said.push((error.class(), Chain(&error).to_string())),
+            Err(error) => said.push((error.class(), ErrorChain(&error).to_string())),
         }
     }
     for (class, text) in said {

@@ -13,7 +13,7 @@ use crate::simulation::model::{
 use crate::{
     DeadLetter,
     delivery::Delivery,
-    error::{ErrorClass, KinesisError, chain::Chain, service::FailureKind},
+    error::{ErrorClass, KinesisError, chain::ErrorChain, service::FailureKind},
     simulation::model::harness::{Harness, error, horizon, item, name, next, seconds, take, within},
 };
 
@@ -125,7 +125,7 @@ async fn a_letter_that_is_too_large_names_its_record_and_one_that_is_refused_oth
         panic!("another error")
     };
     assert_eq!((record.sequence_number().as_str(), record.payload().len()), ("a0", 2));
-    assert_eq!(Chain(&source).to_string(), "kinesis:PutRecord failed: Rejected");
+    assert_eq!(ErrorChain(&source).to_string(), "kinesis:PutRecord failed: Rejected");
     sleep(seconds(2)).await;
     let written = harness.kinesis.written().remove(0);
     let letter = DeadLetter::parse(&written.key, written.data).unwrap();

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::stats;
 use crate::{
     DeadLetter, Delivery, ErrorClass, Health, KinesisError, KinesisStream, Stall, Subscription, TooOld,
-    error::chain::Chain,
+    error::chain::ErrorChain,
     simulation::model::harness::{Harness, error, horizon, item, millis, next, seconds, take, within},
     util::mutex::lock,
 };
@@ -103,7 +103,7 @@ async fn a_failing_function_is_retried_with_backoff_and_shows_in_the_health() {
     let (table, mut subscription) = Table::rejecting(&[Call::Fails; 7]).await;
     let failed = error(&mut subscription).await;
     assert_eq!(failed.class(), ErrorClass::Transient);
-    assert!(Chain(&failed).to_string().ends_with("the library retries: the table is locked"), "{failed:?}");
+    assert!(ErrorChain(&failed).to_string().ends_with("the library retries: the table is locked"), "{failed:?}");
     assert_eq!(table.checkpoint_after(70).await, "at a0");
     let Health::Stalled(Stall::Failing { error, .. }) = subscription.stats().health() else { panic!("no stall") };
     assert!(matches!(error, KinesisError::DeadLetterFunction { .. }), "{error}");
@@ -117,7 +117,7 @@ async fn a_failing_function_is_retried_with_backoff_and_shows_in_the_health() {
 async fn a_hanging_call_times_out_and_is_retried() {
     let (table, mut subscription) = Table::rejecting(&[Call::Hangs]).await;
     let failed = error(&mut subscription).await;
-    assert!(Chain(&failed).to_string().ends_with("it did not return within 30s"), "{failed:?}");
+    assert!(ErrorChain(&failed).to_string().ends_with("it did not return within 30s"), "{failed:?}");
     assert_eq!((&*table.checkpoint_after(3).await, table.seconds()), ("after a0", vec![0, 31]));
 }
 

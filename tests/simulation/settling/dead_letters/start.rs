@@ -9,7 +9,7 @@ use crate::simulation::model::{
 };
 
 use crate::{
-    error::{ErrorClass, KinesisError, chain::Chain, service::FailureKind},
+    error::{ErrorClass, KinesisError, chain::ErrorChain, service::FailureKind},
     simulation::model::harness::{CapturedLogs, Harness, Instance, next, seconds},
     subscription::{descriptor::KinesisStream, start},
 };
@@ -38,7 +38,7 @@ async fn a_missing_dead_letter_stream_fails_the_start_at_once_and_takes_no_lease
     let error = refusal(&me, with_attempts(1)).await;
     assert!(matches!(&error, KinesisError::DeadLetterStream { dead_letter, .. } if &**dead_letter == "dead"));
     assert_eq!(
-        Chain(&error).to_string(),
+        ErrorChain(&error).to_string(),
         "stream s: its dead-letter stream dead cannot be used; correct the name, create the stream, or set \
          dead_letter_if_missing: kinesis:DescribeStreamSummary failed: NotFound"
     );
