@@ -77,7 +77,7 @@ impl Store {
         match self {
             Self::Named(store) => Arc::clone(store),
             // A sink of the library holds the whole progress (Z1).
-            Self::Default(store, _) if settings.sink_takes_notes() => Arc::new(store.clone()),
+            Self::Default(store, _) if settings.sink_takes_position_updates() => Arc::new(store.clone()),
             Self::Default(store, warning) => {
                 warning.call_once(|| {
                     tracing::warn!(
@@ -321,7 +321,7 @@ impl KinesisBroker {
                 Some(limit) => config::with_call_timeout(config, limit),
                 None => config,
             };
-            let of_environment = || WireFormat::of_environment(|name| env::var(name).ok());
+            let of_environment = || WireFormat::from_env(|name| env::var(name).ok());
             let format = self.settings.wire_format.unwrap_or_else(of_environment);
             self.connection.opened_with.get_or_init(|| {
                 #[cfg(feature = "object-store-aws")]

@@ -38,7 +38,7 @@ use super::{
     order::resequencer::{Passed, Resequencer, Scope},
 };
 use crate::{
-    config::limits::{RECORDS_OF_A_READ, within},
+    config::limits::{MAX_READ_RECORDS, check_range},
     delivery::{
         Delivery,
         step::{Buffered, FlushRequests, MOST_WAITING, Notice, ShardHandle, Stage, StepInput, StepRole, poll_scope},
@@ -183,7 +183,7 @@ impl<S, T, E> Batches<S, T, E> {
         let reads = source.subscription().read_control();
         check(size)?;
         check_bound(size, reads.max_in_flight())?;
-        reads.set_limit(u32::try_from(size).unwrap_or(RECORDS_OF_A_READ));
+        reads.set_limit(u32::try_from(size).unwrap_or(MAX_READ_RECORDS));
         Ok(Self::new(source, size, grouping, Some(reads)))
     }
 
@@ -438,7 +438,7 @@ where
 
 /// Whether a batch can have this size: no read returns more records.
 fn check(size: usize) -> Result<(), KinesisError> {
-    within(WHAT, size, 1, RECORDS_OF_A_READ as usize)
+    check_range(WHAT, size, 1, MAX_READ_RECORDS as usize)
 }
 
 /// Whether a subscription with this `max_in_flight` can fill batches of this size (A5).

@@ -38,7 +38,7 @@ use self::{
 };
 use super::concurrent::{KeptItems, KeyedWork, key_order::QueueBy, waiting::BusyQueue};
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::{
         Delivery,
         step::{
@@ -68,7 +68,7 @@ impl<T> Drop for Attempt<T> {
 }
 
 /// What follows from a failed call, and why.
-type Failure = Box<(Meaning, Reason)>;
+type Failure = Box<(Meaning, NackReason)>;
 
 /// The end of one call.
 #[expect(missing_debug_implementations, reason = "no user gets one")]
@@ -131,12 +131,13 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     }
 }
 
-fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Meaning, Reason) {
+fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Meaning, NackReason) {
     (Meaning::Nack(Nack::Panicked), reason_of_panic(delivery, None, panic))
 }
 
-pub(super) fn too_slow(limit: Duration) -> (Meaning, Reason) {
-    let reason = Reason::because(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
+pub(super) fn too_slow(limit: Duration) -> (Meaning, NackReason) {
+    let reason =
+        NackReason::from_message(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
     (Meaning::Nack(Nack::TimedOut), reason)
 }
 
@@ -295,7 +296,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         &mut self,
         delivery: Delivery<T>,
         earlier: Option<Box<EarlierCalls>>,
-        (meaning, reason): (Meaning, Reason),
+        (meaning, reason): (Meaning, NackReason),
         queue: BusyQueue,
     ) {
         let earlier = earlier.map_or_else(EarlierCalls::default, |earlier| *earlier);
@@ -312,7 +313,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         &mut self,
         mut delivery: Delivery<T>,
         before: Option<BeforeRetries>,
-        (mut nack, reason): (Nack, Reason),
+        (mut nack, reason): (Nack, NackReason),
         queue: BusyQueue,
     ) {
         if self.work.input.role == StepRole::Handles {

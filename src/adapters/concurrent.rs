@@ -34,7 +34,7 @@ use self::{
 };
 use super::order::resequencer::Resequencer;
 use crate::{
-    config::timing::LONGEST_RECHECK,
+    config::timing::MAX_RECHECK_INTERVAL,
     delivery::{
         Delivery,
         step::{
@@ -391,7 +391,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// Ready once it has checked on those waits.
     #[cold]
     fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + LONGEST_RECHECK);
+        let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + MAX_RECHECK_INTERVAL);
         ready!(self.timer.poll(at, cx));
         self.recheck_at = None;
         self.slots.resume();

@@ -25,7 +25,7 @@ use self::{
 use crate::{
     config::{
         position_sink::PositionSink,
-        timing::{FOLD_RECHECK, REPEATS_WITHIN},
+        timing::{FOLD_RECHECK, FOLD_REPEAT_WINDOW},
     },
     delivery::{
         Delivery,
@@ -136,7 +136,7 @@ impl<A> Folds<A> {
     /// Seals the folds that are due, closes those that are complete, and sets the time of the next check.
     fn recheck(&mut self, flush: Option<FlushRequests>, now: Instant) {
         let max_wait = self.limits.max_wait;
-        self.repeats.retain(|_, (at, _)| now - *at < REPEATS_WITHIN);
+        self.repeats.retain(|_, (at, _)| now - *at < FOLD_REPEAT_WINDOW);
         self.shards.retain(|(shard, _), folds| {
             folds.is_per_record &= self.repeats.contains_key(shard);
             let is_flushed = flush.is_some_and(|flush| flush.includes(&folds.shard));

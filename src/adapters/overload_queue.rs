@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
-use crate::{config::timing::LONGEST_RECHECK, delivery::step::OverloadPause};
+use crate::{config::timing::MAX_RECHECK_INTERVAL, delivery::step::OverloadPause};
 
 /// The end of a pause, and the number of its arrival.
 type DueKey = (Instant, u64);
@@ -38,7 +38,7 @@ impl<I> OverloadQueue<I> {
     pub(super) fn add(&mut self, item: I, pause: OverloadPause, now: Instant) {
         self.arrivals += 1;
         let key = (pause.until, self.arrivals);
-        self.recheck_at.get_or_insert(now + LONGEST_RECHECK);
+        self.recheck_at.get_or_insert(now + MAX_RECHECK_INTERVAL);
         self.turns.insert((pause.turn_at, key));
         self.waiting.insert(key, (item, pause.turn_at));
     }
@@ -68,7 +68,7 @@ impl<I> OverloadQueue<I> {
                 self.turns.remove(&(turn_at, key));
                 self.woken.push_back(item);
             }
-            self.recheck_at = (!self.waiting.is_empty()).then(|| now + LONGEST_RECHECK);
+            self.recheck_at = (!self.waiting.is_empty()).then(|| now + MAX_RECHECK_INTERVAL);
         }
         if let Some(item) = self.woken.pop_front() {
             return Some(item);

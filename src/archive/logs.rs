@@ -91,7 +91,7 @@ impl Logs {
     /// The claim under which a commit of this epoch is made.
     pub(super) async fn claim_for(&self, shard: &ShardHandle, epoch: u64) -> Result<Arc<Claim>, KinesisError> {
         // Records that do not outlive their subscription have nothing to resume from, so nobody has made the claim.
-        if let Some(stream) = self.stream.get().filter(|_| !shard.settings().sink_decides())
+        if let Some(stream) = self.stream.get().filter(|_| !shard.settings().resumes_from_sink())
             && self.held(shard.id()).is_none_or(|claim| claim.epoch != epoch)
         {
             let claim = self.claim(stream, shard.id(), epoch).await;

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, order::Resequence},
     archive::gate::Gate,
-    config::position_sink::{OwnSink, PositionSink},
+    config::position_sink::{BuiltInSink, PositionSink},
     delivery::{Delivery, step::ShardHandle},
     error::{KinesisError, chain::ErrorChain},
     position::resume::SinkKey,
@@ -41,13 +41,13 @@ pub struct Archive {
     logs: Logs,
     /// Another stream than the first that was given to `resume`.
     second_stream: Arc<OnceLock<Arc<str>>>,
-    sink: OwnSink,
+    sink: BuiltInSink,
 }
 
 impl Archive {
     /// An archive under `prefix`, which may be empty. The store must support [`object_store::PutMode::Create`].
     pub fn new(store: Arc<dyn ObjectStore>, prefix: impl Into<Path>) -> Self {
-        Self { logs: Logs::new(store, prefix.into()), second_stream: Arc::default(), sink: OwnSink::default() }
+        Self { logs: Logs::new(store, prefix.into()), second_stream: Arc::default(), sink: BuiltInSink::default() }
     }
 
     /// Gives the folders of an older prefix the names that a new one has. Call it before [`resume`](Self::resume).
@@ -153,7 +153,7 @@ impl Archive {
         // The items are dropped by now, so a bounded read that the user has cut off has ended.
         let read = source.and_then(|source| {
             let SinkKey { consumer, stream, .. } = source.sink_key();
-            self.sink.take(&[consumer, stream])
+            self.sink.take_bounded_read(&[consumer, stream])
         });
         let completion = self.sink.completion(Vec::from_iter(read));
         error.map_or(Ok(()), Err)?;
@@ -177,7 +177,7 @@ impl Archive {
         if source.as_ref().is_some_and(|source| source.shares_subscription(shard)) {
             return Ok(item);
         }
-        let is_resumed = matches!(&shard.settings().position_sink, PositionSink::Own(sink) if *sink == self.sink);
+        let is_resumed = matches!(&shard.settings().position_sink, PositionSink::BuiltIn(sink) if *sink == self.sink);
         let problem = if source.as_ref().is_some_and(|other| other.is_running() && shard.is_running()) {
             "they come from two subscriptions; give each its own archive and prefix"
         } else if is_resumed || shard.is_ephemeral() && self.logs.stream.get().is_some() {

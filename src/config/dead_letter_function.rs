@@ -6,22 +6,22 @@ use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 
 use crate::types::dead_letter::DeadLetter;
 
-type WriteError = Box<dyn Error + Send + Sync>;
-type Write = BoxFuture<'static, Result<(), WriteError>>;
+type DeadLetterWriteError = Box<dyn Error + Send + Sync>;
+type DeadLetterFuture = BoxFuture<'static, Result<(), DeadLetterWriteError>>;
 
 /// See the module. Two settings are equal if they share one function.
-pub(crate) struct DeadLetterFunction(AssertUnwindSafe<Arc<dyn Fn(DeadLetter) -> Write + Send + Sync>>);
+pub(crate) struct DeadLetterFunction(AssertUnwindSafe<Arc<dyn Fn(DeadLetter) -> DeadLetterFuture + Send + Sync>>);
 
 impl DeadLetterFunction {
     pub(crate) fn new<Fut, E>(write: impl Fn(DeadLetter) -> Fut + Send + Sync + 'static) -> Self
     where
         Fut: Future<Output = Result<(), E>> + Send + 'static,
-        E: Into<WriteError> + 'static,
+        E: Into<DeadLetterWriteError> + 'static,
     {
         Self(AssertUnwindSafe(Arc::new(move |letter| write(letter).map_err(Into::into).boxed())))
     }
 
-    pub(crate) fn call(&self, letter: DeadLetter) -> Write {
+    pub(crate) fn call(&self, letter: DeadLetter) -> DeadLetterFuture {
         (self.0.0)(letter)
     }
 }

@@ -69,7 +69,7 @@ impl FanOut {
     /// Refuses a name or an ARN that no consumer of this stream can have.
     pub(crate) fn check(&self, stream: &str) -> Result<(), KinesisError> {
         match &self.consumer {
-            FanOutConsumer::Named(name) => check_stream_name(name).map_err(|refused| match refused {
+            FanOutConsumer::Named(name) => check_stream_name(name).map_err(|error| match error {
                 KinesisError::Invalid { problem, .. } => KinesisError::invalid("fan_out", problem),
                 other => other,
             }),
@@ -96,9 +96,12 @@ impl fmt::Display for FanOutConsumer {
 
 /// Whether the ARN is that of a consumer of this stream.
 fn is_consumer_of(arn: &str, stream: &str) -> bool {
-    let Some((of, consumer)) = arn.split_once("/consumer/") else { return false };
-    let is_its_stream =
-        if is_arn(stream) { of == stream } else { StreamArn::parse(of).is_some_and(|of| of.name == stream) };
+    let Some((stream_arn, consumer)) = arn.split_once("/consumer/") else { return false };
+    let is_its_stream = if is_arn(stream) {
+        stream_arn == stream
+    } else {
+        StreamArn::parse(stream_arn).is_some_and(|stream_arn| stream_arn.name == stream)
+    };
     is_its_stream && consumer.contains(':')
 }
 

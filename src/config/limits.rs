@@ -14,52 +14,56 @@ use std::fmt::Debug;
 use crate::error::KinesisError;
 
 /// The longest name of a stream, in characters.
-const STREAM_NAME: usize = 128;
+const MAX_STREAM_NAME_LEN: usize = 128;
 
 /// The longest partition key, in Unicode characters, not in bytes.
-const PARTITION_KEY: usize = 256;
+const MAX_PARTITION_KEY_CHARS: usize = 256;
 
 /// The largest record, data and partition key together, in bytes. A stream accepts 1 MiB unless its own limit was
 /// raised, up to this. Only the service knows that limit, so a record between the two is refused by the service.
-const RECORD: usize = 10 << 20;
+const MAX_RECORD_BYTES: usize = 10 << 20;
 
 /// The most records in one PutRecords, and the most bytes of their data and partition keys together.
-pub(crate) const REQUEST_RECORDS: usize = 500;
-pub(crate) const REQUEST_BYTES: usize = 10 << 20;
+pub(crate) const MAX_REQUEST_RECORDS: usize = 500;
+pub(crate) const MAX_REQUEST_BYTES: usize = 10 << 20;
 
 /// The most records that one GetRecords returns.
-pub(crate) const RECORDS_OF_A_READ: u32 = 10_000;
+pub(crate) const MAX_READ_RECORDS: u32 = 10_000;
 
 /// The records that a shard asks for while it keeps up: as many as it accepts in a second.
-pub(crate) const USUAL_READ: u32 = 1_000;
+pub(crate) const DEFAULT_READ_RECORDS: u32 = 1_000;
 
 /// Refuses a value outside its limits.
-pub(crate) fn within<T>(what: &'static str, given: T, least: T, most: T) -> Result<(), KinesisError>
+pub(crate) fn check_range<T>(setting: &'static str, given: T, min: T, max: T) -> Result<(), KinesisError>
 where
     T: PartialOrd + Copy + Debug,
 {
-    if given >= least && given <= most {
+    if given >= min && given <= max {
         return Ok(());
     }
-    Err(KinesisError::invalid(what, format!("expected {least:?} to {most:?}; given: {given:?}")))
+    Err(KinesisError::invalid(setting, format!("expected {min:?} to {max:?}; given: {given:?}")))
 }
 
 /// Whether a consumer or an owner can have this name.
-pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), KinesisError> {
-    if name.is_empty() { Err(KinesisError::invalid(what, "expected at least 1 character; given: 0")) } else { Ok(()) }
+pub(crate) fn check_name(setting: &'static str, name: &str) -> Result<(), KinesisError> {
+    if name.is_empty() {
+        Err(KinesisError::invalid(setting, "expected at least 1 character; given: 0"))
+    } else {
+        Ok(())
+    }
 }
 
 /// Whether a stream can have this name.
 pub(crate) fn check_stream_name(name: &str) -> Result<(), KinesisError> {
     let invalid = |given: String| {
-        let limit = format!("expected 1 to {STREAM_NAME} letters, digits, '_', '.' and '-'; given: {given}");
+        let limit = format!("expected 1 to {MAX_STREAM_NAME_LEN} letters, digits, '_', '.' and '-'; given: {given}");
         KinesisError::invalid("stream name", limit)
     };
     if let Some(invalid_char) = name.chars().find(|c| !(c.is_ascii_alphanumeric() || "_.-".contains(*c))) {
         return Err(invalid(format!("{invalid_char:?} among them")));
     }
     match name.len() {
-        1..=STREAM_NAME => Ok(()),
+        1..=MAX_STREAM_NAME_LEN => Ok(()),
         length => Err(invalid(format!("{length}"))),
     }
 }
@@ -67,18 +71,18 @@ pub(crate) fn check_stream_name(name: &str) -> Result<(), KinesisError> {
 /// Whether a record can have this partition key.
 pub(crate) fn check_partition_key(key: &str) -> Result<(), KinesisError> {
     // A key has no more characters than bytes.
-    match if key.len() <= PARTITION_KEY { key.len() } else { key.chars().count() } {
-        1..=PARTITION_KEY => Ok(()),
+    match if key.len() <= MAX_PARTITION_KEY_CHARS { key.len() } else { key.chars().count() } {
+        1..=MAX_PARTITION_KEY_CHARS => Ok(()),
         length => Err(KinesisError::invalid(
             "partition key",
-            format!("expected 1 to {PARTITION_KEY} characters; given: {length}"),
+            format!("expected 1 to {MAX_PARTITION_KEY_CHARS} characters; given: {length}"),
         )),
     }
 }
 
 /// The most data that a record with this key can have.
-pub(crate) fn most_data(key: &str) -> usize {
-    RECORD.saturating_sub(key.len())
+pub(crate) fn max_data_bytes(key: &str) -> usize {
+    MAX_RECORD_BYTES.saturating_sub(key.len())
 }
 
 /// Whether a record can have this key and this much data, the envelope of its headers included.
@@ -86,9 +90,10 @@ pub(crate) fn most_data(key: &str) -> usize {
 pub(crate) fn check_record(key: &str, data: usize) -> Result<(), KinesisError> {
     check_partition_key(key)?;
     match data.saturating_add(key.len()) {
-        ..=RECORD => Ok(()),
+        ..=MAX_RECORD_BYTES => Ok(()),
         size => {
-            let problem = format!("expected at most {RECORD} bytes of data, headers and partition key; given: {size}");
+            let problem =
+                format!("expected at most {MAX_RECORD_BYTES} bytes of data, headers and partition key; given: {size}");
             Err(KinesisError::invalid("record size", problem))
         }
     }

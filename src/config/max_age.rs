@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use crate::{config::limits::within, error::KinesisError};
+use crate::{config::limits::check_range, error::KinesisError};
 
 /// The limits of `max_age`: the arrival of records is not exact, and no stream keeps records for longer than a year.
-const SHORTEST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_hours(365 * 24);
+const MIN_AGE_LIMIT: Duration = Duration::from_secs(1);
+const MAX_AGE_LIMIT: Duration = Duration::from_hours(365 * 24);
 
 /// What happens to a record that is older than [`max_age`](crate::KinesisStream::max_age).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -42,17 +42,22 @@ impl MaxAge {
             (Some(_), Some(TooOld::DeadLetter)) if !has_dead_letter => {
                 invalid("expected dead_letter or dead_letter_with; given: TooOld::DeadLetter without either")
             }
-            (limit, _) => within("max_age", limit.unwrap_or(SHORTEST), SHORTEST, LONGEST),
+            (limit, _) => check_range("max_age", limit.unwrap_or(MIN_AGE_LIMIT), MIN_AGE_LIMIT, MAX_AGE_LIMIT),
         }
     }
 
     /// What happens to a record that arrived at this time, if it is too old now. Both times are in Unix milliseconds by
     /// the service's clock.
-    pub(crate) fn decide(&self, arrived_at: Option<i64>, now: Option<i64>, has_dead_letter: bool) -> Option<TooOld> {
+    pub(crate) fn action_if_too_old(
+        &self,
+        arrived_at: Option<i64>,
+        now: Option<i64>,
+        has_dead_letter: bool,
+    ) -> Option<TooOld> {
         let (limit, age) = (self.limit?, now?.saturating_sub(arrived_at?));
         let is_too_old = u128::try_from(age).is_ok_and(|age| age > limit.as_millis());
-        let usual = if has_dead_letter { TooOld::DeadLetter } else { TooOld::Skip };
-        is_too_old.then_some(self.too_old.unwrap_or(usual))
+        let default_action = if has_dead_letter { TooOld::DeadLetter } else { TooOld::Skip };
+        is_too_old.then_some(self.too_old.unwrap_or(default_action))
     }
 }
 
@@ -83,14 +88,19 @@ mod tests {
             (&MaxAge::default(), Some(0), Some(i64::MAX), None),
         ];
         for (max_age, arrived_at, now, expected) in table {
-            assert_eq!(max_age.decide(arrived_at, now, false), expected, "{max_age:?}, {arrived_at:?}, {now:?}");
+            assert_eq!(
+                max_age.action_if_too_old(arrived_at, now, false),
+                expected,
+                "{max_age:?}, {arrived_at:?}, {now:?}"
+            );
         }
     }
 
     // A8
     #[test]
     fn an_old_record_is_a_dead_letter_where_there_is_a_stream_for_it_unless_it_is_to_be_passed_over() {
-        let old = |too_old, has_dead_letter| max_age(1, too_old).decide(Some(0), Some(2_000), has_dead_letter);
+        let old =
+            |too_old, has_dead_letter| max_age(1, too_old).action_if_too_old(Some(0), Some(2_000), has_dead_letter);
         assert_eq!([old(None, false), old(None, true)], [Some(TooOld::Skip), Some(TooOld::DeadLetter)]);
         assert_eq!([old(Some(TooOld::Skip), true), old(Some(TooOld::Skip), false)], [Some(TooOld::Skip); 2]);
         assert_eq!(old(Some(TooOld::DeadLetter), true), Some(TooOld::DeadLetter));

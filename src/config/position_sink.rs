@@ -22,11 +22,11 @@ pub(crate) enum PositionSink {
     /// One of the user's, behind any adapter that offers positions.
     User,
     /// One of the library's. Other sinks of the pipeline need no positions.
-    Own(OwnSink),
+    BuiltIn(BuiltInSink),
 }
 
 /// The report of a bounded read. None while it runs.
-pub(crate) type FinalReport = Box<dyn Fn() -> Option<BoxFuture<'static, Arc<CloseReport>>> + Send>;
+pub(crate) type FinalReportFn = Box<dyn Fn() -> Option<BoxFuture<'static, Arc<CloseReport>>> + Send>;
 
 /// A consumer and a stream.
 pub(crate) type ReadKey = [Arc<str>; 2];
@@ -40,39 +40,39 @@ pub(crate) struct SinkMemory {
 
 impl SinkMemory {
     /// Whether half of the bound is taken, so that files are committed early.
-    pub(crate) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_half_full(&self) -> bool {
         self.bytes.load(Relaxed) > self.bound.load(Relaxed) / 2
     }
 }
 
 /// How a sink of the library knows its subscriptions, even if no delivery reaches it. Clones are equal.
 #[derive(Clone, Default)]
-pub(crate) struct OwnSink {
+pub(crate) struct BuiltInSink {
     /// The bounded reads that no `write` has taken.
-    reads: Arc<Mutex<BTreeMap<ReadKey, FinalReport>>>,
+    bounded_reads: Arc<Mutex<BTreeMap<ReadKey, FinalReportFn>>>,
     pub(crate) memory: Arc<SinkMemory>,
 }
 
-impl OwnSink {
+impl BuiltInSink {
     /// Notes the newest subscription of a consumer to a stream, with its report if it is a bounded read.
-    pub(crate) fn attach(&self, key: ReadKey, report: Option<FinalReport>) {
+    pub(crate) fn attach(&self, key: ReadKey, report: Option<FinalReportFn>) {
         match report {
-            Some(report) => drop(lock(&self.reads).insert(key, report)),
-            None => drop(self.take(&key)),
+            Some(report) => drop(lock(&self.bounded_reads).insert(key, report)),
+            None => drop(self.take_bounded_read(&key)),
         }
     }
 
     /// Takes a bounded read for the `write` that gets its items.
-    pub(crate) fn take(&self, key: &ReadKey) -> Option<FinalReport> {
-        lock(&self.reads).remove(key)
+    pub(crate) fn take_bounded_read(&self, key: &ReadKey) -> Option<FinalReportFn> {
+        lock(&self.bounded_reads).remove(key)
     }
 
     /// Fails if a bounded read has ended with work left: one that was `taken`, or one of which no item has come.
     pub(crate) fn completion(
         &self,
-        taken: Vec<FinalReport>,
+        taken: Vec<FinalReportFn>,
     ) -> impl Future<Output = Result<(), crate::error::KinesisError>> + use<> {
-        let mut reads = lock(&self.reads);
+        let mut reads = lock(&self.bounded_reads);
         let ended = reads.extract_if(.., |_, report| report().is_some()).map(|(_, report)| report);
         let reports: Vec<_> = taken.into_iter().chain(ended).filter_map(|report| report()).collect();
         async move {
@@ -84,13 +84,13 @@ impl OwnSink {
     }
 }
 
-impl PartialEq for OwnSink {
+impl PartialEq for BuiltInSink {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.reads, &other.reads)
+        Arc::ptr_eq(&self.bounded_reads, &other.bounded_reads)
     }
 }
 
-impl fmt::Debug for OwnSink {
+impl fmt::Debug for BuiltInSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OwnSink(..)")
     }

@@ -12,25 +12,25 @@ use crate::{
 };
 
 /// The most bytes of a reason that are kept: it travels in a header of the dead letter, whose size has a limit.
-const LONGEST_REASON: usize = 1 << 10;
+const MAX_REASON_BYTES: usize = 1 << 10;
 
 /// How many records are given up before that counts as a run (A13).
-pub(crate) const SHORTEST_RUN: u32 = 20;
+pub(crate) const MIN_REJECTION_RUN: u32 = 20;
 
 /// The longest pause that a user may ask for, also by `retry_backoff`: the shortest time that Kinesis keeps a record.
-pub(crate) const LONGEST_PAUSE: Duration = Duration::from_hours(24);
+pub(crate) const MAX_REDELIVERY_DELAY: Duration = Duration::from_hours(24);
 
 /// The pause of a step that retries in place after this many attempts, unless the usual pause is shorter. It grows
 /// fivefold, so that a shard hardly waits for a single failure, and five attempts still span three seconds.
-pub(crate) fn pause_in_step(attempts: u32) -> Duration {
+pub(crate) fn step_retry_delay(attempts: u32) -> Duration {
     Duration::from_millis(20).saturating_mul(5_u32.saturating_pow(attempts.saturating_sub(1)))
 }
 
 /// How a record is redelivered, and what happens once its attempts are spent.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Retries {
-    pub(crate) first_pause: Duration,
-    pub(crate) longest_pause: Duration,
+pub(crate) struct RetrySettings {
+    pub(crate) initial_backoff: Duration,
+    pub(crate) max_backoff: Duration,
     pub(crate) max_attempts: Option<u32>,
     /// The length of a run of rejections that ends the subscription.
     pub(crate) stop_after_rejections: Option<u32>,
@@ -60,7 +60,7 @@ pub enum DeadLetterFormat {
     Envelope,
 }
 
-impl Retries {
+impl RetrySettings {
     /// Whether dead letters have a destination: a stream or a function.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.dead_letter.is_some() || self.dead_letter_with.is_some()
@@ -68,15 +68,15 @@ impl Retries {
 
     /// The usual pause after this many attempts.
     pub(crate) fn backoff(&self, attempts: u32) -> Duration {
-        exponential_backoff(self.first_pause, self.longest_pause, attempts)
+        exponential_backoff(self.initial_backoff, self.max_backoff, attempts)
     }
 }
 
-impl Default for Retries {
+impl Default for RetrySettings {
     fn default() -> Self {
         Self {
-            first_pause: Duration::from_secs(1),
-            longest_pause: Duration::from_mins(1),
+            initial_backoff: Duration::from_secs(1),
+            max_backoff: Duration::from_mins(1),
             max_attempts: None,
             stop_after_rejections: None,
             dead_letter: None,
@@ -89,7 +89,7 @@ impl Default for Retries {
 
 /// Why a record was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum NackReason {
     /// By a nack without a reason.
     Nacked,
     /// Its delivery was dropped.
@@ -100,15 +100,15 @@ pub(crate) enum Reason {
     Because(Arc<str>),
 }
 
-impl Reason {
-    /// A reason in these words, cut to [`LONGEST_REASON`]. The alternate format makes `anyhow` and `eyre` print the
+impl NackReason {
+    /// A reason in these words, cut to [`MAX_REASON_BYTES`]. The alternate format makes `anyhow` and `eyre` print the
     /// causes of an error.
-    pub(crate) fn because(words: impl fmt::Display) -> Self {
-        let mut kept = Cut(String::new());
+    pub(crate) fn from_message(message: impl fmt::Display) -> Self {
+        let mut truncated = TruncatingWriter(String::new());
         // Text beyond the limit ends the formatting with an error, as intended.
-        let _ = write!(kept, "{words:#}");
+        let _ = write!(truncated, "{message:#}");
         // The detail of an error of PostgreSQL quotes the row (X3).
-        Self::Because(kept.0.split("\nDETAIL: ").next().unwrap_or_default().into())
+        Self::Because(truncated.0.split("\nDETAIL: ").next().unwrap_or_default().into())
     }
 
     /// The text for a log or a status page, without the values that serde and PostgreSQL quote from a payload (X3).
@@ -117,23 +117,23 @@ impl Reason {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for NackReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Nacked => "given back",
             Self::Dropped => "dropped",
             Self::Panicked => "dropped by a panic",
-            Self::Because(words) => words,
+            Self::Because(message) => message,
         })
     }
 }
 
-/// Keeps text up to [`LONGEST_REASON`].
-struct Cut(String);
+/// Keeps text up to [`MAX_REASON_BYTES`].
+struct TruncatingWriter(String);
 
-impl Write for Cut {
+impl Write for TruncatingWriter {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        let fits = text.floor_char_boundary(LONGEST_REASON - self.0.len());
+        let fits = text.floor_char_boundary(MAX_REASON_BYTES - self.0.len());
         self.0.push_str(&text[..fits]);
         if fits == text.len() { Ok(()) } else { Err(fmt::Error) }
     }
@@ -148,26 +148,29 @@ mod tests {
     // A7
     #[test]
     fn the_pause_doubles_from_one_second_to_a_minute() {
-        let pause = |attempts| Retries::default().backoff(attempts).as_secs();
+        let pause = |attempts| RetrySettings::default().backoff(attempts).as_secs();
         assert_eq!([1, 2, 3, 6, 7, 8, 40, u32::MAX].map(pause), [1, 2, 4, 32, 60, 60, 60, 60]);
     }
 
     // A14
     #[test]
     fn the_pause_in_a_step_grows_fivefold_from_20_ms() {
-        assert_eq!([1, 2, 3, 4].map(|attempts| pause_in_step(attempts).as_millis()), [20, 100, 500, 2_500]);
-        assert!(pause_in_step(u32::MAX) > LONGEST_PAUSE);
+        assert_eq!([1, 2, 3, 4].map(|attempts| step_retry_delay(attempts).as_millis()), [20, 100, 500, 2_500]);
+        assert!(step_retry_delay(u32::MAX) > MAX_REDELIVERY_DELAY);
     }
 
     // A7
     #[test]
     fn a_long_reason_is_cut_between_two_characters() {
-        let reason = |words: &str| Reason::because(words).to_string();
+        let reason = |words: &str| NackReason::from_message(words).to_string();
         assert_eq!(reason("no such customer"), "no such customer");
         assert_eq!(reason(&"x".repeat(1_024)).len(), 1_024);
         assert_eq!(reason(&"x".repeat(1_025)), "x".repeat(1_024));
         assert_eq!(reason(&"ß🦀".repeat(1_000)), "ß🦀".repeat(170) + "ß");
-        assert_eq!(Reason::because(format_args!("{}{}", "x".repeat(2_000), "y")).to_string(), "x".repeat(1_024));
+        assert_eq!(
+            NackReason::from_message(format_args!("{}{}", "x".repeat(2_000), "y")).to_string(),
+            "x".repeat(1_024)
+        );
     }
 
     // X3
@@ -175,7 +178,7 @@ mod tests {
     fn a_reason_has_the_causes_of_its_error_and_its_log_no_value_of_a_payload() {
         let cause = "ERROR: null value in column \"name\"\nDETAIL: Failing row contains (secret).";
         let error = anyhow::anyhow!(cause).context("db error");
-        assert_eq!(Reason::because(error).to_string(), "db error: ERROR: null value in column \"name\"");
+        assert_eq!(NackReason::from_message(error).to_string(), "db error: ERROR: null value in column \"name\"");
         for (words, logged) in [
             (r#"invalid type: string "a, expected b", expected i64"#, "invalid type: string .., expected i64"),
             ("invalid value: integer `-7`, expected u8", "invalid value: integer .., expected u8"),
@@ -192,7 +195,7 @@ mod tests {
             (r#"no operand in tsquery: "a &" (SQLSTATE 42601)"#, "no operand in tsquery: .. (SQLSTATE 42601)"),
             ("missing field `id`", "missing field `id`"),
         ] {
-            assert_eq!(Reason::because(words).redacted(), logged);
+            assert_eq!(NackReason::from_message(words).redacted(), logged);
         }
     }
 

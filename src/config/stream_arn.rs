@@ -3,7 +3,7 @@
 
 use crate::{config::limits::check_stream_name, error::KinesisError};
 
-const FORM: &str = "arn:<partition>:kinesis:<region>:<account>:stream/<name>";
+const ARN_FORMAT: &str = "arn:<partition>:kinesis:<region>:<account>:stream/<name>";
 
 /// The parts of a stream's [ARN].
 ///
@@ -59,7 +59,7 @@ pub(crate) fn check_stream(stream: &str) -> Result<(), KinesisError> {
     }
     let invalid = |problem: String| Err(KinesisError::invalid("stream ARN", problem));
     match StreamArn::parse(stream) {
-        None => invalid(format!("expected {FORM}; given: {stream:?}")),
+        None => invalid(format!("expected {ARN_FORMAT}; given: {stream:?}")),
         Some(arn) => match arn.expected_partition() {
             Some(partition) if partition != arn.partition => {
                 invalid(format!("expected the partition {partition} for the region {}; given: {stream:?}", arn.region))

@@ -25,7 +25,7 @@ pub enum WireFormat {
 
 impl WireFormat {
     /// The format that the environment asks for: JSON if `CBOR_ENABLED` is `false`, as for the AWS SDK for Java 2.
-    pub(crate) fn of_environment(variable: impl Fn(&str) -> Option<String>) -> Self {
+    pub(crate) fn from_env(variable: impl Fn(&str) -> Option<String>) -> Self {
         let is_off = variable("CBOR_ENABLED").is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
         if is_off { Self::Json } else { Self::Cbor }
     }
@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn the_environment_can_switch_cbor_off() {
         let format = |value: Option<&str>| {
-            WireFormat::of_environment(|name| value.filter(|_| name == "CBOR_ENABLED").map(str::to_owned))
+            WireFormat::from_env(|name| value.filter(|_| name == "CBOR_ENABLED").map(str::to_owned))
         };
         for off in ["false", "FALSE", " false "] {
             assert_eq!(format(Some(off)), WireFormat::Json);

@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use crate::{
-    config::timing::{CLOSE_LIMIT, CLOSE_MARGIN, DEFAULT_DRAIN},
+    config::timing::{CLOSE_LIMIT, CLOSE_MARGIN, DEFAULT_DRAIN_TIMEOUT},
     state::context::SubscriptionContext,
     util::mutex::lock,
 };
@@ -69,7 +69,7 @@ impl Sinks {
 /// Waits for the deadline of a shutdown that has `begun` to close these subscriptions: the last of theirs (L9).
 pub(super) async fn deadline(subscriptions: &[Arc<SubscriptionContext>], begun: Instant) {
     if subscriptions.is_empty() {
-        sleep_until(begun + DEFAULT_DRAIN + CLOSE_MARGIN).await;
+        sleep_until(begun + DEFAULT_DRAIN_TIMEOUT + CLOSE_MARGIN).await;
     }
     for context in subscriptions {
         let lifecycle = &context.lifecycle;

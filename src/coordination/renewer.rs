@@ -42,7 +42,7 @@ use tokio::{
 use tracing::{Instrument, Span};
 
 use crate::{
-    config::timing::{CLOSE_MARGIN, LAST_WRITES_AFTER},
+    config::timing::{CLOSE_MARGIN, FINAL_WRITES_DELAY},
     coordination::due_queue::DueQueue,
     error::{
         KinesisError,
@@ -131,7 +131,7 @@ impl LeaseRenewer {
             () = context.lifecycle.drain_ends() => {}
         }
         // The margin counts from now, so a runtime that was blocked at the end of the drain still stores checkpoints.
-        self.unbounded_from = Some(Instant::now() + LAST_WRITES_AFTER);
+        self.unbounded_from = Some(Instant::now() + FINAL_WRITES_DELAY);
         _ = timeout(CLOSE_MARGIN, self.release_all(&mut coordinator)).await;
         abort.abort();
         self.finish();
@@ -170,7 +170,7 @@ impl LeaseRenewer {
     /// Makes the calls that are due, until no call is in flight and the shards are done.
     async fn work_until(&mut self, done: impl Fn(&Shards) -> bool) {
         let context = Arc::clone(&self.context);
-        let mut rounds = interval(context.settings.round());
+        let mut rounds = interval(context.settings.round_interval());
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // With a call in flight it cannot be done. Testing that first spares checking every shard after each call.
         while !(self.in_flight.is_empty() && done(&self.shards)) {

@@ -6,7 +6,7 @@
 use std::{error::Error, fmt::Display, iter, time::Duration};
 
 use crate::{
-    adapters::process::trials::Trial, config::redelivery::Reason, delivery::step::RecordKey,
+    adapters::process::trials::Trial, config::redelivery::NackReason, delivery::step::RecordKey,
     position::resume::SinkError,
 };
 
@@ -64,11 +64,11 @@ pub(crate) struct Failed {
 
 impl Failed {
     /// For dead letters and the log. Some drivers repeat the text of a cause in the error around it.
-    pub(crate) fn reason(&self) -> Reason {
+    pub(crate) fn reason(&self) -> NackReason {
         let chain = iter::successors(Some(&*self.error as &dyn Error), |error| (*error).source());
         let mut texts: Vec<_> = chain.map(ToString::to_string).collect();
         texts.dedup_by(|cause, outer| outer.ends_with(cause.as_str()));
-        Reason::because(texts.join(": "))
+        NackReason::from_message(texts.join(": "))
     }
 }
 

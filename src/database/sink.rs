@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     config::{
-        limits::{RECORDS_OF_A_READ, within},
-        position_sink::OwnSink,
+        limits::{MAX_READ_RECORDS, check_range},
+        position_sink::BuiltInSink,
     },
     database::{
         blame::{Failed, Fault},
@@ -59,13 +59,13 @@ pub struct DatabaseSink<D> {
     batch_size: usize,
     connections: usize,
     timeout: Duration,
-    own: OwnSink,
+    own: BuiltInSink,
 }
 
 impl<D: SinkDatabase> DatabaseSink<D> {
     /// A sink in this database. This does no I/O.
     pub fn new(database: D) -> Self {
-        let (rows, own) = (Rows::new(database), OwnSink::default());
+        let (rows, own) = (Rows::new(database), BuiltInSink::default());
         Self { rows, batch_size: BATCH_SIZE, connections: CONNECTIONS, timeout: TIMEOUT, own }
     }
 
@@ -77,7 +77,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///
     /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
     pub fn max_connections(self, most: usize) -> Result<Self, KinesisError> {
-        within("max_connections", most, 1, MOST_CONNECTIONS)?;
+        check_range("max_connections", most, 1, MOST_CONNECTIONS)?;
         Ok(Self { connections: most, ..self })
     }
 
@@ -87,7 +87,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///
     /// [`KinesisError::Invalid`]: the number is not 1 to 10,000.
     pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
-        within("batch_size", most, 1, RECORDS_OF_A_READ as usize)?;
+        check_range("batch_size", most, 1, MAX_READ_RECORDS as usize)?;
         Ok(Self { batch_size: most, ..self })
     }
 
@@ -99,7 +99,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///
     /// [`KinesisError::Invalid`]: the time is not 100 ms to an hour.
     pub fn timeout(self, timeout: Duration) -> Result<Self, KinesisError> {
-        within("timeout", timeout, SHORTEST_TIMEOUT, LONGEST_TIMEOUT)?;
+        check_range("timeout", timeout, SHORTEST_TIMEOUT, LONGEST_TIMEOUT)?;
         Ok(Self { timeout, ..self })
     }
 

@@ -26,8 +26,8 @@ use crate::{
         },
     },
     config::{
-        position_sink::{FinalReport, OwnSink, PositionSink, ReadKey},
-        redelivery::Reason,
+        position_sink::{BuiltInSink, FinalReportFn, PositionSink, ReadKey},
+        redelivery::NackReason,
     },
     delivery::{
         Delivery,
@@ -102,7 +102,7 @@ struct Writes {
     /// By the serial number of the shard.
     shards: HashMap<usize, ShardWrites>,
     /// The subscriptions of the items.
-    reads: BTreeMap<ReadKey, Option<FinalReport>>,
+    reads: BTreeMap<ReadKey, Option<FinalReportFn>>,
     /// How many transactions have begun, and the number of the last one of those that have succeeded.
     begun: u64,
     last_success: u64,
@@ -130,9 +130,9 @@ impl Writes {
     }
 
     /// The work for a batch, or the answer if it gets no transaction.
-    fn begin<T>(&mut self, batch: Arc<Batch<T>>, own: &OwnSink) -> Result<(BatchWrite<T>, Try), BatchFailures> {
+    fn begin<T>(&mut self, batch: Arc<Batch<T>>, own: &BuiltInSink) -> Result<(BatchWrite<T>, Try), BatchFailures> {
         let shard = batch.iter().next().ok_or_else(BatchFailures::none)?.handle().clone();
-        let is_resumed = matches!(&shard.settings().position_sink, PositionSink::Own(sink) if sink == own);
+        let is_resumed = matches!(&shard.settings().position_sink, PositionSink::BuiltIn(sink) if sink == own);
         if !is_resumed && !shard.is_ephemeral() {
             let problem = "the sink has not claimed their shard; subscribe to `sink.resume(..)`";
             self.end(&shard, KinesisError::invalid("items", problem));
@@ -146,7 +146,7 @@ impl Writes {
         let known = self.of(&shard).map(|known| known.committed.clone());
         let committed = known.unwrap_or_else(|| {
             let SinkKey { consumer, stream, .. } = shard.sink_key();
-            self.reads.entry([consumer, stream]).or_insert_with_key(|key| own.take(key));
+            self.reads.entry([consumer, stream]).or_insert_with_key(|key| own.take_bounded_read(key));
             self.shards.retain(|_, known| known.shard.assignment() != Assignment::Revoked);
             let new = ShardWrites { shard: shard.clone(), committed: None, failures: ShardFailures::default() };
             self.shards.insert(shard.key().shard, new);
@@ -184,7 +184,7 @@ impl Writes {
         this: &Try,
         items: usize,
         FailedWrite { failed, reached }: FailedWrite,
-    ) -> Result<CallAnswer, Reason> {
+    ) -> Result<CallAnswer, NackReason> {
         let (mut fault, mut reason, begun) = (failed.fault, failed.reason(), self.begun);
         // A refusal shows nothing, so it must not restart the count of the batch's failures.
         if let Fault::Overloaded(retry_after) = fault {
@@ -204,7 +204,7 @@ impl Writes {
         let (is_alone, has_written) = (this.first == this.last, self.last_success > 0);
         if fault == Fault::Outage && reached == Reached::Disconnect && is_alone && history.is_no_outage() {
             fault = Fault::TooLarge;
-            reason = Reason::because(format!("{LOSES_CONNECTION}: {reason}"));
+            reason = NackReason::from_message(format!("{LOSES_CONNECTION}: {reason}"));
         }
         let trial = match remedy(fault, Signs { is_alone, history, has_written, has_max_attempts }) {
             Remedy::Halve if fault == Fault::Panicked => {
@@ -244,7 +244,7 @@ impl Writes {
     }
 
     /// Logs the remedy, once, of a fault that slows the sink down and loses nothing.
-    fn advise(&mut self, shard: &ShardHandle, fault: Fault, reason: &Reason) {
+    fn advise(&mut self, shard: &ShardHandle, fault: Fault, reason: &NackReason) {
         let what = match fault {
             Fault::Conflict => {
                 "transactions conflict, so the sink writes fewer shards and rows at once: sort the rows of each \
@@ -271,7 +271,7 @@ impl Writes {
 /// Writes the items in batches of at most `size`, up to `n` shards at a time, until their stream ends.
 pub(crate) async fn write_all<T, E, Fut>(
     items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
-    own: &OwnSink,
+    own: &BuiltInSink,
     (size, n): (usize, usize),
     mut transact: impl FnMut(BatchWrite<T>) -> Fut + Send,
 ) -> Result<(), E>

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use crate::{
     config::{
         dead_letter_function::DeadLetterFunction,
-        redelivery::{DeadLetterFormat, Retries},
+        redelivery::{DeadLetterFormat, RetrySettings},
     },
     dead_letters::record::{DeadLetterRecord, record, reference},
     error::{
@@ -46,7 +46,7 @@ pub(super) enum WriteFailure {
 }
 
 impl Destination {
-    pub(super) fn of(retries: &Retries) -> Option<Self> {
+    pub(super) fn of(retries: &RetrySettings) -> Option<Self> {
         retries.dead_letter.clone().map(Self::Stream).or_else(|| retries.dead_letter_with.clone().map(Self::Function))
     }
 

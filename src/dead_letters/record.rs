@@ -26,7 +26,7 @@ pub(super) struct DeadLetterRecord {
 /// The record for a dead letter, in this format if it fits.
 pub(super) fn record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<DeadLetterRecord, KinesisError> {
     let partition_key = header_format::partition_key(&letter.record);
-    let json = || json_format::encode(letter, limits::most_data(partition_key));
+    let json = || json_format::encode(letter, limits::max_data_bytes(partition_key));
     let data = match format {
         _ if !letter.has_payload => json().ok_or_else(|| no_dead_letter("its fields alone are too large"))?,
         DeadLetterFormat::Json => json().map_or_else(|| header_format::encode(letter), Ok)?,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, mem, sync::Arc, time::Duration};
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::{acker::Acker, commit_all::stored, lease_handle::LeaseToken},
     error::KinesisError,
     state::{
@@ -105,7 +105,7 @@ impl ShardRange {
         (shard, vec![last.0])
     }
 
-    fn nack(self, reason: &Reason) {
+    fn nack(self, reason: &NackReason) {
         let Self { shard, last, records, verdicts, .. } = self;
         let context = &shard.context;
         for verdict in verdicts {
@@ -229,7 +229,7 @@ impl AckSet {
     /// ```
     pub fn remove_superseded(&mut self) {
         for (_, range) in self.ranges.extract_if(.., |_, range| range.is_revoked()) {
-            range.nack(&Reason::Dropped);
+            range.nack(&NackReason::Dropped);
         }
     }
 
@@ -295,19 +295,19 @@ impl AckSet {
     /// Nacks all deliveries: their shards are read again within
     /// [`renew_interval`](crate::KinesisStream::renew_interval), or after a backoff if they have failed before.
     pub fn nack(mut self) {
-        self.nack_all(&Reason::Nacked);
+        self.nack_all(&NackReason::Nacked);
     }
 
     /// Like [`nack`](Self::nack), with a reason for the log and the health.
     pub fn nack_because(mut self, reason: impl fmt::Display) {
-        self.nack_all(&Reason::because(reason));
+        self.nack_all(&NackReason::from_message(reason));
     }
 
     fn settle(&mut self) -> Vec<(Arc<Shard>, Vec<Ticket>)> {
         mem::take(&mut self.ranges).into_values().map(ShardRange::ack).collect()
     }
 
-    fn nack_all(&mut self, reason: &Reason) {
+    fn nack_all(&mut self, reason: &NackReason) {
         for range in mem::take(&mut self.ranges).into_values() {
             range.nack(reason);
         }
@@ -316,7 +316,7 @@ impl AckSet {
 
 impl Drop for AckSet {
     fn drop(&mut self) {
-        self.nack_all(&Reason::Dropped);
+        self.nack_all(&NackReason::Dropped);
     }
 }
 

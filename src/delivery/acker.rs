@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::{
         delivered_record::{DeliveredRecord, RecordHolder, RetryPlace, SplitRecord},
         lease_handle::LeaseToken,
@@ -151,27 +151,27 @@ impl Acker {
 
     /// See [`Delivery::nack`](crate::Delivery::nack).
     pub fn nack(mut self) {
-        self.delivered.nack(Nack::Retry(None), Reason::Nacked, RetryPlace::Stream);
+        self.delivered.nack(Nack::Retry(None), NackReason::Nacked, RetryPlace::Stream);
     }
 
     /// See [`Delivery::nack_after`](crate::Delivery::nack_after).
     pub fn nack_after(mut self, pause: Duration) {
-        self.delivered.nack(Nack::Retry(Some(pause)), Reason::Nacked, RetryPlace::Stream);
+        self.delivered.nack(Nack::Retry(Some(pause)), NackReason::Nacked, RetryPlace::Stream);
     }
 
     /// See [`Delivery::nack_because`](crate::Delivery::nack_because).
     pub fn nack_because(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Retry(None), Reason::because(reason), RetryPlace::Stream);
+        self.delivered.nack(Nack::Retry(None), NackReason::from_message(reason), RetryPlace::Stream);
     }
 
     /// See [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Unavailable, Reason::because(reason), RetryPlace::Stream);
+        self.delivered.nack(Nack::Unavailable, NackReason::from_message(reason), RetryPlace::Stream);
     }
 
     /// See [`Delivery::reject`](crate::Delivery::reject).
     pub fn reject(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Reject, Reason::because(reason), RetryPlace::Stream);
+        self.delivered.nack(Nack::Reject, NackReason::from_message(reason), RetryPlace::Stream);
     }
 
     /// Whether the record becomes a dead letter if it is rejected.
@@ -188,13 +188,13 @@ impl Acker {
 
     /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
     pub(crate) fn nack_unseen(mut self) {
-        self.delivered.nack(Nack::Unseen, Reason::Nacked, RetryPlace::Stream);
+        self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryPlace::Stream);
     }
 
     /// Nacks a delivery that was dropped, and warns of that.
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
         let (nack, reason) =
-            if is_panic { (Nack::Retry(None), Reason::Panicked) } else { (Nack::Dropped, Reason::Dropped) };
+            if is_panic { (Nack::Retry(None), NackReason::Panicked) } else { (Nack::Dropped, NackReason::Dropped) };
         let becomes = match self.delivered.nack(nack, reason, RetryPlace::Stream) {
             Disposition::Redeliver(_) | Disposition::NextOwner { .. } => "will be redelivered",
             Disposition::DeadLetter => "becomes a dead letter, since this was its last attempt",
@@ -237,7 +237,7 @@ impl Drop for Acker {
                 DROPPED.with_borrow_mut(|dropped| dropped.push(Self { delivered: Box::new(self.delivered.take()) }));
             }
             (true, Catcher::None | Catcher::Cancels) => self.nack_dropped(true),
-            (false, Catcher::Cancels) => _ = self.delivered.nack(Nack::Unseen, Reason::Nacked, RetryPlace::Stream),
+            (false, Catcher::Cancels) => _ = self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryPlace::Stream),
             (false, _) if self.delivered.handle.state.context.acks_on_drop() => self.delivered.settle(true),
             (false, _) => self.nack_dropped(false),
         }

@@ -18,7 +18,7 @@ use crate::{
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::{LONGEST_PAUSE, Reason, pause_in_step},
+        redelivery::{MAX_REDELIVERY_DELAY, NackReason, step_retry_delay},
     },
     delivery::{
         part_stages::{PartRank, PartStages},
@@ -248,13 +248,19 @@ impl DeliveredRecord {
     }
 
     /// A nack by hand, or one of the library that no function has caused.
-    pub(super) fn nack(&mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
+    pub(super) fn nack(&mut self, nack: Nack, reason: NackReason, place: RetryPlace) -> Disposition {
         let function = self.owning_call.map_or(Function::Program(self.stage), |call| Function::Step(call.step));
         self.nack_in(function, nack, reason, place)
     }
 
     /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
-    pub(super) fn nack_in(&mut self, function: Function, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
+    pub(super) fn nack_in(
+        &mut self,
+        function: Function,
+        nack: Nack,
+        reason: NackReason,
+        place: RetryPlace,
+    ) -> Disposition {
         if let Nack::Unseen | Nack::TooOld(_) = nack {
             self.attempts = self.attempts.saturating_sub(1);
         }
@@ -273,7 +279,7 @@ impl DeliveredRecord {
         }
         let mut charged = nack;
         if let Some(pause) = self.excuse(function, (nack, decided), &reason, place) {
-            let pause = nack.pause().map_or(pause, |asked| asked.min(LONGEST_PAUSE));
+            let pause = nack.pause().map_or(pause, |asked| asked.min(MAX_REDELIVERY_DELAY));
             self.attempts = self.attempts.saturating_sub(1);
             charged = Nack::Retry(Some(pause));
             decided = Disposition::Redeliver(pause);
@@ -302,7 +308,7 @@ impl DeliveredRecord {
     }
 
     /// Reports a failed attempt.
-    fn tell_watchdog(&mut self, nack: Nack, decided: Disposition, reason: &Reason, place: RetryPlace) {
+    fn tell_watchdog(&mut self, nack: Nack, decided: Disposition, reason: &NackReason, place: RetryPlace) {
         let is_in_batch = mem::replace(&mut self.failure_scope, FailureScope::Record) == FailureScope::Batch;
         if nack.symptom().is_some() || nack == Nack::Reject {
             let pause = if let Disposition::Redeliver(pause) = decided { pause } else { Duration::ZERO };
@@ -317,7 +323,7 @@ impl DeliveredRecord {
         let Self { handle: ShardHandle { state: shard, ticket, .. }, attempts, .. } = self;
         let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, decided))?;
         if let (RetryPlace::Step, None, Disposition::Redeliver(usual)) = (place, nack.pause(), disposition) {
-            return Some(Disposition::Redeliver(usual.min(pause_in_step(*attempts))));
+            return Some(Disposition::Redeliver(usual.min(step_retry_delay(*attempts))));
         }
         let is_blocked = place == RetryPlace::HolderInOrder && !disposition.is_local();
         (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
@@ -329,7 +335,7 @@ impl DeliveredRecord {
         &mut self,
         function: Function,
         (nack, decided): (Nack, Disposition),
-        reason: &Reason,
+        reason: &NackReason,
         place: RetryPlace,
     ) -> Option<Duration> {
         let Self { handle: ShardHandle { state: shard, ticket, .. }, record, attempts, history, .. } = self;
@@ -390,7 +396,7 @@ impl DeliveredRecord {
     }
 
     /// Passes the duty on: that of a part to its record, and that of a record to its shard.
-    fn release(&mut self, nack: Nack, decided: Disposition, reason: Reason) -> Disposition {
+    fn release(&mut self, nack: Nack, decided: Disposition, reason: NackReason) -> Disposition {
         self.settled = true;
         let Self {
             handle: ShardHandle { state: shard, ticket, .. }, attempts, record, settlement, stage, history, ..

@@ -1,7 +1,7 @@
 //! What the parts of a split record have said so far (A9): pure.
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::part_stages::PartStages,
     state::{
         failures::{
@@ -20,13 +20,13 @@ pub(super) struct FailedPart {
     pub(super) nack: Nack,
     /// What becomes of the record because of this part.
     pub(super) decided: Disposition,
-    pub(super) reason: Reason,
+    pub(super) reason: NackReason,
 }
 
 impl FailedPart {
     /// A reject outranks an attempt that counts, and that one an attempt that does not. Then the longest pause wins.
     fn rank(&self) -> impl Ord + use<> {
-        (self.nack == Nack::Reject, self.attempts, self.nack.pause(), matches!(self.reason, Reason::Because(_)))
+        (self.nack == Nack::Reject, self.attempts, self.nack.pause(), matches!(self.reason, NackReason::Because(_)))
     }
 }
 

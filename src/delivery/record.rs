@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::{
-    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason},
+    config::{max_age::TooOld, position_sink::PositionSink, redelivery::NackReason},
     dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, StageArrival},
@@ -127,7 +127,7 @@ impl Delivery {
     }
 
     /// Gives up a record that is too old for its first delivery (A8).
-    pub(crate) fn expire(mut self, becomes: TooOld, reason: Reason) {
+    pub(crate) fn expire(mut self, becomes: TooOld, reason: NackReason) {
         self.acker.delivered.nack(Nack::TooOld(becomes), reason, RetryPlace::Stream);
     }
 }
@@ -630,7 +630,7 @@ impl<T> Delivery<T> {
         mut self,
         step: StepId,
         nack: Nack,
-        reason: Reason,
+        reason: NackReason,
         place: RetryPlace,
     ) -> Option<(Self, Duration)> {
         let disposition = self.acker.delivered.nack_in(Function::Step(step), nack, reason, place);

@@ -7,7 +7,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     budget::ShardCount,
-    config::{position_sink::PositionSink, redelivery::Reason, settings::Settings},
+    config::{position_sink::PositionSink, redelivery::NackReason, settings::Settings},
     error::KinesisError,
     state::{
         failures::{evidence::StepCall, probes::Admitted},
@@ -43,7 +43,7 @@ pub(crate) enum Notice<'a> {
     BatchStarted,
     BatchHalved,
     /// The sink has refused so many items of one call for overload (B13).
-    Overloaded(usize, &'a Reason),
+    Overloaded(usize, &'a NackReason),
     /// The record with this number has reached a step that keeps order after a later one (A16).
     Overtaken(&'a SequenceNumber),
     /// The sink has answered with success for all up to the record, and settles them later (Z4).
@@ -165,7 +165,7 @@ impl ShardHandle {
     }
 
     /// Tells the watchdog of a failed call that began with the record, and after which the record is not nacked.
-    pub(crate) fn call_failed(&self, reason: &Reason) {
+    pub(crate) fn call_failed(&self, reason: &NackReason) {
         self.state.attempt_failed(self.ticket, &Setback::without_pause(reason), false);
     }
 
@@ -327,7 +327,7 @@ impl ShardHandle {
 
     /// Notes a failed write that only a person can end. The health shows it, and the stream once it lasts (X2).
     pub(crate) fn sink_denied(&self, reason: impl std::fmt::Display) {
-        let reason = Reason::because(reason);
+        let reason = NackReason::from_message(reason);
         self.state.sink_denied(|failures| self.state.sink_error(failures, &reason));
     }
 }

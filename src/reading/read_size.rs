@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use crate::{
     budget::{Forecast, LARGEST, RECORD_OVERHEAD},
-    config::limits::{RECORDS_OF_A_READ, USUAL_READ},
+    config::limits::{DEFAULT_READ_RECORDS, MAX_READ_RECORDS},
     kinesis::Records,
 };
 
@@ -65,11 +65,11 @@ impl ReadSize {
 
     fn by_bytes(self) -> u32 {
         let most = match self.forecast {
-            Forecast::AtTip { .. } | Forecast::Exactly(_) => return USUAL_READ,
-            Forecast::Unknown => USUAL_READ,
-            Forecast::Behind { .. } => RECORDS_OF_A_READ,
+            Forecast::AtTip { .. } | Forecast::Exactly(_) => return DEFAULT_READ_RECORDS,
+            Forecast::Unknown => DEFAULT_READ_RECORDS,
+            Forecast::Behind { .. } => MAX_READ_RECORDS,
         };
-        let Some(record) = self.record_bytes else { return USUAL_READ };
+        let Some(record) = self.record_bytes else { return DEFAULT_READ_RECORDS };
         let wanted = if self.reads_per_second < READS_PER_SECOND {
             (FIFTH / record.max(1)).max(self.floor()).min(self.page_at_quota().div_ceil(record.max(1)))
         } else {
@@ -83,7 +83,7 @@ impl ReadSize {
     fn floor(self) -> usize {
         let period = Duration::from_secs(1) + self.round_trip;
         let records = (period * KEEPING_UP / self.reads_per_second.max(1)).as_secs();
-        usize::try_from(records).unwrap_or(usize::MAX).max(USUAL_READ as usize)
+        usize::try_from(records).unwrap_or(usize::MAX).max(DEFAULT_READ_RECORDS as usize)
     }
 
     /// A page with which the allowed reads ask for a quarter more than the quota. A larger one would only take memory.

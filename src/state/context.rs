@@ -18,9 +18,9 @@ use crate::{
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::Reason,
+        redelivery::NackReason,
         settings::{OnDrop, Settings},
-        timing::ONE_CALL,
+        timing::SAME_CALL_WINDOW,
     },
     error::{
         ErrorClass, KinesisError,
@@ -139,7 +139,7 @@ impl SubscriptionContext {
     ) -> Arc<Self> {
         let Identity { consumer, stream, owner } = identity;
         let lifecycle = Lifecycle::new();
-        if let PositionSink::Own(sink) = &settings.position_sink {
+        if let PositionSink::BuiltIn(sink) = &settings.position_sink {
             let lifecycle = Arc::clone(&lifecycle);
             let report = move || {
                 let lifecycle = Arc::clone(&lifecycle);
@@ -324,7 +324,7 @@ impl SubscriptionContext {
     /// Whether so many records wait for the sink that shards have to catch up in turns (B10).
     pub(crate) fn is_sink_behind(&self) -> bool {
         self.returned_bytes.is_crowded()
-            || matches!(&self.settings.position_sink, PositionSink::Own(sink) if sink.memory.is_crowded())
+            || matches!(&self.settings.position_sink, PositionSink::BuiltIn(sink) if sink.memory.is_half_full())
     }
 
     /// Notes that the pipeline has this stage.
@@ -354,7 +354,7 @@ impl SubscriptionContext {
     /// Warns if the sink is to blame for a failure (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // The failures of one batch come before its successes.
-        let lasting = self.breaker.failure(false).filter(|(failure, _)| failure.lasted >= ONE_CALL);
+        let lasting = self.breaker.failure(false).filter(|(failure, _)| failure.lasted >= SAME_CALL_WINDOW);
         let Some((failure, symptom)) = lasting else { return };
         if !self.lifecycle.is_running() {
             return;
@@ -377,7 +377,7 @@ impl SubscriptionContext {
     }
 
     /// Warns if a record keeps its last attempt although no outage is known (B3).
-    pub(crate) fn warn_if_spared(&self, shard: &ShardId, sequence_number: &SequenceNumber, reason: &Reason) {
+    pub(crate) fn warn_if_spared(&self, shard: &ShardId, sequence_number: &SequenceNumber, reason: &NackReason) {
         if !self.lifecycle.is_running() {
             return;
         }
@@ -391,7 +391,7 @@ impl SubscriptionContext {
     }
 
     /// Warns that the records which block the end of a shard use their attempts during an inferred outage (L12).
-    pub(crate) fn warn_of_attempts_in_outage(&self, shard: &ShardId, reason: &Reason) {
+    pub(crate) fn warn_of_attempts_in_outage(&self, shard: &ShardId, reason: &NackReason) {
         let what = "failures use attempts again: no new record has failed for the grace period, and the failing \
                     records block a closed shard or the end of a bounded read. If the sink is down, report that with \
                     `unavailable`, or good records are given up";
@@ -413,7 +413,7 @@ impl SubscriptionContext {
 
     /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
     pub(crate) fn awaits_letters(&self) -> bool {
-        self.settings.sink_decides() || self.pipeline.protects_given_up_records()
+        self.settings.resumes_from_sink() || self.pipeline.protects_given_up_records()
     }
 
     /// Whether a record that an error carries stays unsettled: for good (L12), or until the program has handled the
@@ -472,8 +472,10 @@ impl SubscriptionContext {
     }
 
     /// Why dead letters are not written, if they fail.
-    pub(crate) fn dead_letter_failure(&self) -> Option<Reason> {
-        lock(&self.failures).last(SubscriptionWork::WriteDeadLetters).map(|error| Reason::because(ErrorChain(error)))
+    pub(crate) fn dead_letter_failure(&self) -> Option<NackReason> {
+        lock(&self.failures)
+            .last(SubscriptionWork::WriteDeadLetters)
+            .map(|error| NackReason::from_message(ErrorChain(error)))
     }
 
     /// How many errors of each class there were.
@@ -541,16 +543,16 @@ impl SubscriptionContext {
     pub(crate) fn too_old(&self, arrived_at: Option<i64>, now: Instant) -> Option<TooOld> {
         self.settings.max_age.limit?;
         let has_dead_letter = self.settings.retries.has_dead_letters();
-        self.settings.max_age.decide(arrived_at, self.service_clock.at_least(now), has_dead_letter)
+        self.settings.max_age.action_if_too_old(arrived_at, self.service_clock.at_least(now), has_dead_letter)
     }
 
     /// Warns of a record that is too old, and returns why it is given up. `before` is the reason of its last attempt.
-    pub(crate) fn expires(&self, shard: &ShardId, becomes: TooOld, before: Option<&Reason>) -> Reason {
+    pub(crate) fn expires(&self, shard: &ShardId, becomes: TooOld, before: Option<&NackReason>) -> NackReason {
         self.warn_of_old(shard, becomes);
         let limit = self.settings.max_age.limit.unwrap_or_default();
         match before {
-            None => Reason::because(format_args!("older than {limit:?}")),
-            Some(before) => Reason::because(format_args!("older than {limit:?}; the reason before: {before}")),
+            None => NackReason::from_message(format_args!("older than {limit:?}")),
+            Some(before) => NackReason::from_message(format_args!("older than {limit:?}; the reason before: {before}")),
         }
     }
 

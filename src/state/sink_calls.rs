@@ -1,11 +1,11 @@
-//! The calls on a sink that stores positions, for one shard. Each is abandoned after [`SINK_ANSWER_LIMIT`].
+//! The calls on a sink that stores positions, for one shard. Each is abandoned after [`SINK_CALL_TIMEOUT`].
 
 use std::sync::Arc;
 
 use tokio::time::timeout;
 
 use crate::{
-    config::{stream_arn::StreamArn, timing::SINK_ANSWER_LIMIT},
+    config::{stream_arn::StreamArn, timing::SINK_CALL_TIMEOUT},
     lease::is_same_stream,
     position::{
         resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
@@ -138,6 +138,6 @@ pub(crate) fn of_this_stream(mut claim: SinkClaim, family: &Family) -> SinkClaim
 }
 
 async fn in_time<T>(call: SinkFuture<'_, T>) -> Result<T, SinkError> {
-    let late = |_| Err(format!("no answer within {SINK_ANSWER_LIMIT:?}").into());
-    timeout(SINK_ANSWER_LIMIT, call).await.unwrap_or_else(late)
+    let late = |_| Err(format!("no answer within {SINK_CALL_TIMEOUT:?}").into());
+    timeout(SINK_CALL_TIMEOUT, call).await.unwrap_or_else(late)
 }

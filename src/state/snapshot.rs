@@ -35,7 +35,9 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     let outage = context.breaker.outage();
     let intended = context.watchdog.intended_waits();
     let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {
-        PositionSink::Own(sink) => [&sink.memory.bytes, &sink.memory.bound].map(|bytes| bytes.load(Ordering::Relaxed)),
+        PositionSink::BuiltIn(sink) => {
+            [&sink.memory.bytes, &sink.memory.bound].map(|bytes| bytes.load(Ordering::Relaxed))
+        }
         PositionSink::None | PositionSink::User => [0; 2],
     };
     SubscriptionStats {

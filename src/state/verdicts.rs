@@ -6,7 +6,7 @@
 //! verdict that nobody holds any more, and of which no holder was nacked, is `Acked`.
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     state::failures::nack::Nack,
     types::id::{SequenceNumber, ShardId},
 };
@@ -19,7 +19,7 @@ mod log {
         time::Duration,
     };
 
-    use super::{Nack, Reason, SequenceNumber, ShardId};
+    use super::{Nack, NackReason, SequenceNumber, ShardId};
     use crate::util::{mutex::lock, watched::Watched};
 
     /// What became of a delivery: what the code under test decided.
@@ -49,13 +49,13 @@ mod log {
 
     impl Verdict {
         /// None if no handler has decided anything.
-        fn of(nack: Nack, reason: &Reason) -> Option<Self> {
+        fn of(nack: Nack, reason: &NackReason) -> Option<Self> {
             match (nack, reason) {
                 (Nack::Unseen | Nack::TooOld(_), _) => None,
-                (_, Reason::Dropped | Reason::Panicked) => Some(Self::Dropped),
+                (_, NackReason::Dropped | NackReason::Panicked) => Some(Self::Dropped),
                 (Nack::Reject, _) => Some(Self::Rejected { reason: reason.to_string() }),
                 _ => {
-                    let reason = matches!(reason, Reason::Because(_)).then(|| reason.to_string());
+                    let reason = matches!(reason, NackReason::Because(_)).then(|| reason.to_string());
                     Some(Self::Nacked { reason, after: nack.pause() })
                 }
             }
@@ -87,7 +87,7 @@ mod log {
 
         /// Notes a failure, and gives the share up. A part that is retried alone keeps its share, since its record may
         /// still succeed.
-        pub(crate) fn nacked(share: &mut Option<Self>, nack: Nack, reason: &Reason, is_retried_alone: bool) {
+        pub(crate) fn nacked(share: &mut Option<Self>, nack: Nack, reason: &NackReason, is_retried_alone: bool) {
             if let Some(Self(holders)) = share {
                 let mut attempt = lock(&holders.0);
                 attempt.failure.take_if(|before| nack == Nack::Reject && !matches!(before, Verdict::Rejected { .. }));
@@ -157,7 +157,7 @@ mod log {
 
 #[cfg(not(feature = "testing"))]
 mod log {
-    use super::{Nack, Reason, SequenceNumber, ShardId};
+    use super::{Nack, NackReason, SequenceNumber, ShardId};
 
     /// See the module.
     #[derive(Debug, Default)]
@@ -179,7 +179,7 @@ mod log {
             None
         }
 
-        pub(crate) fn nacked(_: &mut Option<Self>, _: Nack, _: &Reason, _: bool) {}
+        pub(crate) fn nacked(_: &mut Option<Self>, _: Nack, _: &NackReason, _: bool) {}
     }
 }
 

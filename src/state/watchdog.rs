@@ -27,7 +27,7 @@ use self::{
 use crate::{
     config::{
         position_sink::PositionSink,
-        redelivery::Reason,
+        redelivery::NackReason,
         timing::{SILENCE_LIMIT, WATCHDOG_INTERVAL},
     },
     error::KinesisError,
@@ -94,7 +94,7 @@ fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut L
     trend.record(sample, has_refused, now);
     let was_falling_behind = context.watchdog.is_falling_behind.swap(trend.is_falling_behind(), Ordering::Relaxed);
     if trend.is_falling_behind() && !was_falling_behind {
-        let error = lock(&context.watchdog.overloads).last_reason().map(Reason::redacted);
+        let error = lock(&context.watchdog.overloads).last_reason().map(NackReason::redacted);
         tracing::warn!(
             lag = ?trend.lag(), error,
             "the sink is overloaded, and the consumer keeps falling behind: the lag has grown for three minutes while \

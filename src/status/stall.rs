@@ -5,8 +5,10 @@ use std::{fmt, time::Duration};
 
 use crate::{
     config::{
-        redelivery::Reason,
-        timing::{OVERLOAD_LIMIT, QUEUE_PAUSE, SET_WAIT_LIMIT, SILENCE_LIMIT, STALL_LIMIT, UNSETTLED_LIMIT},
+        redelivery::NackReason,
+        timing::{
+            ACK_SET_WAIT_LIMIT, OVERLOAD_STALL_LIMIT, QUEUE_IDLE_LIMIT, SILENCE_LIMIT, STALL_LIMIT, UNSETTLED_LIMIT,
+        },
     },
     error::KinesisError,
     types::id::{SequenceNumber, ShardId},
@@ -106,7 +108,7 @@ pub(crate) struct WatchedRecord {
 /// The failures of a record.
 #[derive(Clone, Debug)]
 pub(crate) struct LastFailure {
-    pub(crate) reason: Reason,
+    pub(crate) reason: NackReason,
     /// How long the record has kept failing. None if it has failed only once.
     pub(crate) repeated_for: Option<Duration>,
     /// The record has failed together with its whole batch.
@@ -115,7 +117,7 @@ pub(crate) struct LastFailure {
 
 impl LastFailure {
     /// A failure of one record that has not repeated.
-    pub(crate) fn once(reason: Reason) -> Self {
+    pub(crate) fn once(reason: NackReason) -> Self {
         Self { reason, repeated_for: None, is_in_batch: false }
     }
 }
@@ -162,7 +164,7 @@ pub(crate) struct Judgement {
 pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement {
     if record.holder == HeldBy::Overload {
         // Health compares the time with its limit for any stall.
-        let stalled_for = (record.idle + STALL_LIMIT).saturating_sub(OVERLOAD_LIMIT);
+        let stalled_for = (record.idle + STALL_LIMIT).saturating_sub(OVERLOAD_STALL_LIMIT);
         let alarm = if stalled_for >= STALL_LIMIT { Alarm::WarnOfStall } else { Alarm::None };
         return Judgement { record, stalled_for, alarm, outage: None };
     }
@@ -179,8 +181,9 @@ pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement 
     let failing = record.failure.as_ref().and_then(|failure| failure.repeated_for).unwrap_or_default();
     let stalled_for = held_up.max(failing).max(record.awaited.saturating_sub(intended));
     // A set gets no more records until `in_order` has moved, so it is not awaited for as long.
-    let patience = if record.holder == HeldBy::Set { SET_WAIT_LIMIT } else { around.patience.max(SET_WAIT_LIMIT) };
-    let is_old = record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT) && record.idle >= QUEUE_PAUSE;
+    let patience =
+        if record.holder == HeldBy::Set { ACK_SET_WAIT_LIMIT } else { around.patience.max(ACK_SET_WAIT_LIMIT) };
+    let is_old = record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT) && record.idle >= QUEUE_IDLE_LIMIT;
     let alarm = if record.awaited >= patience {
         Alarm::EndSubscription
     } else if stalled_for >= STALL_LIMIT || around.is_stopped && late >= SILENCE_LIMIT {
@@ -289,11 +292,11 @@ mod tests {
     const IDLE: Growth = |record, time| (record.age, record.idle) = (time, time);
     const AWAITED: Growth = |record, time| record.awaited = time;
     const FAILING: Growth = |record, time| {
-        record.failure = Some(LastFailure { repeated_for: Some(time), ..LastFailure::once(Reason::Nacked) });
+        record.failure = Some(LastFailure { repeated_for: Some(time), ..LastFailure::once(NackReason::Nacked) });
     };
     const FAILED_ONCE: Growth = |record, time| {
         IDLE(record, time);
-        record.failure = Some(LastFailure::once(Reason::Nacked));
+        record.failure = Some(LastFailure::once(NackReason::Nacked));
     };
 
     // L10, A5, A12, Z4

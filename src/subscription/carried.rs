@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak, atomic::Ordering};
 use tokio::time::Instant;
 
 use crate::{
-    config::timing::{ERROR_BEHIND_STEPS, ERROR_IN_TRANSIT, KEPT_ERROR_WAIT},
+    config::timing::{ERROR_TRANSIT_TIME, MAX_ERROR_QUEUE_TIME, RETAINED_ERROR_WAIT},
     state::{
         progress::{intake::IntakeWatch, settlement::Settlement, tracker::Ticket},
         shard::{Shard, Shards},
@@ -58,20 +58,20 @@ impl Carried {
             return false;
         }
         if matches!(self.awaits, Awaits::Program(_)) {
-            habits.keeps_errors |= now >= self.yielded_at + KEPT_ERROR_WAIT;
+            habits.keeps_errors |= now >= self.yielded_at + RETAINED_ERROR_WAIT;
             if habits.keeps_errors {
                 self.awaits = Awaits::Steps(now);
             }
         }
         let sink = context.intake();
         if let Awaits::Steps(until) = self.awaits {
-            habits.holds_records |= now >= self.yielded_at + ERROR_BEHIND_STEPS;
+            habits.holds_records |= now >= self.yielded_at + MAX_ERROR_QUEUE_TIME;
             if habits.holds_records || !shards.all().iter().any(|shard| shard.has_in_steps(until)) {
                 self.awaits = Awaits::Sink { since: now, count: sink.as_ref().and_then(IntakeWatch::count) };
             }
         }
         let Awaits::Sink { since, count } = self.awaits else { return false };
-        now >= since + ERROR_IN_TRANSIT && sink.is_none_or(|sink| sink.takes_input(count))
+        now >= since + ERROR_TRANSIT_TIME && sink.is_none_or(|sink| sink.takes_input(count))
     }
 }
 
@@ -127,7 +127,7 @@ impl CarriedRecords {
         for handled in self.open.extract_if(.., |open| open.advance(&mut self.habits, shards, now)) {
             handled.shard.skip_carried(handled.ticket, handled.settlement);
         }
-        self.due_at = (!self.open.is_empty()).then(|| now + ERROR_IN_TRANSIT);
+        self.due_at = (!self.open.is_empty()).then(|| now + ERROR_TRANSIT_TIME);
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {

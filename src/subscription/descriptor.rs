@@ -8,11 +8,11 @@ use crate::{
     config::{
         dead_letter_function::DeadLetterFunction,
         fan_out::FanOut,
-        limits::{RECORDS_OF_A_READ, check_name, within},
+        limits::{MAX_READ_RECORDS, check_name, check_range},
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::{DeadLetterFormat, SHORTEST_RUN},
-        settings::{Aggregates, NewSink, OnDrop, Settings},
+        redelivery::{DeadLetterFormat, MIN_REJECTION_RUN},
+        settings::{AggregateMode, NewSinkStart, OnDrop, Settings},
         stream_arn::{check_stream, is_arn},
     },
     error::KinesisError,
@@ -274,7 +274,7 @@ impl KinesisStream {
     /// setting at the next deploy. If the sink is later emptied, or restored from before the migration, the
     /// subscription ends with [`Invalid`](KinesisError::Invalid), because the checkpoints would skip records.
     pub fn adopt_checkpoints(mut self) -> Self {
-        self.settings.new_sink = NewSink::AdoptsCheckpoints;
+        self.settings.new_sink = NewSinkStart::AdoptCheckpoints;
         self
     }
 
@@ -282,10 +282,10 @@ impl KinesisStream {
     pub(crate) fn resume_own(
         mut self,
         store: impl crate::position::resume::ProgressStore + 'static,
-        sink: crate::config::position_sink::OwnSink,
+        sink: crate::config::position_sink::BuiltInSink,
     ) -> Self {
         self.settings.resume_from = Some(ResumeFrom(Arc::new(store)));
-        self.settings.position_sink = PositionSink::Own(sink);
+        self.settings.position_sink = PositionSink::BuiltIn(sink);
         self
     }
 
@@ -317,8 +317,8 @@ impl KinesisStream {
     /// # let _ = clicks;
     /// ```
     pub fn deaggregate(mut self) -> Self {
-        if self.settings.aggregates == Aggregates::Report {
-            self.settings.aggregates = Aggregates::Deliver;
+        if self.settings.aggregates == AggregateMode::YieldError {
+            self.settings.aggregates = AggregateMode::Deliver;
         }
         self
     }
@@ -337,7 +337,7 @@ impl KinesisStream {
     ///
     /// [`ShardStats::foreign_hash_keys`](crate::ShardStats::foreign_hash_keys) counts the discarded user records.
     pub fn discard_foreign_hash_keys(mut self) -> Self {
-        self.settings.aggregates = Aggregates::DeliverOwn;
+        self.settings.aggregates = AggregateMode::DiscardForeign;
         self
     }
 
@@ -475,7 +475,7 @@ impl KinesisStream {
     /// # let _ = quakes;
     /// ```
     pub fn retry_backoff(mut self, pauses: RangeInclusive<Duration>) -> Self {
-        (self.settings.retries.first_pause, self.settings.retries.longest_pause) = pauses.into_inner();
+        (self.settings.retries.initial_backoff, self.settings.retries.max_backoff) = pauses.into_inner();
         self
     }
 
@@ -964,21 +964,21 @@ impl KinesisStream {
         if let Some(fan_out) = &settings.fan_out {
             fan_out.check(&self.name)?;
         }
-        within("read_limit", settings.read_limit.unwrap_or(1), 1, RECORDS_OF_A_READ)?;
-        within("reads_per_second", settings.reads_per_second, 1, u32::MAX)?;
-        within("max_in_flight", settings.max_in_flight, 1, usize::MAX)?;
-        within("max_buffered_bytes", settings.max_buffered_bytes, 1, usize::MAX)?;
-        within("max_leases", settings.max_leases, 1, usize::MAX)?;
+        check_range("read_limit", settings.read_limit.unwrap_or(1), 1, MAX_READ_RECORDS)?;
+        check_range("reads_per_second", settings.reads_per_second, 1, u32::MAX)?;
+        check_range("max_in_flight", settings.max_in_flight, 1, usize::MAX)?;
+        check_range("max_buffered_bytes", settings.max_buffered_bytes, 1, usize::MAX)?;
+        check_range("max_leases", settings.max_leases, 1, usize::MAX)?;
         let (milli, longest) = (Duration::from_millis(1), Duration::from_hours(24));
         let interval = Duration::from_millis(10);
-        within("poll_interval", settings.poll_interval, milli, LONGEST_POLL_INTERVAL)?;
-        within("checkpoint_interval", settings.checkpoint_interval, milli, longest)?;
-        within("min_commit_interval", settings.min_commit_interval, Duration::ZERO, longest)?;
-        within("drain_timeout", settings.drain_timeout, Duration::ZERO, longest)?;
-        within("renew_interval", settings.renew_interval, interval, longest)?;
-        within("list_interval", settings.list_interval, interval, longest)?;
-        within("lease_ttl", settings.lease_ttl, settings.renew_interval * 3, longest * 3)?;
-        within("patience", settings.patience, Duration::from_secs(1), longest)?;
+        check_range("poll_interval", settings.poll_interval, milli, LONGEST_POLL_INTERVAL)?;
+        check_range("checkpoint_interval", settings.checkpoint_interval, milli, longest)?;
+        check_range("min_commit_interval", settings.min_commit_interval, Duration::ZERO, longest)?;
+        check_range("drain_timeout", settings.drain_timeout, Duration::ZERO, longest)?;
+        check_range("renew_interval", settings.renew_interval, interval, longest)?;
+        check_range("list_interval", settings.list_interval, interval, longest)?;
+        check_range("lease_ttl", settings.lease_ttl, settings.renew_interval * 3, longest * 3)?;
+        check_range("patience", settings.patience, Duration::from_secs(1), longest)?;
         self.check_retries(milli, longest)?;
         settings.max_age.check(settings.retries.has_dead_letters())?;
         Ok((self.name, self.settings))
@@ -986,11 +986,16 @@ impl KinesisStream {
 
     fn check_retries(&self, shortest: Duration, longest: Duration) -> Result<(), KinesisError> {
         let retries = &self.settings.retries;
-        within("retry_backoff", retries.first_pause, shortest, longest)?;
-        within("retry_backoff", retries.longest_pause, retries.first_pause, longest)?;
-        within("max_attempts", retries.max_attempts.unwrap_or(1), 1, u32::MAX)?;
-        within("stop_after_rejections", retries.stop_after_rejections.unwrap_or(SHORTEST_RUN), SHORTEST_RUN, u32::MAX)?;
-        within("dead_letter_if_missing", retries.create_dead_letter.unwrap_or(1), 1, u32::MAX)?;
+        check_range("retry_backoff", retries.initial_backoff, shortest, longest)?;
+        check_range("retry_backoff", retries.max_backoff, retries.initial_backoff, longest)?;
+        check_range("max_attempts", retries.max_attempts.unwrap_or(1), 1, u32::MAX)?;
+        check_range(
+            "stop_after_rejections",
+            retries.stop_after_rejections.unwrap_or(MIN_REJECTION_RUN),
+            MIN_REJECTION_RUN,
+            u32::MAX,
+        )?;
+        check_range("dead_letter_if_missing", retries.create_dead_letter.unwrap_or(1), 1, u32::MAX)?;
         let Some(dead_letter) = retries.dead_letter.as_deref() else {
             let alone = "it needs dead_letter, which names the stream; given: dead_letter_if_missing alone";
             let is_alone = retries.create_dead_letter.is_some();

@@ -6,7 +6,7 @@
 use tokio::time::Instant;
 
 use crate::{
-    config::timing::{END_AFTER, END_WITH_GAP_AFTER, FLUSH_AFTER},
+    config::timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
     state::shard::Unsettled,
 };
 
@@ -26,13 +26,13 @@ impl LastVerdicts {
     pub(super) fn next(&mut self, unsettled: Unsettled, now: Instant) -> Ending {
         self.0.take_if(|(before, _)| *before != unsettled);
         let (_, since) = *self.0.get_or_insert((unsettled, now));
-        let end = since + if unsettled.is_under_way { END_WITH_GAP_AFTER } else { END_AFTER };
+        let end = since + if unsettled.is_under_way { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
         if unsettled.records == 0 || now >= end {
             Ending::End
-        } else if now >= since + FLUSH_AFTER {
+        } else if now >= since + READ_END_FLUSH_DELAY {
             Ending::Flush(end)
         } else {
-            Ending::Wait(since + FLUSH_AFTER)
+            Ending::Wait(since + READ_END_FLUSH_DELAY)
         }
     }
 }

@@ -14,7 +14,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    config::timing::ONE_REQUEST,
+    config::timing::SIGNAL_DEBOUNCE,
     error::KinesisError,
     state::{context::SubscriptionContext, lifecycle::CloseCause},
     util::{mutex::lock, signals, watched::Watched},
@@ -34,7 +34,7 @@ impl Stop {
     fn after_signal(self, now: Instant) -> Option<Self> {
         match self {
             Self::NotAsked => Some(Self::Drain(now)),
-            Self::Drain(at) | Self::EndDrain(at) if now < at + ONE_REQUEST => None,
+            Self::Drain(at) | Self::EndDrain(at) if now < at + SIGNAL_DEBOUNCE => None,
             Self::Drain(_) | Self::EndDrain(_) => Some(Self::EndDrain(now)),
         }
     }

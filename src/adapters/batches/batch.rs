@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    config::{position_sink::PositionSink, redelivery::Reason},
+    config::{position_sink::PositionSink, redelivery::NackReason},
     delivery::{
         Delivery, TryMapError, commit_all,
         step::{Assignment, Notice, Stage, ack_all, report_batch_nack, sink_positions},
@@ -369,34 +369,34 @@ impl<T> Batch<T> {
 
     /// Nacks all deliveries, as [`Delivery::nack`] does.
     pub fn nack(mut self) {
-        report_batch_nack(&mut self.deliveries, &Reason::Nacked);
+        report_batch_nack(&mut self.deliveries, &NackReason::Nacked);
         self.into_iter().for_each(Delivery::nack);
     }
 
     /// Nacks all deliveries for one reason, as [`Delivery::nack_because`] does. The log names the range of the records,
     /// since any of them may be the cause.
     pub fn nack_because(mut self, reason: impl Display) {
-        let reason = Reason::because(reason);
+        let reason = NackReason::from_message(reason);
         report_batch_nack(&mut self.deliveries, &reason);
         self.into_iter().for_each(|delivery| delivery.nack_because(&reason));
     }
 
     /// Nacks all deliveries because the sink is unavailable, as [`Delivery::unavailable`] does.
     pub fn unavailable(mut self, reason: impl Display) {
-        let reason = Reason::because(reason);
+        let reason = NackReason::from_message(reason);
         report_batch_nack(&mut self.deliveries, &reason);
         self.into_iter().for_each(|delivery| delivery.unavailable(&reason));
     }
 
     /// Nacks all deliveries with this pause, as [`Delivery::nack_after`] does.
     pub fn nack_after(mut self, pause: Duration) {
-        report_batch_nack(&mut self.deliveries, &Reason::Nacked);
+        report_batch_nack(&mut self.deliveries, &NackReason::Nacked);
         self.into_iter().for_each(|delivery| delivery.nack_after(pause));
     }
 
     /// Gives all up at once for one reason, as [`Delivery::reject`] does.
     pub fn reject(self, reason: impl Display) {
-        let reason = Reason::because(reason);
+        let reason = NackReason::from_message(reason);
         self.into_iter().for_each(|delivery| delivery.reject(&reason));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{cell::Cell, error::Error, fmt, iter, time::Duration};
 
-use crate::{config::redelivery::Reason, delivery::step::Nack, error::chain::ErrorChain};
+use crate::{config::redelivery::NackReason, delivery::step::Nack, error::chain::ErrorChain};
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -65,7 +65,7 @@ impl Meaning {
 enum Displayed {
     Nothing,
     /// Only its word is in the text, which lacks this reason.
-    Word(Meaning, Reason),
+    Word(Meaning, NackReason),
     Source(Meaning),
 }
 
@@ -182,7 +182,7 @@ impl HandlerError {
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         note(|before| match before {
-            Displayed::Nothing => Displayed::Word(self.0.meaning, Reason::because(ErrorChain(&self.0))),
+            Displayed::Nothing => Displayed::Word(self.0.meaning, NackReason::from_message(ErrorChain(&self.0))),
             earlier => earlier,
         });
         f.write_str(match self.0.meaning {
@@ -236,29 +236,33 @@ impl FunctionError<()> for Box<dyn Error> {
 }
 
 /// What an error means, with its whole chain as the reason.
-pub(crate) fn meaning_of(error: &(dyn Error + 'static), has_dead_letters: bool) -> (Meaning, Reason) {
+pub(crate) fn meaning_of(error: &(dyn Error + 'static), has_dead_letters: bool) -> (Meaning, NackReason) {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let marked = chain().find_map(<dyn Error>::downcast_ref::<Marked>);
     // A context displays only the word. An error that merely quotes a `HandlerError` does not take its meaning.
-    let is_context = |link| matches!(&*Reason::because(link).to_string(), "rejected" | "unavailable" | "overloaded");
+    let is_context =
+        |link| matches!(&*NackReason::from_message(link).to_string(), "rejected" | "unavailable" | "overloaded");
     if marked.is_none() && chain().any(is_context) {
         let (meaning, reason) = meaning_in(ErrorChain(error));
         return (meaning.unless_lossy(has_dead_letters), reason);
     }
     // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
     let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
-    (marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning), Reason::because(ErrorChain(shown)))
+    (
+        marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning),
+        NackReason::from_message(ErrorChain(shown)),
+    )
 }
 
 /// What an error means that can only be displayed, with its text as the reason.
-pub(crate) fn meaning_in(error: impl fmt::Display) -> (Meaning, Reason) {
+pub(crate) fn meaning_in(error: impl fmt::Display) -> (Meaning, NackReason) {
     let mut text = String::new();
     DISPLAYED.set(Some(Displayed::Nothing));
     _ = fmt::write(&mut text, format_args!("{error:#}"));
     match DISPLAYED.take() {
-        Some(Displayed::Source(meaning)) => (meaning, Reason::because(text)),
-        Some(Displayed::Word(meaning, reason)) => (meaning, Reason::because(format_args!("{text}: {reason}"))),
-        Some(Displayed::Nothing) | None => (Meaning::Nack(Nack::Retry(None)), Reason::because(text)),
+        Some(Displayed::Source(meaning)) => (meaning, NackReason::from_message(text)),
+        Some(Displayed::Word(meaning, reason)) => (meaning, NackReason::from_message(format_args!("{text}: {reason}"))),
+        Some(Displayed::Nothing) | None => (Meaning::Nack(Nack::Retry(None)), NackReason::from_message(text)),
     }
 }
 
@@ -331,7 +335,7 @@ mod tests {
             (&format!("{:#}", reject()), Nack::Retry(None), "rejected"),
         ];
         for (error, nack, reason) in table {
-            assert_eq!(meaning_in(error), (Meaning::Nack(nack), Reason::because(reason)));
+            assert_eq!(meaning_in(error), (Meaning::Nack(nack), NackReason::from_message(reason)));
         }
     }
 

@@ -12,7 +12,7 @@ use crate::{
         concurrent::{HeldSlot, KeyedWork, MakeFuture},
         overload_queue::OverloadQueue,
     },
-    config::{redelivery::Reason, timing::FIRST_ITEM_PAUSE},
+    config::{redelivery::NackReason, timing::INITIAL_ITEM_BACKOFF},
     delivery::{
         Delivery,
         step::{BeforeRetries, BufferedDelivery, EarlierCalls, Notice, Overload, leave_without_call},
@@ -79,12 +79,12 @@ impl<T> RefusedItems<T> {
         delivery: Delivery<T>,
         slot: HeldSlot,
         earlier: EarlierCalls,
-        (reason, retry_after): (Reason, Duration),
+        (reason, retry_after): (NackReason, Duration),
     ) {
         let now = Instant::now();
         delivery.handle().report(Notice::Overloaded(1, &reason));
         let mut overload =
-            earlier.overload.unwrap_or_else(|| Overload::begin(delivery.handle(), FIRST_ITEM_PAUSE, now));
+            earlier.overload.unwrap_or_else(|| Overload::begin(delivery.handle(), INITIAL_ITEM_BACKOFF, now));
         let pause = overload.pause(delivery.handle(), reason, retry_after, now);
         let mut held = BufferedDelivery::new(delivery);
         held.keep_read_open();

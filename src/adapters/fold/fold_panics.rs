@@ -6,7 +6,9 @@
 
 use std::collections::HashMap;
 
-use crate::{config::redelivery::Reason, delivery::Delivery, types::extended_sequence_number::ExtendedSequenceNumber};
+use crate::{
+    config::redelivery::NackReason, delivery::Delivery, types::extended_sequence_number::ExtendedSequenceNumber,
+};
 
 /// How many records are remembered. One that is forgotten costs its shard another reading.
 const MOST_RECORDS: usize = 10_000;
@@ -16,12 +18,12 @@ const MOST_RECORDS: usize = 10_000;
 pub(super) enum Precaution<'a> {
     TryAlone,
     /// The record passes alone, and has spoilt a fold as often as it has attempts.
-    Reject(&'a Reason),
+    Reject(&'a NackReason),
 }
 
 /// By the serial number of the shard: how many folds each record has spoilt, and the last reason.
 #[derive(Debug, Default)]
-pub(super) struct FoldPanics(HashMap<(usize, ExtendedSequenceNumber), (u32, Reason)>);
+pub(super) struct FoldPanics(HashMap<(usize, ExtendedSequenceNumber), (u32, NackReason)>);
 
 impl FoldPanics {
     #[inline]
@@ -36,7 +38,7 @@ impl FoldPanics {
     }
 
     /// Notes that a delivery has spoilt its fold.
-    pub(super) fn spoilt<T>(&mut self, delivery: &Delivery<T>, reason: Reason) {
+    pub(super) fn spoilt<T>(&mut self, delivery: &Delivery<T>, reason: NackReason) {
         if self.0.len() >= MOST_RECORDS {
             self.0.clear();
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Display, time::Duration};
 use super::trials::{Trial, TrialEnd};
 use crate::{
     adapters::calls::handler_error::{Meaning, meaning_in},
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::step::Nack,
 };
 
@@ -52,7 +52,7 @@ pub(crate) enum CallAnswer {
     /// The same records get another call at once.
     Again,
     /// The whole call has failed, as with an error that has this meaning.
-    Failed(Meaning, Reason),
+    Failed(Meaning, NackReason),
 }
 
 impl CallAnswer {
@@ -69,20 +69,20 @@ impl<R: Into<BatchFailures>> From<R> for CallAnswer {
 }
 
 /// A failure for which the handler gave no reason.
-const NACKED: RecordEnd = RecordEnd::Failed(Nack::Retry(None), Reason::Nacked);
+const NACKED: RecordEnd = RecordEnd::Failed(Nack::Retry(None), NackReason::Nacked);
 
 /// What becomes of one record of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RecordEnd {
     Done,
-    Failed(Nack, Reason),
+    Failed(Nack, NackReason),
     /// The next call follows after this time at the earliest.
-    Overloaded(Reason, Duration),
+    Overloaded(NackReason, Duration),
 }
 
 impl RecordEnd {
     fn because(nack: Nack, reason: impl Display) -> Self {
-        Self::Failed(nack, Reason::because(reason))
+        Self::Failed(nack, NackReason::from_message(reason))
     }
 }
 
@@ -92,7 +92,7 @@ pub(super) enum AfterCall {
     /// Settle the records like this.
     Settle(Vec<RecordEnd>),
     /// Call the handler with this many records, and then with the rest, because of this error.
-    Halve(usize, Reason),
+    Halve(usize, NackReason),
     /// Call the handler with these records again. The call was no attempt.
     Again,
 }
@@ -180,7 +180,7 @@ impl BatchFailures {
     /// }
     /// ```
     pub fn overloaded(&mut self, index: usize, reason: impl Display) {
-        self.by_index.insert(index, RecordEnd::Overloaded(Reason::because(reason), Duration::ZERO));
+        self.by_index.insert(index, RecordEnd::Overloaded(NackReason::from_message(reason), Duration::ZERO));
     }
 
     /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all
@@ -288,8 +288,8 @@ mod tests {
             (2, Ok(BatchFailures::all("away")), settled(vec![retry("away"); 2])),
             (2, Ok(vec![0, 2].into()), settled(vec![retry(outside); 2])),
             (1, Err("poison"), settled(vec![retry("poison")])),
-            (2, Err("poison"), AfterCall::Halve(1, Reason::because("poison"))),
-            (5, Err("poison"), AfterCall::Halve(3, Reason::because("poison"))),
+            (2, Err("poison"), AfterCall::Halve(1, NackReason::from_message("poison"))),
+            (5, Err("poison"), AfterCall::Halve(3, NackReason::from_message("poison"))),
             (0, Err("poison"), settled(Vec::new())),
         ];
         for (len, answer, expected) in table {
@@ -301,7 +301,7 @@ mod tests {
         }
         assert_eq!(
             after_call(part(9), Err("poison"), |at| at == 1 || at == 7),
-            AfterCall::Halve(7, Reason::because("poison"))
+            AfterCall::Halve(7, NackReason::from_message("poison"))
         );
         assert_eq!(after_call(part(2), Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
         for (has_dead_letters, nack) in [(true, Nack::Reject), (false, Nack::Retry(None))] {
@@ -310,7 +310,7 @@ mod tests {
                 Err(crate::HandlerError::reject("poison")),
                 |_| true,
             );
-            assert_eq!(then, settled(vec![RecordEnd::Failed(nack, Reason::because("rejected: poison"))]));
+            assert_eq!(then, settled(vec![RecordEnd::Failed(nack, NackReason::from_message("rejected: poison"))]));
         }
         for halves_if_unavailable in [false, true] {
             let then = after_call(

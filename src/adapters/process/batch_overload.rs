@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     adapters::batches::batch::Batch,
-    config::{redelivery::Reason, timing::FIRST_BATCH_PAUSE},
+    config::{redelivery::NackReason, timing::INITIAL_BATCH_BACKOFF},
     delivery::step::{Overload, OverloadPause, ShardHandle},
 };
 
@@ -23,7 +23,7 @@ pub(super) enum Acceptance {
         sent: usize,
         refused: usize,
         first: ShardHandle,
-        reason: Reason,
+        reason: NackReason,
         retry_after: Duration,
     },
     /// The call has failed in another way.
@@ -92,7 +92,7 @@ impl BatchOverload {
                 }
                 // A chunk begins with a record of another shard once the shard of its first record has left.
                 self.overload.take_if(|overload| !overload.is_of_shard(&first));
-                let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
+                let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, INITIAL_BATCH_BACKOFF, now));
                 // The step's spacing takes over. A pause of seconds would make each change of the limits take as long.
                 if has_new_limits {
                     overload.restart_backoff();

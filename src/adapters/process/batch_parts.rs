@@ -31,8 +31,8 @@ use crate::{
         calls::{handler_error::Meaning, too_slow},
     },
     config::{
-        redelivery::Reason,
-        timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
+        redelivery::NackReason,
+        timing::{ASSIGNMENT_RECHECK, BATCH_CLONE_TIMEOUT, CLONE_RECHECK, LATE_CLONE_RECHECK},
     },
     delivery::{
         Delivery,
@@ -398,7 +398,7 @@ impl<T> BatchParts<T> {
         } else {
             AnswerKind::WholeCall
         };
-        self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
+        self.answered.insert((then, Instant::now() + BATCH_CLONE_TIMEOUT)).0.has_succeeded()
     }
 
     /// The handler has panicked with the part that it has. Resumes a panic that goes on (A15).
@@ -540,7 +540,7 @@ impl<T> BatchParts<T> {
         &mut self,
         mut delivery: Delivery<T>,
         nack: Nack,
-        reason: Reason,
+        reason: NackReason,
         is_poison: bool,
     ) -> Option<(Delivery<T>, Duration)> {
         let place = match self.sink {

@@ -20,7 +20,7 @@ use tokio::time::{Duration, Instant};
 
 use super::progress_timer::ProgressTimer;
 use crate::config::timing::{
-    FIRST_BATCH_PAUSE, FIRST_RETRY_SPACING, LONGEST_OVERLOAD_PAUSE, LONGEST_RETRY_AFTER, MAX_PROGRESS_TIMEOUT,
+    INITIAL_BATCH_BACKOFF, INITIAL_RETRY_SPACING, MAX_OVERLOAD_BACKOFF, MAX_PROGRESS_TIMEOUT, MAX_RETRY_AFTER,
 };
 
 /// The factor by which a probe enlarges the window, unless a smaller window has failed before.
@@ -229,7 +229,7 @@ impl CongestionControl {
             self.forget_timing();
         }
         let earlier = self.awaited_refusal();
-        let retry_after = retry_after.min(earlier.map_or(LONGEST_RETRY_AFTER, |last| last.retry_after));
+        let retry_after = retry_after.min(earlier.map_or(MAX_RETRY_AFTER, |last| last.retry_after));
         let has_kept_spacing = earlier.is_some_and(|last| call.started_at >= last.at + self.spacing(last.retry_after));
         if has_kept_spacing {
             self.released_at = Some(now);
@@ -278,7 +278,7 @@ impl CongestionControl {
 
     /// A spacing that one shard's `Retry-After` has made long does not apply after the refusal of another shard.
     fn spacing(&self, retry_after: Duration) -> Duration {
-        self.limits.spacing.min(retry_after.max(LONGEST_OVERLOAD_PAUSE))
+        self.limits.spacing.min(retry_after.max(MAX_OVERLOAD_BACKOFF))
     }
 
     fn delay_retries(&mut self, retry_after: Duration, now: Instant) {
@@ -332,7 +332,7 @@ impl CongestionControl {
     fn tighten_limits(&mut self, refused_items: usize, retry_after: Duration) {
         self.limits.window = refused_items.min(self.limits.window).div_ceil(2);
         let longer = self.limits.spacing * 13 / 10;
-        self.limits.spacing = longer.clamp(FIRST_RETRY_SPACING, LONGEST_OVERLOAD_PAUSE).max(retry_after);
+        self.limits.spacing = longer.clamp(INITIAL_RETRY_SPACING, MAX_OVERLOAD_BACKOFF).max(retry_after);
     }
 
     /// Ends a backoff. Small calls would waste a limit on the number of calls, so the old window is tried first.
@@ -389,7 +389,7 @@ impl CongestionControl {
 /// Three quarters of a spacing, or none once a batch's own pause is about as long.
 fn shortened(spacing: Duration) -> Duration {
     let shorter = spacing * 3 / 4;
-    if shorter < FIRST_BATCH_PAUSE { Duration::ZERO } else { shorter }
+    if shorter < INITIAL_BATCH_BACKOFF { Duration::ZERO } else { shorter }
 }
 
 /// The geometric mean of a `confirmed` and a `failed` window, but at least a quarter more than the confirmed window.

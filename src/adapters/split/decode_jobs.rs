@@ -30,7 +30,7 @@ use super::{
     surplus::Surplus,
 };
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::{
         Delivery,
         step::{Buffered, OpenRead, Panic, StepId},
@@ -44,7 +44,7 @@ const JOBS_PER_THREAD: usize = 2;
 const MOST_SURPLUS: usize = 4;
 
 /// What the function has made of one payload.
-type Answer<U> = Result<Result<U, Reason>, Panic>;
+type Answer<U> = Result<Result<U, NackReason>, Panic>;
 
 type Answers<U> = oneshot::Receiver<Vec<Answer<U>>>;
 
@@ -66,7 +66,7 @@ pub(super) fn spawn_job<T: Send + 'static, U: Send + 'static, X: Display>(
                 return;
             }
             let decode = &mut decode;
-            answers.push(catch_unwind(AssertUnwindSafe(move || decode(&payload).map_err(Reason::because))));
+            answers.push(catch_unwind(AssertUnwindSafe(move || decode(&payload).map_err(NackReason::from_message))));
         }
         drop(sender.send(answers));
     });

@@ -225,7 +225,7 @@ impl Opener {
         let tip = service_time.map_or_else(|| place.checkpoint.origin(), |now| Origin::Timestamp(tip_at(now.0)));
         let is_late = place.origin == Origin::Latest && awaited_until.is_none();
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
-        let must_ask = self.context.settings.sink_decides() && shard.view().sink_epoch() < opening.epoch;
+        let must_ask = self.context.settings.resumes_from_sink() && shard.view().sink_epoch() < opening.epoch;
         let mut reader = Reader::new(Arc::clone(shard), opening, origin);
         reader.quiet_until(plan.quiet_until);
         reader.follows_stop(plan.stopped_at);

@@ -26,7 +26,7 @@ pub(super) fn to_look_up(scene: Scene<'_>, resets: &Resets) -> Vec<ShardId> {
     let is_needed = |shard: &&ShardId| match verdicts.get(*shard) {
         Some(ShardVerdict::Ready(_) | ShardVerdict::Waits(_)) => true,
         // A sink may lack the end of a shard without a row (Z1), and a reset reads finished shards again.
-        Some(ShardVerdict::PassedOver) => settings.sink_decides() || resets.has_unplanned(),
+        Some(ShardVerdict::PassedOver) => settings.resumes_from_sink() || resets.has_unplanned(),
         Some(ShardVerdict::Done) => resets.has_unplanned(),
         Some(ShardVerdict::Unreadable) | None => false,
     };

@@ -8,7 +8,7 @@ use super::{
     table::LeaseTable,
 };
 use crate::{
-    config::settings::{NewSink, Settings},
+    config::settings::{NewSinkStart, Settings},
     coordination::lineage::ShardVerdict,
     kinesis::ListedShard,
     lease::{Lease, LeaseKey, Take, marks},
@@ -87,8 +87,8 @@ impl Scene<'_> {
             members: shards.map(|shard| (shard.clone(), member(shard))).collect(),
             start: stream.start.clone(),
             created: stream.created,
-            adopts: settings.new_sink == NewSink::AdoptsCheckpoints,
-            takes_notes: settings.sink_takes_notes(),
+            adopts: settings.new_sink == NewSinkStart::AdoptCheckpoints,
+            takes_notes: settings.sink_takes_position_updates(),
         }
     }
 

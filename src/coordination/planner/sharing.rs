@@ -96,7 +96,7 @@ impl Sharing {
         let mut balance = Balance::new(&table.me, own, &held, &local.elsewhere);
 
         let is_uneven = is_weighed && balance.next_move(UNEVEN, most).is_some();
-        let is_due = self.imbalance.is_due(is_uneven, balance.members(), settings.weight_memory(), table.read_at);
+        let is_due = self.imbalance.is_due(is_uneven, balance.members(), settings.weight_window(), table.read_at);
         let measure = if is_weighed { is_due.then_some(EVEN) } else { Some(BalanceBy::Leases) };
         let mut wanted = measure.map_or_else(Vec::new, |measure| balance.even_out(measure, most));
         self.shares = balance.into_shares();

@@ -94,7 +94,7 @@ impl StreamState {
             self.start = Start::RECREATED;
         }
         // A sink that stores positions has its own record of the first start (Z1).
-        if self.start.counts_from_first_start() && !settings.sink_decides() {
+        if self.start.counts_from_first_start() && !settings.resumes_from_sink() {
             let first_start = FirstStart::from_rows(&rows);
             self.start = match first_start {
                 FirstStart::Now => self.start.clone(),

@@ -160,7 +160,7 @@ fn ready(
 ) -> Candidate {
     let Scene { stream, table, settings, .. } = scene;
     let (id, checkpoint) = (&shard.id, stream.checkpoint(table, &shard.id));
-    let asks_sink = settings.sink_decides();
+    let asks_sink = settings.resumes_from_sink();
     let Marks { quiet_until, stopped_at, moved, .. } = checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
     let place = checkpoint.map_or_else(|| stream.start.first_place(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
@@ -172,7 +172,7 @@ fn ready(
     };
     let purpose = match checkpoint {
         Some(_) => Purpose::Resume,
-        None if asks_sink && !settings.sink_takes_notes() && stream.start.is_relative(id, ancestry) => {
+        None if asks_sink && !settings.sink_takes_position_updates() && stream.start.is_relative(id, ancestry) => {
             Purpose::BeginTentatively
         }
         None => Purpose::Begin,

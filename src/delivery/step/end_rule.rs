@@ -7,7 +7,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::config::timing::{LONGEST_REPORT_GAP, UNSETTLED_LIMIT};
+use crate::config::timing::{MAX_WAIT_REPORT_GAP, UNSETTLED_LIMIT};
 
 /// What a step waits for, once its input or that of an earlier step has ended or failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,12 +94,12 @@ impl Standstill {
     pub(super) fn check(&mut self, limit: Option<Duration>, now: Instant) -> Option<Instant> {
         let Some(limit) = limit else {
             self.end();
-            return Some(now + LONGEST_REPORT_GAP);
+            return Some(now + MAX_WAIT_REPORT_GAP);
         };
         // A longer gap means that a later combinator has not polled the step, whose calls could not run then.
-        let lasted = self.checked.map_or(Duration::ZERO, |(at, lasted)| lasted + (now - at).min(LONGEST_REPORT_GAP));
+        let lasted = self.checked.map_or(Duration::ZERO, |(at, lasted)| lasted + (now - at).min(MAX_WAIT_REPORT_GAP));
         self.checked = Some((now, lasted));
-        (lasted < limit).then(|| now + limit.saturating_sub(lasted).min(LONGEST_REPORT_GAP / 2))
+        (lasted < limit).then(|| now + limit.saturating_sub(lasted).min(MAX_WAIT_REPORT_GAP / 2))
     }
 }
 

@@ -3,7 +3,7 @@
 use foldhash::HashSet;
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::{delivered_record::FailureScope, record::Delivery},
     state::{
         progress::assignment::Assignment,
@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Logs the failure of deliveries that are all about to be nacked for one reason. Their nacks then log nothing.
-pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &Reason) {
+pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &NackReason) {
     if !has_several_records(deliveries) {
         return;
     }
@@ -23,7 +23,7 @@ pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &Reas
 }
 
 /// Reports a failed call whose deliveries are not nacked, because each half of them gets another call.
-pub(crate) fn report_batch_halving<T>(deliveries: &[Delivery<T>], reason: &Reason) {
+pub(crate) fn report_batch_halving<T>(deliveries: &[Delivery<T>], reason: &NackReason) {
     let Some(first) = deliveries.first() else { return };
     let is_in_batch = has_several_records(deliveries);
     if is_in_batch {
@@ -39,9 +39,9 @@ fn has_several_records<T>(deliveries: &[Delivery<T>]) -> bool {
 }
 
 /// Logs the range of the deliveries in the first of their shards that this instance still holds.
-fn log_range<T>(deliveries: &[Delivery<T>], reason: &Reason) {
+fn log_range<T>(deliveries: &[Delivery<T>], reason: &NackReason) {
     // The watchdog has its own advice for a nack without a reason.
-    if !matches!(reason, Reason::Because(_)) {
+    if !matches!(reason, NackReason::Because(_)) {
         return;
     }
     let handles = deliveries.iter().map(Delivery::handle);

@@ -7,7 +7,8 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::timing::{
-        FIRST_GAP_PROBE, GAP_PROBE_INTERVAL, LARGEST_PROBE, LONGEST_RECHECK, SHORTEST_RECHECK, STRAGGLER_WAIT,
+        FIRST_GAP_PROBE_DELAY, GAP_PROBE_INTERVAL, MAX_PROBE_RECORDS, MAX_RECHECK_INTERVAL, MIN_RECHECK_INTERVAL,
+        STRAGGLER_WAIT,
     },
     delivery::{shard_handle::ShardHandle, step::poll_scope},
     state::{
@@ -18,7 +19,7 @@ use crate::{
 
 /// When to check again on what another task may settle: the longer nothing has changed, the later.
 pub(crate) fn next_recheck(changed_at: Instant, now: Instant) -> Instant {
-    now + (now - changed_at).clamp(SHORTEST_RECHECK, LONGEST_RECHECK)
+    now + (now - changed_at).clamp(MIN_RECHECK_INTERVAL, MAX_RECHECK_INTERVAL)
 }
 
 /// How long an adapter waits for other tasks once its source has ended. If the subscription still runs, the user has
@@ -48,7 +49,7 @@ impl GapWatch {
         }
         shard.report_wait(gap, Waiter::Resequencer, now);
         self.0.take_if(|probes| probes.gap != gap.ticket);
-        let next_at = now + FIRST_GAP_PROBE;
+        let next_at = now + FIRST_GAP_PROBE_DELAY;
         let probes = self.0.get_or_insert(GapProbes { gap: gap.ticket, next_at, size: 1, admitted: 0 });
         if gap.is_nacked {
             (probes.next_at, probes.size) = (next_at, 1);
@@ -56,7 +57,7 @@ impl GapWatch {
         let records = probes.size.min(shard.settings().max_in_flight - probes.admitted);
         if now >= probes.next_at && records > 0 && shard.state.probe(gap.ticket.generation(), records) {
             probes.admitted += records;
-            (probes.next_at, probes.size) = (now + GAP_PROBE_INTERVAL, LARGEST_PROBE.min(2 * records));
+            (probes.next_at, probes.size) = (now + GAP_PROBE_INTERVAL, MAX_PROBE_RECORDS.min(2 * records));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::poll_scope;
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::{
         acker::{CATCHER, Catcher, DROPPED},
         delivered_record::RetryPlace,
@@ -26,7 +26,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Panicked {
     step: StepId,
-    pub(crate) reason: Reason,
+    pub(crate) reason: NackReason,
 }
 
 impl Panicked {
@@ -63,7 +63,7 @@ pub(crate) fn guarded<T, R>(step: StepId, delivery: &Delivery<T>, call: impl FnO
 
 /// The reason of a call that has panicked, for a delivery or for a batch up to `last`. Resumes a panic that goes on.
 #[cold]
-pub(crate) fn reason_of_panic<T>(first: &Delivery<T>, last: Option<&Delivery<T>>, panic: Panic) -> Reason {
+pub(crate) fn reason_of_panic<T>(first: &Delivery<T>, last: Option<&Delivery<T>>, panic: Panic) -> NackReason {
     let last = last.filter(|last| last.handle().key() != first.handle().key()).map(Delivery::extended_sequence_number);
     survive_in(first.handle(), first.extended_sequence_number(), last, panic)
 }
@@ -73,7 +73,7 @@ fn survive_in(
     first: ExtendedSequenceNumber,
     last: Option<ExtendedSequenceNumber>,
     panic: Panic,
-) -> Reason {
+) -> NackReason {
     let context = &shard.state.context;
     survive(context, PanickedCall { shard: shard.id(), first, last, is_broken: context.breaker.is_broken() }, panic)
 }

@@ -7,8 +7,8 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
-        redelivery::Reason,
-        timing::{LONGEST_OVERLOAD_PAUSE, LONGEST_RETRY_AFTER, OVERLOAD_TURN_INTERVAL},
+        redelivery::NackReason,
+        timing::{EARLY_RETRY_INTERVAL, MAX_OVERLOAD_BACKOFF, MAX_RETRY_AFTER},
     },
     delivery::{delivered_record::RetryPlace, record::Delivery, shard_handle::ShardHandle},
     state::{
@@ -31,7 +31,7 @@ pub(crate) struct Overload {
     /// How many pauses there were.
     pauses: u32,
     turn_at: Instant,
-    reason: Reason,
+    reason: NackReason,
 }
 
 /// When a refused item gets its next call.
@@ -45,20 +45,20 @@ pub(crate) struct OverloadPause {
 impl Overload {
     pub(crate) fn begin(shard: &ShardHandle, first_pause: Duration, now: Instant) -> Self {
         let id = lock(&shard.state.context.watchdog.overloads).new_id(shard.state.serial);
-        let turn_at = now + OVERLOAD_TURN_INTERVAL;
-        Self { shard: shard.clone(), id, since: now, first_pause, pauses: 0, turn_at, reason: Reason::Nacked }
+        let turn_at = now + EARLY_RETRY_INTERVAL;
+        Self { shard: shard.clone(), id, since: now, first_pause, pauses: 0, turn_at, reason: NackReason::Nacked }
     }
 
     /// Notes a refusal that begins at the record `first`. `retry_after` is zero unless the sink has asked for a pause.
     pub(crate) fn pause(
         &mut self,
         first: &ShardHandle,
-        reason: Reason,
+        reason: NackReason,
         retry_after: Duration,
         now: Instant,
     ) -> OverloadPause {
         let context = &self.shard.state.context;
-        let asked = retry_after.min(LONGEST_RETRY_AFTER);
+        let asked = retry_after.min(MAX_RETRY_AFTER);
         self.pauses = self.pauses.saturating_add(1);
         self.reason = reason.clone();
         let until = now + draw_pause(self.first_pause, self.pauses, asked, &context.breaker.jitter);
@@ -84,7 +84,7 @@ impl Overload {
 
     /// Notes that a success has ended the pause early.
     pub(crate) fn take_turn(&mut self, now: Instant) {
-        self.turn_at = now + OVERLOAD_TURN_INTERVAL;
+        self.turn_at = now + EARLY_RETRY_INTERVAL;
     }
 
     /// Notes that the sink has accepted the item, or some of the batch.
@@ -130,8 +130,8 @@ impl<T> Delivery<T> {
 
 /// The `nth` pause in a row. The items that were `asked` to wait for one time must not all come back at once.
 fn draw_pause(first: Duration, nth: u32, asked: Duration, jitter: &Jitter) -> Duration {
-    let own = jitter.equal_jitter(exponential_backoff(first, LONGEST_OVERLOAD_PAUSE, nth));
-    let spread = (asked / 10).min(LONGEST_OVERLOAD_PAUSE);
+    let own = jitter.equal_jitter(exponential_backoff(first, MAX_OVERLOAD_BACKOFF, nth));
+    let spread = (asked / 10).min(MAX_OVERLOAD_BACKOFF);
     own.max(asked + jitter.equal_jitter(2 * spread).saturating_sub(spread))
 }
 

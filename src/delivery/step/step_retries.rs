@@ -1,14 +1,14 @@
 //! A step that retries in place has its own attempts (A14). They must not count against the sink behind it.
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::{delivered_record::PauseKind, record::Delivery, step::overload::Overload},
     state::{failures::evidence::FailureHistory, watchdog::failed_records::Setback},
 };
 
 impl<T> Delivery<T> {
     /// Tells the watchdog of a failed call that began with this delivery, and after which it is not nacked.
-    pub(crate) fn call_failed(&self, reason: &Reason) {
+    pub(crate) fn call_failed(&self, reason: &NackReason) {
         let setback = Setback { part: self.acker.delivered.part_id(), ..Setback::without_pause(reason) };
         self.handle().state.attempt_failed(self.handle().ticket, &setback, false);
     }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     budget::Forecast,
-    config::limits::{RECORDS_OF_A_READ, USUAL_READ},
+    config::limits::{DEFAULT_READ_RECORDS, MAX_READ_RECORDS},
     error::service::FailureKind,
     kinesis::{Fetched, body::if_admitted},
     reading::{
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// How often the number of records of a read is halved at most: 10,000 records become one.
-const MOST_HALVINGS: u32 = RECORDS_OF_A_READ.ilog2();
+const MOST_HALVINGS: u32 = MAX_READ_RECORDS.ilog2();
 
 impl Reader {
     /// Makes one GetRecords call.
@@ -122,7 +122,7 @@ impl Reader {
     fn check_slow_reads(&mut self, fetched: &Fetched, limit: u32) {
         let settings = &self.context.settings;
         let is_full = Some(limit) == self.context.read_limit()
-            && limit < settings.read_limit.unwrap_or(USUAL_READ)
+            && limit < settings.read_limit.unwrap_or(DEFAULT_READ_RECORDS)
             && fetched.records.len() >= limit as usize;
         let behind = behind(fetched);
         if self.slow_reads.falls_behind(Instant::now(), behind.filter(|_| is_full), settings.reads_per_second) {

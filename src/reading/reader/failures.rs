@@ -289,7 +289,7 @@ impl Reader {
 
     /// Whether nothing but the position of a sink outlives this process.
     fn has_only_sink(&self) -> bool {
-        self.context.settings.sink_decides() && self.context.has_leases_in_memory()
+        self.context.settings.resumes_from_sink() && self.context.has_leases_in_memory()
     }
 
     /// Checks after an empty response whether the position leads nowhere (R8). Every position is suspect until a record

@@ -7,7 +7,7 @@ use tokio::time::{Duration, Instant, timeout};
 use super::{CheckpointLoss, Cursor, LATE_AFTER, ReadStep, Reader};
 use crate::{
     budget::Grant,
-    config::settings::Aggregates,
+    config::settings::AggregateMode,
     error::{service::Action, work::SubscriptionWork},
     kinesis::{Fetched, Records},
     position::{Checkpoint, Origin},
@@ -182,9 +182,9 @@ impl Reader {
     /// The page as the settings want aggregated records, without the settled user records of its first record (R12).
     async fn split(&mut self, page: Page, settled: u64) -> Page {
         match self.context.settings.aggregates {
-            Aggregates::Report => page,
-            Aggregates::Deliver => page.deaggregated(settled, None),
-            Aggregates::DeliverOwn => {
+            AggregateMode::YieldError => page,
+            AggregateMode::Deliver => page.deaggregated(settled, None),
+            AggregateMode::DiscardForeign => {
                 let (context, of_shard) = (&self.context, self.shard.view().hash_keys());
                 let own = context.distribution.filter(&*context.service, &context.stream, &page, of_shard).await;
                 page.deaggregated(settled, own)

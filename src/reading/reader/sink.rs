@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::{Cursor, OpeningLine, Reader};
 use crate::{
     budget::Forecast,
-    config::timing::SINK_RETRY_PAUSES,
+    config::timing::SINK_RETRY_BACKOFF,
     error::{KinesisError, chain::ErrorChain},
     position::{
         Checkpoint, Origin,
@@ -78,7 +78,7 @@ impl Reader {
     pub(super) async fn begin_after_sink(&mut self) -> Option<()> {
         while let Some(SinkQuestion { failures, .. }) = self.question {
             if failures > 0 {
-                let [first, longest] = SINK_RETRY_PAUSES;
+                let [first, longest] = SINK_RETRY_BACKOFF;
                 sleep(exponential_backoff(first, longest, failures)).await;
             }
             if self.ask_sink().await == Asked::Left {

@@ -7,7 +7,7 @@ use std::{
 
 use super::SubscriptionContext;
 use crate::{
-    config::{max_age::TooOld, redelivery::Reason},
+    config::{max_age::TooOld, redelivery::NackReason},
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -92,7 +92,7 @@ impl SubscriptionContext {
     }
 
     /// Warns, once per subscription, that the `unavailable` answers for one shard keep pausing all shards (B2).
-    pub(crate) fn warn_of_unavailable_shard(&self, shard: &ShardId, reason: &Reason) {
+    pub(crate) fn warn_of_unavailable_shard(&self, shard: &ShardId, reason: &NackReason) {
         log_once!(
             self.unavailable_shard => warn, %shard, reason = ?reason.redacted(),
             "the sink is unavailable for only one shard: other shards succeed, but `unavailable` pauses them too. \

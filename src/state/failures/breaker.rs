@@ -11,8 +11,8 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
-        redelivery::Reason,
-        timing::{FAILURE_MEMORY, LONGEST_OUTAGE_PAUSE},
+        redelivery::NackReason,
+        timing::{FAILURE_RETENTION, MAX_OUTAGE_BACKOFF},
     },
     state::failures::{
         evidence::{FailureHistory, Function, Success, Tick},
@@ -135,7 +135,7 @@ impl Breaker {
         &mut self,
         attempt: FailedAttempt,
         history: &mut Option<FailureHistory>,
-        reason: &Reason,
+        reason: &NackReason,
         now: Instant,
     ) -> Option<Excuse> {
         let FailedAttempt { function, symptom, records, is_leftover, of_sibling, is_last, blocks_end, pause } = attempt;
@@ -149,7 +149,7 @@ impl Breaker {
         history.take_if(|history| history.function != function || log.was_in_outage(*history));
         if let Some(history) = history.filter(|history| symptom != Symptom::Declared && log.suspects(*history)) {
             let may_be_of_outage = !history.is_explained && (self.infers || symptom == Symptom::Timeout);
-            return (may_be_of_outage && is_last).then_some(Excuse::Outage(pause.min(LONGEST_OUTAGE_PAUSE)));
+            return (may_be_of_outage && is_last).then_some(Excuse::Outage(pause.min(MAX_OUTAGE_BACKOFF)));
         }
         self.clock.0 += 1;
         let tick = self.clock;
@@ -179,7 +179,7 @@ impl Breaker {
         } else if blocks_end && streak.has_outlasted_grace() {
             None
         } else if streak.is_outage() {
-            Some(Excuse::Outage(pause.max(until_probe).min(LONGEST_OUTAGE_PAUSE)))
+            Some(Excuse::Outage(pause.max(until_probe).min(MAX_OUTAGE_BACKOFF)))
         } else if is_last {
             streak.spare(pause, now).map(Excuse::NoEvidence)
         } else {
@@ -216,7 +216,7 @@ impl Breaker {
                 log.streak.as_ref().is_some_and(|streak| streak.is_ended_by(began, now))
             } else {
                 // Records are acknowledged, and none fails in this function any more. It may be gone for good.
-                let memory = if log.is_open() { FAILURE_MEMORY } else { FAILURE_MEMORY.max(self.grace) };
+                let memory = if log.is_open() { FAILURE_RETENTION } else { FAILURE_RETENTION.max(self.grace) };
                 matches!(success, Success::Ack(_)) && log.unexplained.take_if(|(_, at)| now - *at > memory).is_some()
             };
             if is_over {
@@ -352,16 +352,16 @@ mod tests {
         ];
         for row @ (infers, others, success, seconds, attempt, counts, is_open) in table {
             let (mut breaker, mut history, start) = (Breaker::new(infers, GRACE, 1), None, Instant::now());
-            breaker.failed(NACK, &mut history, &Reason::Nacked, start);
+            breaker.failed(NACK, &mut history, &NackReason::Nacked, start);
             for _ in 0..others {
-                breaker.failed(NACK, &mut None, &Reason::Nacked, start);
+                breaker.failed(NACK, &mut None, &NackReason::Nacked, start);
             }
             if let Some(success) = success {
                 breaker.succeeded(success, start);
             }
             breaker.review(history.as_mut().unwrap());
             let now = start + Duration::from_secs(seconds);
-            let excuse = breaker.failed(attempt, &mut history, &Reason::Nacked, now);
+            let excuse = breaker.failed(attempt, &mut history, &NackReason::Nacked, now);
             assert_eq!((excuse.is_none(), breaker.admitted(now) != Admitted::ALL), (counts, is_open), "{row:?}");
         }
     }
@@ -370,12 +370,12 @@ mod tests {
     #[test]
     fn an_attempt_that_began_before_the_function_worked_again_does_not_count() {
         let (mut breaker, mut history, now) = (Breaker::new(false, GRACE, 1), None, Instant::now());
-        breaker.failed(TIMEOUT, &mut history, &Reason::Nacked, now);
+        breaker.failed(TIMEOUT, &mut history, &NackReason::Nacked, now);
         breaker.review(history.as_mut().unwrap());
         breaker.succeeded(Success::Ack(breaker.clock()), now);
-        assert!(breaker.failed(TIMEOUT, &mut history, &Reason::Nacked, now).is_some());
+        assert!(breaker.failed(TIMEOUT, &mut history, &NackReason::Nacked, now).is_some());
         breaker.review(history.as_mut().unwrap());
-        assert_eq!(breaker.failed(TIMEOUT, &mut history, &Reason::Nacked, now), None);
+        assert_eq!(breaker.failed(TIMEOUT, &mut history, &NackReason::Nacked, now), None);
     }
 
     // B2
@@ -384,7 +384,7 @@ mod tests {
         let (mut breaker, start) = (Breaker::new(false, GRACE, 1), Instant::now());
         let [lookup, write] = [(); 2].map(|()| Function::Step(StepId::unique()));
         for function in [lookup, write] {
-            breaker.failed(FailedAttempt { function, ..DECLARED }, &mut None, &Reason::Nacked, start);
+            breaker.failed(FailedAttempt { function, ..DECLARED }, &mut None, &NackReason::Nacked, start);
         }
         // The success, its second, and whether the breaker is open after it.
         let table = [

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use crate::{
-    config::{max_age::TooOld, redelivery::LONGEST_PAUSE, settings::Settings},
+    config::{max_age::TooOld, redelivery::MAX_REDELIVERY_DELAY, settings::Settings},
     state::{failures::streak::Symptom, progress::assignment::Assignment},
 };
 
@@ -96,7 +96,7 @@ pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposit
     let may_retry = nack.symptom().is_some() || nack == Nack::Unseen;
     match nack {
         _ if may_retry && !is_spent => Disposition::Redeliver(
-            nack.pause().map_or_else(|| retries.backoff(attempts), |pause| pause.min(LONGEST_PAUSE)),
+            nack.pause().map_or_else(|| retries.backoff(attempts), |pause| pause.min(MAX_REDELIVERY_DELAY)),
         ),
         Nack::TooOld(TooOld::Skip) => Disposition::Skip,
         Nack::LetterRefused => Disposition::Error,

@@ -3,7 +3,7 @@
 use std::{any::Any, panic::resume_unwind};
 
 use crate::{
-    config::redelivery::{Reason, Retries},
+    config::redelivery::{NackReason, RetrySettings},
     state::context::SubscriptionContext,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
@@ -35,7 +35,7 @@ enum AfterPanic {
     Broken,
 }
 
-fn after_panic(retries: &Retries, is_broken: bool) -> AfterPanic {
+fn after_panic(retries: &RetrySettings, is_broken: bool) -> AfterPanic {
     if retries.max_attempts.is_none() || !retries.has_dead_letters() {
         AfterPanic::LacksSettings
     } else if is_broken {
@@ -45,9 +45,9 @@ fn after_panic(retries: &Retries, is_broken: bool) -> AfterPanic {
     }
 }
 
-fn reason(panic: &Panic) -> Reason {
+fn reason(panic: &Panic) -> NackReason {
     let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    Reason::because(format_args!("panicked: {}", message.unwrap_or("its payload is no text")))
+    NackReason::from_message(format_args!("panicked: {}", message.unwrap_or("its payload is no text")))
 }
 
 /// Logs a panic, and returns it as the reason of a failed call.
@@ -56,7 +56,7 @@ fn reason(panic: &Panic) -> Reason {
 ///
 /// Resumes the panic if it is to go on.
 #[cold]
-pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, panic: Panic) -> Reason {
+pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, panic: Panic) -> NackReason {
     let (after, reason) = (after_panic(&context.settings.retries, call.is_broken), reason(&panic));
     // A batch is halved until its record is found.
     if after == AfterPanic::FailedCall && call.last.is_some() {
@@ -102,8 +102,11 @@ mod tests {
             (None, true, false, AfterPanic::LacksSettings),
         ];
         for row @ (max_attempts, has_dead_letters, is_broken, expected) in table {
-            let retries =
-                Retries { max_attempts, dead_letter: has_dead_letters.then(|| "dead".into()), ..Retries::default() };
+            let retries = RetrySettings {
+                max_attempts,
+                dead_letter: has_dead_letters.then(|| "dead".into()),
+                ..RetrySettings::default()
+            };
             assert_eq!(after_panic(&retries, is_broken), expected, "{row:?}");
         }
     }

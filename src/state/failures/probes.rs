@@ -10,7 +10,7 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::timing::{FIRST_OUTAGE_PAUSE, LARGEST_PROBE, LONGEST_OUTAGE_PAUSE},
+    config::timing::{INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF, MAX_PROBE_RECORDS},
     state::failures::evidence::Tick,
 };
 
@@ -47,9 +47,9 @@ impl Probes {
     pub(super) fn new(seed: u64, now: Instant) -> Self {
         // Jitter adds up to the pause itself.
         let pauses =
-            ExponentialBuilder::new().with_min_delay(FIRST_OUTAGE_PAUSE).with_max_delay(LONGEST_OUTAGE_PAUSE / 2);
+            ExponentialBuilder::new().with_min_delay(INITIAL_OUTAGE_BACKOFF).with_max_delay(MAX_OUTAGE_BACKOFF / 2);
         let mut pauses = pauses.without_max_times().with_jitter().with_jitter_seed(seed).build();
-        let next_at = now + pauses.next().unwrap_or(LONGEST_OUTAGE_PAUSE);
+        let next_at = now + pauses.next().unwrap_or(MAX_OUTAGE_BACKOFF);
         Self { pauses, next_at, size: 1, left: 0, has_failed: true, turn: 0, began: None, declared_at: None }
     }
 
@@ -63,12 +63,12 @@ impl Probes {
     pub(super) fn admitted(&mut self, clock: Tick, now: Instant) -> Admitted {
         let is_declared = self.declared_at.is_some();
         if now >= self.next_at {
-            self.begin(if is_declared { 1 } else { LARGEST_PROBE }, now);
+            self.begin(if is_declared { 1 } else { MAX_PROBE_RECORDS }, now);
             self.began = Some(clock);
         }
         let takes_new = if is_declared { self.turn.is_multiple_of(4) } else { !self.turn.is_multiple_of(2) };
         // After the longest pause, no failed record is left to probe with.
-        let has_no_other = self.declared_at.is_some_and(|at| now - at > LONGEST_OUTAGE_PAUSE);
+        let has_no_other = self.declared_at.is_some_and(|at| now - at > MAX_OUTAGE_BACKOFF);
         Admitted {
             new: self.left > 0 && (takes_new || has_no_other),
             redeliveries: self.left > 0 && !takes_new,
@@ -93,7 +93,7 @@ impl Probes {
         self.left = self.size;
         self.has_failed = false;
         self.turn += 1;
-        self.next_at = now + self.pauses.next().unwrap_or(LONGEST_OUTAGE_PAUSE);
+        self.next_at = now + self.pauses.next().unwrap_or(MAX_OUTAGE_BACKOFF);
     }
 }
 
@@ -130,8 +130,8 @@ mod tests {
         assert_eq!(probes(1, None).0, [1, 2, 4, 8, 16, 32, 64, 128, 256]);
         let pauses = probes(1, None).1;
         assert!(
-            pauses[0] <= 2 * FIRST_OUTAGE_PAUSE
-                && (LONGEST_OUTAGE_PAUSE / 2..=LONGEST_OUTAGE_PAUSE).contains(&pauses[8]),
+            pauses[0] <= 2 * INITIAL_OUTAGE_BACKOFF
+                && (MAX_OUTAGE_BACKOFF / 2..=MAX_OUTAGE_BACKOFF).contains(&pauses[8]),
             "{pauses:?}"
         );
         assert_ne!(pauses, probes(2, None).1);

@@ -13,7 +13,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
-        redelivery::{Reason, Retries},
+        redelivery::{NackReason, RetrySettings},
         settings::Settings,
     },
     state::failures::{
@@ -71,13 +71,13 @@ impl SharedBreaker {
         &self,
         attempt: FailedAttempt,
         history: &mut Option<FailureHistory>,
-        reason: &Reason,
+        reason: &NackReason,
     ) -> Option<Excuse> {
         self.change(|breaker| breaker.failed(attempt, history, reason, Instant::now()))
     }
 
     /// See [`DrawnPauses::after`].
-    pub(crate) fn draw_pause(&self, attempts: u32, retries: &Retries, retries_help: bool) -> Duration {
+    pub(crate) fn draw_pause(&self, attempts: u32, retries: &RetrySettings, retries_help: bool) -> Duration {
         lock(&self.pauses).after(attempts, (retries, &self.jitter), retries_help, Instant::now())
     }
 

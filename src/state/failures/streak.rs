@@ -5,8 +5,8 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
-        redelivery::Reason,
-        timing::{BROKEN_AFTER, FAILURE_MEMORY, ONE_CALL},
+        redelivery::NackReason,
+        timing::{FAILURE_RETENTION, PANIC_GRACE_PERIOD, SAME_CALL_WINDOW},
     },
     state::failures::evidence::Tick,
     status::{stall::OutageKind, stats::SinkFailure},
@@ -47,7 +47,7 @@ pub(super) struct Streak {
     broken_at: Option<Instant>,
     /// The last failure.
     failed_at: Instant,
-    reason: Reason,
+    reason: NackReason,
     pub(super) symptom: Symptom,
     /// When a handler last said that the sink is unavailable.
     declared_at: Option<Instant>,
@@ -68,7 +68,7 @@ impl Streak {
             panics: 0,
             broken_at: None,
             failed_at: now,
-            reason: Reason::Nacked,
+            reason: NackReason::Nacked,
             symptom: Symptom::Error,
             declared_at: None,
             has_spared: false,
@@ -77,7 +77,7 @@ impl Streak {
     }
 
     /// Notes a failure, of this many records that have not failed in the streak before.
-    pub(super) fn add(&mut self, symptom: Symptom, new_records: u64, reason: &Reason, now: Instant) {
+    pub(super) fn add(&mut self, symptom: Symptom, new_records: u64, reason: &NackReason, now: Instant) {
         self.failed_at = now;
         self.reason = reason.clone();
         self.symptom = symptom;
@@ -145,13 +145,13 @@ impl Streak {
 
     /// Whether the process is broken. The calls that ran at the tenth panic, and some probes, have had their time.
     pub(super) fn is_broken(&self, now: Instant) -> bool {
-        self.broken_at.is_some_and(|at| now - at >= BROKEN_AFTER)
+        self.broken_at.is_some_and(|at| now - at >= PANIC_GRACE_PERIOD)
     }
 
     /// Whether a success of the function ends the streak. Only a later call ends an outage that has lasted for a
     /// second. Until then any call does: of calls that run together, those that fail often end first.
     pub(super) fn is_ended_by(&self, began: Tick, now: Instant) -> bool {
-        self.opened.is_none_or(|(tick, at)| began >= tick || now - at < ONE_CALL)
+        self.opened.is_none_or(|(tick, at)| began >= tick || now - at < SAME_CALL_WINDOW)
     }
 
     /// The pause of a record that keeps its last attempt. None once no new record has failed for the grace.
@@ -163,11 +163,11 @@ impl Streak {
 
     /// The streak, if the sink is to blame for it.
     pub(super) fn failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
-        if !has_unsettled && now - self.failed_at >= FAILURE_MEMORY {
+        if !has_unsettled && now - self.failed_at >= FAILURE_RETENTION {
             return None;
         }
         let is_paused = self.is_open();
-        let fails_all = self.is_long() && self.failed_at - self.since >= ONE_CALL;
+        let fails_all = self.is_long() && self.failed_at - self.since >= SAME_CALL_WINDOW;
         (is_paused || fails_all || self.has_spared && has_unsettled).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,
@@ -211,7 +211,7 @@ mod tests {
     fn an_older_call_ends_an_outage_only_in_its_first_second() {
         let start = Instant::now();
         let mut streak = Streak::new(Tick(5), Duration::from_mins(2), start);
-        streak.add(Symptom::Declared, 1, &Reason::Nacked, start);
+        streak.add(Symptom::Declared, 1, &NackReason::Nacked, start);
         streak.open_if_due(false, Tick(5), start);
         // When the call began, the milliseconds since the failure, and whether its success ends the outage.
         for (began, millis, ends) in [(4, 999, true), (4, 1_000, false), (5, 1_000, true)] {
@@ -235,7 +235,7 @@ mod tests {
             (2, (Error, 0, 2), true),
         ] {
             let mut streak = Streak::new(Tick(1), Duration::from_secs(grace), start);
-            streak.add(symptom, new_records, &Reason::Nacked, start + Duration::from_secs(second));
+            streak.add(symptom, new_records, &NackReason::Nacked, start + Duration::from_secs(second));
             assert_eq!(streak.needs_other_records(), is_needed, "{row:?}");
         }
     }
@@ -257,9 +257,9 @@ mod tests {
             ((Panic, 10), 999, false),
         ] {
             let mut streak = Streak::new(Tick(1), Duration::from_mins(2), start);
-            streak.add(Error, 10, &Reason::Nacked, start);
-            streak.add(symptom, new_records, &Reason::Nacked, start + Duration::from_mins(1));
-            streak.add(Error, 0, &Reason::Nacked, start + Duration::from_secs(second));
+            streak.add(Error, 10, &NackReason::Nacked, start);
+            streak.add(symptom, new_records, &NackReason::Nacked, start + Duration::from_mins(1));
+            streak.add(Error, 0, &NackReason::Nacked, start + Duration::from_secs(second));
             assert_eq!(streak.has_outlasted_grace(), has_outlasted, "{row:?}");
         }
     }
@@ -271,9 +271,9 @@ mod tests {
         // The records that have panicked, those that have failed otherwise, the seconds since, and the verdict.
         for (panics, errors, seconds, is_broken) in [(10, 0, 15, true), (10, 0, 14, false), (9, 50, 999, false)] {
             let mut streak = Streak::new(Tick(1), Duration::from_mins(2), start);
-            streak.add(Symptom::Error, errors, &Reason::Nacked, start);
-            streak.add(Symptom::Panic, panics, &Reason::Nacked, start);
-            streak.add(Symptom::Panic, 0, &Reason::Nacked, start);
+            streak.add(Symptom::Error, errors, &NackReason::Nacked, start);
+            streak.add(Symptom::Panic, panics, &NackReason::Nacked, start);
+            streak.add(Symptom::Panic, 0, &NackReason::Nacked, start);
             assert_eq!(streak.is_broken(start + Duration::from_secs(seconds)), is_broken, "{panics}, {seconds}");
         }
     }

@@ -11,7 +11,7 @@ use std::fmt::Write;
 use md5::{Digest, Md5};
 
 use crate::{
-    config::settings::Aggregates,
+    config::settings::AggregateMode,
     lease::{Lease, QuietMark},
     position::Checkpoint,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
@@ -75,16 +75,16 @@ impl Run<'_> {
 pub(crate) struct MarkBasis<'a> {
     pub(crate) shard: &'a ShardId,
     pub(crate) checkpoint: &'a Checkpoint,
-    pub(crate) aggregates: Aggregates,
+    pub(crate) aggregates: AggregateMode,
 }
 
 impl MarkBasis<'_> {
     /// Appends the checksum.
     fn seal(&self, body: &str) -> String {
         let unit = match self.aggregates {
-            Aggregates::Report => "records",
-            Aggregates::Deliver => "user-records",
-            Aggregates::DeliverOwn => "own-user-records",
+            AggregateMode::YieldError => "records",
+            AggregateMode::Deliver => "user-records",
+            AggregateMode::DiscardForeign => "own-user-records",
         };
         format!("{body} {:012x}", digest(&format!("{body} {} {unit} {}", self.shard, self.checkpoint)))
     }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::{
     budget::CountedBytes,
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     error::{ErrorClass, KinesisError, service::ServiceFailure, work::SubscriptionWork},
     state::{
         failures::evidence::FailureHistory,
@@ -43,7 +43,7 @@ pub(crate) struct Nacked {
     pub(crate) history: Option<FailureHistory>,
     pub(crate) is_rejected: bool,
     /// Why the record was nacked the last time.
-    pub(crate) reason: Reason,
+    pub(crate) reason: NackReason,
     /// Why the record's dead letter will never be written.
     pub(crate) refusal: Option<Box<ServiceFailure>>,
     /// Tells `buffer_by_key` the outcome of the record.

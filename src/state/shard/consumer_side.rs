@@ -137,7 +137,7 @@ impl Shard {
         if let Some(last) = tickets.last() {
             inner.tracker.written(*last);
         }
-        if self.context.settings.sink_decides()
+        if self.context.settings.resumes_from_sink()
             && let Some(last) = tickets.iter().max()
         {
             inner.written(*last);

@@ -251,7 +251,7 @@ impl LeaseTerm {
 
     /// Asks for this place to be stored instead of a position that is lost, and of each record read before.
     pub(crate) fn restart_at(&mut self, place: Checkpoint, tracker: &Tracker, settings: &Settings) {
-        if settings.sink_decides() {
+        if settings.resumes_from_sink() {
             self.had_marks = true;
             // The positions that the sink has stored in this generation are lost, too.
             self.checkpointer.owe_move(Move { from: self.order(self.next_ticket(tracker)), place: place.clone() });
@@ -317,7 +317,7 @@ impl LeaseTerm {
     }
 
     fn settled(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> Settled {
-        let last = tracker.watermark().filter(|_| settings.sink_takes_notes());
+        let last = tracker.watermark().filter(|_| settings.sink_takes_position_updates());
         Settled {
             front: last.map(|mark| self.order(Ticket::of(tracker.generation(), mark.upto - 1))),
             is_drained: self.is_drained(tracker),
@@ -414,7 +414,7 @@ impl LeaseTerm {
         if self.reading == Reading::EndStored {
             return Some(StoreOp::Release);
         }
-        if self.is_drained(tracker) && (self.sink.has_end() || !settings.sink_decides()) {
+        if self.is_drained(tracker) && (self.sink.has_end() || !settings.resumes_from_sink()) {
             return Some(StoreOp::Save(Checkpoint::ShardEnd, tracker.delivered()));
         }
         let (soon, mark) = (now + GRAIN, tracker.watermark());
@@ -486,7 +486,7 @@ impl LeaseTerm {
         let (moved, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
         // Acks change only with their checkpoint, so a plain renewal leaves them in the row.
         let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
-        let marks = if settings.sink_decides() {
+        let marks = if settings.resumes_from_sink() {
             // An empty front serves only a sink that has no position yet.
             let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == PositionOrder::NONE);
             Marks { quiet_until, stopped_at, front, empty_front, moved, began: *began, is_tentative: *is_tentative }

@@ -10,7 +10,7 @@
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::timing::{FAILURE_MEMORY, RIVAL_MEMORY},
+    config::timing::{CLAIM_CONFLICT_RETENTION, FAILURE_RETENTION},
     error::KinesisError,
     state::shard::denial::Denial,
     status::stats::OngoingFailure,
@@ -50,10 +50,10 @@ impl Rivalry {
     /// Notes a rival. Returns the failure once per `patience`.
     pub(super) fn seen(&mut self, error: KinesisError, patience: Duration, now: Instant) -> Option<OngoingFailure> {
         let lull = self.last_seen.replace(now).map_or(Duration::ZERO, |before| now - before);
-        if lull >= RIVAL_MEMORY {
+        if lull >= CLAIM_CONFLICT_RETENTION {
             self.lulls = 0;
             self.denial = None;
-        } else if lull >= FAILURE_MEMORY && self.lulls < LULLS_OF_DEPLOYS {
+        } else if lull >= FAILURE_RETENTION && self.lulls < LULLS_OF_DEPLOYS {
             self.lulls += 1;
             self.denial = None;
         }
@@ -61,7 +61,7 @@ impl Rivalry {
     }
 
     pub(super) fn ongoing(&self, now: Instant) -> Option<OngoingFailure> {
-        let is_recent = self.last_seen.is_some_and(|at| now - at < FAILURE_MEMORY);
+        let is_recent = self.last_seen.is_some_and(|at| now - at < FAILURE_RETENTION);
         Some(self.denial.as_ref().filter(|_| is_recent)?.ongoing(now))
     }
 }

@@ -66,7 +66,7 @@ impl SetRetries {
         let before = self.streak.take().filter(|before| before.is_continued_by(set.epoch, set.from.as_ref()));
         let (since, retries, alone_since) =
             before.map_or((now, 0, None), |before| (before.since, before.failures, before.alone_since));
-        let pause = exponential_backoff(settings.retries.first_pause, settings.retries.longest_pause, retries);
+        let pause = exponential_backoff(settings.retries.initial_backoff, settings.retries.max_backoff, retries);
         let alone_since = commit.filter(|at| since <= *at && retries > 0).map(|at| alone_since.unwrap_or(at));
         let lasts = alone_since.is_some_and(|alone| now - alone >= settings.patience);
         let streak = self.streak.insert(FailedSets {

@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use crate::{
-    config::{redelivery::Reason, settings::OnDrop},
+    config::{redelivery::NackReason, settings::OnDrop},
     state::{
         progress::{
             stage::SinkId,
@@ -51,7 +51,7 @@ impl Shard {
 
     /// Gives the lease up, so that the shard is read again from its checkpoint. Failures in a row delay the next
     /// reader. False if the generation is revoked already.
-    pub(crate) fn rewind(&self, generation: u64, failure: Option<&Reason>) -> bool {
+    pub(crate) fn rewind(&self, generation: u64, failure: Option<&NackReason>) -> bool {
         let (context, now, mut lasting) = (&self.context, Instant::now(), None);
         let commit = failure.and_then(|_| {
             let mut commit = lock(&context.pipeline.last_commit);

@@ -5,7 +5,7 @@ use std::{mem, sync::Arc};
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     error::{KinesisError, service::StoreError},
     position::{
         marks::Move,
@@ -220,7 +220,7 @@ impl Shard {
     }
 
     /// The error for records that the sink has failed so often in a row.
-    pub(crate) fn sink_error(&self, failures: u32, reason: &Reason) -> KinesisError {
+    pub(crate) fn sink_error(&self, failures: u32, reason: &NackReason) -> KinesisError {
         let (stream, shard) = (Arc::clone(&self.context.stream), self.id.clone());
         KinesisError::Sink { stream, shard, failures, reason: reason.redacted().into() }
     }

@@ -73,7 +73,7 @@ impl Shard {
         }
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.write(|inner| {
-            let (memory, totals) = (context.settings.weight_memory(), (inner.counts.records, inner.counts.bytes));
+            let (memory, totals) = (context.settings.weight_window(), (inner.counts.records, inner.counts.bytes));
             term.throughput = lease.weight.map(|weight| WeightMeter::new(weight, memory, totals, sent_at));
             inner.row_seen(lease);
             inner.term = Some(term);
@@ -108,7 +108,8 @@ impl Shard {
                     inner.seek.clone()
                 }
             };
-            let reads = term.open_at(checkpoint, moved.filter(|_| self.context.settings.sink_decides()), reads, now);
+            let reads =
+                term.open_at(checkpoint, moved.filter(|_| self.context.settings.resumes_from_sink()), reads, now);
             let opening = ShardOpening { generation, epoch: term.held.epoch, stop: term.stop.clone() };
             let progress = term.progress();
             (inner.aside, inner.ended_here, inner.succession.is_succeeded) = (None, false, false);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::{position_sink::PositionSink, redelivery::Reason, timing::SILENCE_LIMIT},
+    config::{position_sink::PositionSink, redelivery::NackReason, timing::SILENCE_LIMIT},
     error::KinesisError,
     state::{
         failures::{evidence::Function, failing_shard::FailureSource},
@@ -47,8 +47,8 @@ impl Shard {
         let (Some(number), context) = (number, &self.context) else { return };
         match setback.reason {
             // The failure was logged for the whole batch.
-            Reason::Because(_) if setback.is_in_batch => {}
-            Reason::Because(_) => {
+            NackReason::Because(_) if setback.is_in_batch => {}
+            NackReason::Because(_) => {
                 let what = if is_reject { "a record was rejected" } else { "an attempt failed" };
                 let error = setback.reason.redacted();
                 log_failure!(
@@ -57,14 +57,14 @@ impl Shard {
                     sequence_number = %number, ?error, "{what}"
                 );
             }
-            Reason::Nacked => context.advise_a_reason(&self.id),
+            NackReason::Nacked => context.advise_a_reason(&self.id),
             // The acker logs drops and panics.
-            Reason::Dropped | Reason::Panicked => {}
+            NackReason::Dropped | NackReason::Panicked => {}
         }
     }
 
     /// Logs the first failure of each cause that concerns a whole batch, whose first record is of this shard.
-    pub(crate) fn batch_failed(&self, batch: FailedBatch<'_>, reason: &Reason) {
+    pub(crate) fn batch_failed(&self, batch: FailedBatch<'_>, reason: &NackReason) {
         let context = &self.context;
         let FailedBatch { shards, records, first, last } = batch;
         let what = "an attempt failed: a whole batch has failed, so any of its records may be the cause";
@@ -77,7 +77,7 @@ impl Shard {
     }
 
     /// Counts and logs a call of which the sink has refused so many items for overload (B13).
-    pub(crate) fn overloaded(&self, items: usize, reason: &Reason) {
+    pub(crate) fn overloaded(&self, items: usize, reason: &NackReason) {
         self.count(|counts| counts.overloaded += items as u64);
         let context = &self.context;
         let error = reason.redacted();
@@ -89,7 +89,7 @@ impl Shard {
     }
 
     /// Records an `unavailable` answer for a record, and warns if the sink works for the other shards (B2).
-    pub(crate) fn unavailable(&self, function: Function, reason: &Reason) {
+    pub(crate) fn unavailable(&self, function: Function, reason: &NackReason) {
         let source = FailureSource { function, shard: self.serial, acked: self.write(|inner| inner.counts.acked) };
         let tick = self.context.breaker.now();
         let fails_alone = lock(&self.context.failing_shard).unavailable(source, tick, Instant::now());
@@ -103,7 +103,7 @@ impl Shard {
     }
 
     /// Notes that a record has exhausted its attempts. Returns whether that looks like overload, and warns if so.
-    pub(super) fn attempts_exhausted(&self, ticket: Ticket, reason: &Reason) -> bool {
+    pub(super) fn attempts_exhausted(&self, ticket: Ticket, reason: &NackReason) -> bool {
         let Some((_, delivered_at)) = self.write(|inner| inner.tracker.unsettled(ticket)) else { return false };
         let now = Instant::now();
         let may_be_overload = lock(&self.context.watchdog.recoveries).exhausted(now - delivered_at, now);
@@ -292,7 +292,7 @@ impl Shard {
     /// Set while the shard's `AckSet`s are nacked again and again, or nearly all its records are given up.
     pub(crate) fn sink_failure(&self) -> Option<SinkFailure> {
         let now = Instant::now();
-        let failure = |what: &str, reason: &Reason, lasted| SinkFailure {
+        let failure = |what: &str, reason: &NackReason, lasted| SinkFailure {
             reason: format!("shard {}: {what}{}", self.id, reason.redacted()),
             lasted,
             is_paused: false,

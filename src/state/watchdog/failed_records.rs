@@ -12,8 +12,8 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
-        redelivery::Reason,
-        timing::{FAILURE_MEMORY, STALL_LIMIT, WATCHDOG_INTERVAL},
+        redelivery::NackReason,
+        timing::{FAILURE_RETENTION, STALL_LIMIT, WATCHDOG_INTERVAL},
     },
     state::progress::tracker::{Ticket, Tracker},
     status::stall::{HeldBy, LastFailure, WatchedRecord},
@@ -26,7 +26,7 @@ const MOST_RECORDS: usize = 256;
 /// An attempt that has failed.
 #[derive(Debug)]
 pub(crate) struct Setback<'a> {
-    pub(crate) reason: &'a Reason,
+    pub(crate) reason: &'a NackReason,
     /// The pause before the next attempt.
     pub(crate) pause: Duration,
     /// The user chose that pause with `nack_after`, which may only put the record off.
@@ -48,7 +48,7 @@ pub(crate) struct FailedBatch<'a> {
 }
 
 impl<'a> Setback<'a> {
-    pub(crate) const fn without_pause(reason: &'a Reason) -> Self {
+    pub(crate) const fn without_pause(reason: &'a NackReason) -> Self {
         Self { reason, pause: Duration::ZERO, is_deferral: false, part: None, is_in_batch: false }
     }
 }
@@ -61,7 +61,7 @@ struct FailedAttempts {
     epoch: u64,
     attempts: u64,
     deferrals: u64,
-    reason: Reason,
+    reason: NackReason,
     /// The last attempt has failed for a whole batch.
     is_in_batch: bool,
     failed_at: Instant,
@@ -79,7 +79,7 @@ impl FailedAttempts {
             epoch,
             attempts: 0,
             deferrals: 0,
-            reason: Reason::Nacked,
+            reason: NackReason::Nacked,
             is_in_batch: false,
             failed_at: since,
             retry_at: since,
@@ -95,7 +95,7 @@ impl FailedAttempts {
             self.deferrals += u64::from(setback.is_deferral);
             self.retry_at = now + setback.pause;
         }
-        if matches!(setback.reason, Reason::Because(_)) || !matches!(self.reason, Reason::Because(_)) {
+        if matches!(setback.reason, NackReason::Because(_)) || !matches!(self.reason, NackReason::Because(_)) {
             self.reason = setback.reason.clone();
         }
         self.is_in_batch = setback.is_in_batch;
@@ -208,7 +208,7 @@ impl FailedRecords {
     }
 
     /// Notes a failed set, which ends the lease of this epoch. `number` is the first unsettled record of the shard.
-    pub(crate) fn set_failed(&mut self, number: SequenceNumber, reason: &Reason, epoch: u64, now: Instant) {
+    pub(crate) fn set_failed(&mut self, number: SequenceNumber, reason: &NackReason, epoch: u64, now: Instant) {
         let mut history =
             self.carried.take().map_or_else(|| FailedAttempts::new(now, epoch), |carried| carried.history);
         history.add(&Setback::without_pause(reason), now);
@@ -255,7 +255,7 @@ impl FailedRecords {
         }
         self.carried.take_if(|carried| {
             let is_passed = has_passed_first && !carried.is_of_sets && !tracker.has_open(&carried.number);
-            is_passed || now - carried.seen_at >= FAILURE_MEMORY
+            is_passed || now - carried.seen_at >= FAILURE_RETENTION
         });
     }
 
@@ -329,7 +329,8 @@ mod tests {
     use super::*;
     use crate::types::extended_sequence_number::ExtendedSequenceNumber;
 
-    const FAILURE: Setback<'_> = Setback { pause: Duration::from_secs(1), ..Setback::without_pause(&Reason::Nacked) };
+    const FAILURE: Setback<'_> =
+        Setback { pause: Duration::from_secs(1), ..Setback::without_pause(&NackReason::Nacked) };
 
     fn deliver(tracker: &mut Tracker, number: &str) -> Ticket {
         tracker.deliver(ExtendedSequenceNumber::new(number, 0), None, Instant::now())

@@ -10,7 +10,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
-        redelivery::Reason,
+        redelivery::NackReason,
         timing::{SILENCE_LIMIT, UNSETTLED_LIMIT},
     },
     state::progress::tracker::Ticket,
@@ -34,7 +34,7 @@ pub(crate) struct RefusedRecord {
     pub(crate) since: Instant,
     /// The end of the current pause.
     pub(crate) due_at: Instant,
-    pub(crate) reason: Reason,
+    pub(crate) reason: NackReason,
 }
 
 impl RefusedRecord {
@@ -49,7 +49,7 @@ impl RefusedRecord {
 pub(crate) struct Overloads {
     refused: BTreeMap<OverloadId, RefusedRecord>,
     ids: u64,
-    last_reason: Option<Reason>,
+    last_reason: Option<NackReason>,
     /// When a refused record last got through.
     accepted_at: Option<Instant>,
     /// The time from now until then is put down to bad luck, so the allowance shrinks as it ages.
@@ -68,7 +68,7 @@ impl Overloads {
     }
 
     /// The reason of the latest refusal, even if its record has got through since.
-    pub(crate) fn last_reason(&self) -> Option<&Reason> {
+    pub(crate) fn last_reason(&self) -> Option<&NackReason> {
         self.last_reason.as_ref()
     }
 

@@ -13,13 +13,13 @@ use tokio::time::Instant;
 
 use crate::{
     config::{
-        redelivery::{Reason, SHORTEST_RUN},
-        timing::{RUN_MEMORY, UNSETTLED_LIMIT},
+        redelivery::{MIN_REJECTION_RUN, NackReason},
+        timing::{REJECTION_RUN_RETENTION, UNSETTLED_LIMIT},
     },
     state::progress::tracker::{Ticket, Tracker},
 };
 
-/// How many other records may lie among the [`SHORTEST_RUN`] that are given up.
+/// How many other records may lie among the [`MIN_REJECTION_RUN`] that are given up.
 const MOST_SPARED: u64 = 2;
 
 /// How many records are remembered, so that a run is found although its records are given up out of order.
@@ -39,7 +39,7 @@ pub(crate) struct RejectionRun {
     pub(crate) records: u64,
     pub(crate) since: Instant,
     /// Why the last record was given up.
-    pub(crate) reason: Reason,
+    pub(crate) reason: NackReason,
     grew_at: Instant,
     /// The last record that the sink had taken by then.
     last_written: Option<Ticket>,
@@ -53,7 +53,7 @@ impl Rejections {
     pub(super) fn add(
         &mut self,
         ticket: Ticket,
-        reason: &Reason,
+        reason: &NackReason,
         tracker: &Tracker,
         now: Instant,
     ) -> Option<RejectionRun> {
@@ -90,22 +90,22 @@ impl Rejections {
         if self.run.as_ref().is_some_and(|run| (run.first..=run.last).contains(&end)) {
             return false;
         }
-        let Some(&first) = self.recent.range(..=end).nth_back(SHORTEST_RUN as usize - 1) else { return false };
-        if tracker.spared(first, end, SHORTEST_RUN.into()) > MOST_SPARED {
+        let Some(&first) = self.recent.range(..=end).nth_back(MIN_REJECTION_RUN as usize - 1) else { return false };
+        if tracker.spared(first, end, MIN_REJECTION_RUN.into()) > MOST_SPARED {
             return false;
         }
         if let Some(run) = self.run.as_mut().filter(|run| run.last.shares_generation(end) && run.last < end) {
             let more = self.recent.range((Excluded(run.last), Included(end))).count() as u64;
-            if tracker.spared(run.last, end, more + 1) <= MOST_SPARED * more.div_ceil(SHORTEST_RUN.into()) {
+            if tracker.spared(run.last, end, more + 1) <= MOST_SPARED * more.div_ceil(MIN_REJECTION_RUN.into()) {
                 run.records += more;
                 run.last = end;
                 return true;
             }
         }
         self.run = Some(RejectionRun {
-            records: SHORTEST_RUN.into(),
+            records: MIN_REJECTION_RUN.into(),
             since: now,
-            reason: Reason::Nacked,
+            reason: NackReason::Nacked,
             grew_at: now,
             last_written: None,
             first,
@@ -117,7 +117,7 @@ impl Rejections {
     /// The run, unless records are written again, or none has come for long.
     pub(super) fn current(&self, tracker: &Tracker, now: Instant) -> Option<&RejectionRun> {
         let memory = |run: &RejectionRun| {
-            if run.last_written == tracker.last_written() { UNSETTLED_LIMIT } else { RUN_MEMORY }
+            if run.last_written == tracker.last_written() { UNSETTLED_LIMIT } else { REJECTION_RUN_RETENTION }
         };
         self.run.as_ref().filter(|run| now - run.grew_at < memory(run))
     }
@@ -143,7 +143,7 @@ mod tests {
         }
         let runs = (0..200).map(order).filter(|at| fates[*at] == 'x').filter_map(|at| {
             tracker.give_up(tickets[at]);
-            rejections.add(tickets[at], &Reason::Nacked, &tracker, now)
+            rejections.add(tickets[at], &NackReason::Nacked, &tracker, now)
         });
         runs.map(|run| run.records).max().unwrap_or(0)
     }

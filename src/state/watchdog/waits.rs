@@ -5,7 +5,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::{config::timing::LONGEST_REPORT_GAP, state::progress::tracker::Ticket};
+use crate::{config::timing::MAX_WAIT_REPORT_GAP, state::progress::tracker::Ticket};
 
 /// When the oldest records were delivered that have advanced since the last check.
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,7 +96,7 @@ impl AwaitedRecord {
         wait.take_if(is_over);
         let wait = wait.get_or_insert(Self { ticket, is_for_set, lasted: Duration::ZERO, reported_at: now });
         if wait.ticket == ticket {
-            let step = LONGEST_REPORT_GAP.min(now - wait.reported_at);
+            let step = MAX_WAIT_REPORT_GAP.min(now - wait.reported_at);
             wait.lasted = if is_blocked { wait.lasted + step } else { Duration::ZERO };
             wait.reported_at = now;
         }
@@ -104,7 +104,7 @@ impl AwaitedRecord {
 
     /// Whether the adapter still waits, and is polled.
     pub(super) fn is_current(&self, now: Instant) -> bool {
-        now - self.reported_at <= LONGEST_REPORT_GAP
+        now - self.reported_at <= MAX_WAIT_REPORT_GAP
     }
 }
 

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     config::{
-        redelivery::Reason,
-        timing::{RECOVERY_AFTER, STALL_LIMIT},
+        redelivery::NackReason,
+        timing::{RECOVERY_LOG_DELAY, STALL_LIMIT},
     },
     state::progress::{
         stage::{SinkId, Stage},
@@ -104,7 +104,7 @@ impl ShardWatch {
     pub(crate) fn give_up(
         &mut self,
         ticket: Ticket,
-        reason: &Reason,
+        reason: &NackReason,
         tracker: &Tracker,
         now: Instant,
     ) -> Option<RejectionRun> {
@@ -195,7 +195,7 @@ impl ShardWatch {
         if alarm >= Alarm::WarnOfStall {
             self.stalled_at = Some(now);
         } else if self.stalled_at.is_some() {
-            self.stalled_at.take_if(|at| now - *at >= RECOVERY_AFTER)?;
+            self.stalled_at.take_if(|at| now - *at >= RECOVERY_LOG_DELAY)?;
             self.explained.clear();
             return Some(News::StallOver);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    config::redelivery::Reason,
+    config::redelivery::NackReason,
     delivery::Delivery,
     error::KinesisError,
     position::Checkpoint,
@@ -152,7 +152,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             record,
             attempts: 1,
             is_rejected: false,
-            reason: Reason::Nacked,
+            reason: NackReason::Nacked,
             refusal: None,
             settlement: None,
         };

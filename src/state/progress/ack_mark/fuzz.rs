@@ -1,10 +1,11 @@
 //! What must hold for a mark of any content.
 
-use super::{AckMark, Aggregates, Checkpoint, LAST_LIMIT, MarkBasis, USUAL_LIMIT, VERSION, encode};
+use super::{AckMark, AggregateMode, Checkpoint, LAST_LIMIT, MarkBasis, USUAL_LIMIT, VERSION, encode};
 
 /// Gives these groups a valid checksum. If they can be read, a mark that passes them on agrees on each record.
 pub(crate) fn check(groups: &str) {
-    let basis = MarkBasis { shard: &"a".into(), checkpoint: &Checkpoint::Since(0), aggregates: Aggregates::Report };
+    let basis =
+        MarkBasis { shard: &"a".into(), checkpoint: &Checkpoint::Since(0), aggregates: AggregateMode::YieldError };
     assert!(AckMark::decode(&format!("{groups}!"), basis).is_none());
     let Some(mark) = AckMark::decode(&basis.seal(&format!("{VERSION}1 {groups} 0")), basis) else { return };
     for limit in [USUAL_LIMIT, LAST_LIMIT] {

@@ -12,7 +12,7 @@ static SHARD: LazyLock<ShardId> = LazyLock::new(|| "shardId-000000000000".into()
 static CHECKPOINT: LazyLock<Checkpoint> = LazyLock::new(|| Checkpoint::After("4959".into()));
 
 fn basis() -> MarkBasis<'static> {
-    MarkBasis { shard: &SHARD, checkpoint: &CHECKPOINT, aggregates: Aggregates::Report }
+    MarkBasis { shard: &SHARD, checkpoint: &CHECKPOINT, aggregates: AggregateMode::YieldError }
 }
 
 fn number(offset: u64) -> ExtendedSequenceNumber {
@@ -92,7 +92,7 @@ fn a_text_that_is_truncated_or_changed_or_has_another_basis_is_not_read() {
     let others = [
         MarkBasis { shard: &"shardId-000000000001".into(), ..basis() },
         MarkBasis { checkpoint: &Checkpoint::At("4959".into()), ..basis() },
-        MarkBasis { aggregates: Aggregates::Deliver, ..basis() },
+        MarkBasis { aggregates: AggregateMode::Deliver, ..basis() },
     ];
     assert!(others.iter().all(|other| AckMark::decode(FIXTURE, *other).is_none()));
     let overflows = ["999999999999999999B:1", "700000000000000000B700000000000000000B:1"];

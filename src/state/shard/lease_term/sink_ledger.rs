@@ -7,7 +7,9 @@
 use tokio::time::Instant;
 
 use crate::{
-    config::timing::{FRONT_INTERVAL, LETTER_FRONT_INTERVAL, LETTER_FRONT_WAIT, SINK_RETRY_PAUSES},
+    config::timing::{
+        DEAD_LETTER_UPDATE_INTERVAL, DEAD_LETTER_UPDATE_WAIT, POSITION_UPDATE_INTERVAL, SINK_RETRY_BACKOFF,
+    },
     position::{Checkpoint, marks::Marks, sink::progress::Progress},
     types::sink_position::PositionOrder,
     util::backoff::exponential_backoff,
@@ -116,7 +118,7 @@ impl SinkLedger {
 
     /// Until when notes are sent and awaited, if the drain of the shard ends at this time.
     pub(super) fn last_note_at(&self, drained_at: Instant) -> Instant {
-        if self.is_before_letter() { drained_at + LETTER_FRONT_WAIT } else { drained_at }
+        if self.is_before_letter() { drained_at + DEAD_LETTER_UPDATE_WAIT } else { drained_at }
     }
 
     /// Notes that the sink has stored this position.
@@ -155,14 +157,14 @@ impl SinkLedger {
     /// Whether a note is due now.
     pub(super) fn is_due(&self, settled: Settled, now: Instant) -> bool {
         let Notes::Idle(at) = self.notes else { return false };
-        let [first, longest] = SINK_RETRY_PAUSES;
+        let [first, longest] = SINK_RETRY_BACKOFF;
         let due_at = match (settled.is_drained, self.failures) {
             (true, _) if self.has_end => return false,
             (true, 0) => now,
             (true, failures) => at + exponential_backoff(first, longest, failures),
             (false, _) if settled.front <= Some(self.holds) => return false,
-            (false, 0) if self.is_before_letter() => at + LETTER_FRONT_INTERVAL,
-            (false, _) => at + FRONT_INTERVAL,
+            (false, 0) if self.is_before_letter() => at + DEAD_LETTER_UPDATE_INTERVAL,
+            (false, _) => at + POSITION_UPDATE_INTERVAL,
         };
         settled.is_last_chance || now >= due_at
     }

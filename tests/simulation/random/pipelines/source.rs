@@ -22,7 +22,7 @@ use super::{
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
     archive::Archive,
-    config::timing::KEPT_ERROR_WAIT,
+    config::timing::RETAINED_ERROR_WAIT,
     database::sink::DatabaseSink,
     error::chain::ErrorChain,
     simulation::model::{
@@ -173,7 +173,7 @@ struct Watch {
 impl Watch {
     /// The limit of Z7: a step that holds an error back for long looks like a program that keeps it and goes on.
     fn polled(&self) {
-        let is_late = self.carried.first().is_some_and(|(_, since)| since.elapsed() >= KEPT_ERROR_WAIT);
+        let is_late = self.carried.first().is_some_and(|(_, since)| since.elapsed() >= RETAINED_ERROR_WAIT);
         if is_late && self.world.plan.delays_errors() {
             self.carried.iter().for_each(|(record, _)| self.world.oracle().given_up(*record));
         }
