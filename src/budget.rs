@@ -1,10 +1,10 @@
 //! How many bytes a subscription may hold, and which read may start (rule A5 in `docs/semantics.md`).
 //!
-//! - `admission`: the [`Budget`] that the shards of one subscription share, and the [`Grant`] that stands for one read
+//! - `admission`: the [`ReadBudget`] that the shards of one subscription share, and the [`ReadGrant`] that stands for one read
 //!   and then for its page.
 //! - `estimate`: the [`Forecast`] of how many bytes a read may bring, a pure value.
 //! - `parked`: which of the pages that wait for their shard are stalled.
-//! - `returned`: the [`ReturnedBytes`] of records that wait in an adapter, or were given back.
+//! - `returned`: the [`WaitingBytes`] of records that wait in an adapter, or were given back.
 //! - `share`: the rule by which shards divide those bytes, and the other bounds that they share.
 //! - `turns`: which of the shards that lag may read while the sink is the limit.
 //!
@@ -28,9 +28,9 @@ mod turns;
 pub(crate) const RECORD_OVERHEAD: usize = 192;
 
 pub(crate) use self::{
-    admission::{Budget, Grant, Turn},
-    estimate::{Forecast, LARGEST, records_that_fit},
-    returned::{CountedBytes, ReturnedBytes, ShardReturnedBytes},
-    share::{CountedShard, ShardCount, Usage},
-    turns::{CatchUpTurn, CatchUpTurns, TURN_BYTES},
+    admission::{AdmissionPosition, ReadBudget, ReadGrant},
+    estimate::{Forecast, MAX_RESPONSE_BYTES, records_that_fit},
+    returned::{ShardWaitingBytes, WaitingBytes, WaitingBytesGuard},
+    share::{ShardCount, ShardCountGuard, SharedLimitUsage},
+    turns::{CatchUpTurn, CatchUpTurns, MAX_TURN_BYTES},
 };

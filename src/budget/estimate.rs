@@ -21,23 +21,23 @@ use tokio::time::{Duration, Instant};
 use crate::budget::RECORD_OVERHEAD;
 
 /// The largest response that GetRecords returns to a read of the usual 1,000 records, in held bytes.
-pub(crate) const LARGEST: usize = (10 << 20) + 1_000 * RECORD_OVERHEAD;
+pub(crate) const MAX_RESPONSE_BYTES: usize = (10 << 20) + 1_000 * RECORD_OVERHEAD;
 
 /// The least reservation for a first read of a shard, in bytes.
-const LEAST_GUESS: usize = 1 << 20;
+const MIN_ESTIMATE_BYTES: usize = 1 << 20;
 
 /// How many first reads may be under way before any of them is answered, if the limit has no room for so many of the
 /// largest responses.
-const FIRST_READS: usize = 3;
+const INITIAL_CONCURRENT_READS: usize = 3;
 
 /// The held bytes of what a shard accepts in a second: 1 MiB, as 1,000 records.
 const BYTES_PER_SECOND: usize = (1 << 20) + 1_000 * RECORD_OVERHEAD;
 
 /// A surprise is a fraction with this denominator.
-const ALL: usize = 64;
+const GROWTH_SCALE: usize = 64;
 
 /// How long a measured surprise, also one of zero, applies to later reads.
-const SURPRISE_LIFETIME: Duration = Duration::from_secs(5);
+const GROWTH_SAMPLE_TTL: Duration = Duration::from_secs(5);
 
 /// How many bytes the next read may bring, from what is known about its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,33 +47,35 @@ pub(crate) enum Forecast {
     /// Nothing is known yet.
     Unknown,
     /// At the time `since`, the shard was read to its tip, with a response of `answer` bytes.
-    AtTip { since: Instant, answer: usize },
+    AtTip { since: Instant, last_bytes: usize },
     /// The shard lags. Its last responses had up to `page` bytes.
-    Behind { page: usize },
+    Behind { page_bytes: usize },
 }
 
 impl Forecast {
     /// The forecast after a response that arrived at `now`.
-    pub(crate) fn after(self, bytes: usize, is_at_tip: bool, now: Instant) -> Self {
-        let before = if let Self::Behind { page } = self { page } else { 0 };
+    pub(crate) fn after_response(self, bytes: usize, is_at_tip: bool, now: Instant) -> Self {
+        let previous = if let Self::Behind { page_bytes } = self { page_bytes } else { 0 };
         match is_at_tip {
-            true => Self::AtTip { since: now, answer: bytes },
+            true => Self::AtTip { since: now, last_bytes: bytes },
             // The service may return a short or an empty response although many records remain.
-            false if bytes > 0 || before > 1 => Self::Behind { page: bytes.max(before / 2) },
+            false if bytes > 0 || previous > 1 => Self::Behind { page_bytes: bytes.max(previous / 2) },
             false => Self::Unknown,
         }
     }
 
     /// The bytes to reserve, also from the responses to other reads of the stream.
-    pub(super) fn bytes(self, experience: Experience, now: Instant) -> usize {
+    pub(super) fn bytes_to_reserve(self, stats: ResponseSizeStats, now: Instant) -> usize {
         let bytes = match self {
             Self::Exactly(bytes) => return bytes,
-            Self::Unknown => experience.first,
-            Self::AtTip { since, answer } => answer.max(received(since, now) * experience.surprise(now) / ALL),
+            Self::Unknown => stats.first_read_bytes,
+            Self::AtTip { since, last_bytes } => {
+                last_bytes.max(max_bytes_written(since, now) * stats.growth_fraction(now) / GROWTH_SCALE)
+            }
             // What came before is no guess.
-            Self::Behind { page } => return page,
+            Self::Behind { page_bytes } => return page_bytes,
         };
-        bytes.min(LARGEST)
+        bytes.min(MAX_RESPONSE_BYTES)
     }
 }
 
@@ -81,48 +83,52 @@ impl Forecast {
 /// largest response. Its last page had this many `records` and `bytes`. Five pages of 1 MiB a second are
 /// more than a shard serves, so this never slows reading down.
 pub(crate) fn records_that_fit(limit: usize, records: u64, bytes: u64) -> u32 {
-    const ASSUMED_RECORD: u64 = 64 << 10;
-    let record = bytes.checked_div(records).unwrap_or(ASSUMED_RECORD).max(1);
-    let fit = ((limit / 4).max(LEAST_GUESS) as u64).div_ceil(record);
-    u32::try_from(fit).ok().filter(|_| limit < LARGEST).unwrap_or(u32::MAX)
+    const ASSUMED_RECORD_BYTES: u64 = 64 << 10;
+    let record_bytes = bytes.checked_div(records).unwrap_or(ASSUMED_RECORD_BYTES).max(1);
+    let fit = ((limit / 4).max(MIN_ESTIMATE_BYTES) as u64).div_ceil(record_bytes);
+    u32::try_from(fit).ok().filter(|_| limit < MAX_RESPONSE_BYTES).unwrap_or(u32::MAX)
 }
 
 /// The bytes that a shard can have received since then, at most as many as one response holds.
-fn received(since: Instant, now: Instant) -> usize {
+fn max_bytes_written(since: Instant, now: Instant) -> usize {
     let micros = now.saturating_duration_since(since).as_micros();
     let bytes = micros.saturating_mul(BYTES_PER_SECOND as u128) / 1_000_000;
-    usize::try_from(bytes).unwrap_or(LARGEST).min(LARGEST)
+    usize::try_from(bytes).unwrap_or(MAX_RESPONSE_BYTES).min(MAX_RESPONSE_BYTES)
 }
 
 /// What the responses of a stream have shown so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Experience {
+pub(super) struct ResponseSizeStats {
     /// How many bytes a first read may bring. It starts high, so that the first reads of a thousand shards are not all
     /// under way before one of them shows their size. It falls within the first responses if these are small.
-    first: usize,
+    first_read_bytes: usize,
     /// By how much the response of a shard at its tip exceeded its previous response, as a fraction of the bytes that
     /// the shard can have received, and when this was measured.
-    surprise: Option<(usize, Instant)>,
+    growth: Option<(usize, Instant)>,
 }
 
-impl Experience {
+impl ResponseSizeStats {
     /// The state before any response, for a budget with this limit.
     pub(super) fn new(limit: usize) -> Self {
-        Self { first: (limit / FIRST_READS).clamp(LEAST_GUESS, LARGEST), surprise: None }
+        Self {
+            first_read_bytes: (limit / INITIAL_CONCURRENT_READS).clamp(MIN_ESTIMATE_BYTES, MAX_RESPONSE_BYTES),
+            growth: None,
+        }
     }
 
     /// Records the size of the response to a read with this forecast. A larger size counts at once, a smaller one bit
     /// by bit.
-    pub(super) fn learn(&mut self, forecast: Forecast, bytes: usize, now: Instant) {
+    pub(super) fn record_response(&mut self, forecast: Forecast, bytes: usize, now: Instant) {
         match forecast {
             Forecast::Unknown => {
-                self.first = cmp::max(bytes, self.first - self.first / 16).clamp(LEAST_GUESS, LARGEST);
+                self.first_read_bytes = cmp::max(bytes, self.first_read_bytes - self.first_read_bytes / 16)
+                    .clamp(MIN_ESTIMATE_BYTES, MAX_RESPONSE_BYTES);
             }
-            Forecast::AtTip { since, answer } => {
-                let most = received(since, now).max(1);
-                let beyond = bytes.saturating_sub(answer).min(most) * ALL / most;
-                let before = self.surprise(now);
-                self.surprise = Some((cmp::max(beyond, before - before.div_ceil(16)).max(1), now));
+            Forecast::AtTip { since, last_bytes } => {
+                let max_written = max_bytes_written(since, now).max(1);
+                let growth = bytes.saturating_sub(last_bytes).min(max_written) * GROWTH_SCALE / max_written;
+                let previous = self.growth_fraction(now);
+                self.growth = Some((cmp::max(growth, previous - previous.div_ceil(16)).max(1), now));
             }
             Forecast::Exactly(_) | Forecast::Behind { .. } => {}
         }
@@ -130,8 +136,10 @@ impl Experience {
 
     /// The fraction to reserve. All of it, if no response was measured lately: there was an outage then, or the user
     /// stood still.
-    fn surprise(self, now: Instant) -> usize {
-        self.surprise.filter(|(_, learned_at)| now < *learned_at + SURPRISE_LIFETIME).map_or(ALL, |(parts, _)| parts)
+    fn growth_fraction(self, now: Instant) -> usize {
+        self.growth
+            .filter(|(_, measured_at)| now < *measured_at + GROWTH_SAMPLE_TTL)
+            .map_or(GROWTH_SCALE, |(parts, _)| parts)
     }
 }
 
@@ -147,19 +155,19 @@ mod tests {
     fn the_forecast_says_how_many_bytes_may_arrive() {
         let now = Instant::now();
         let ago = |millis| now - Duration::from_millis(millis);
-        let at_tip = |millis, answer| Forecast::AtTip { since: ago(millis), answer };
+        let at_tip = |millis, last_bytes| Forecast::AtTip { since: ago(millis), last_bytes };
         let table = [
             ("records that were pushed", Forecast::Exactly(11 * MIB), 11 * MIB),
-            ("nothing is known", Forecast::Unknown, LARGEST),
+            ("nothing is known", Forecast::Unknown, MAX_RESPONSE_BYTES),
             ("it was at its tip just now", at_tip(0, 0), 0),
             ("it was at its tip a second ago", at_tip(1_000, 0), SECOND),
             ("its tip brought more than what came since", at_tip(1_000, 3 * MIB), 3 * MIB),
-            ("it was at its tip long ago", at_tip(10_000_000, 0), LARGEST),
-            ("it has more of this kind", Forecast::Behind { page: 3 }, 3),
-            ("pages of many records", Forecast::Behind { page: LARGEST + 1 }, LARGEST + 1),
+            ("it was at its tip long ago", at_tip(10_000_000, 0), MAX_RESPONSE_BYTES),
+            ("it has more of this kind", Forecast::Behind { page_bytes: 3 }, 3),
+            ("pages of many records", Forecast::Behind { page_bytes: MAX_RESPONSE_BYTES + 1 }, MAX_RESPONSE_BYTES + 1),
         ];
         for (name, forecast, bytes) in table {
-            assert_eq!(forecast.bytes(Experience::new(64 * MIB), now), bytes, "{name}");
+            assert_eq!(forecast.bytes_to_reserve(ResponseSizeStats::new(64 * MIB), now), bytes, "{name}");
         }
     }
 
@@ -167,34 +175,34 @@ mod tests {
     #[test]
     fn a_response_decides_the_next_forecast() {
         let now = Instant::now();
-        let behind = |page| Forecast::Behind { page };
+        let behind = |page_bytes| Forecast::Behind { page_bytes };
         let table = [
             ("a first page, and more", Forecast::Unknown, 5, false, behind(5)),
             ("an empty one, and more", Forecast::Unknown, 0, false, Forecast::Unknown),
             ("a short one among larger ones", behind(80), 5, false, behind(40)),
             ("a larger one", behind(80), 90, false, behind(90)),
             ("empty ones for a long time", behind(1), 0, false, Forecast::Unknown),
-            ("the tip", behind(80), 5, true, Forecast::AtTip { since: now, answer: 5 }),
-            ("more again", Forecast::AtTip { since: now, answer: 80 }, 5, false, behind(5)),
+            ("the tip", behind(80), 5, true, Forecast::AtTip { since: now, last_bytes: 5 }),
+            ("more again", Forecast::AtTip { since: now, last_bytes: 80 }, 5, false, behind(5)),
         ];
         for (name, before, bytes, is_at_tip, after) in table {
-            assert_eq!(before.after(bytes, is_at_tip, now), after, "{name}");
+            assert_eq!(before.after_response(bytes, is_at_tip, now), after, "{name}");
         }
     }
 
     // A5
     #[test]
     fn a_first_read_reserves_more_at_once_and_less_after_some_responses() {
-        let (mut experience, now) = (Experience::new(64 * MIB), Instant::now());
+        let (mut experience, now) = (ResponseSizeStats::new(64 * MIB), Instant::now());
         let mut answers = 0;
-        while Forecast::Unknown.bytes(experience, now) != MIB {
-            experience.learn(Forecast::Unknown, 100, now);
+        while Forecast::Unknown.bytes_to_reserve(experience, now) != MIB {
+            experience.record_response(Forecast::Unknown, 100, now);
             answers += 1;
         }
         assert_eq!(answers, 36);
-        for (bytes, first) in [(7 * MIB, 7 * MIB), (usize::MAX, LARGEST)] {
-            experience.learn(Forecast::Unknown, bytes, now);
-            assert_eq!(Forecast::Unknown.bytes(experience, now), first);
+        for (bytes, first) in [(7 * MIB, 7 * MIB), (usize::MAX, MAX_RESPONSE_BYTES)] {
+            experience.record_response(Forecast::Unknown, bytes, now);
+            assert_eq!(Forecast::Unknown.bytes_to_reserve(experience, now), first);
         }
     }
 
@@ -203,33 +211,33 @@ mod tests {
     fn a_shard_at_its_tip_reserves_the_surprise_that_others_showed_lately() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let tip = |seconds, answer| Forecast::AtTip { since: at(seconds), answer };
-        let mut experience = Experience::new(64 * MIB);
+        let tip = |seconds, last_bytes| Forecast::AtTip { since: at(seconds), last_bytes };
+        let mut experience = ResponseSizeStats::new(64 * MIB);
         let mut answers = 0;
-        while tip(0, 0).bytes(experience, at(4)) != 4 * SECOND / ALL {
-            experience.learn(tip(0, 0), 100, at(4));
+        while tip(0, 0).bytes_to_reserve(experience, at(4)) != 4 * SECOND / GROWTH_SCALE {
+            experience.record_response(tip(0, 0), 100, at(4));
             answers += 1;
         }
         assert_eq!(answers, 32);
         // A shard that is as busy as before is no surprise.
-        experience.learn(tip(4, SECOND), SECOND, at(5));
-        assert_eq!(tip(1, 0).bytes(experience, at(5)), 4 * SECOND / ALL);
-        assert_eq!(tip(1, SECOND).bytes(experience, at(5)), SECOND);
+        experience.record_response(tip(4, SECOND), SECOND, at(5));
+        assert_eq!(tip(1, 0).bytes_to_reserve(experience, at(5)), 4 * SECOND / GROWTH_SCALE);
+        assert_eq!(tip(1, SECOND).bytes_to_reserve(experience, at(5)), SECOND);
         // Half of the bytes that it can have received is one.
-        experience.learn(tip(1, 0), 2 * SECOND, at(5));
-        assert_eq!(tip(1, 0).bytes(experience, at(5)), 2 * SECOND);
-        experience.learn(tip(5, 0), usize::MAX, at(5));
-        assert_eq!(tip(1, 0).bytes(experience, at(5)), 4 * SECOND);
+        experience.record_response(tip(1, 0), 2 * SECOND, at(5));
+        assert_eq!(tip(1, 0).bytes_to_reserve(experience, at(5)), 2 * SECOND);
+        experience.record_response(tip(5, 0), usize::MAX, at(5));
+        assert_eq!(tip(1, 0).bytes_to_reserve(experience, at(5)), 4 * SECOND);
     }
 
     // A5
     #[test]
     fn without_a_recent_response_a_read_reserves_all_that_may_have_arrived() {
-        let (mut experience, start) = (Experience::new(64 * MIB), Instant::now());
-        let tip = Forecast::AtTip { since: start, answer: 0 };
+        let (mut experience, start) = (ResponseSizeStats::new(64 * MIB), Instant::now());
+        let tip = Forecast::AtTip { since: start, last_bytes: 0 };
         let at = |millis| start + Duration::from_millis(millis);
-        (0..40).for_each(|_| experience.learn(tip, 0, at(1_000)));
-        assert_eq!(tip.bytes(experience, at(4_000)), 4 * SECOND / ALL);
-        assert_eq!(tip.bytes(experience, at(6_000)), 6 * SECOND);
+        (0..40).for_each(|_| experience.record_response(tip, 0, at(1_000)));
+        assert_eq!(tip.bytes_to_reserve(experience, at(4_000)), 4 * SECOND / GROWTH_SCALE);
+        assert_eq!(tip.bytes_to_reserve(experience, at(6_000)), 6 * SECOND);
     }
 }

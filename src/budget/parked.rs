@@ -13,45 +13,45 @@ use std::collections::BTreeMap;
 use tokio::time::{Duration, Instant};
 
 /// After how long a parked page is stalled while the bound holds.
-const SHORTEST_PATIENCE: Duration = Duration::from_secs(1);
+const MIN_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The patience doubles with each step of this size that is held beyond the bound.
-const DOUBLING_BYTES: usize = 8 << 20;
+const BYTES_PER_DOUBLING: usize = 8 << 20;
 
 /// The time stops growing here, so that no shard waits for ever.
-const LONGEST_PATIENCE: Duration = Duration::from_mins(5);
+const MAX_STALL_THRESHOLD: Duration = Duration::from_mins(5);
 
 /// Names one stay of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Stay(u64);
+pub(super) struct ParkId(u64);
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct ParkedPages {
     /// The pages that are not stalled, the oldest first: since when each is parked, and its bytes.
-    recent: BTreeMap<Stay, (Instant, usize)>,
+    recent: BTreeMap<ParkId, (Instant, usize)>,
     stalled_bytes: usize,
-    stays: u64,
+    last_id: u64,
 }
 
 impl ParkedPages {
-    pub(super) fn enter(&mut self, bytes: usize, now: Instant) -> Stay {
-        self.stays += 1;
-        self.recent.insert(Stay(self.stays), (now, bytes));
-        Stay(self.stays)
+    pub(super) fn insert(&mut self, bytes: usize, now: Instant) -> ParkId {
+        self.last_id += 1;
+        self.recent.insert(ParkId(self.last_id), (now, bytes));
+        ParkId(self.last_id)
     }
 
-    pub(super) fn leave(&mut self, stay: Stay, bytes: usize) {
-        if self.recent.remove(&stay).is_none() {
+    pub(super) fn remove(&mut self, park_id: ParkId, bytes: usize) {
+        if self.recent.remove(&park_id).is_none() {
             self.stalled_bytes -= bytes;
         }
     }
 
     /// Finds the pages that are stalled by now, while so many bytes are held beyond the bound.
-    pub(super) fn find_stalled(&mut self, excess: usize, now: Instant) {
-        let doublings = u32::try_from(excess / DOUBLING_BYTES).unwrap_or(u32::MAX);
-        let patience = SHORTEST_PATIENCE.saturating_mul(2_u32.saturating_pow(doublings)).min(LONGEST_PATIENCE);
-        while let Some(oldest) = self.recent.first_entry().filter(|oldest| now - oldest.get().0 >= patience) {
+    pub(super) fn mark_stalled(&mut self, excess: usize, now: Instant) {
+        let doublings = u32::try_from(excess / BYTES_PER_DOUBLING).unwrap_or(u32::MAX);
+        let threshold = MIN_STALL_THRESHOLD.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_STALL_THRESHOLD);
+        while let Some(oldest) = self.recent.first_entry().filter(|oldest| now - oldest.get().0 >= threshold) {
             self.stalled_bytes += oldest.remove().1;
         }
     }
@@ -74,13 +74,13 @@ mod tests {
     fn a_page_stalls_later_the_more_is_held_beyond_the_bound() {
         for (excess, seconds) in [(0, 1), ((8 << 20) - 1, 1), (8 << 20, 2), (64 << 20, 256), (usize::MAX, 300)] {
             let (mut pages, start) = (ParkedPages::default(), Instant::now());
-            let stay = pages.enter(7, start);
+            let stay = pages.insert(7, start);
             let due = start + Duration::from_secs(seconds);
-            pages.find_stalled(excess, due - Duration::from_millis(1));
+            pages.mark_stalled(excess, due - Duration::from_millis(1));
             assert_eq!((pages.are_all_stalled(), pages.stalled_bytes()), (false, 0), "{excess}");
-            pages.find_stalled(excess, due);
+            pages.mark_stalled(excess, due);
             assert_eq!((pages.are_all_stalled(), pages.stalled_bytes()), (true, 7), "{excess}");
-            pages.leave(stay, 7);
+            pages.remove(stay, 7);
             assert_eq!(pages.stalled_bytes(), 0);
         }
     }

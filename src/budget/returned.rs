@@ -12,11 +12,11 @@ use std::sync::{
 
 use tokio::sync::{Notify, futures::Notified};
 
-use super::share::{ShardCount, Usage};
+use super::share::{ShardCount, SharedLimitUsage};
 use crate::types::record::RetainedRecord;
 
 /// What a record that waits takes besides its payload, key and headers, in bytes (bench `memory`).
-const OVERHEAD: usize = 700;
+const WAITING_RECORD_OVERHEAD: usize = 700;
 
 /// The shards that wait are woken whenever another of so many parts of the limit is free. A shard that gets room in
 /// between notices that at the next renewal of its lease.
@@ -24,62 +24,71 @@ const WAKE_STEPS: usize = 64;
 
 /// The records that wait in one subscription. Clones share the count.
 #[derive(Clone, Debug)]
-pub(crate) struct ReturnedBytes(Arc<Total>);
+pub(crate) struct WaitingBytes(Arc<WaitingBytesInner>);
 
 #[derive(Debug)]
-struct Total {
+struct WaitingBytesInner {
     limit: usize,
     bytes: AtomicUsize,
     shards: ShardCount,
     /// Notified when any shard may have room again.
-    any_room: Notify,
+    any_capacity_freed: Notify,
 }
 
 /// The records that wait in one shard. Clones share the count.
 #[derive(Clone, Debug)]
-pub(crate) struct ShardReturnedBytes(Arc<ShardTotal>);
+pub(crate) struct ShardWaitingBytes(Arc<ShardWaitingBytesInner>);
 
 #[derive(Debug)]
-struct ShardTotal {
-    all: ReturnedBytes,
+struct ShardWaitingBytesInner {
+    subscription: WaitingBytes,
     bytes: AtomicUsize,
     /// Notified when this shard may have room again.
-    room: Arc<Notify>,
+    capacity_freed: Arc<Notify>,
 }
 
-impl ReturnedBytes {
+impl WaitingBytes {
     pub(crate) fn new(limit: usize, shards: ShardCount) -> Self {
-        Self(Arc::new(Total { limit, bytes: AtomicUsize::new(0), shards, any_room: Notify::new() }))
+        Self(Arc::new(WaitingBytesInner {
+            limit,
+            bytes: AtomicUsize::new(0),
+            shards,
+            any_capacity_freed: Notify::new(),
+        }))
     }
 
     /// The count of one shard, which notifies `room`.
-    pub(crate) fn of_shard(&self, room: Arc<Notify>) -> ShardReturnedBytes {
-        ShardReturnedBytes(Arc::new(ShardTotal { all: self.clone(), bytes: AtomicUsize::new(0), room }))
+    pub(crate) fn for_shard(&self, capacity_freed: Arc<Notify>) -> ShardWaitingBytes {
+        ShardWaitingBytes(Arc::new(ShardWaitingBytesInner {
+            subscription: self.clone(),
+            bytes: AtomicUsize::new(0),
+            capacity_freed,
+        }))
     }
 
     /// Whether a quarter of the limit is taken.
-    pub(crate) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_quarter_full(&self) -> bool {
         self.0.bytes.load(SeqCst) >= self.0.limit / 4
     }
 
     /// Notified when any shard may have room again.
-    pub(crate) fn any_room(&self) -> Notified<'_> {
-        self.0.any_room.notified()
+    pub(crate) fn any_capacity_freed(&self) -> Notified<'_> {
+        self.0.any_capacity_freed.notified()
     }
 }
 
-impl ShardReturnedBytes {
+impl ShardWaitingBytes {
     /// Counts this record until the result is dropped.
-    pub(crate) fn count(&self, record: &RetainedRecord) -> CountedBytes {
-        self.count_bytes(record.bytes())
+    pub(crate) fn track(&self, record: &RetainedRecord) -> WaitingBytesGuard {
+        self.track_bytes(record.bytes())
     }
 
     /// Counts a record of this size until the result is dropped.
     #[inline]
-    pub(crate) fn count_bytes(&self, bytes: usize) -> CountedBytes {
-        let mut counted = CountedBytes { shard: self.clone(), bytes: 0 };
-        counted.add(bytes);
-        counted
+    pub(crate) fn track_bytes(&self, bytes: usize) -> WaitingBytesGuard {
+        let mut guard = WaitingBytesGuard { shard: self.clone(), bytes: 0 };
+        guard.add(bytes);
+        guard
     }
 
     /// Whether the shard has to wait until fewer of its records wait.
@@ -92,61 +101,61 @@ impl ShardReturnedBytes {
     // Not inline: most shards have no such bytes, and every delivery and every ack asks.
     #[inline(never)]
     fn is_full_with(&self, own: usize) -> bool {
-        let all = &*self.0.all.0;
-        let usage = Usage { own, total: all.bytes.load(SeqCst), bound: all.limit };
+        let all = &*self.0.subscription.0;
+        let usage = SharedLimitUsage { own, total: all.bytes.load(SeqCst), limit: all.limit };
         !usage.allows_more(|| all.shards.get()) || usage.total / 2 >= all.limit
     }
 
     /// Whether the records of all shards have reached twice the limit.
     pub(crate) fn is_overfull(&self) -> bool {
-        let all = &*self.0.all.0;
+        let all = &*self.0.subscription.0;
         all.bytes.load(SeqCst) >= all.limit.saturating_mul(2)
     }
 }
 
 /// Records of one shard that are counted.
 #[derive(Debug)]
-pub(crate) struct CountedBytes {
-    shard: ShardReturnedBytes,
+pub(crate) struct WaitingBytesGuard {
+    shard: ShardWaitingBytes,
     bytes: usize,
 }
 
-impl CountedBytes {
+impl WaitingBytesGuard {
     /// Counts one more record of the shard.
     #[inline]
     pub(crate) fn add(&mut self, bytes: usize) {
-        let bytes = bytes + OVERHEAD;
+        let bytes = bytes + WAITING_RECORD_OVERHEAD;
         self.shard.0.bytes.fetch_add(bytes, SeqCst);
-        self.shard.0.all.0.bytes.fetch_add(bytes, SeqCst);
+        self.shard.0.subscription.0.bytes.fetch_add(bytes, SeqCst);
         self.bytes += bytes;
     }
 
     #[inline]
-    pub(crate) fn is_of(&self, shard: &ShardReturnedBytes) -> bool {
+    pub(crate) fn belongs_to(&self, shard: &ShardWaitingBytes) -> bool {
         Arc::ptr_eq(&self.shard.0, &shard.0)
     }
 
     /// Whether their shard has to wait until fewer of its records wait.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn is_shard_full(&self) -> bool {
         self.shard.is_full()
     }
 }
 
-impl Drop for CountedBytes {
+impl Drop for WaitingBytesGuard {
     fn drop(&mut self) {
-        let ShardTotal { all, bytes, room } = &*self.shard.0;
-        let Total { limit, bytes: all_bytes, any_room, .. } = &*all.0;
+        let ShardWaitingBytesInner { subscription, bytes, capacity_freed } = &*self.shard.0;
+        let WaitingBytesInner { limit, bytes: all_bytes, any_capacity_freed, .. } = &*subscription.0;
         bytes.fetch_sub(self.bytes, SeqCst);
         let before = all_bytes.fetch_sub(self.bytes, SeqCst);
         // No shard was full if even one with all the bytes would not have been.
-        if (Usage { own: before, total: before, bound: *limit }).leaves_enough() {
+        if (SharedLimitUsage { own: before, total: before, limit: *limit }).has_headroom() {
             return;
         }
         let step = (limit / WAKE_STEPS).max(1);
         if before / step == (before - self.bytes) / step {
-            room.notify_waiters();
+            capacity_freed.notify_waiters();
         } else {
-            any_room.notify_waiters();
+            any_capacity_freed.notify_waiters();
         }
     }
 }
@@ -161,7 +170,7 @@ mod tests {
 
     fn record(payload: usize, headers: Headers) -> RetainedRecord {
         RetainedRecord {
-            payload: Bytes::from(vec![0; payload - OVERHEAD]),
+            payload: Bytes::from(vec![0; payload - WAITING_RECORD_OVERHEAD]),
             headers,
             partition_key: None,
             sequence_number: "1".into(),
@@ -170,35 +179,35 @@ mod tests {
         }
     }
 
-    fn shards<const N: usize>(limit: usize) -> (ReturnedBytes, [ShardReturnedBytes; N]) {
+    fn shards<const N: usize>(limit: usize) -> (WaitingBytes, [ShardWaitingBytes; N]) {
         let count = ShardCount::default();
-        (0..N).for_each(|_| std::mem::forget(count.add()));
-        let all = ReturnedBytes::new(limit, count);
-        (all.clone(), std::array::from_fn(|_| all.of_shard(Arc::default())))
+        (0..N).for_each(|_| std::mem::forget(count.register()));
+        let all = WaitingBytes::new(limit, count);
+        (all.clone(), std::array::from_fn(|_| all.for_shard(Arc::default())))
     }
 
     // A5
     #[test]
     fn at_the_limit_only_shards_that_hold_their_share_are_full() {
         let (_, [a, b, c]) = shards(4_500);
-        let large = a.count(&record(3_500, Headers::default()));
+        let large = a.track(&record(3_500, Headers::default()));
         assert!(!a.is_full());
-        let small = b.count(&record(1_000, Headers::default()));
-        assert_eq!([&a, &b, &c].map(ShardReturnedBytes::is_full), [true, false, false]);
-        let other = b.count(&record(1_000, Headers::default()));
-        assert_eq!([&a, &b, &c].map(ShardReturnedBytes::is_full), [true, true, false]);
+        let small = b.track(&record(1_000, Headers::default()));
+        assert_eq!([&a, &b, &c].map(ShardWaitingBytes::is_full), [true, false, false]);
+        let other = b.track(&record(1_000, Headers::default()));
+        assert_eq!([&a, &b, &c].map(ShardWaitingBytes::is_full), [true, true, false]);
         drop(large);
-        assert_eq!([&a, &b, &c].map(ShardReturnedBytes::is_full), [false; 3]);
+        assert_eq!([&a, &b, &c].map(ShardWaitingBytes::is_full), [false; 3]);
         drop((small, other));
-        assert_eq!(a.0.all.0.bytes.load(SeqCst), 0);
+        assert_eq!(a.0.subscription.0.bytes.load(SeqCst), 0);
     }
 
     // A5
     #[test]
     fn a_limit_below_one_record_stops_only_shards_that_have_one() {
         let (_, [a, b]) = shards(1);
-        let _waits = a.count(&record(700, Headers::default()));
-        assert_eq!([&a, &b].map(ShardReturnedBytes::is_full), [true, false]);
+        let _waits = a.track(&record(700, Headers::default()));
+        assert_eq!([&a, &b].map(ShardWaitingBytes::is_full), [true, false]);
     }
 
     // A5
@@ -208,7 +217,7 @@ mod tests {
         let mut waiting = Vec::new();
         for shard in &shards {
             while !shard.is_full() {
-                waiting.push(shard.count(&record(1_000, Headers::default())));
+                waiting.push(shard.track(&record(1_000, Headers::default())));
             }
         }
         let held = shards.map(|shard| shard.0.bytes.load(SeqCst) / 1_000);
@@ -219,7 +228,7 @@ mod tests {
     #[test]
     fn headers_count() {
         let (_, [a]) = shards(1_000);
-        let _waits = a.count(&record(700, [("name", "v".repeat(296))].into_iter().collect()));
+        let _waits = a.track(&record(700, [("name", "v".repeat(296))].into_iter().collect()));
         assert!(a.is_full());
     }
 
@@ -228,10 +237,10 @@ mod tests {
     fn each_change_that_may_end_a_wait_is_notified() {
         let (all, [a, b]) = shards(640_000);
         let mut of_a =
-            Vec::from([1_000, 639_000, 4_000, 1_000].map(|bytes| a.count(&record(bytes, Headers::default()))));
-        let mut of_b = Vec::from([1_000, 1_000].map(|bytes| b.count(&record(bytes, Headers::default()))));
+            Vec::from([1_000, 639_000, 4_000, 1_000].map(|bytes| a.track(&record(bytes, Headers::default()))));
+        let mut of_b = Vec::from([1_000, 1_000].map(|bytes| b.track(&record(bytes, Headers::default()))));
         let seen = |change: &mut dyn FnMut()| {
-            let (any, own) = (all.any_room(), a.0.room.notified());
+            let (any, own) = (all.any_capacity_freed(), a.0.capacity_freed.notified());
             tokio::pin!(any, own);
             any.as_mut().enable();
             own.as_mut().enable();

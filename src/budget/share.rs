@@ -14,29 +14,29 @@ use std::sync::{
 };
 
 /// The greatest ratio of what one shard holds to what is free.
-const HELD_PER_FREE: usize = 7;
+const MAX_HELD_TO_FREE_RATIO: usize = 7;
 
 /// How much of a bound is in use.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Usage {
+pub(crate) struct SharedLimitUsage {
     /// What one shard holds.
     pub(crate) own: usize,
     /// What all shards hold together.
     pub(crate) total: usize,
-    pub(crate) bound: usize,
+    pub(crate) limit: usize,
 }
 
-impl Usage {
+impl SharedLimitUsage {
     /// Whether the shard may take more, if `shards` says how many share the bound.
     #[inline]
     pub(crate) fn allows_more(self, shards: impl FnOnce() -> usize) -> bool {
-        self.own == 0 || self.leaves_enough() || self.own < self.bound / shards().max(1)
+        self.own == 0 || self.has_headroom() || self.own < self.limit / shards().max(1)
     }
 
     /// Whether so much is free that the shard may take more, however many shards there are.
     #[inline]
-    pub(crate) fn leaves_enough(self) -> bool {
-        self.own < self.bound.saturating_sub(self.total).saturating_mul(HELD_PER_FREE)
+    pub(crate) fn has_headroom(self) -> bool {
+        self.own < self.limit.saturating_sub(self.total).saturating_mul(MAX_HELD_TO_FREE_RATIO)
     }
 }
 
@@ -51,22 +51,22 @@ impl ShardCount {
     }
 
     /// Counts one more shard, until the result is dropped.
-    pub(crate) fn add(&self) -> CountedShard {
+    pub(crate) fn register(&self) -> ShardCountGuard {
         self.0.fetch_add(1, Relaxed);
-        CountedShard(self.clone())
+        ShardCountGuard(self.clone())
     }
 
     /// Whether both count the shards of one subscription.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
 /// One shard of a [`ShardCount`].
 #[derive(Debug)]
-pub(crate) struct CountedShard(ShardCount);
+pub(crate) struct ShardCountGuard(ShardCount);
 
-impl Drop for CountedShard {
+impl Drop for ShardCountGuard {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }
@@ -77,12 +77,13 @@ mod tests {
     use super::*;
 
     /// What each shard gets of a bound if they take all they may, one after another, and give nothing back.
-    fn taken_in_turn(bound: usize, greedy: usize, shards: usize) -> Vec<usize> {
+    fn taken_in_turn(limit: usize, greedy: usize, shards: usize) -> Vec<usize> {
         let mut taken = Vec::new();
         for _ in 0..greedy {
             let before: usize = taken.iter().sum();
-            let is_refused = |own: &usize| !Usage { own: *own, total: before + own, bound }.allows_more(|| shards);
-            taken.push((0..=bound).find(is_refused).unwrap());
+            let is_refused =
+                |own: &usize| !SharedLimitUsage { own: *own, total: before + own, limit }.allows_more(|| shards);
+            taken.push((0..=limit).find(is_refused).unwrap());
         }
         taken
     }

@@ -411,7 +411,7 @@ impl DeliveredRecord {
         let nacked = Nacked {
             ticket: *ticket,
             shard: shard.id.clone(),
-            _counted: shard.returned_bytes.count(&record),
+            _counted: shard.returned_bytes.track(&record),
             record,
             attempts: *attempts,
             history: *history,

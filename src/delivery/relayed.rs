@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant};
 
 pub(crate) use crate::delivery::part_stages::PartRank;
 use crate::{
-    budget::CountedBytes,
+    budget::WaitingBytesGuard,
     delivery::{acker::Acker, delivered_record::SplitRecord},
     lease::Lease,
     position::{Checkpoint, Origin},
@@ -50,8 +50,8 @@ impl SourcePlace {
 }
 
 /// Counts bytes that wait for this delivery against the bound of its subscription (A5), until the result is dropped.
-pub(crate) fn count_waiting_bytes(acker: &Acker, bytes: usize) -> CountedBytes {
-    acker.delivered.handle.state.returned_bytes.count_bytes(bytes)
+pub(crate) fn count_waiting_bytes(acker: &Acker, bytes: usize) -> WaitingBytesGuard {
+    acker.delivered.handle.state.returned_bytes.track_bytes(bytes)
 }
 
 /// The pause after a nack of this delivery (A7).

@@ -16,7 +16,7 @@
 //! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::report_wait`],
 //!    and how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
 //! 6. **It polls its source also while it is full,** through a [`StepInput`]. If shards share one of its bounds, it
-//!    stops a shard by the rule of [`Usage`], and lets the others go on.
+//!    stops a shard by the rule of [`SharedLimitUsage`], and lets the others go on.
 //! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
 //!    and whether it has succeeded, failed or panicked. The function runs in a [cleared](poll_scope::cleared) scope.
 //!    [`guarded()`] does all that for a synchronous function.
@@ -40,7 +40,7 @@ mod step_retries;
 mod watched_calls;
 
 pub(crate) use crate::{
-    budget::{ShardCount, Usage},
+    budget::{ShardCount, SharedLimitUsage},
     delivery::{
         acker::StageArrival,
         commit_all::ack_all,

@@ -1,7 +1,7 @@
 //! What a sink keeps with a record until its result.
 
 use crate::{
-    budget::CountedBytes,
+    budget::WaitingBytesGuard,
     delivery::{Acker, relayed::count_waiting_bytes},
     publishing::{admission::Reservation, completion::Completion, held::PendingRecord, unreported::HandleId},
 };
@@ -21,7 +21,7 @@ pub(super) struct Pending {
     /// Orders a relayed record among those of its source.
     pub(super) arrival: u64,
     /// Set once a relayed record was held back. Its drop can wake a task, so it must not happen under the sink's lock.
-    pub(super) waiting_bytes: Option<Box<CountedBytes>>,
+    pub(super) waiting_bytes: Option<Box<WaitingBytesGuard>>,
 }
 
 impl Pending {

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use tokio::{task::coop::unconstrained, time::Instant};
 
 use crate::{
-    budget::{CatchUpTurn, Forecast, TURN_BYTES},
+    budget::{CatchUpTurn, Forecast, MAX_TURN_BYTES},
     state::shard::{Shard, ShardCounts},
 };
 
@@ -39,11 +39,11 @@ impl CatchUp {
         let context = &shard.context;
         match (forecast, &*self) {
             (Forecast::AtTip { .. }, _) => *self = Self::Burst(0),
-            (Forecast::Unknown | Forecast::Exactly(_), _) | (_, Self::Burst(..TURN_BYTES)) => {}
-            (_, Self::Turn(turn)) if turn.continues(context.is_sink_behind(), Instant::now()) => {}
+            (Forecast::Unknown | Forecast::Exactly(_), _) | (_, Self::Burst(..MAX_TURN_BYTES)) => {}
+            (_, Self::Turn(turn)) if turn.try_continue(context.is_sink_behind(), Instant::now()) => {}
             (Forecast::Behind { .. }, _) => {
                 *self = Self::Outside;
-                let mut turn = pin!(unconstrained(context.turns.take(context.is_sink_behind())));
+                let mut turn = pin!(unconstrained(context.turns.acquire(context.is_sink_behind())));
                 if let Some(turn) = turn.as_mut().now_or_never() {
                     *self = Self::Turn(turn);
                     return;

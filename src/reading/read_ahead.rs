@@ -15,7 +15,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    budget::CountedShard,
+    budget::ShardCountGuard,
     reading::reader::Reader,
     state::{
         page::Page,
@@ -34,7 +34,7 @@ pub(crate) type Pages = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + S
 /// earlier.
 pub(crate) fn pages(reader: Reader) -> Pages {
     let retry_at = reader.shard().take_retry_at().filter(|at| Instant::now() < *at);
-    let counted = reader.shard().context.shard_count.add();
+    let counted = reader.shard().context.shard_count.register();
     Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current(), counted), step))
 }
 
@@ -44,7 +44,7 @@ struct ReadAhead {
     generation: u64,
     next: NextPage,
     runtime: Handle,
-    counted: CountedShard,
+    counted: ShardCountGuard,
 }
 
 /// The page after the one that the user works through.
@@ -56,7 +56,7 @@ enum NextPage {
 }
 
 impl ReadAhead {
-    fn start(reader: Reader, not_before: Option<Instant>, runtime: Handle, counted: CountedShard) -> Self {
+    fn start(reader: Reader, not_before: Option<Instant>, runtime: Handle, counted: ShardCountGuard) -> Self {
         Self {
             shard: Arc::clone(reader.shard()),
             generation: reader.opening().generation,

@@ -17,7 +17,7 @@
 use std::time::Duration;
 
 use crate::{
-    budget::{Forecast, LARGEST, RECORD_OVERHEAD},
+    budget::{Forecast, MAX_RESPONSE_BYTES, RECORD_OVERHEAD},
     config::limits::{DEFAULT_READ_RECORDS, MAX_READ_RECORDS},
     kinesis::Records,
 };
@@ -56,7 +56,7 @@ pub(crate) struct ReadSize {
 }
 
 impl ReadSize {
-    /// `cut_to` is the bytes to which the budget has cut the read.
+    /// `byte_cap` is the bytes to which the budget has cut the read.
     pub(crate) fn records(self, cut_to: Option<usize>) -> u32 {
         let cut = cut_to.zip(self.record_bytes).map(|(bytes, record)| bytes / (record + RECORD_OVERHEAD));
         let cut = cut.and_then(|records| u32::try_from(records).ok()).unwrap_or(u32::MAX);
@@ -96,8 +96,8 @@ impl ReadSize {
         match (self.forecast, self.record_bytes) {
             (Forecast::Behind { .. }, Some(record)) => {
                 let records = self.records(None) as usize;
-                let expected = records.saturating_mul(record).min(LARGEST) + records * RECORD_OVERHEAD;
-                Forecast::Behind { page: expected.max((records * GROWN_RECORD).min(LARGEST) / 3) }
+                let expected = records.saturating_mul(record).min(MAX_RESPONSE_BYTES) + records * RECORD_OVERHEAD;
+                Forecast::Behind { page_bytes: expected.max((records * GROWN_RECORD).min(MAX_RESPONSE_BYTES) / 3) }
             }
             (forecast, _) => forecast,
         }
@@ -115,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    const BEHIND: Forecast = Forecast::Behind { page: 1 };
+    const BEHIND: Forecast = Forecast::Behind { page_bytes: 1 };
     const MUCH: usize = 32 << 20;
     const PLAIN: ReadSize = ReadSize {
         forecast: BEHIND,
@@ -131,7 +131,7 @@ mod tests {
     // R7, A5
     #[test]
     fn a_shard_that_lags_asks_for_a_page_of_bytes() {
-        let at_tip = Forecast::AtTip { since: Instant::now(), answer: 0 };
+        let at_tip = Forecast::AtTip { since: Instant::now(), last_bytes: 0 };
         let table = [
             ("the first read of all", Forecast::Unknown, None, MUCH, 5, 1_000),
             ("a first read, and small records elsewhere", Forecast::Unknown, Some(100), MUCH, 5, 1_000),
@@ -169,13 +169,16 @@ mod tests {
     #[test]
     fn a_read_reserves_its_own_size_or_a_third_of_what_larger_records_would_bring() {
         let table = [
-            (None, 8, LARGEST / 3),
+            (None, 8, MAX_RESPONSE_BYTES / 3),
             (Some(300), 8, 1_024_000),
             (Some(300), 9_808, 3_000_000),
-            (Some(1_000), 1 << 20, LARGEST + 192_000),
+            (Some(1_000), 1 << 20, MAX_RESPONSE_BYTES + 192_000),
         ];
-        for (limit, record, page) in table {
-            assert_eq!(ReadSize { limit, record_bytes: Some(record), ..PLAIN }.forecast(), Forecast::Behind { page });
+        for (limit, record, page_bytes) in table {
+            assert_eq!(
+                ReadSize { limit, record_bytes: Some(record), ..PLAIN }.forecast(),
+                Forecast::Behind { page_bytes }
+            );
         }
         assert_eq!(ReadSize { forecast: Forecast::Unknown, ..PLAIN }.forecast(), Forecast::Unknown);
     }

@@ -22,7 +22,7 @@ use tokio::time::{Duration, Instant, sleep_until, timeout};
 use tracing::{Instrument, Span};
 
 use crate::{
-    budget::{Forecast, Grant},
+    budget::{Forecast, ReadGrant},
     error::{KinesisError, service::ServiceFailure},
     kinesis::ListedShard,
     position::{KinesisPosition, Origin, start::tip_at},
@@ -68,13 +68,13 @@ const LATE_AFTER: Duration = Duration::from_secs(5);
 const ITERATOR_LIFE: Duration = Duration::from_secs(290);
 
 /// Waits for the service while it holds room, which becomes late meanwhile.
-async fn holding<T>(grant: Option<&mut Grant>, call: impl Future<Output = T>) -> T {
+async fn holding<T>(grant: Option<&mut ReadGrant>, call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     if let Some(grant) = grant {
         if let Ok(answer) = timeout(LATE_AFTER, &mut call).await {
             return answer;
         }
-        grant.late();
+        grant.mark_late();
     }
     call.await
 }
@@ -177,7 +177,7 @@ impl Reader {
             "read", consumer = %context.consumer, stream = %context.stream, shard = %shard.id, epoch = opening.epoch
         );
         let forecast = match origin {
-            Origin::Latest => Forecast::AtTip { since: Instant::now(), answer: 0 },
+            Origin::Latest => Forecast::AtTip { since: Instant::now(), last_bytes: 0 },
             _ => Forecast::Unknown,
         };
         let seed = FixedState::default().hash_one((&context.consumer, &context.owner, shard.id.as_str()));

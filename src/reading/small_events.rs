@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{feed::Feed, read_size::held_bytes};
 use crate::{
-    budget::{Forecast, Grant, Turn},
+    budget::{AdmissionPosition, Forecast, ReadGrant},
     kinesis::{Pushed, Records},
     state::context::SubscriptionContext,
 };
@@ -30,18 +30,23 @@ const LARGEST_PAGE: usize = 2 << 20;
 const JOIN_TIME: Duration = Duration::from_millis(5);
 
 /// Waits for room for an event of so many bytes, in place of the room that the reader holds.
-pub(super) async fn admit(context: &SubscriptionContext, turn: Turn, bytes: usize, held: Option<Grant>) -> Grant {
+pub(super) async fn admit(
+    context: &SubscriptionContext,
+    turn: AdmissionPosition,
+    bytes: usize,
+    held: Option<ReadGrant>,
+) -> ReadGrant {
     let forecast = Forecast::Exactly(bytes);
     let is_small = bytes <= SMALL_EVENT.min(context.small_events.limit());
     select! {
         biased;
-        grant = context.budget.admit_in(turn, forecast, held) => grant,
+        grant = context.budget.admit_at(turn, forecast, held) => grant,
         grant = context.small_events.admit(forecast), if is_small => grant,
     }
 }
 
 /// Appends to a small event those that have queued up behind it, as far as its grant can grow. Returns their number.
-pub(super) async fn join_queued(first: &mut Pushed, feed: &mut Feed, grant: &mut Grant) -> usize {
+pub(super) async fn join_queued(first: &mut Pushed, feed: &mut Feed, grant: &mut ReadGrant) -> usize {
     let mut bytes = held_bytes(&first.records);
     if bytes > SMALL_EVENT || first.continuation.is_none() {
         return 0;

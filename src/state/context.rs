@@ -14,7 +14,7 @@ use futures::FutureExt;
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
-    budget::{Budget, CatchUpTurns, ReturnedBytes, ShardCount},
+    budget::{CatchUpTurns, ReadBudget, ShardCount, WaitingBytes},
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
@@ -77,10 +77,10 @@ pub(crate) struct SubscriptionContext {
     pub(crate) store: Arc<dyn LeaseStore>,
     /// Set before the subscription starts, if it has siblings already.
     pub(crate) siblings: OnceLock<Arc<Siblings>>,
-    pub(crate) budget: Budget,
+    pub(crate) budget: ReadBudget,
     /// Further room for the small events of enhanced fan-out, while large ones fill the `budget` (B10).
-    pub(crate) small_events: Budget,
-    pub(crate) returned_bytes: ReturnedBytes,
+    pub(crate) small_events: ReadBudget,
+    pub(crate) returned_bytes: WaitingBytes,
     pub(crate) turns: CatchUpTurns,
     /// The shards that are being read, among which the bounds are shared.
     pub(crate) shard_count: ShardCount,
@@ -159,9 +159,9 @@ impl SubscriptionContext {
             consumer,
             stream,
             owner,
-            budget: Budget::new(settings.max_buffered_bytes),
-            small_events: Budget::new(settings.max_buffered_bytes / 8),
-            returned_bytes: ReturnedBytes::new(settings.max_buffered_bytes, shard_count.clone()),
+            budget: ReadBudget::new(settings.max_buffered_bytes),
+            small_events: ReadBudget::new(settings.max_buffered_bytes / 8),
+            returned_bytes: WaitingBytes::new(settings.max_buffered_bytes, shard_count.clone()),
             turns: CatchUpTurns::new(settings.max_buffered_bytes),
             shard_count,
             read_health: ReadHealth::new(2 * settings.renew_interval),
@@ -323,7 +323,7 @@ impl SubscriptionContext {
 
     /// Whether so many records wait for the sink that shards have to catch up in turns (B10).
     pub(crate) fn is_sink_behind(&self) -> bool {
-        self.returned_bytes.is_crowded()
+        self.returned_bytes.is_quarter_full()
             || matches!(&self.settings.position_sink, PositionSink::BuiltIn(sink) if sink.memory.is_half_full())
     }
 

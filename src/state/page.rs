@@ -13,7 +13,7 @@ use std::{
 };
 
 use crate::{
-    budget::Grant,
+    budget::ReadGrant,
     kinesis::Records,
     state::page::{open_aggregate::OpenAggregate, page_entry::PageEntry},
     types::extended_sequence_number::ExtendedSequenceNumber,
@@ -76,12 +76,12 @@ pub(crate) struct Page {
     deaggregation: Deaggregation,
     /// The next record, if its user records are delivered.
     open: Option<Box<OpenAggregate>>,
-    grant: Grant,
+    grant: ReadGrant,
     _held: HeldBytes,
 }
 
 impl Page {
-    pub(crate) fn new(generation: u64, records: Records, grant: Grant, held: HeldBytes) -> Self {
+    pub(crate) fn new(generation: u64, records: Records, grant: ReadGrant, held: HeldBytes) -> Self {
         let aggregate = |index| Some(Aggregate { index, contents: aggregate::contents(records.data(index)?)? });
         let aggregates: Vec<_> = (0..records.len()).filter_map(aggregate).collect();
         let (aggregates, deaggregation) = (aggregates.into_iter(), Deaggregation::default());

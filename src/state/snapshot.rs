@@ -19,7 +19,7 @@ use crate::{
 /// A snapshot of a subscription and its shards. It takes a few short locks for each shard.
 pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> SubscriptionStats {
     let gauges = &context.gauges;
-    let bytes_held = context.budget.held() + context.small_events.held();
+    let bytes_held = context.budget.held_bytes() + context.small_events.held_bytes();
     let known = shards.all();
     let shards: Vec<_> = known.iter().map(|shard| shard.stats()).collect();
     let watermarks = known.iter().zip(&shards).filter_map(|(shard, stats)| {

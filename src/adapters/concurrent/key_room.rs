@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use foldhash::fast::RandomState;
 
-use crate::delivery::step::{Hold, ShardHandle, StoppedShards, Usage};
+use crate::delivery::step::{Hold, ShardHandle, SharedLimitUsage, StoppedShards};
 
 /// How many records of each shard wait behind work, and the backpressure on the shards that have their share.
 #[derive(Debug, Default)]
@@ -63,8 +63,8 @@ impl KeyRoom {
         }
     }
 
-    fn allows_more(&self, shard: usize, bound: usize, shards: usize) -> bool {
+    fn allows_more(&self, shard: usize, limit: usize, shards: usize) -> bool {
         let own = self.shards.get(&shard).copied().unwrap_or(0);
-        Usage { own, total: self.total, bound }.allows_more(|| shards)
+        SharedLimitUsage { own, total: self.total, limit }.allows_more(|| shards)
     }
 }

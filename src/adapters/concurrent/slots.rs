@@ -1,6 +1,6 @@
 //! The `n` slots of a step: which shard may take one, and what waits for one (B10, B11).
 //!
-//! A shard gets its share by the rule of [`Usage`]. What comes beyond that waits in the shard's [`SlotQueue`], which
+//! A shard gets its share by the rule of [`SharedLimitUsage`]. What comes beyond that waits in the shard's [`SlotQueue`], which
 //! applies backpressure to that shard alone. A free slot goes to the waiting shard that holds the fewest.
 //!
 //! **The last free slot is kept for a shard that holds none.** Slots cannot be exceeded as bytes can, so this takes the
@@ -19,7 +19,7 @@ use super::{
     slot_turns::SlotTurns,
 };
 use crate::delivery::step::{
-    MOST_WAITING, Notice, RecordKey, ShardCount, ShardHandle, StoppedShards, Ticket, Usage, WatchedCalls,
+    MOST_WAITING, Notice, RecordKey, ShardCount, ShardHandle, SharedLimitUsage, StoppedShards, Ticket, WatchedCalls,
 };
 
 /// A shard counts as idle once the step has had no item of it for this long.
@@ -140,7 +140,7 @@ impl<I> Slots<I> {
     }
 
     fn add(&mut self, shard: &ShardHandle) -> ShardIndex {
-        if !self.shard_counts.iter().any(|known| known.is(shard.shard_count())) {
+        if !self.shard_counts.iter().any(|known| known.ptr_eq(shard.shard_count())) {
             self.shard_counts.retain(|known| known.get() > 0);
             self.shard_counts.push(shard.shard_count().clone());
         }
@@ -184,7 +184,7 @@ impl<I> Slots<I> {
             return false;
         }
         let own = self.held_by(index);
-        if !(Usage { own, total: self.taken, bound: self.n }).allows_more(|| self.shard_count()) {
+        if !(SharedLimitUsage { own, total: self.taken, limit: self.n }).allows_more(|| self.shard_count()) {
             return false;
         }
         let is_last = self.taken + 1 == self.n;
@@ -206,7 +206,7 @@ impl<I> Slots<I> {
     pub(super) fn surely_allows_the_last_shard(&self) -> bool {
         let own = self.last.map_or(0, |(_, index)| self.held_by(index));
         if self.taken + 1 < self.n {
-            Usage { own, total: self.taken, bound: self.n }.leaves_enough()
+            SharedLimitUsage { own, total: self.taken, limit: self.n }.has_headroom()
         } else {
             own == 0 && self.has_free()
         }

@@ -3,11 +3,11 @@ use proptest::{collection::vec, prelude::*, sample::Index};
 
 use super::*;
 
-type Turn = BoxFuture<'static, Grant>;
+type Turn = BoxFuture<'static, ReadGrant>;
 
-fn queue(budget: &Budget, reservation: usize) -> Turn {
+fn queue(budget: &ReadBudget, reservation: usize) -> Turn {
     let budget = budget.clone();
-    let mut turn = async move { budget.admit(Forecast::Behind { page: reservation }).await }.boxed();
+    let mut turn = async move { budget.admit(Forecast::Behind { page_bytes: reservation }).await }.boxed();
     match (&mut turn).now_or_never() {
         Some(grant) => async { grant }.boxed(),
         None => turn,
@@ -15,7 +15,7 @@ fn queue(budget: &Budget, reservation: usize) -> Turn {
 }
 
 /// The grant of a turn that must have been admitted.
-fn take(turn: &mut Turn) -> Grant {
+fn take(turn: &mut Turn) -> ReadGrant {
     turn.now_or_never().expect("it was admitted")
 }
 
@@ -23,37 +23,37 @@ fn waits(turn: &mut Turn) -> bool {
     turn.now_or_never().is_none()
 }
 
-fn admit(budget: &Budget, reservation: usize) -> Grant {
+fn admit(budget: &ReadBudget, reservation: usize) -> ReadGrant {
     take(&mut queue(budget, reservation))
 }
 
 /// Lets all parked pages stall.
-fn stall(budget: &Budget) {
+fn stall(budget: &ReadBudget) {
     budget.recheck(Instant::now() + Duration::from_hours(1));
 }
 
-fn page(budget: &Budget, bytes: usize) -> Grant {
+fn page(budget: &ReadBudget, bytes: usize) -> ReadGrant {
     let mut grant = admit(budget, bytes);
-    grant.ready(bytes);
+    grant.mark_ready(bytes);
     grant
 }
 
 // A5
 #[test]
 fn reads_are_admitted_while_held_and_reserved_bytes_leave_room() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let _page = page(&budget, 4);
     let _read = admit(&budget, 3);
-    assert_eq!(budget.held(), 4);
+    assert_eq!(budget.held_bytes(), 4);
     let _last = admit(&budget, 3);
     assert!(waits(&mut queue(&budget, 1)));
-    assert_eq!(budget.held(), 4);
+    assert_eq!(budget.held_bytes(), 4);
 }
 
 // A5
 #[test]
 fn a_small_read_does_not_overtake_a_large_one() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let page = page(&budget, 8);
     let (mut large, mut small) = (queue(&budget, 5), queue(&budget, 1));
     assert!(waits(&mut large) && waits(&mut small));
@@ -64,9 +64,9 @@ fn a_small_read_does_not_overtake_a_large_one() {
 // A5, R11
 #[test]
 fn a_turn_that_is_used_again_comes_before_later_ones() {
-    let budget = Budget::new(10);
-    let turn = budget.turn();
-    let admit = |bytes, before| budget.admit_in(turn, Forecast::Exactly(bytes), before).now_or_never();
+    let budget = ReadBudget::new(10);
+    let turn = budget.next_queue_position();
+    let admit = |bytes, before| budget.admit_at(turn, Forecast::Exactly(bytes), before).now_or_never();
     let small = admit(6, None);
     let mut later = queue(&budget, 6);
     let large = admit(9, small).expect("it takes the room that it gave back");
@@ -78,7 +78,7 @@ fn a_turn_that_is_used_again_comes_before_later_ones() {
 // A5
 #[test]
 fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_no_room() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let _page = page(&budget, 8);
     let (large, mut small) = (queue(&budget, 5), queue(&budget, 1));
     drop(large);
@@ -90,7 +90,7 @@ fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_no_room() {
 // A5
 #[test]
 fn dropping_a_future_that_was_admitted_gives_its_grant_back() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let page = page(&budget, 10);
     let (unseen, mut next) = (queue(&budget, 10), queue(&budget, 10));
     drop(page);
@@ -103,35 +103,35 @@ fn dropping_a_future_that_was_admitted_gives_its_grant_back() {
 // A5
 #[test]
 fn a_page_counts_with_its_actual_size_once_it_was_read() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let (mut more, mut less) = (admit(&budget, 2), admit(&budget, 8));
-    more.ready(5);
-    assert_eq!(budget.held(), 5);
+    more.mark_ready(5);
+    assert_eq!(budget.held_bytes(), 5);
     let mut waiter = queue(&budget, 1);
     assert!(waits(&mut waiter));
-    less.ready(4);
-    assert_eq!(budget.held(), 9);
+    less.mark_ready(4);
+    assert_eq!(budget.held_bytes(), 9);
     let _read = take(&mut waiter);
-    more.ready(2);
-    assert_eq!(budget.held(), 6);
+    more.mark_ready(2);
+    assert_eq!(budget.held_bytes(), 6);
     let _read = admit(&budget, 3);
 }
 
 // A5
 #[test]
 fn without_room_one_read_at_a_time_is_admitted_while_all_pages_are_stalled() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let mut first = admit(&budget, 11);
     let (mut second, mut third) = (queue(&budget, 3), queue(&budget, 3));
     assert!(waits(&mut second), "a read is under way");
-    first.ready(11);
+    first.mark_ready(11);
     assert!(waits(&mut second), "a page can be delivered");
     first.park();
     assert!(waits(&mut second), "the sink may take the page");
     stall(&budget);
     let mut second = take(&mut second);
     assert!(waits(&mut third), "a read is under way");
-    second.ready(1);
+    second.mark_ready(1);
     first.unpark();
     second.park();
     stall(&budget);
@@ -140,13 +140,13 @@ fn without_room_one_read_at_a_time_is_admitted_while_all_pages_are_stalled() {
     assert!(waits(&mut third), "the page has moved");
     stall(&budget);
     let _third = take(&mut third);
-    assert_eq!(budget.held(), 12);
+    assert_eq!(budget.held_bytes(), 12);
 }
 
 // A5
 #[test]
 fn beside_stalled_pages_the_other_shards_keep_a_quarter_of_the_limit() {
-    let budget = Budget::new(100);
+    let budget = ReadBudget::new(100);
     let mut stalled = page(&budget, 100);
     stalled.park();
     stall(&budget);
@@ -157,28 +157,28 @@ fn beside_stalled_pages_the_other_shards_keep_a_quarter_of_the_limit() {
 // A5
 #[test]
 fn parking_twice_or_before_the_page_arrives_changes_nothing() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let mut grant = admit(&budget, 10);
     grant.park();
     grant.unpark();
     assert!(waits(&mut queue(&budget, 1)), "the read is under way");
-    grant.ready(10);
+    grant.mark_ready(10);
     grant.unpark();
     grant.park();
     grant.park();
     stall(&budget);
-    assert_eq!(budget.held(), 10);
+    assert_eq!(budget.held_bytes(), 10);
     drop(admit(&budget, 1));
     drop(grant);
-    assert_eq!(budget.held(), 0);
+    assert_eq!(budget.held_bytes(), 0);
 }
 
 // A5
 #[tokio::test(start_paused = true)]
 async fn the_forecast_is_evaluated_at_admission() {
-    let budget = Budget::new(10 << 20);
+    let budget = ReadBudget::new(10 << 20);
     let page = page(&budget, 10 << 20);
-    let tip = || Forecast::AtTip { since: Instant::now(), answer: 1 };
+    let tip = || Forecast::AtTip { since: Instant::now(), last_bytes: 1 };
     let mut turns = [tip(), tip()].map(|tip| {
         let budget = budget.clone();
         async move { budget.admit(tip).await }.boxed()
@@ -189,28 +189,28 @@ async fn the_forecast_is_evaluated_at_admission() {
     let [first, second] = &mut turns;
     let mut first = take(first);
     assert!(waits(second), "each may bring six MiB by now");
-    first.late();
+    first.mark_late();
     let _second = take(second);
 }
 
 // A5
 #[test]
 fn while_all_reads_are_late_one_more_at_a_time_is_admitted_without_room() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let mut late = admit(&budget, 10);
     let (mut second, mut third) = (queue(&budget, 10), queue(&budget, 10));
     assert!(waits(&mut second));
-    late.late();
+    late.mark_late();
     let mut excess = take(&mut second);
     assert!(waits(&mut third), "a read is under way");
-    excess.late();
+    excess.mark_late();
     assert!(waits(&mut third), "one beyond the limit is enough");
-    excess.ready(7);
+    excess.mark_ready(7);
     excess.park();
     stall(&budget);
     assert!(waits(&mut third), "its page counts, too");
-    late.ready(5);
-    assert_eq!(budget.held(), 12);
+    late.mark_ready(5);
+    assert_eq!(budget.held_bytes(), 12);
     drop(excess);
     assert!(waits(&mut third), "a page can be delivered");
     drop(late);
@@ -220,14 +220,14 @@ fn while_all_reads_are_late_one_more_at_a_time_is_admitted_without_room() {
 // A5
 #[test]
 fn a_late_read_that_has_returned_no_longer_limits_the_reads_beyond_the_limit() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let mut late = admit(&budget, 10);
-    late.late();
-    late.ready(10);
+    late.mark_late();
+    late.mark_ready(10);
     late.park();
     stall(&budget);
     let mut parked = admit(&budget, 1);
-    parked.ready(1);
+    parked.mark_ready(1);
     parked.park();
     stall(&budget);
     let _next = admit(&budget, 1);
@@ -236,20 +236,20 @@ fn a_late_read_that_has_returned_no_longer_limits_the_reads_beyond_the_limit() {
 // A5
 #[test]
 fn few_first_reads_run_at_once_until_responses_show_their_size() {
-    let budget = Budget::new(64 << 20);
+    let budget = ReadBudget::new(64 << 20);
     let unknown = || {
         let budget = budget.clone();
         async move { budget.admit(Forecast::Unknown).await }.boxed().now_or_never()
     };
-    let first: Vec<Grant> = std::iter::from_fn(unknown).collect();
+    let first: Vec<ReadGrant> = std::iter::from_fn(unknown).collect();
     assert_eq!(first.len(), 6);
     for read in first {
-        budget.learn(Forecast::Unknown, 10);
+        budget.record_response(Forecast::Unknown, 10);
         drop(read);
     }
     assert_eq!(std::iter::from_fn(unknown).collect::<Vec<_>>().len(), 9);
     for _ in 0..30 {
-        budget.learn(Forecast::Unknown, 10);
+        budget.record_response(Forecast::Unknown, 10);
     }
     assert_eq!(std::iter::from_fn(unknown).collect::<Vec<_>>().len(), 64);
 }
@@ -257,32 +257,32 @@ fn few_first_reads_run_at_once_until_responses_show_their_size() {
 // A5
 #[tokio::test]
 async fn freed_room_wakes_its_waiter() {
-    let budget = Budget::new(10);
+    let budget = ReadBudget::new(10);
     let page = page(&budget, 10);
-    let (read, ()) = tokio::join!(budget.admit(Forecast::Behind { page: 10 }), async { drop(page) });
+    let (read, ()) = tokio::join!(budget.admit(Forecast::Behind { page_bytes: 10 }), async { drop(page) });
     drop(read);
-    assert_eq!(budget.held(), 0);
+    assert_eq!(budget.held_bytes(), 0);
 }
 
 // A5
 #[test]
 fn threads_that_take_park_and_give_up_never_deadlock() {
-    let budget = Budget::new(3);
+    let budget = ReadBudget::new(3);
     std::thread::scope(|scope| {
         for reservation in 1..=4 {
             let budget = &budget;
             scope.spawn(move || {
                 for round in 0..500 {
                     drop(queue(budget, reservation));
-                    let mut grant = block_on(budget.admit(Forecast::Behind { page: reservation }));
-                    grant.ready(round % 3);
+                    let mut grant = block_on(budget.admit(Forecast::Behind { page_bytes: reservation }));
+                    grant.mark_ready(round % 3);
                     grant.park();
                 }
             });
         }
     });
-    assert_eq!(budget.held(), 0);
-    assert_eq!(admit(&budget, 3).stage, GrantState::UnderWay { reservation: 3 });
+    assert_eq!(budget.held_bytes(), 0);
+    assert_eq!(admit(&budget, 3).state, GrantState::InFlight { reservation: 3 });
 }
 
 #[derive(Clone, Debug)]
@@ -309,23 +309,23 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The admission rule, computed from the grants that exist.
-fn may_start(limit: usize, grants: &[Grant], stalled: &[GrantState], reservation: usize) -> bool {
-    let taken = |grant: &Grant| match grant.stage {
-        GrantState::UnderWay { reservation } | GrantState::Late { reservation } => reservation,
+fn may_start(limit: usize, grants: &[ReadGrant], stalled: &[GrantState], reservation: usize) -> bool {
+    let taken = |grant: &ReadGrant| match grant.state {
+        GrantState::InFlight { reservation } | GrantState::Late { reservation } => reservation,
         GrantState::Ready { bytes } | GrantState::Parked { bytes, .. } => bytes,
     };
-    let others: Vec<_> = grants.iter().filter(|grant| !stalled.contains(&grant.stage)).map(taken).collect();
+    let others: Vec<_> = grants.iter().filter(|grant| !stalled.contains(&grant.state)).map(taken).collect();
     grants.iter().map(taken).sum::<usize>() + reservation <= limit
         || others.iter().sum::<usize>() + reservation <= limit / 4
         || others.is_empty()
 }
 
-fn act(step: &Step, budget: &Budget, queued: &mut Vec<(usize, Turn)>, grants: &mut Vec<Grant>) {
+fn act(step: &Step, budget: &ReadBudget, queued: &mut Vec<(usize, Turn)>, grants: &mut Vec<ReadGrant>) {
     let pick = |of: &Index, len: usize| (len > 0).then(|| of.index(len));
     match step {
         Step::Queue(reservation) => queued.push((*reservation, queue(budget, *reservation))),
         Step::GiveUp(of) => drop(pick(of, queued.len()).map(|n| queued.remove(n))),
-        Step::Ready(of, bytes) => pick(of, grants.len()).into_iter().for_each(|n| grants[n].ready(*bytes)),
+        Step::Ready(of, bytes) => pick(of, grants.len()).into_iter().for_each(|n| grants[n].mark_ready(*bytes)),
         Step::Park(of) => pick(of, grants.len()).into_iter().for_each(|n| grants[n].park()),
         Step::Unpark(of) => pick(of, grants.len()).into_iter().for_each(|n| grants[n].unpark()),
         Step::Drop(of) => drop(pick(of, grants.len()).map(|n| grants.remove(n))),
@@ -337,12 +337,12 @@ proptest! {
     // A5
     #[test]
     fn reads_start_in_order_exactly_when_the_rule_allows(limit in 0..16_usize, steps in vec(step(), 0..60)) {
-        let budget = Budget::new(limit);
+        let budget = ReadBudget::new(limit);
         let (mut queued, mut grants, mut stalled) = (Vec::<(usize, Turn)>::new(), Vec::new(), Vec::new());
         for step in steps {
             act(&step, &budget, &mut queued, &mut grants);
             if let Step::Stall = step {
-                stalled.extend(grants.iter().map(|grant| grant.stage).filter(|stage| matches!(stage, GrantState::Parked { .. })));
+                stalled.extend(grants.iter().map(|grant| grant.state).filter(|stage| matches!(stage, GrantState::Parked { .. })));
             }
             while let Some((reservation, turn)) = queued.first_mut() {
                 let may_start = may_start(limit, &grants, &stalled, *reservation);
@@ -356,7 +356,7 @@ proptest! {
         }
         drop(grants);
         drop(queued);
-        prop_assert_eq!(budget.held(), 0);
+        prop_assert_eq!(budget.held_bytes(), 0);
         drop(admit(&budget, limit));
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    budget::{CountedBytes, ShardReturnedBytes},
+    budget::{ShardWaitingBytes, WaitingBytesGuard},
     delivery::{acker::Acker, record::Delivery, shard_handle::ShardHandle, step::hold_back::StoppedShards},
     state::{context::SubscriptionContext, shard::Shard},
 };
@@ -55,7 +55,7 @@ impl<C: Default + IntoIterator<Item: Into<Acker>>> Drop for Buffered<C> {
 pub(crate) struct BufferedDelivery<T> {
     /// None once it is taken. The bytes count and the read stays open until this is dropped.
     pub(crate) delivery: Option<Delivery<T>>,
-    _bytes: CountedBytes,
+    _bytes: WaitingBytesGuard,
     read: Option<OpenRead>,
 }
 
@@ -63,7 +63,7 @@ impl<T> BufferedDelivery<T> {
     /// Counts the delivery against `max_buffered_bytes`.
     #[inline]
     pub(crate) fn new(delivery: Delivery<T>) -> Self {
-        let bytes = delivery.handle().state.returned_bytes.count_bytes(delivery.bytes());
+        let bytes = delivery.handle().state.returned_bytes.track_bytes(delivery.bytes());
         Self { delivery: Some(delivery), _bytes: bytes, read: None }
     }
 
@@ -88,8 +88,8 @@ impl<T> Drop for BufferedDelivery<T> {
 #[derive(Debug, Default)]
 pub(crate) struct Hold {
     /// The bytes of each run of records of one shard. Most holds have one run, which needs no allocation.
-    earlier_runs: Vec<CountedBytes>,
-    last_run: Option<CountedBytes>,
+    earlier_runs: Vec<WaitingBytesGuard>,
+    last_run: Option<WaitingBytesGuard>,
     backpressure: Option<AppliedBackpressure>,
     read: Option<OpenRead>,
 }
@@ -134,7 +134,7 @@ impl Hold {
     /// Whether the subscription waits for this hold to end: a shard is at `max_buffered_bytes`, or a bounded read has
     /// nothing left to yield.
     pub(crate) fn is_awaited(&self) -> bool {
-        self.earlier_runs.iter().chain(&self.last_run).any(CountedBytes::is_full)
+        self.earlier_runs.iter().chain(&self.last_run).any(WaitingBytesGuard::is_shard_full)
             || self.read.as_ref().is_some_and(|read| read.0.has_yielded_all())
     }
 
@@ -142,13 +142,13 @@ impl Hold {
     fn count<T>(&mut self, delivery: &Delivery<T>) {
         let (shard, bytes) = (&delivery.handle().state.returned_bytes, delivery.bytes());
         match &mut self.last_run {
-            Some(run) if run.is_of(shard) => run.add(bytes),
+            Some(run) if run.belongs_to(shard) => run.add(bytes),
             _ => self.begin_run(shard, bytes),
         }
     }
 
-    fn begin_run(&mut self, shard: &ShardReturnedBytes, bytes: usize) {
-        if let Some(earlier) = self.last_run.replace(shard.count_bytes(bytes)) {
+    fn begin_run(&mut self, shard: &ShardWaitingBytes, bytes: usize) {
+        if let Some(earlier) = self.last_run.replace(shard.track_bytes(bytes)) {
             self.earlier_runs.push(earlier);
         }
     }

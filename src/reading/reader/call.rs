@@ -29,7 +29,8 @@ impl Reader {
     /// Makes one GetRecords call.
     pub(super) async fn read(&mut self, mut iterator: String) -> ReadStep {
         self.catch_up.wait(self.forecast, &self.shard).await;
-        let forecast = self.refused_bytes.map_or_else(|| self.size().forecast(), |page| Forecast::Behind { page });
+        let forecast =
+            self.refused_bytes.map_or_else(|| self.size().forecast(), |page_bytes| Forecast::Behind { page_bytes });
         let mut grant = self.context.budget.admit(forecast).await;
         if self.shard.try_room(self.opening.generation, Instant::now()) != Ok(true) {
             // The shard reached a bound while the read waited.
@@ -43,7 +44,7 @@ impl Reader {
             let Cursor::At(Place::Iterator(new)) = &self.cursor else { return step };
             iterator.clone_from(new);
         }
-        let limit = self.size().records(grant.cut_to());
+        let limit = self.size().records(grant.byte_cap());
         let sent_at = Instant::now();
         self.pace.read_sent(sent_at);
         self.told = self.context.service_clock.told();
@@ -51,8 +52,8 @@ impl Reader {
         let span = traces::receive(&self.shard, self.opening.epoch);
         // The read after a refusal is never refused. That read has reserved all that it may bring, unless the budget
         // has cut the reservation.
-        let (leeway, was_refused) = (Arc::new(grant.leeway()), self.refused_bytes.take().is_some());
-        let admits = move |bytes| leeway.admits(bytes) || was_refused;
+        let (leeway, was_refused) = (Arc::new(grant.extra_reservation()), self.refused_bytes.take().is_some());
+        let admits = move |bytes| leeway.try_reserve(bytes) || was_refused;
         let call = if_admitted(admits.clone(), self.context.service.read(&self.context.stream, &iterator, limit));
         let response = match holding(Some(&mut grant), call).instrument(span.clone()).await {
             Err(bytes) => return self.read_again_with_room(limit, bytes),
@@ -71,7 +72,7 @@ impl Reader {
                 }
                 self.check_slow_reads(&fetched, limit);
                 self.catch_up.count(fetched.records.bytes());
-                grant.ready(held_bytes(&fetched.records));
+                grant.mark_ready(held_bytes(&fetched.records));
                 drop(admits);
                 self.received(Arrival::fetched(fetched, limit, sent_at), Some(grant)).await
             }
@@ -92,7 +93,7 @@ impl Reader {
         tracing::debug!(bytes, "a response is far larger than expected, so it is read again once there is room");
         self.shard.note_refused_page(limit, bytes);
         self.shard.count(ShardCounts::end_silence);
-        self.forecast = Forecast::Behind { page: bytes };
+        self.forecast = Forecast::Behind { page_bytes: bytes };
         self.refused_bytes = Some(bytes);
         self.read_done(Some(limit), ReadOutcome::Page { bytes, lag: Some(Duration::ZERO) });
         ReadStep::Again
@@ -102,7 +103,7 @@ impl Reader {
         ReadSize {
             forecast: self.forecast,
             record_bytes: self.shard.record_bytes(),
-            share: self.context.budget.share(),
+            share: self.context.budget.page_share(),
             reads_per_second: self.context.settings.reads_per_second,
             round_trip: self.pace.round_trip(),
             limit: self.context.read_limit(),

@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant, sleep_until};
 
 use super::{Cursor, ReadStep, Reader, holding, response::Arrival};
 use crate::{
-    budget::{Grant, Turn},
+    budget::{AdmissionPosition, ReadGrant},
     error::{
         chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
@@ -46,7 +46,7 @@ pub(super) struct LastSubscription {
     /// Subscriptions in a row that were silent until they were dropped.
     silences: u32,
     /// The reader's place in the queue for room, until an event has brought records.
-    turn: Option<Turn>,
+    turn: Option<AdmissionPosition>,
 }
 
 impl Reader {
@@ -101,7 +101,7 @@ impl Reader {
 
     /// Waits for the next event, and for room if it is large (A5). A subscription may be dropped during that wait. The
     /// reader then keeps the room while it subscribes again, or else it might never get a turn that it can use.
-    async fn room_for_event(&mut self) -> ControlFlow<ReadStep, Option<Grant>> {
+    async fn room_for_event(&mut self) -> ControlFlow<ReadStep, Option<ReadGrant>> {
         let mut held = None;
         loop {
             let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return Break(ReadStep::Again) };
@@ -125,14 +125,19 @@ impl Reader {
     }
 
     /// Waits for room for so many bytes, in place of the room that it holds.
-    async fn admit(&mut self, bytes: usize, held: Option<Grant>) -> Grant {
-        let turn = *self.last_subscription.turn.get_or_insert_with(|| self.context.budget.turn());
+    async fn admit(&mut self, bytes: usize, held: Option<ReadGrant>) -> ReadGrant {
+        let turn = *self.last_subscription.turn.get_or_insert_with(|| self.context.budget.next_queue_position());
         small_events::admit(&self.context, turn, bytes, held).await
     }
 
     /// The room for the records of an event, if it has any. An event that `has_waited` for the reader gets those of
     /// the events behind it, too.
-    async fn fill_page(&mut self, pushed: &mut Pushed, grant: Option<Grant>, has_waited: bool) -> Option<Grant> {
+    async fn fill_page(
+        &mut self,
+        pushed: &mut Pushed,
+        grant: Option<ReadGrant>,
+        has_waited: bool,
+    ) -> Option<ReadGrant> {
         if pushed.records.is_empty() {
             return None;
         }
@@ -161,7 +166,7 @@ impl Reader {
 
     /// Takes up an event of a subscription that began at this time. The event may have waited here since any time
     /// after that, so it shows the tip of that time.
-    async fn pushed(&mut self, pushed: Pushed, began: Instant, grant: Option<Grant>) -> ReadStep {
+    async fn pushed(&mut self, pushed: Pushed, began: Instant, grant: Option<ReadGrant>) -> ReadStep {
         let Pushed { records, continuation, behind, children } = pushed;
         let behind = u64::try_from(behind).ok().map(Duration::from_millis);
         self.last_subscription.refusals.over();

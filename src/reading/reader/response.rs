@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::{CheckpointLoss, Cursor, LATE_AFTER, ReadStep, Reader};
 use crate::{
-    budget::Grant,
+    budget::ReadGrant,
     config::settings::AggregateMode,
     error::{service::Action, work::SubscriptionWork},
     kinesis::{Fetched, Records},
@@ -52,7 +52,7 @@ impl Arrival {
 
 impl Reader {
     /// Takes up what arrived. The grant is for its records.
-    pub(super) async fn received(&mut self, arrival: Arrival, grant: Option<Grant>) -> ReadStep {
+    pub(super) async fn received(&mut self, arrival: Arrival, grant: Option<ReadGrant>) -> ReadStep {
         let may_show_expiry = !arrival.records.is_empty() || !self.read_since_placed;
         if may_show_expiry && !self.check_continuity(&arrival).await {
             self.shard.count(ShardCounts::end_silence);
@@ -83,8 +83,8 @@ impl Reader {
         remove_settled(&mut records, &self.resume);
         self.shard.count(|counts| counts.answered(Instant::now(), records.bytes(), behind));
         if limit.is_some() {
-            self.context.budget.learn(self.forecast, held_bytes);
-            self.forecast = self.forecast.after(held_bytes, is_at_tip, Instant::now());
+            self.context.budget.record_response(self.forecast, held_bytes);
+            self.forecast = self.forecast.after_response(held_bytes, is_at_tip, Instant::now());
         }
         let (Some(last), Some(mut grant)) = (last, grant) else {
             self.read_done(limit, behind.filter(|_| !is_at_tip).map_or(ReadOutcome::Empty, ReadOutcome::Gap));
@@ -106,7 +106,7 @@ impl Reader {
         if !self.has_read && self.refuses_first(records.positions().next().and_then(|(_, arrived_at)| arrived_at)) {
             return ReadStep::Stopped;
         }
-        grant.ready(held_bytes);
+        grant.mark_ready(held_bytes);
         let held = HeldBytes::new(&self.shard.bytes_held, held_bytes);
         let records = records.with_owned(HeldBytes::new(&self.context.gauges.page_bytes, held_bytes));
         let mut page = self.split(Page::new(self.opening.generation, records, grant, held), settled).await;

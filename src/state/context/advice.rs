@@ -104,7 +104,7 @@ impl SubscriptionContext {
     /// Warns, once per subscription, that the pages of paused shards keep the other shards from reading (A5).
     pub(crate) fn warn_of_parked_pages(&self, waited: Duration) {
         log_once!(
-            self.parked_pages => warn, ?waited, bytes_held = self.budget.held(),
+            self.parked_pages => warn, ?waited, bytes_held = self.budget.held_bytes(),
             "reads wait for room: the pages of shards that are paused or wait for the sink fill \
              `max_buffered_bytes`. Fix what holds those shards up, or raise the setting (logged once)"
         );

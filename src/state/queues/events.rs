@@ -20,7 +20,7 @@ use futures::task::AtomicWaker;
 use tokio::time::Instant;
 
 use crate::{
-    budget::CountedBytes,
+    budget::WaitingBytesGuard,
     config::redelivery::NackReason,
     error::{ErrorClass, KinesisError, service::ServiceFailure, work::SubscriptionWork},
     state::{
@@ -49,7 +49,7 @@ pub(crate) struct Nacked {
     /// Tells `buffer_by_key` the outcome of the record.
     pub(crate) settlement: Option<Settlement>,
     /// Counts the bytes of the record while it waits.
-    pub(crate) _counted: CountedBytes,
+    pub(crate) _counted: WaitingBytesGuard,
 }
 
 /// A record that waits until it is due.

@@ -9,7 +9,7 @@ use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    budget::ShardReturnedBytes,
+    budget::ShardWaitingBytes,
     kinesis::ListedShard,
     position::marks::Move,
     state::{
@@ -44,7 +44,7 @@ pub(crate) struct Shard {
     /// The bytes of the shard's pages.
     pub(crate) bytes_held: Arc<AtomicUsize>,
     /// The bytes of the shard's records that wait, in an adapter or after they were nacked.
-    pub(crate) returned_bytes: ShardReturnedBytes,
+    pub(crate) returned_bytes: ShardWaitingBytes,
     /// How often the number of records that a read asks for is halved: large pages take too long on a slow line. The
     /// next reader continues with it.
     pub(crate) halvings: AtomicU32,
@@ -185,7 +185,7 @@ impl Shard {
         };
         let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
         let room = Arc::new(Notify::new());
-        let returned_bytes = context.returned_bytes.of_shard(Arc::clone(&room));
+        let returned_bytes = context.returned_bytes.for_shard(Arc::clone(&room));
         Self {
             context,
             id,

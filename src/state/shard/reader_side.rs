@@ -29,7 +29,7 @@ impl Shard {
         loop {
             // Both futures see each `notify_waiters` from now on, also before their first poll.
             let own = self.room.notified();
-            let any = self.context.returned_bytes.any_room();
+            let any = self.context.returned_bytes.any_capacity_freed();
             if self.try_room(generation, Instant::now())? {
                 return Ok(());
             }

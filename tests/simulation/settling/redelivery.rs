@@ -148,7 +148,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             history: None,
             ticket,
             shard: "a".into(),
-            _counted: shard.returned_bytes.count(&record),
+            _counted: shard.returned_bytes.track(&record),
             record,
             attempts: 1,
             is_rejected: false,
