@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     delivery::{Delivery, TryMapError},
-    payload::json_text::one_value,
+    payload::json_text::parse_single_value,
 };
 
 impl Delivery {
@@ -37,6 +37,6 @@ impl Delivery {
     /// The error of the decoder, together with the unchanged delivery. It says so if the payload is compressed, is not
     /// UTF-8, or holds several values; [`payload`](crate::payload) has more decoders.
     pub fn json<T: DeserializeOwned>(self) -> Result<Delivery<T>, TryMapError<Bytes, serde_json::Error>> {
-        self.try_map(|payload| one_value(payload))
+        self.try_map(|payload| parse_single_value(payload))
     }
 }

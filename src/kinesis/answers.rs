@@ -9,7 +9,7 @@ use crate::{
     kinesis::records::Records,
     position::stream_shard::StreamShard,
     types::id::{SequenceNumber, ShardId},
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 /// The future of one call.
@@ -56,7 +56,7 @@ pub(crate) struct ListedShard {
     /// A closed shard takes no new records. Readers can still read the records that it holds.
     pub(crate) closed: bool,
     /// None if the service does not say.
-    pub(crate) hash_keys: Option<HashKeys>,
+    pub(crate) hash_keys: Option<ShardHashRange>,
 }
 
 impl ListedShard {

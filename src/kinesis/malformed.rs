@@ -17,7 +17,7 @@ use crate::{
     kinesis::{Fetched, ListedShard, Pushed, RawRecord, Records},
     types::id::ShardId,
     util::{mutex::lock, surrogates::replace_lone_surrogates},
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 /// The least time between two warnings.
@@ -110,7 +110,7 @@ fn child(shard: &Value) -> Option<ListedShard> {
         id: id(&shard["ShardId"])?,
         parents: list(&shard["ParentShards"], id)?,
         closed: false,
-        hash_keys: range.and_then(|(first, last)| HashKeys::parse(first, last)),
+        hash_keys: range.and_then(|(first, last)| ShardHashRange::parse(first, last)),
     })
 }
 
@@ -133,7 +133,7 @@ mod tests {
             br#"{"Records":[{"SequenceNumber":"1","PartitionKey":"\ud83d"}],"MillisBehindLatest":7,"ChildShards":[
             {"ShardId":"c","ParentShards":["a"],"HashKeyRange":{"StartingHashKey":"0","EndingHashKey":"9"}}]}"#;
         let Pushed { records, continuation, behind, children } = pushed(event).unwrap();
-        let hash_keys = HashKeys::parse("0", "9");
+        let hash_keys = ShardHashRange::parse("0", "9");
         let child = ListedShard { id: "c".into(), parents: vec!["a".into()], closed: false, hash_keys };
         assert_eq!((records.len(), continuation, behind, children), (1, None, 7, vec![child]));
     }

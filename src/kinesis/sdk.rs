@@ -43,7 +43,7 @@ use crate::{
     position::Origin,
     types::id::{SequenceNumber, ShardId},
     util::timer::notify_if_slow,
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 #[cfg(any(test, fuzzing))]
@@ -288,8 +288,8 @@ fn listed(shard: types::Shard) -> ListedShard {
     }
 }
 
-fn hash_keys(range: &types::HashKeyRange) -> Option<HashKeys> {
-    HashKeys::parse(&range.starting_hash_key, &range.ending_hash_key)
+fn hash_keys(range: &types::HashKeyRange) -> Option<ShardHashRange> {
+    ShardHashRange::parse(&range.starting_hash_key, &range.ending_hash_key)
 }
 
 /// A shard that its parent's last page names is new, so it is open.
@@ -425,7 +425,7 @@ mod tests {
         let first = service.list(Listing::Stream("orders")).await.unwrap();
         let shard = |id: &str, parents: &[&str], closed| {
             let parents = parents.iter().map(|parent| ShardId::from(*parent)).collect();
-            ListedShard { id: id.into(), parents, closed, hash_keys: HashKeys::parse("0", "9") }
+            ListedShard { id: id.into(), parents, closed, hash_keys: ShardHashRange::parse("0", "9") }
         };
         assert_eq!(first.shards, [shard("a", &[], false), shard("b", &["x"], true), shard("c", &["x", "y"], false)]);
         assert_eq!(first.next.as_deref(), Some("more"));

@@ -8,12 +8,12 @@ use std::{
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::{compressed::decompress, error::PayloadError, json_text::all_values, magic::Codec};
+use super::{compressed::decompress, error::PayloadError, json_text::parse_values, magic::Codec};
 
 const FORMAT: &str = "CloudWatch Logs data";
 
 /// The most bytes of arrays and objects inside extracted fields. Parsed, they can take a hundred times their size.
-const NESTED_LIMIT: usize = 1 << 20;
+const MAX_NESTED_BYTES: usize = 1 << 20;
 
 /// A log event with its origin. It serializes as one flat object with the field names of CloudWatch Logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -21,18 +21,18 @@ const NESTED_LIMIT: usize = 1 << 20;
 #[non_exhaustive]
 pub struct LogEvent {
     /// The id of the AWS account that owns the log group.
-    #[serde(serialize_with = "as_text")]
+    #[serde(serialize_with = "serialize_str")]
     pub owner: Arc<str>,
     /// The name of the log group.
-    #[serde(serialize_with = "as_text")]
+    #[serde(serialize_with = "serialize_str")]
     pub log_group: Arc<str>,
     /// The name of the log stream.
-    #[serde(serialize_with = "as_text")]
+    #[serde(serialize_with = "serialize_str")]
     pub log_stream: Arc<str>,
     /// The unique id of the event.
     pub id: String,
     /// When the event occurred. It serializes as milliseconds since the Unix epoch.
-    #[serde(serialize_with = "as_millis")]
+    #[serde(serialize_with = "serialize_millis")]
     pub timestamp: SystemTime,
     /// The logged text.
     pub message: String,
@@ -87,19 +87,21 @@ struct Event {
 /// sends strings.
 pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogEvent>, PayloadError> {
     let mut text = decompress(payload)?;
-    if Codec::of(&text).is_some() {
+    if Codec::detect(&text).is_some() {
         text = decompress(&text)?;
     }
-    if text.len() > NESTED_LIMIT && nested_bytes(&text) > NESTED_LIMIT {
+    if text.len() > MAX_NESTED_BYTES && nested_bytes(&text) > MAX_NESTED_BYTES {
         let cause = "the fields of its events nest over 1 MiB of arrays and objects (use `payload::json_lines`)";
         return Err(PayloadError::malformed(FORMAT, cause));
     }
-    let messages: Vec<Message> = all_values(&text).map_err(|cause| PayloadError::malformed(FORMAT, cause))?;
+    let messages: Vec<Message> = parse_values(&text).map_err(|cause| PayloadError::malformed(FORMAT, cause))?;
     if messages.is_empty() {
         return Err(PayloadError::malformed(FORMAT, "the payload holds no message"));
     }
     let mut events = Vec::with_capacity(messages.iter().map(|message| message.log_events.len()).sum());
-    for event in messages.into_iter().filter(|message| matches!(message.kind, Kind::DataMessage)).flat_map(events_of) {
+    for event in
+        messages.into_iter().filter(|message| matches!(message.kind, Kind::DataMessage)).flat_map(into_log_events)
+    {
         events.push(event?);
     }
     Ok(events)
@@ -124,7 +126,7 @@ fn nested_bytes(json: &[u8]) -> usize {
     nested
 }
 
-fn events_of(message: Message) -> impl Iterator<Item = Result<LogEvent, PayloadError>> {
+fn into_log_events(message: Message) -> impl Iterator<Item = Result<LogEvent, PayloadError>> {
     let Message { owner, log_group, log_stream, log_events, .. } = message;
     let [owner, log_group, log_stream] = [owner, log_group, log_stream].map(Arc::<str>::from);
     let with_origin = move |Event { id, timestamp, message, extracted_fields }| {
@@ -142,10 +144,10 @@ fn events_of(message: Message) -> impl Iterator<Item = Result<LogEvent, PayloadE
     log_events.into_iter().map(with_origin)
 }
 
-fn as_text<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_str<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(text)
 }
 
-fn as_millis<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_millis<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_i64(crate::util::clock::to_unix_millis(*time))
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     error::PayloadError,
-    magic::{Codec, without_padding},
+    magic::{Codec, skip_padding},
 };
 
 /// The most bytes to which [`decompress`] expands a payload: 32 MiB.
@@ -50,28 +50,29 @@ pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -
     if let Some(plain) = super::zlib::decompress(rest, limit, DECOMPRESSION_LIMIT) {
         return plain.map(Bytes::from);
     }
-    let Some(codec) = Codec::of(rest) else { return Ok(Bytes::copy_from_slice(rest)) };
+    let Some(codec) = Codec::detect(rest) else { return Ok(Bytes::copy_from_slice(rest)) };
     let mut plain = Vec::new();
     while !rest.is_empty() {
-        let most = ((limit - plain.len()) as u64).saturating_add(1);
-        member(codec, &mut rest, most, &mut plain).map_err(|cause| PayloadError::malformed(codec.name(), cause))?;
+        let max_bytes = ((limit - plain.len()) as u64).saturating_add(1);
+        decompress_frame(codec, &mut rest, max_bytes, &mut plain)
+            .map_err(|cause| PayloadError::malformed(codec.name(), cause))?;
         if plain.len() > limit {
             return Err(PayloadError::TooLarge { limit });
         }
-        rest = without_padding(rest);
+        rest = skip_padding(rest);
     }
     Ok(plain.into())
 }
 
 /// Takes one member or frame off the front, and appends at most so many bytes of its content.
-fn member(codec: Codec, rest: &mut &[u8], most: u64, plain: &mut Vec<u8>) -> io::Result<usize> {
+fn decompress_frame(codec: Codec, rest: &mut &[u8], max_bytes: u64, plain: &mut Vec<u8>) -> io::Result<usize> {
     match codec {
         #[cfg(feature = "gzip")]
-        Codec::Gzip => flate2::bufread::GzDecoder::new(rest).take(most).read_to_end(plain),
+        Codec::Gzip => flate2::bufread::GzDecoder::new(rest).take(max_bytes).read_to_end(plain),
         #[cfg(not(feature = "gzip"))]
         Codec::Gzip => Err(io::Error::other("enable the feature `gzip` of kinesis-stream")),
         #[cfg(feature = "zstd")]
-        Codec::Zstd => zstd::Decoder::with_buffer(rest)?.single_frame().take(most).read_to_end(plain),
+        Codec::Zstd => zstd::Decoder::with_buffer(rest)?.single_frame().take(max_bytes).read_to_end(plain),
         #[cfg(not(feature = "zstd"))]
         Codec::Zstd => Err(io::Error::other("enable the feature `zstd` of kinesis-stream")),
     }

@@ -16,7 +16,7 @@ mod typed;
 
 use self::number::Decimal;
 pub use self::plain::PlainChange;
-use super::{error::PayloadError, json_text::one_value};
+use super::{error::PayloadError, json_text::parse_single_value};
 
 /// A change of one item, whose images are of type `T`. [`table_change`] decodes one.
 ///
@@ -123,7 +123,7 @@ pub fn table_change(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<TableChange
         ("NewImage", change.new_image.as_mut()),
     ];
     for (name, item) in items {
-        item.map_or(Ok(()), |item| restore_members(item))
+        item.map_or(Ok(()), |item| normalize_attributes(item))
             .map_err(|cause| malformed(format_args!("{name}: {cause}")))?;
     }
     Ok(change)
@@ -161,7 +161,7 @@ impl TableChange<Item> {
     ///
     /// [`PayloadError::Malformed`], with the name of the attribute that does not fit, unless serde has buffered it.
     pub fn typed<T: DeserializeOwned>(self) -> Result<TableChange<T>, PayloadError> {
-        self.convert(|item| typed::typed(&item))
+        self.convert(|item| typed::from_item(&item))
     }
 
     /// The change in a form that serializes as plain JSON, with exact numbers.
@@ -194,7 +194,7 @@ fn malformed(cause: impl fmt::Display) -> PayloadError {
 
 /// The change with its attributes as they are written.
 fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
-    let envelope: Envelope = one_value(payload).map_err(malformed)?;
+    let envelope: Envelope = parse_single_value(payload).map_err(malformed)?;
     let Body { time, unit, keys, old_image, new_image } = envelope.dynamodb;
     let is_by_service = envelope.user_identity.is_some_and(|user| user.principal == "dynamodb.amazonaws.com");
     Ok(TableChange {
@@ -203,7 +203,7 @@ fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
         table: envelope.table_name,
         kind: envelope.event_name,
         is_expiry: is_by_service && envelope.event_name == ChangeKind::Remove,
-        changed_at: changed_at(&time, unit).ok_or_else(|| {
+        changed_at: parse_change_time(&time, unit).ok_or_else(|| {
             malformed(format!("the time {time} is in neither milliseconds, microseconds nor seconds"))
         })?,
         keys,
@@ -212,12 +212,14 @@ fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
     })
 }
 
-fn restore_members(members: &mut HashMap<String, AttributeValue>) -> Result<(), String> {
-    members.iter_mut().try_for_each(|(name, value)| restore(value).map_err(|cause| format!("{name:?}: {cause}")))
+fn normalize_attributes(members: &mut HashMap<String, AttributeValue>) -> Result<(), String> {
+    members
+        .iter_mut()
+        .try_for_each(|(name, value)| normalize_attribute(value).map_err(|cause| format!("{name:?}: {cause}")))
 }
 
 /// Removes the second layer of Base64 from each binary, and checks each number.
-fn restore(value: &mut AttributeValue) -> Result<(), String> {
+fn normalize_attribute(value: &mut AttributeValue) -> Result<(), String> {
     let decode = |bytes: &mut Vec<u8>| {
         let decoded = str::from_utf8(bytes).ok().and_then(|text| base64::decode(text).ok());
         *bytes = decoded
@@ -230,14 +232,14 @@ fn restore(value: &mut AttributeValue) -> Result<(), String> {
         AttributeValue::Bs(binaries) => binaries.iter_mut().try_for_each(decode),
         AttributeValue::N(number) => check(number),
         AttributeValue::Ns(numbers) => numbers.iter().try_for_each(check),
-        AttributeValue::M(members) => restore_members(members),
-        AttributeValue::L(items) => items.iter_mut().try_for_each(restore),
+        AttributeValue::M(members) => normalize_attributes(members),
+        AttributeValue::L(items) => items.iter_mut().try_for_each(normalize_attribute),
         AttributeValue::S(_) | AttributeValue::Ss(_) | AttributeValue::Bool(_) | AttributeValue::Null(_) => Ok(()),
     }
 }
 
 /// Without a unit the number of digits decides, which is unambiguous from 1973 to 5138.
-fn changed_at(time: &serde_json::Number, unit: Option<Unit>) -> Option<SystemTime> {
+fn parse_change_time(time: &serde_json::Number, unit: Option<Unit>) -> Option<SystemTime> {
     // LocalStack writes seconds.
     if let Some(seconds) = time.as_f64().filter(|seconds| unit.is_none() && (1e8..1e11).contains(seconds)) {
         return UNIX_EPOCH.checked_add(Duration::from_secs_f64(seconds));

@@ -13,13 +13,13 @@ use uuid::Uuid;
 use super::{compressed::DECOMPRESSION_LIMIT, error::PayloadError, zlib};
 use crate::error::KinesisError;
 
-const VERSION: u8 = 3;
-const PLAIN: u8 = 0;
-const ZLIB: u8 = 5;
+const HEADER_VERSION: u8 = 3;
+const COMPRESSION_NONE: u8 = 0;
+const COMPRESSION_ZLIB: u8 = 5;
 const HEADER_BYTES: usize = 18;
 
 /// The longest varint of a 32-bit number.
-const MOST_INDEX_BYTES: usize = 5;
+const MAX_INDEX_VARINT_BYTES: usize = 5;
 
 /// The id of one version of a schema in the Glue Schema Registry. Its text is a UUID, as in Glue's API. Parsing any
 /// other text fails with [`KinesisError::Invalid`].
@@ -106,20 +106,26 @@ pub fn glue(payload: &Bytes) -> Result<GlueRecord, PayloadError> {
 ///
 /// This function fails as [`glue`] does, with `limit` in place of [`DECOMPRESSION_LIMIT`].
 pub fn glue_at_most(payload: &Bytes, limit: usize) -> Result<GlueRecord, PayloadError> {
-    if let Some(first) = payload.first().filter(|first| **first != VERSION) {
+    if let Some(first) = payload.first().filter(|first| **first != HEADER_VERSION) {
         let advice = "does its producer use the registry's serializer?";
-        return Err(malformed(format!("it begins with the byte {first}, but the header with {VERSION} ({advice})")));
+        return Err(malformed(format!(
+            "it begins with the byte {first}, but the header with {HEADER_VERSION} ({advice})"
+        )));
     }
     let Some((&[_, compression, id @ ..], body)) = payload.split_first_chunk::<HEADER_BYTES>() else {
         return Err(malformed(format!("the header ends after {} of its {HEADER_BYTES} bytes", payload.len())));
     };
     let body = match compression {
-        PLAIN => payload.slice(HEADER_BYTES..),
-        ZLIB => match zlib::decompress(body, limit, limit) {
+        COMPRESSION_NONE => payload.slice(HEADER_BYTES..),
+        COMPRESSION_ZLIB => match zlib::decompress(body, limit, limit) {
             Some(plain) => plain?.into(),
             None => return Err(malformed("the header announces zlib, but the body is truncated or corrupt")),
         },
-        other => return Err(malformed(format!("the compression {other} is neither {PLAIN} (none) nor {ZLIB} (zlib)"))),
+        other => {
+            return Err(malformed(format!(
+                "the compression {other} is neither {COMPRESSION_NONE} (none) nor {COMPRESSION_ZLIB} (zlib)"
+            )));
+        }
     };
     Ok(GlueRecord::new(SchemaVersionId(Uuid::from_bytes(id)), body))
 }
@@ -151,7 +157,7 @@ impl GlueRecord {
     /// [`PayloadError::Malformed`] if the body does not begin with a varint of at most 32 bits.
     pub fn split_message_index(&self) -> Result<(u32, Bytes), PayloadError> {
         let missing = || malformed("the body does not begin with a message index (does its producer write one?)");
-        let last = self.body.iter().take(MOST_INDEX_BYTES).position(|byte| *byte < 0x80).ok_or_else(missing)?;
+        let last = self.body.iter().take(MAX_INDEX_VARINT_BYTES).position(|byte| *byte < 0x80).ok_or_else(missing)?;
         let index = self.body[..=last].iter().rev().fold(0, |index, byte| (index << 7) | u64::from(byte & 0x7f));
         Ok((u32::try_from(index).map_err(|_| missing())?, self.body.slice(last + 1..)))
     }
@@ -159,7 +165,7 @@ impl GlueRecord {
     /// Puts a [message index](Self::split_message_index) before a Protobuf body. AWS's deserializer needs one.
     #[must_use]
     pub fn with_message_index(self, mut index: u32) -> Self {
-        let mut body = Vec::with_capacity(MOST_INDEX_BYTES + self.body.len());
+        let mut body = Vec::with_capacity(MAX_INDEX_VARINT_BYTES + self.body.len());
         while index >= 0x80 {
             body.push((index & 0x7f) as u8 | 0x80);
             index >>= 7;
@@ -172,14 +178,14 @@ impl GlueRecord {
     /// The payload to publish: the header and the plain body.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        [&[VERSION, PLAIN][..], self.schema_version_id.0.as_bytes(), &self.body].concat().into()
+        [&[HEADER_VERSION, COMPRESSION_NONE][..], self.schema_version_id.0.as_bytes(), &self.body].concat().into()
     }
 
     /// Like [`encode`](Self::encode), with the body compressed by zlib. That can make a small record larger.
     #[must_use]
     #[expect(clippy::missing_panics_doc, reason = "compression in memory cannot fail")]
     pub fn encode_compressed(&self) -> Bytes {
-        let mut payload = [&[VERSION, ZLIB][..], self.schema_version_id.0.as_bytes()].concat();
+        let mut payload = [&[HEADER_VERSION, COMPRESSION_ZLIB][..], self.schema_version_id.0.as_bytes()].concat();
         ZlibEncoder::new(&self.body[..], Compression::default())
             .read_to_end(&mut payload)
             .expect("a slice is readable");

@@ -21,7 +21,7 @@ use crate::util::surrogates::parse_with_lone_surrogates;
 ///
 /// [`PayloadError::Malformed`]. It says so if the payload is compressed, is not UTF-8, or holds several values.
 pub fn json<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<T, PayloadError> {
-    one_value(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON", cause))
+    parse_single_value(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON", cause))
 }
 
 /// Decodes any number of JSON values in UTF-8. Accepts LF and CRLF, blank lines, a missing final line end, values that
@@ -36,21 +36,22 @@ pub fn json<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Resul
 ///
 /// [`PayloadError::Malformed`], with the line and column of the first malformed value.
 pub fn json_lines<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<T>, PayloadError> {
-    all_values(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON Lines", cause))
+    parse_values(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON Lines", cause))
 }
 
 /// [`json_lines`], with the error type of `serde_json`.
-pub(super) fn all_values<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>, Error> {
+pub(super) fn parse_values<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>, Error> {
     let text = without_bom(payload);
-    parse_with_lone_surrogates(text, |text| Deserializer::from_slice(text).into_iter().collect())
-        .map_err(|error| explained(error, |error| wrong_encoding(text).or_else(|| foreign_token(text, error))))
+    parse_with_lone_surrogates(text, |text| Deserializer::from_slice(text).into_iter().collect()).map_err(|error| {
+        with_syntax_hint(error, |error| encoding_hint(text).or_else(|| invalid_token_hint(text, error)))
+    })
 }
 
 /// [`json`], with the error type of `serde_json`.
-pub(crate) fn one_value<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Error> {
+pub(crate) fn parse_single_value<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Error> {
     let text = without_bom(payload);
     parse_with_lone_surrogates(text, |text| serde_json::from_slice(text))
-        .map_err(|error| explained(error, |_| wrong_encoding(text).or_else(|| several_values(text))))
+        .map_err(|error| with_syntax_hint(error, |_| encoding_hint(text).or_else(|| multiple_values_hint(text))))
 }
 
 fn without_bom(payload: &[u8]) -> &[u8] {
@@ -58,22 +59,22 @@ fn without_bom(payload: &[u8]) -> &[u8] {
 }
 
 /// Puts the cause of a syntax error before its message, from whose end `serde_json` recovers line and column.
-fn explained(error: Error, cause: impl FnOnce(&Error) -> Option<String>) -> Error {
+fn with_syntax_hint(error: Error, cause: impl FnOnce(&Error) -> Option<String>) -> Error {
     match error.is_syntax().then(|| cause(&error)).flatten() {
         Some(cause) => Error::custom(format_args!("{cause}: {error}")),
         None => error,
     }
 }
 
-fn wrong_encoding(text: &[u8]) -> Option<String> {
-    if let Some(codec) = Codec::of(text) {
+fn encoding_hint(text: &[u8]) -> Option<String> {
+    if let Some(codec) = Codec::detect(text) {
         return Some(format!("the payload is compressed with {} (use `payload::decompress` first)", codec.name()));
     }
     if has_zlib_header(text) && str::from_utf8(text).is_err() {
         let advice = "use `payload::decompress` with the feature `gzip` first; it returns invalid zlib unchanged";
         return Some(format!("the payload is binary and begins like zlib ({advice})"));
     }
-    if let Some(wrapping) = wrapped_json(text) {
+    if let Some(wrapping) = wrapped_json_hint(text) {
         return Some(wrapping);
     }
     let encoding = match text {
@@ -94,19 +95,19 @@ fn wrong_encoding(text: &[u8]) -> Option<String> {
 }
 
 /// Names the header or the Base64 around a JSON object or array.
-fn wrapped_json(text: &[u8]) -> Option<String> {
-    let behind = |header: &str, body: &[u8]| {
+fn wrapped_json_hint(text: &[u8]) -> Option<String> {
+    let header_hint = |header: &str, body: &[u8]| {
         let length = text.len() - body.len();
         begins_with_json(body).then(|| format!("the JSON is behind a binary header of {header} (skip {length} bytes)"))
     };
-    if let Some(body) = after_spring_json_headers(text) {
-        return behind("Spring Cloud Stream", body);
+    if let Some(body) = skip_spring_json_headers(text) {
+        return header_hint("Spring Cloud Stream", body);
     }
     match text {
         // The four bytes are the schema's id.
-        [0, _, _, _, _, body @ ..] => behind("Confluent's Schema Registry", body),
+        [0, _, _, _, _, body @ ..] => header_hint("Confluent's Schema Registry", body),
         [0xff, count, headers @ ..] => {
-            behind("Spring Cloud Stream", (0..*count).try_fold(headers, |rest, _| after_spring_header(rest))?)
+            header_hint("Spring Cloud Stream", (0..*count).try_fold(headers, |rest, _| skip_spring_header(rest))?)
         }
         _ => begins_with_json(&base64_simd::forgiving_decode_to_vec(text).ok()?)
             .then(|| "the payload is JSON in Base64 (decode it, or have the producer leave Base64 to its SDK)".into()),
@@ -114,7 +115,7 @@ fn wrapped_json(text: &[u8]) -> Option<String> {
 }
 
 /// Returns the body of Spring's newer framing: a JSON object of headers and the body, each behind its length.
-fn after_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
     let (headers, rest) = split_length_prefixed(bytes)?;
     let (body, trailing) = split_length_prefixed(rest)?;
     (trailing.is_empty() && headers.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(headers).is_ok())
@@ -122,7 +123,7 @@ fn after_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// Skips one header of Spring's older framing: a name and a value, each behind its length.
-fn after_spring_header(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_spring_header(bytes: &[u8]) -> Option<&[u8]> {
     let (name_length, rest) = bytes.split_first()?;
     let (_value, rest) = split_length_prefixed(rest.get(usize::from(*name_length)..)?)?;
     Some(rest)
@@ -140,7 +141,7 @@ fn begins_with_json(text: &[u8]) -> bool {
 }
 
 /// Names what lenient encoders and people write, and JSON lacks.
-fn foreign_token(text: &[u8], error: &Error) -> Option<String> {
+fn invalid_token_hint(text: &[u8], error: &Error) -> Option<String> {
     let line = text.split(|byte| *byte == b'\n').nth(error.line().checked_sub(1)?)?;
     let token = match line.get(error.column().checked_sub(1)?..)? {
         [b'N', b'a', b'N', ..] | [b'I', b'n', b'f', b'i', b'n', ..] => "NaN or Infinity (write null)",
@@ -152,7 +153,7 @@ fn foreign_token(text: &[u8], error: &Error) -> Option<String> {
     Some(format!("JSON does not allow {token}"))
 }
 
-fn several_values(text: &[u8]) -> Option<String> {
+fn multiple_values_hint(text: &[u8]) -> Option<String> {
     let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     matches!((values.next(), values.next()), (Some(Ok(_)), Some(Ok(_))))
         .then(|| "the payload holds several JSON values (use `payload::json_lines`)".into())

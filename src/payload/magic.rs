@@ -7,7 +7,7 @@ pub(super) enum Codec {
 }
 
 impl Codec {
-    pub(super) fn of(payload: &[u8]) -> Option<Self> {
+    pub(super) fn detect(payload: &[u8]) -> Option<Self> {
         match payload {
             [0x1f, 0x8b, ..] => Some(Self::Gzip),
             // The second is a skippable frame, which parallel compressors write first.
@@ -36,6 +36,6 @@ pub(super) fn has_zlib_header(payload: &[u8]) -> bool {
 
 /// Skips the zeros and whitespace that may follow a member or frame.
 #[cfg(any(feature = "gzip", feature = "zstd"))]
-pub(super) fn without_padding(rest: &[u8]) -> &[u8] {
+pub(super) fn skip_padding(rest: &[u8]) -> &[u8] {
     &rest[rest.iter().take_while(|byte| **byte == 0 || byte.is_ascii_whitespace()).count()..]
 }

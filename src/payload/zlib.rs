@@ -8,11 +8,15 @@ use flate2::{Decompress, FlushDecompress, Status};
 
 use super::{
     error::PayloadError,
-    magic::{has_zlib_header, without_padding},
+    magic::{has_zlib_header, skip_padding},
 };
 
 /// The content of one or more zlib streams. None if the payload is anything else.
-pub(super) fn decompress(mut rest: &[u8], limit: usize, most_checked: usize) -> Option<Result<Vec<u8>, PayloadError>> {
+pub(super) fn decompress(
+    mut rest: &[u8],
+    limit: usize,
+    max_validated_bytes: usize,
+) -> Option<Result<Vec<u8>, PayloadError>> {
     if !has_zlib_header(rest) {
         return None;
     }
@@ -20,7 +24,7 @@ pub(super) fn decompress(mut rest: &[u8], limit: usize, most_checked: usize) -> 
     let mut chunk = [0; 8 << 10];
     let mut plain = Vec::new();
     let mut length = 0;
-    while length <= limit.max(most_checked) {
+    while length <= limit.max(max_validated_bytes) {
         let read_before = decoder.total_in();
         let written_before = decoder.total_out();
         let status = decoder.decompress(rest, &mut chunk, FlushDecompress::None).ok()?;
@@ -32,7 +36,7 @@ pub(super) fn decompress(mut rest: &[u8], limit: usize, most_checked: usize) -> 
             plain.extend_from_slice(&chunk[..written]);
         }
         if status == Status::StreamEnd {
-            rest = without_padding(rest);
+            rest = skip_padding(rest);
             if rest.is_empty() {
                 break;
             }

@@ -18,8 +18,8 @@ use crate::{
     state::page::{open_aggregate::OpenAggregate, page_entry::PageEntry},
     types::extended_sequence_number::ExtendedSequenceNumber,
     wire::{
-        aggregate::{self, Contents},
-        hash_keys::HashKeys,
+        aggregate::{self, AggregateSummary},
+        hash_keys::ShardHashRange,
     },
 };
 
@@ -28,7 +28,7 @@ use crate::{
 struct Aggregate {
     /// The index of the record in the page.
     index: usize,
-    contents: Contents,
+    contents: AggregateSummary,
 }
 
 /// How a page delivers aggregated records.
@@ -37,7 +37,7 @@ struct Deaggregation {
     /// Whether the user records inside aggregated records are delivered.
     is_on: bool,
     /// Only those user records that belong to these hash keys; all if it is none.
-    hash_keys: Option<HashKeys>,
+    hash_keys: Option<ShardHashRange>,
 }
 
 /// The bytes of a page, added to a gauge as long as this lives.
@@ -90,14 +90,14 @@ impl Page {
 
     /// Delivers the user records of aggregated records: of the first record from this one on, and only those that
     /// belong to these hash keys, if there are any.
-    pub(crate) fn deaggregated(mut self, first: u64, hash_keys: Option<HashKeys>) -> Self {
+    pub(crate) fn deaggregated(mut self, first: u64, hash_keys: Option<ShardHashRange>) -> Self {
         self.deaggregation = Deaggregation { is_on: true, hash_keys };
         self.open_next(first);
         self
     }
 
     /// Whether a user record does not belong to these hash keys. Asked before the page is deaggregated.
-    pub(crate) fn has_foreign(&self, hash_keys: HashKeys) -> bool {
+    pub(crate) fn has_foreign(&self, hash_keys: ShardHashRange) -> bool {
         let whole = self.aggregates.as_slice().iter().filter(|aggregate| aggregate.contents.has_all_keys);
         let mut records = whole.filter_map(|aggregate| self.records.get(aggregate.index));
         records.any(|record| open_aggregate::has_foreign(&record, hash_keys))

@@ -23,17 +23,17 @@ pub(crate) use self::disabled::NoAggregates as AggregateFormat;
 pub(crate) use self::encode::AggregateFormat;
 #[cfg(all(test, feature = "kpl"))]
 pub(crate) use self::encode::{decode, encode_with_keys};
-pub(crate) use self::{message::Contents, user_records::UserRecords};
+pub(crate) use self::{message::AggregateSummary, user_records::UserRecords};
 
 const MAGIC: &[u8] = b"\xf3\x89\x9a\xc2";
 
 /// The size of an MD5.
-const TRAILER: usize = 16;
+const TRAILER_LEN: usize = 16;
 
 /// The message between the magic and its MD5.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn seal(message: &[u8]) -> Bytes {
-    let mut blob = BytesMut::with_capacity(MAGIC.len() + message.len() + TRAILER);
+    let mut blob = BytesMut::with_capacity(MAGIC.len() + message.len() + TRAILER_LEN);
     blob.put_slice(MAGIC);
     blob.put_slice(message);
     blob.put_slice(&Md5::digest(message));
@@ -46,10 +46,10 @@ pub(crate) fn is_aggregated(blob: &[u8]) -> bool {
 }
 
 /// What this blob holds; none if it is a plain record. A blob without the magic costs one comparison.
-pub(crate) fn contents(blob: &[u8]) -> Option<Contents> {
-    let (message, trailer) = blob.strip_prefix(MAGIC)?.split_last_chunk::<TRAILER>()?;
-    let is_whole = !message.is_empty() && Md5::digest(message).as_slice() == trailer;
-    is_whole.then(|| message::contents(message))?
+pub(crate) fn contents(blob: &[u8]) -> Option<AggregateSummary> {
+    let (message, trailer) = blob.strip_prefix(MAGIC)?.split_last_chunk::<TRAILER_LEN>()?;
+    let is_checksum_valid = !message.is_empty() && Md5::digest(message).as_slice() == trailer;
+    is_checksum_valid.then(|| message::summarize(message))?
 }
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn an_aggregated_record_is_recognised_by_its_magic_and_its_trailer() {
         let contents = contents(&[MAGIC, MESSAGE, MD5].concat());
-        assert_eq!(contents, Some(Contents { user_records: 2, has_all_keys: true }));
+        assert_eq!(contents, Some(AggregateSummary { user_records: 2, has_all_keys: true }));
     }
 
     // R12, K2, K3

@@ -21,10 +21,10 @@ use crate::{error::KinesisError, types::record::Headers, wire::aggregate::is_agg
 const MAGIC: &[u8] = b"RSK2";
 
 /// The size of a length field.
-const LENGTH: usize = size_of::<u32>();
+const LENGTH_PREFIX_BYTES: usize = size_of::<u32>();
 
 /// The most headers of a record. A blob with more is a payload.
-const MOST_HEADERS: usize = 1_024;
+const MAX_HEADERS: usize = 1_024;
 
 /// Whether a record needs an envelope: for its headers, or because a reader would mistake its payload for an envelope
 /// or an aggregated record.
@@ -38,18 +38,18 @@ pub(crate) fn encode(headers: &[(String, Bytes)], payload: Bytes) -> Result<Byte
     if !is_needed(headers, &payload) {
         return Ok(payload);
     }
-    if headers.len() > MOST_HEADERS {
-        let problem = format!("at most {MOST_HEADERS} headers, {} were given", headers.len());
+    if headers.len() > MAX_HEADERS {
+        let problem = format!("at most {MAX_HEADERS} headers, {} were given", headers.len());
         return Err(KinesisError::invalid("headers", problem));
     }
-    let block = headers.iter().map(|(name, value)| 2 * LENGTH + name.len() + value.len()).sum();
-    let prefix = length(block)?;
-    let mut blob = BytesMut::with_capacity(MAGIC.len() + LENGTH + block + payload.len());
+    let block = headers.iter().map(|(name, value)| 2 * LENGTH_PREFIX_BYTES + name.len() + value.len()).sum();
+    let prefix = length_prefix(block)?;
+    let mut blob = BytesMut::with_capacity(MAGIC.len() + LENGTH_PREFIX_BYTES + block + payload.len());
     blob.put_slice(MAGIC);
     blob.put_u32(prefix);
     for (name, value) in headers {
         for field in [name.as_bytes(), value] {
-            blob.put_u32(length(field.len())?);
+            blob.put_u32(length_prefix(field.len())?);
             blob.put_slice(field);
         }
     }
@@ -94,25 +94,25 @@ fn parse(blob: &Bytes) -> Option<(Vec<(String, Bytes)>, Bytes)> {
         return None;
     }
     let mut rest = blob.slice(MAGIC.len()..);
-    let mut block = field(&mut rest)?;
+    let mut block = read_length_prefixed(&mut rest)?;
     let mut headers = Vec::new();
     while !block.is_empty() {
-        if headers.len() == MOST_HEADERS {
+        if headers.len() == MAX_HEADERS {
             return None;
         }
-        let name = str::from_utf8(&field(&mut block)?).ok()?.to_owned();
-        headers.push((name, field(&mut block)?));
+        let name = str::from_utf8(&read_length_prefixed(&mut block)?).ok()?.to_owned();
+        headers.push((name, read_length_prefixed(&mut block)?));
     }
     Some((headers, rest))
 }
 
 /// Takes a length and that many bytes from the front.
-fn field(from: &mut Bytes) -> Option<Bytes> {
-    let length = usize::try_from(from.try_get_u32().ok()?).ok()?;
-    (length <= from.len()).then(|| from.split_to(length))
+fn read_length_prefixed(input: &mut Bytes) -> Option<Bytes> {
+    let length = usize::try_from(input.try_get_u32().ok()?).ok()?;
+    (length <= input.len()).then(|| input.split_to(length))
 }
 
-fn length(bytes: usize) -> Result<u32, KinesisError> {
+fn length_prefix(bytes: usize) -> Result<u32, KinesisError> {
     u32::try_from(bytes)
         .map_err(|_| KinesisError::invalid("headers", format!("at most {} bytes in all, {bytes} were given", u32::MAX)))
 }
@@ -177,8 +177,8 @@ mod tests {
     // S5
     #[test]
     fn more_headers_than_the_limit_are_a_payload_and_are_not_published() {
-        let block = |count: usize| vec![0; count * 2 * LENGTH];
-        for (count, is_envelope) in [(MOST_HEADERS, true), (MOST_HEADERS + 1, false), (131_064, false)] {
+        let block = |count: usize| vec![0; count * 2 * LENGTH_PREFIX_BYTES];
+        for (count, is_envelope) in [(MAX_HEADERS, true), (MAX_HEADERS + 1, false), (131_064, false)] {
             let length = u32::try_from(block(count).len()).unwrap().to_be_bytes();
             let blob = Bytes::from([MAGIC, &length, &block(count)].concat());
             let (headers, payload) = decode(blob.clone());
@@ -256,8 +256,8 @@ mod tests {
         #[test]
         fn no_blob_panics_or_loses_a_byte(blob in blob()) {
             let (headers, payload) = decode(blob.clone().into());
-            let fields: usize = headers.iter().map(|(name, value)| 2 * LENGTH + name.len() + value.len()).sum();
-            let envelope = if payload.len() == blob.len() { 0 } else { MAGIC.len() + LENGTH + fields };
+            let fields: usize = headers.iter().map(|(name, value)| 2 * LENGTH_PREFIX_BYTES + name.len() + value.len()).sum();
+            let envelope = if payload.len() == blob.len() { 0 } else { MAGIC.len() + LENGTH_PREFIX_BYTES + fields };
             prop_assert_eq!(envelope + payload.len(), blob.len());
             prop_assert!(blob.ends_with(&payload));
         }

@@ -5,12 +5,12 @@ use md5::{Digest, Md5};
 /// The hash keys of a shard, both ends included. The hash key of a record is the MD5 of its partition key, or the
 /// explicit hash key that its producer set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HashKeys {
+pub(crate) struct ShardHashRange {
     first: u128,
     last: u128,
 }
 
-impl HashKeys {
+impl ShardHashRange {
     /// Reads the two decimal numbers of a listing.
     pub(crate) fn parse(first: &str, last: &str) -> Option<Self> {
         Some(Self { first: first.parse().ok()?, last: last.parse().ok()? })
@@ -18,7 +18,7 @@ impl HashKeys {
 
     /// Whether a record with these keys belongs to the shard. If the explicit hash key is no number, nobody can say,
     /// and it does.
-    pub(crate) fn has(&self, partition_key: &str, explicit_hash_key: Option<&str>) -> bool {
+    pub(crate) fn contains_record(&self, partition_key: &str, explicit_hash_key: Option<&str>) -> bool {
         let hash_key = match explicit_hash_key.map(str::parse) {
             Some(Ok(hash_key)) => hash_key,
             Some(Err(_)) => return true,
@@ -36,7 +36,7 @@ impl HashKeys {
     }
 
     /// Whether these ranges, in this order, hold each hash key once.
-    pub(crate) fn cover_all(ranges: &[Self]) -> bool {
+    pub(crate) fn cover_key_space(ranges: &[Self]) -> bool {
         ranges.first().is_some_and(|lowest| lowest.first == 0)
             && ranges.last().is_some_and(|highest| highest.last == u128::MAX)
             && ranges.windows(2).all(|pair| pair[0].last.checked_add(1) == Some(pair[1].first))
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn a_record_belongs_to_the_shard_that_has_its_hash_key() {
         let half = (1_u128 << 127).to_string();
-        let upper = HashKeys::parse(&half, &u128::MAX.to_string()).unwrap();
+        let upper = ShardHashRange::parse(&half, &u128::MAX.to_string()).unwrap();
         // The MD5 of "a" begins with 0x0c, that of "b" with 0x92.
         let table = [
             ("a", None, false),
@@ -62,9 +62,9 @@ mod tests {
             ("a", Some("340282366920938463463374607431768211456"), true),
         ];
         for (partition_key, explicit, expected) in table {
-            assert_eq!(upper.has(partition_key, explicit), expected, "{partition_key}, {explicit:?}");
+            assert_eq!(upper.contains_record(partition_key, explicit), expected, "{partition_key}, {explicit:?}");
         }
-        assert_eq!(HashKeys::parse("0", "x"), None);
+        assert_eq!(ShardHashRange::parse("0", "x"), None);
     }
 
     // P5
@@ -81,8 +81,8 @@ mod tests {
             (&[(0, MAX), (0, MAX)], false),
         ];
         for (ranges, expected) in table {
-            let ranges: Vec<_> = ranges.iter().map(|&(first, last)| HashKeys { first, last }).collect();
-            assert_eq!(HashKeys::cover_all(&ranges), expected, "{ranges:?}");
+            let ranges: Vec<_> = ranges.iter().map(|&(first, last)| ShardHashRange { first, last }).collect();
+            assert_eq!(ShardHashRange::cover_key_space(&ranges), expected, "{ranges:?}");
         }
     }
 }

@@ -79,7 +79,7 @@ impl Batch {
     /// }
     /// ```
     pub fn json<T: serde::de::DeserializeOwned>(self) -> (Batch<T>, Vec<TryMapError<Bytes, serde_json::Error>>) {
-        self.try_map(|payload| crate::payload::json_text::one_value(payload))
+        self.try_map(|payload| crate::payload::json_text::parse_single_value(payload))
     }
 }
 

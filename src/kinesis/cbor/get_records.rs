@@ -18,7 +18,7 @@ use crate::{
         records::{RecordSpans, RecordsBuilder, Span},
     },
     types::id::ShardId,
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 /// The operation.
@@ -201,7 +201,7 @@ fn child(d: &mut Decoder<'_>) -> Result<ListedShard, Error> {
     Ok(ListedShard { id, parents, closed: false, hash_keys: keys })
 }
 
-fn hash_keys(d: &mut Decoder<'_>) -> Result<Option<HashKeys>, Error> {
+fn hash_keys(d: &mut Decoder<'_>) -> Result<Option<ShardHashRange>, Error> {
     let (mut first, mut last) = (None, None);
     map(d, |d, name| {
         match name {
@@ -212,7 +212,7 @@ fn hash_keys(d: &mut Decoder<'_>) -> Result<Option<HashKeys>, Error> {
         }
         Ok(())
     })?;
-    Ok(first.zip(last).and_then(|(first, last)| HashKeys::parse(&first, &last)))
+    Ok(first.zip(last).and_then(|(first, last)| ShardHashRange::parse(&first, &last)))
 }
 
 /// Reads a body of any content, and each record of it.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// Beyond the 10^±130 of DynamoDB. It bounds the length of a number without an exponent.
-const LARGEST_EXPONENT: i64 = 400;
+const MAX_EXPONENT: i64 = 400;
 
 /// `digits` × 10^`exponent`. Equal numbers have equal fields.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,25 +29,25 @@ impl Decimal {
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let unsigned = mantissa.strip_prefix(['-', '+']).unwrap_or(mantissa);
         let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
-        let all = [whole, fraction].concat();
-        if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+        let all_digits = [whole, fraction].concat();
+        if all_digits.is_empty() || !all_digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
         let exponent = i64::from(exponent.parse::<i32>().ok()?);
-        let digits = all.trim_matches('0').to_owned();
+        let digits = all_digits.trim_matches('0').to_owned();
         if digits.is_empty() {
             return Some(Self { is_negative: false, digits, exponent: 0 });
         }
-        let zeros = all.len() - all.trim_end_matches('0').len();
+        let zeros = all_digits.len() - all_digits.trim_end_matches('0').len();
         let exponent = exponent + i64::try_from(zeros).ok()? - i64::try_from(fraction.len()).ok()?;
-        (exponent.abs() <= LARGEST_EXPONENT).then(|| Self { is_negative: text.starts_with('-'), digits, exponent })
+        (exponent.abs() <= MAX_EXPONENT).then(|| Self { is_negative: text.starts_with('-'), digits, exponent })
     }
 
-    pub(super) fn primitive(&self) -> Option<Primitive> {
+    pub(super) fn to_primitive(&self) -> Option<Primitive> {
         let text = self.to_string();
         let whole = text.parse().map(Primitive::Unsigned).or_else(|_| text.parse().map(Primitive::Signed));
-        let is_same = |float: &f64| Self::parse(&format!("{float:e}")).as_ref() == Some(self);
-        whole.ok().or_else(|| text.parse().ok().filter(is_same).map(Primitive::Float))
+        let round_trips = |float: &f64| Self::parse(&format!("{float:e}")).as_ref() == Some(self);
+        whole.ok().or_else(|| text.parse().ok().filter(round_trips).map(Primitive::Float))
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
         ];
         for (text, plain, primitive) in table {
             let number = Decimal::parse(text).unwrap();
-            assert_eq!((number.to_string().as_str(), number.primitive()), (plain, primitive), "{text}");
+            assert_eq!((number.to_string().as_str(), number.to_primitive()), (plain, primitive), "{text}");
         }
         for text in ["", "-", ".", "1e", "--1", "1.2.3", "NaN", "inf", " 1", "1e999999999"] {
             assert_eq!(Decimal::parse(text), None, "{text}");

@@ -57,45 +57,45 @@ impl Serialize for PlainChange {
         change.serialize_field("kind", kind)?;
         change.serialize_field("is_expiry", is_expiry)?;
         change.serialize_field("changed_at", &time)?;
-        change.serialize_field("keys", &by_name(keys))?;
-        change.serialize_field("old_image", &old_image.as_deref().map(by_name))?;
-        change.serialize_field("new_image", &new_image.as_deref().map(by_name))?;
+        change.serialize_field("keys", &sorted_attributes(keys))?;
+        change.serialize_field("old_image", &old_image.as_deref().map(sorted_attributes))?;
+        change.serialize_field("new_image", &new_image.as_deref().map(sorted_attributes))?;
         change.end()
     }
 }
 
-fn by_name(members: &HashMap<String, AttributeValue>) -> BTreeMap<&str, Plain<'_>> {
-    members.iter().map(|(name, value)| (name.as_str(), Plain(value))).collect()
+fn sorted_attributes(members: &HashMap<String, AttributeValue>) -> BTreeMap<&str, PlainAttribute<'_>> {
+    members.iter().map(|(name, value)| (name.as_str(), PlainAttribute(value))).collect()
 }
 
-struct Plain<'a>(&'a AttributeValue);
+struct PlainAttribute<'a>(&'a AttributeValue);
 
-impl Serialize for Plain<'_> {
+impl Serialize for PlainAttribute<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             AttributeValue::S(text) => serializer.serialize_str(text),
-            AttributeValue::N(number) => Number(number).serialize(serializer),
+            AttributeValue::N(number) => ExactJsonNumber(number).serialize(serializer),
             AttributeValue::B(bytes) => bytes.serialize(serializer),
             AttributeValue::Bool(value) => serializer.serialize_bool(*value),
             AttributeValue::Null(_) => serializer.serialize_none(),
-            AttributeValue::M(members) => by_name(members).serialize(serializer),
-            AttributeValue::L(items) => serializer.collect_seq(items.iter().map(Plain)),
+            AttributeValue::M(members) => sorted_attributes(members).serialize(serializer),
+            AttributeValue::L(items) => serializer.collect_seq(items.iter().map(PlainAttribute)),
             AttributeValue::Ss(texts) => texts.serialize(serializer),
-            AttributeValue::Ns(numbers) => serializer.collect_seq(numbers.iter().map(|number| Number(number))),
+            AttributeValue::Ns(numbers) => serializer.collect_seq(numbers.iter().map(|number| ExactJsonNumber(number))),
             AttributeValue::Bs(binaries) => binaries.serialize(serializer),
         }
     }
 }
 
-struct Number<'a>(&'a str);
+struct ExactJsonNumber<'a>(&'a str);
 
-impl Serialize for Number<'_> {
+impl Serialize for ExactJsonNumber<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let number =
             Decimal::parse(self.0).ok_or_else(|| S::Error::custom(format_args!("{:?} is not a number", self.0)))?;
         // A `Value` would parse the text of a `RawValue` again, into an `f64`.
         if type_name::<S>() == type_name::<serde_json::value::Serializer>() {
-            return match number.primitive() {
+            return match number.to_primitive() {
                 Some(Primitive::Unsigned(number)) => serializer.serialize_u64(number),
                 Some(Primitive::Signed(number)) => serializer.serialize_i64(number),
                 Some(Primitive::Float(number)) => serializer.serialize_f64(number),

@@ -16,13 +16,13 @@ use serde_dynamo::{AttributeValue, Item};
 
 use super::number::{Decimal, Primitive};
 
-pub(super) fn typed<T: DeserializeOwned>(item: &Item) -> Result<T, Error> {
-    T::deserialize(Attribute::Map(item))
+pub(super) fn from_item<T: DeserializeOwned>(item: &Item) -> Result<T, Error> {
+    T::deserialize(AttributeDeserializer::Map(item))
 }
 
 /// An attribute, a member of a set, or a name.
 #[derive(Clone, Copy)]
-enum Attribute<'a> {
+enum AttributeDeserializer<'a> {
     Text(&'a str),
     /// As in JSON, the key of a map may be read as a number.
     Name(&'a str),
@@ -37,7 +37,7 @@ enum Attribute<'a> {
     Binaries(&'a [Vec<u8>]),
 }
 
-impl<'a> From<&'a AttributeValue> for Attribute<'a> {
+impl<'a> From<&'a AttributeValue> for AttributeDeserializer<'a> {
     fn from(value: &'a AttributeValue) -> Self {
         match value {
             AttributeValue::S(text) => Self::Text(text),
@@ -54,11 +54,11 @@ impl<'a> From<&'a AttributeValue> for Attribute<'a> {
     }
 }
 
-fn decimal(text: &str) -> Result<Decimal, Error> {
+fn parse_decimal(text: &str) -> Result<Decimal, Error> {
     Decimal::parse(text).ok_or_else(|| Error::custom(format_args!("{text:?} is not a number")))
 }
 
-fn sequence<'de, V: Visitor<'de>>(
+fn visit_sequence<'de, V: Visitor<'de>>(
     items: impl Iterator<Item = impl IntoDeserializer<'de>>,
     visitor: V,
 ) -> Result<V::Value, Error> {
@@ -70,7 +70,7 @@ macro_rules! numbers {
     ($($method:ident $visit:ident $kind:ty: $fits:expr,)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
             let (Self::Number(text) | Self::Name(text)) = self else { return self.deserialize_any(visitor) };
-            match decimal(text)?.to_string().parse::<$kind>().ok().filter($fits) {
+            match parse_decimal(text)?.to_string().parse::<$kind>().ok().filter($fits) {
                 Some(number) => visitor.$visit(number),
                 None => Err(Error::custom(format_args!("{text} does not fit {}", stringify!($kind)))),
             }
@@ -78,26 +78,26 @@ macro_rules! numbers {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Attribute<'_> {
+impl<'de> Deserializer<'de> for AttributeDeserializer<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self {
             Self::Text(text) | Self::Name(text) => visitor.visit_str(text),
-            Self::Number(text) => match decimal(text)?.primitive() {
+            Self::Number(text) => match parse_decimal(text)?.to_primitive() {
                 Some(Primitive::Unsigned(number)) => visitor.visit_u64(number),
                 Some(Primitive::Signed(number)) => visitor.visit_i64(number),
                 Some(Primitive::Float(number)) => visitor.visit_f64(number),
                 None => visitor.visit_str(text),
             },
-            Self::Bytes(bytes) => sequence(bytes.iter().copied(), visitor),
+            Self::Bytes(bytes) => visit_sequence(bytes.iter().copied(), visitor),
             Self::Bool(value) => visitor.visit_bool(value),
             Self::Null => visitor.visit_unit(),
             Self::Map(members) => visitor.visit_map(ItemAccess { rest: members.iter(), current: None }),
-            Self::List(items) => sequence(items.iter().map(Self::from), visitor),
-            Self::Texts(texts) => sequence(texts.iter().map(|text| Self::Text(text)), visitor),
-            Self::Numbers(numbers) => sequence(numbers.iter().map(|number| Self::Number(number)), visitor),
-            Self::Binaries(binaries) => sequence(binaries.iter().map(|bytes| Self::Bytes(bytes)), visitor),
+            Self::List(items) => visit_sequence(items.iter().map(Self::from), visitor),
+            Self::Texts(texts) => visit_sequence(texts.iter().map(|text| Self::Text(text)), visitor),
+            Self::Numbers(numbers) => visit_sequence(numbers.iter().map(|number| Self::Number(number)), visitor),
+            Self::Binaries(binaries) => visit_sequence(binaries.iter().map(|bytes| Self::Bytes(bytes)), visitor),
         }
     }
 
@@ -162,7 +162,7 @@ impl<'de> Deserializer<'de> for Attribute<'_> {
     forward_to_deserialize_any! { bool char unit unit_struct seq tuple tuple_struct map struct identifier }
 }
 
-impl IntoDeserializer<'_> for Attribute<'_> {
+impl IntoDeserializer<'_> for AttributeDeserializer<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -181,11 +181,12 @@ impl<'de> MapAccess<'de> for ItemAccess<'_> {
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
         self.current = self.rest.next();
-        self.current.map(|(name, _)| seed.deserialize(Attribute::Name(name))).transpose()
+        self.current.map(|(name, _)| seed.deserialize(AttributeDeserializer::Name(name))).transpose()
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
         let (name, value) = self.current.take().ok_or_else(|| Error::custom("a value is read before its key"))?;
-        seed.deserialize(Attribute::from(value)).map_err(|cause| Error::custom(format_args!("{name:?}: {cause}")))
+        seed.deserialize(AttributeDeserializer::from(value))
+            .map_err(|cause| Error::custom(format_args!("{name:?}: {cause}")))
     }
 }

@@ -55,7 +55,9 @@ impl<T> Bundle<T> {
 
     pub(super) fn size_with(&self, entry: &QueuedEntry<T>) -> usize {
         let so_far = if self.rest.is_empty() {
-            self.first.first.record.partition_key().len() + self.first.format().empty() + self.first.size_in_bundle()
+            self.first.first.record.partition_key().len()
+                + self.first.format().empty_size()
+                + self.first.size_in_bundle()
         } else {
             self.size
         };

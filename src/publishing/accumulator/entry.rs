@@ -135,7 +135,7 @@ impl<T> QueuedEntry<T> {
 
     /// The most bytes that it adds to an aggregate of several keys.
     pub(super) fn size_in_bundle(&self) -> usize {
-        self.format().among_others(self.items().map(|item| item.record.data().len()))
+        self.format().max_added_size(self.items().map(|item| item.record.data().len()))
     }
 
     /// Whether it may be aggregated. A plain record is in the right place in any shard, so this ends all resending.
@@ -203,10 +203,12 @@ impl<T> QueuedEntry<T> {
     fn size_with(&self, item: &PendingRecord<T>) -> usize {
         let format = self.format();
         let so_far = if self.rest().is_empty() {
-            self.first.record.partition_key().len() + format.empty() + format.record(self.first.record.data().len())
+            self.first.record.partition_key().len()
+                + format.empty_size()
+                + format.record_size(self.first.record.data().len())
         } else {
             self.size
         };
-        so_far.saturating_add(format.record(item.record.data().len()))
+        so_far.saturating_add(format.record_size(item.record.data().len()))
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     kinesis::ListedShard,
     publishing::warning::Warning,
     types::id::ShardId,
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 /// The longest wait for a listing.
@@ -62,11 +62,11 @@ enum NextListing {
 #[derive(Debug)]
 pub(in crate::publishing) struct ListedMap {
     /// Of open and of closed shards.
-    ranges: HashMap<ShardId, HashKeys, RandomState>,
+    ranges: HashMap<ShardId, ShardHashRange, RandomState>,
     /// The ranges of the open shards, in order.
-    open: Vec<HashKeys>,
+    open: Vec<ShardHashRange>,
     /// Shards that responses have shown to be closed. Listings are eventually consistent, and may show them as open.
-    closed: Vec<(ShardId, HashKeys)>,
+    closed: Vec<(ShardId, ShardHashRange)>,
     ignores_keys: bool,
     next: NextListing,
     pause: Duration,
@@ -104,7 +104,7 @@ impl ListedMap {
         self.open.len()
     }
 
-    pub(in crate::publishing) fn range_of(&self, shard: &ShardId) -> Option<HashKeys> {
+    pub(in crate::publishing) fn range_of(&self, shard: &ShardId) -> Option<ShardHashRange> {
         self.ranges.get(shard).copied()
     }
 
@@ -217,7 +217,7 @@ impl ListedMap {
             }
             self.ranges.insert(id, range);
         }
-        self.open.sort_unstable_by_key(HashKeys::last);
+        self.open.sort_unstable_by_key(ShardHashRange::last);
         if self.is_whole() {
             self.closed.clear();
         }
@@ -232,7 +232,7 @@ impl ListedMap {
     }
 
     fn is_whole(&self) -> bool {
-        HashKeys::cover_all(&self.open)
+        ShardHashRange::cover_key_space(&self.open)
     }
 }
 
@@ -247,7 +247,7 @@ mod tests {
 
     fn listing(open: &[(&str, u128, u128)], ignores_keys: Option<bool>) -> ListAnswer {
         let shard = |(id, first, last): &(&str, u128, u128)| {
-            let hash_keys = HashKeys::parse(&first.to_string(), &last.to_string());
+            let hash_keys = ShardHashRange::parse(&first.to_string(), &last.to_string());
             ListedShard { id: (*id).into(), parents: Vec::new(), closed: false, hash_keys }
         };
         ListAnswer { shards: Ok(open.iter().map(shard).collect()), ignores_keys }

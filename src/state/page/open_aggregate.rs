@@ -8,7 +8,7 @@ use crate::{
         id::SequenceNumber,
         record::{AggregateInfo, RetainedRecord},
     },
-    wire::{aggregate::UserRecords, envelope, hash_keys::HashKeys},
+    wire::{aggregate::UserRecords, envelope, hash_keys::ShardHashRange},
 };
 
 /// See the module. It has at least one entry: a record without user records has to be settled as well.
@@ -28,8 +28,9 @@ pub(super) fn entries(user_records: u64) -> u64 {
 }
 
 /// Whether a user record of this aggregated record does not belong to these hash keys.
-pub(super) fn has_foreign(record: &RecordView, hash_keys: HashKeys) -> bool {
-    UserRecords::new(&record.data).any(|user| !hash_keys.has(&user.partition_key, user.explicit_hash_key.as_deref()))
+pub(super) fn has_foreign(record: &RecordView, hash_keys: ShardHashRange) -> bool {
+    UserRecords::new(&record.data)
+        .any(|user| !hash_keys.contains_record(&user.partition_key, user.explicit_hash_key.as_deref()))
 }
 
 impl OpenAggregate {
@@ -55,13 +56,14 @@ impl OpenAggregate {
     }
 
     /// The next entry. A user record is foreign if it does not belong to these hash keys.
-    pub(super) fn take(&mut self, hash_keys: Option<HashKeys>) -> PageEntry {
+    pub(super) fn take(&mut self, hash_keys: Option<ShardHashRange>) -> PageEntry {
         let sub_sequence_number = self.next;
         self.next += 1;
         self.left = self.left.saturating_sub(1);
         let Some(user_record) = self.user_records.next() else { return PageEntry::Nothing };
         let explicit_hash_key = user_record.explicit_hash_key;
-        if hash_keys.is_some_and(|keys| !keys.has(&user_record.partition_key, explicit_hash_key.as_deref())) {
+        if hash_keys.is_some_and(|keys| !keys.contains_record(&user_record.partition_key, explicit_hash_key.as_deref()))
+        {
             return PageEntry::Foreign;
         }
         let (headers, payload) = envelope::decode(user_record.data);

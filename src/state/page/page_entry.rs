@@ -6,7 +6,7 @@ use crate::{
         id::SequenceNumber,
         record::{Headers, RetainedRecord},
     },
-    wire::{aggregate::Contents, envelope},
+    wire::{aggregate::AggregateSummary, envelope},
 };
 
 /// A record of a page, decoded from its wire form.
@@ -25,7 +25,11 @@ pub(crate) enum PageEntry {
 impl PageEntry {
     /// An entry for a whole record. `aggregate`: what it holds, if it is an aggregated one.
     #[inline]
-    pub(super) fn new(record: RecordView, sequence_number: SequenceNumber, aggregate: Option<Contents>) -> Self {
+    pub(super) fn new(
+        record: RecordView,
+        sequence_number: SequenceNumber,
+        aggregate: Option<AggregateSummary>,
+    ) -> Self {
         let RecordView { data, partition_key, arrived_at } = record;
         let (headers, payload) = if aggregate.is_some() { (Headers::default(), data) } else { envelope::decode(data) };
         let record = RetainedRecord { payload, headers, partition_key, sequence_number, arrived_at, aggregated: None };

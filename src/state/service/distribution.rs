@@ -18,7 +18,7 @@ use crate::{
     error::chain::ErrorChain,
     kinesis::{Described, Service},
     state::page::Page,
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 /// The log target that users' filters name. A target stays when its module moves.
@@ -75,8 +75,8 @@ impl Distribution {
         service: &dyn Service,
         stream: &str,
         page: &Page,
-        of_shard: Option<HashKeys>,
-    ) -> Option<HashKeys> {
+        of_shard: Option<ShardHashRange>,
+    ) -> Option<ShardHashRange> {
         let hash_keys = of_shard.filter(|hash_keys| !self.was_auto() && page.has_foreign(*hash_keys))?;
         self.allows_discarding(service, stream).await.then_some(hash_keys)
     }

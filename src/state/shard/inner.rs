@@ -28,7 +28,7 @@ use crate::{
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId, sink_position::PositionOrder},
     util::{clock::DualInstant, mutex::lock},
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 /// The serial number of the next shard state in this process.
@@ -143,7 +143,7 @@ pub(super) struct ServiceStatus {
     /// The shard does not exist.
     pub(super) is_not_found: bool,
     /// None if the service has not said it.
-    pub(super) hash_keys: Option<HashKeys>,
+    pub(super) hash_keys: Option<ShardHashRange>,
 }
 
 /// One opening of the shard, from the take of its lease or a seek on.

@@ -9,7 +9,7 @@ use crate::{
         lease_term::{LeaseTerm, reading_state::TermView},
     },
     types::sink_position::PositionOrder,
-    wire::hash_keys::HashKeys,
+    wire::hash_keys::ShardHashRange,
 };
 
 /// A copy of what tasks and deliveries ask about a shard.
@@ -117,7 +117,7 @@ impl ShardView {
     }
 
     /// The hash keys of the shard, according to its last listing.
-    pub(crate) fn hash_keys(&self) -> Option<HashKeys> {
+    pub(crate) fn hash_keys(&self) -> Option<ShardHashRange> {
         self.service.hash_keys
     }
 

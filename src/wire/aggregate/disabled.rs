@@ -14,15 +14,15 @@ impl<'a> NoAggregates<'a> {
         Self(PhantomData)
     }
 
-    pub(crate) fn empty(self) -> usize {
+    pub(crate) fn empty_size(self) -> usize {
         usize::MAX / 2
     }
 
-    pub(crate) fn record(self, _: usize) -> usize {
+    pub(crate) fn record_size(self, _: usize) -> usize {
         0
     }
 
-    pub(crate) fn among_others(self, _: impl Iterator<Item = usize>) -> usize {
+    pub(crate) fn max_added_size(self, _: impl Iterator<Item = usize>) -> usize {
         0
     }
 

@@ -8,18 +8,18 @@ use md5::{Digest, Md5};
 use prost::Message;
 use prost::{encode_length_delimiter, length_delimiter_len};
 
-use super::{MAGIC, TRAILER};
+use super::{MAGIC, TRAILER_LEN};
 
 /// The tags of the fields of the message, and of a user record: their numbers and wire types.
-const PARTITION_KEY: u8 = 1 << 3 | 2;
-const EXPLICIT_HASH_KEY: u8 = 2 << 3 | 2;
-const RECORD: u8 = 3 << 3 | 2;
-const PARTITION_KEY_INDEX: u8 = 1 << 3;
-const EXPLICIT_HASH_KEY_INDEX: u8 = 2 << 3;
-const DATA: u8 = 3 << 3 | 2;
+const PARTITION_KEY_TAG: u8 = 1 << 3 | 2;
+const EXPLICIT_HASH_KEY_TAG: u8 = 2 << 3 | 2;
+const RECORD_TAG: u8 = 3 << 3 | 2;
+const PARTITION_KEY_INDEX_TAG: u8 = 1 << 3;
+const EXPLICIT_HASH_KEY_INDEX_TAG: u8 = 2 << 3;
+const DATA_TAG: u8 = 3 << 3 | 2;
 
 /// No table of keys has a larger index: an aggregate has at most 1 MiB.
-const LARGEST_INDEX: usize = 1 << 20;
+const MAX_KEY_INDEX: usize = 1 << 20;
 
 #[cfg(test)]
 #[derive(Clone, PartialEq, Message)]
@@ -56,18 +56,19 @@ impl<'a> AggregateFormat<'a> {
     }
 
     /// The size of an aggregate without records.
-    pub(crate) fn empty(self) -> usize {
-        MAGIC.len() + self.keys() + TRAILER
+    pub(crate) fn empty_size(self) -> usize {
+        MAGIC.len() + self.keys_size() + TRAILER_LEN
     }
 
     /// How much a user record with `data` bytes adds to it.
-    pub(crate) fn record(self, data: usize) -> usize {
-        field(self.content(0, 0, data))
+    pub(crate) fn record_size(self, data_len: usize) -> usize {
+        field_size(self.record_body_size(0, 0, data_len))
     }
 
     /// The most that these keys, with user records of these sizes, add to an aggregate that has other keys.
-    pub(crate) fn among_others(self, data: impl Iterator<Item = usize>) -> usize {
-        self.keys() + data.map(|data| field(self.content(LARGEST_INDEX, LARGEST_INDEX, data))).sum::<usize>()
+    pub(crate) fn max_added_size(self, data: impl Iterator<Item = usize>) -> usize {
+        self.keys_size()
+            + data.map(|data| field_size(self.record_body_size(MAX_KEY_INDEX, MAX_KEY_INDEX, data))).sum::<usize>()
     }
 
     /// The aggregate of these keys, each with the data of its user records. `size` is the memory to reserve.
@@ -78,20 +79,20 @@ impl<'a> AggregateFormat<'a> {
         let mut blob = Vec::with_capacity(size);
         blob.extend_from_slice(MAGIC);
         for (format, _) in keys.clone() {
-            put_field(&mut blob, PARTITION_KEY, format.partition_key);
+            put_field(&mut blob, PARTITION_KEY_TAG, format.partition_key);
         }
         for hash in keys.clone().filter_map(|(format, _)| format.explicit_hash_key) {
-            put_field(&mut blob, EXPLICIT_HASH_KEY, hash.to_string().as_bytes());
+            put_field(&mut blob, EXPLICIT_HASH_KEY_TAG, hash.to_string().as_bytes());
         }
         let mut hash_index = 0;
         for (key_index, (format, records)) in keys.enumerate() {
             for data in records {
-                put_head(&mut blob, RECORD, format.content(key_index, hash_index, data.len()));
-                put_head(&mut blob, PARTITION_KEY_INDEX, key_index);
+                put_tag_and_varint(&mut blob, RECORD_TAG, format.record_body_size(key_index, hash_index, data.len()));
+                put_tag_and_varint(&mut blob, PARTITION_KEY_INDEX_TAG, key_index);
                 if format.explicit_hash_key.is_some() {
-                    put_head(&mut blob, EXPLICIT_HASH_KEY_INDEX, hash_index);
+                    put_tag_and_varint(&mut blob, EXPLICIT_HASH_KEY_INDEX_TAG, hash_index);
                 }
-                put_field(&mut blob, DATA, data);
+                put_field(&mut blob, DATA_TAG, data);
             }
             hash_index += usize::from(format.explicit_hash_key.is_some());
         }
@@ -108,14 +109,14 @@ impl<'a> AggregateFormat<'a> {
     }
 
     /// The size of its entries in the tables of keys.
-    fn keys(self) -> usize {
-        field(self.partition_key.len()) + self.explicit_hash_key.map_or(0, |hash| field(digits(hash)))
+    fn keys_size(self) -> usize {
+        field_size(self.partition_key.len()) + self.explicit_hash_key.map_or(0, |hash| field_size(decimal_digits(hash)))
     }
 
     /// The size of the fields of a user record.
-    fn content(self, key_index: usize, hash_index: usize, data: usize) -> usize {
+    fn record_body_size(self, key_index: usize, hash_index: usize, data_len: usize) -> usize {
         let hash = self.explicit_hash_key.map_or(0, |_| 1 + length_delimiter_len(hash_index));
-        1 + length_delimiter_len(key_index) + hash + field(data)
+        1 + length_delimiter_len(key_index) + hash + field_size(data_len)
     }
 }
 
@@ -141,27 +142,27 @@ pub(crate) fn encode_with_keys<'a>(records: impl IntoIterator<Item = (&'a str, O
 /// The data of the user records, for tests; none if the blob is no aggregate.
 #[cfg(test)]
 pub(crate) fn decode(blob: &Bytes) -> Option<Vec<Bytes>> {
-    let message = super::contents(blob).map(|_| &blob[MAGIC.len()..blob.len() - TRAILER])?;
+    let message = super::contents(blob).map(|_| &blob[MAGIC.len()..blob.len() - TRAILER_LEN])?;
     Some(AggregatedRecord::decode(message).ok()?.records.into_iter().map(|record| record.data).collect())
 }
 
 /// The size of a field with a one-byte tag and `content` bytes.
-fn field(content: usize) -> usize {
-    1 + length_delimiter_len(content) + content
+fn field_size(content_len: usize) -> usize {
+    1 + length_delimiter_len(content_len) + content_len
 }
 
 /// Writes a tag with a number, or with the length of the content that follows.
-fn put_head(blob: &mut Vec<u8>, tag: u8, number: usize) {
+fn put_tag_and_varint(blob: &mut Vec<u8>, tag: u8, number: usize) {
     blob.push(tag);
     encode_length_delimiter(number, blob).expect("a vector grows");
 }
 
 fn put_field(blob: &mut Vec<u8>, tag: u8, content: &[u8]) {
-    put_head(blob, tag, content.len());
+    put_tag_and_varint(blob, tag, content.len());
     blob.extend_from_slice(content);
 }
 
-fn digits(number: u128) -> usize {
+fn decimal_digits(number: u128) -> usize {
     number.checked_ilog10().map_or(1, |log| log as usize + 1)
 }
 
@@ -170,10 +171,10 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::wire::aggregate::{Contents, contents};
+    use crate::wire::aggregate::{AggregateSummary, contents};
 
     fn decoded(blob: &Bytes) -> AggregatedRecord {
-        AggregatedRecord::decode(&blob[MAGIC.len()..blob.len() - TRAILER]).unwrap()
+        AggregatedRecord::decode(&blob[MAGIC.len()..blob.len() - TRAILER_LEN]).unwrap()
     }
 
     #[test]
@@ -186,7 +187,7 @@ mod tests {
 
         let blob = AggregateFormat::new("k", Some(7)).encode([Bytes::from_static(b"x")].into_iter());
         let message = b"\x0a\x01k\x12\x017\x1a\x07\x08\x00\x10\x00\x1a\x01x";
-        assert_eq!(blob[MAGIC.len()..blob.len() - TRAILER], message[..]);
+        assert_eq!(blob[MAGIC.len()..blob.len() - TRAILER_LEN], message[..]);
     }
 
     proptest! {
@@ -200,8 +201,8 @@ mod tests {
                 (AggregateFormat::new(name, name.parse().ok().filter(|_| *has_hash)), records.iter().map(Vec::as_slice))
             });
             let blob = AggregateFormat::encode_all(keys.clone(), 0);
-            let sizes = keys.clone().map(|(format, records)| format.among_others(records.map(<[u8]>::len)));
-            prop_assert!(blob.len() <= MAGIC.len() + sizes.sum::<usize>() + TRAILER);
+            let sizes = keys.clone().map(|(format, records)| format.max_added_size(records.map(<[u8]>::len)));
+            prop_assert!(blob.len() <= MAGIC.len() + sizes.sum::<usize>() + TRAILER_LEN);
             let records = keys.flat_map(|(format, records)| {
                 let key = str::from_utf8(format.partition_key).unwrap();
                 let hash = format.explicit_hash_key.map(|_| key);
@@ -219,9 +220,9 @@ mod tests {
             let format = AggregateFormat::new(&key, hash);
             let records: Vec<Bytes> = records.into_iter().map(Bytes::from).collect();
             let blob = format.encode(records.iter().cloned());
-            let announced = format.empty() + records.iter().map(|data| format.record(data.len())).sum::<usize>();
+            let announced = format.empty_size() + records.iter().map(|data| format.record_size(data.len())).sum::<usize>();
             prop_assert_eq!(blob.len(), announced);
-            prop_assert_eq!(contents(&blob), Some(Contents { user_records: records.len() as u64, has_all_keys: true }));
+            prop_assert_eq!(contents(&blob), Some(AggregateSummary { user_records: records.len() as u64, has_all_keys: true }));
             let inside = decoded(&blob);
             prop_assert_eq!(inside.partition_keys, vec![key]);
             prop_assert_eq!(inside.explicit_hash_keys, hash.iter().map(u128::to_string).collect::<Vec<_>>());

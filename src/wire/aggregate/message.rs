@@ -16,8 +16,8 @@
 
 /// The value of a field.
 #[derive(Clone, Copy)]
-pub(super) enum Value<'a> {
-    Number(u64),
+pub(super) enum ProtobufValue<'a> {
+    Varint(u64),
     Bytes(&'a [u8]),
     Fixed,
 }
@@ -32,22 +32,22 @@ pub(super) struct UserRecordFields<'a> {
 
 /// What a message holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Contents {
+pub(crate) struct AggregateSummary {
     pub(crate) user_records: u64,
     /// Every user record has its keys in the tables. Otherwise the producer wrote nonsense, and some keys are unknown.
     pub(crate) has_all_keys: bool,
 }
 
 /// What the message holds; none if the bytes do not parse as an aggregated record.
-pub(super) fn contents(message: &[u8]) -> Option<Contents> {
+pub(super) fn summarize(message: &[u8]) -> Option<AggregateSummary> {
     let (mut partition_keys, mut hash_keys, mut user_records) = (0_u64, 0_u64, 0);
     let mut needed = (0_u64, 0_u64);
-    let parses = all_fields(message, |number, value| {
+    let is_valid = visit_fields(message, |number, value| {
         match (number, value) {
-            (1, Value::Bytes(_)) => partition_keys += 1,
-            (2, Value::Bytes(_)) => hash_keys += 1,
-            (3, Value::Bytes(record)) => {
-                let Some(record) = user_record(record) else { return false };
+            (1, ProtobufValue::Bytes(_)) => partition_keys += 1,
+            (2, ProtobufValue::Bytes(_)) => hash_keys += 1,
+            (3, ProtobufValue::Bytes(record)) => {
+                let Some(record) = parse_user_record(record) else { return false };
                 user_records += 1;
                 needed.0 = needed.0.max(record.partition_key.saturating_add(1));
                 needed.1 = needed.1.max(record.explicit_hash_key.map_or(0, |index| index.saturating_add(1)));
@@ -57,40 +57,40 @@ pub(super) fn contents(message: &[u8]) -> Option<Contents> {
         true
     });
     let has_all_keys = needed.0 <= partition_keys && needed.1 <= hash_keys;
-    parses.then_some(Contents { user_records, has_all_keys })
+    is_valid.then_some(AggregateSummary { user_records, has_all_keys })
 }
 
 /// Parses a user record.
-pub(super) fn user_record(record: &[u8]) -> Option<UserRecordFields<'_>> {
+pub(super) fn parse_user_record(record: &[u8]) -> Option<UserRecordFields<'_>> {
     let (mut partition_key, mut explicit_hash_key, mut data) = (None, None, None);
-    let parses = all_fields(record, |number, value| {
+    let is_valid = visit_fields(record, |number, value| {
         match (number, value) {
-            (1, Value::Number(index)) => partition_key = Some(index),
-            (2, Value::Number(index)) => explicit_hash_key = Some(index),
-            (3, Value::Bytes(bytes)) => data = Some(bytes),
-            (4, Value::Bytes(tag)) => return is_tag(tag),
+            (1, ProtobufValue::Varint(index)) => partition_key = Some(index),
+            (2, ProtobufValue::Varint(index)) => explicit_hash_key = Some(index),
+            (3, ProtobufValue::Bytes(bytes)) => data = Some(bytes),
+            (4, ProtobufValue::Bytes(tag)) => return is_valid_tag(tag),
             _ => {}
         }
         true
     });
-    let (partition_key, data) = partition_key.zip(data).filter(|_| parses)?;
+    let (partition_key, data) = partition_key.zip(data).filter(|_| is_valid)?;
     Some(UserRecordFields { partition_key, explicit_hash_key, data })
 }
 
-fn is_tag(tag: &[u8]) -> bool {
+fn is_valid_tag(tag: &[u8]) -> bool {
     let mut has_key = false;
-    let parses = all_fields(tag, |number, value| {
-        has_key |= matches!((number, value), (1, Value::Bytes(_)));
+    let is_valid = visit_fields(tag, |number, value| {
+        has_key |= matches!((number, value), (1, ProtobufValue::Bytes(_)));
         true
     });
-    parses && has_key
+    is_valid && has_key
 }
 
 /// Whether the message consists of whole fields, each of which is as it should be.
-pub(super) fn all_fields<'a>(mut message: &'a [u8], mut is_good: impl FnMut(u64, Value<'a>) -> bool) -> bool {
+pub(super) fn visit_fields<'a>(mut message: &'a [u8], mut visit: impl FnMut(u64, ProtobufValue<'a>) -> bool) -> bool {
     while !message.is_empty() {
-        match field(&mut message) {
-            Some((number, value)) if is_good(number, value) => {}
+        match read_field(&mut message) {
+            Some((number, value)) if visit(number, value) => {}
             _ => return false,
         }
     }
@@ -98,32 +98,32 @@ pub(super) fn all_fields<'a>(mut message: &'a [u8], mut is_good: impl FnMut(u64,
 }
 
 /// Takes a field from the front. Groups, which protobuf has given up, do not parse.
-pub(super) fn field<'a>(from: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
-    let tag = varint(from)?;
-    let (number, kind) = (tag >> 3, tag & 7);
+pub(super) fn read_field<'a>(input: &mut &'a [u8]) -> Option<(u64, ProtobufValue<'a>)> {
+    let tag = read_varint(input)?;
+    let (number, wire_type) = (tag >> 3, tag & 7);
     if number == 0 || u32::try_from(tag).is_err() {
         return None;
     }
-    let value = match kind {
-        0 => varint(from).map(Value::Number)?,
-        1 => take(from, 8).map(|_| Value::Fixed)?,
+    let value = match wire_type {
+        0 => read_varint(input).map(ProtobufValue::Varint)?,
+        1 => read_bytes(input, 8).map(|_| ProtobufValue::Fixed)?,
         2 => {
-            let length = usize::try_from(varint(from)?).ok()?;
-            Value::Bytes(take(from, length)?)
+            let length = usize::try_from(read_varint(input)?).ok()?;
+            ProtobufValue::Bytes(read_bytes(input, length)?)
         }
-        5 => take(from, 4).map(|_| Value::Fixed)?,
+        5 => read_bytes(input, 4).map(|_| ProtobufValue::Fixed)?,
         _ => return None,
     };
     Some((number, value))
 }
 
 /// Takes a number of up to ten bytes, seven bits in each.
-fn varint(from: &mut &[u8]) -> Option<u64> {
+fn read_varint(input: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
-    for place in 0..10 {
-        let (byte, rest) = from.split_first()?;
-        *from = rest;
-        number |= u64::from(byte & 0x7f) << (7 * place);
+    for index in 0..10 {
+        let (byte, rest) = input.split_first()?;
+        *input = rest;
+        number |= u64::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
             return Some(number);
         }
@@ -131,9 +131,9 @@ fn varint(from: &mut &[u8]) -> Option<u64> {
     None
 }
 
-fn take<'a>(from: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
-    let (front, rest) = from.split_at_checked(length)?;
-    *from = rest;
+fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
+    let (front, rest) = input.split_at_checked(length)?;
+    *input = rest;
     Some(front)
 }
 
@@ -163,7 +163,7 @@ mod tests {
             ("a tag without a key", b"\x1a\x0a\x08\x00\x1a\x01x\x22\x03\x12\x01v", false),
         ];
         for (name, message, expected) in table {
-            assert_eq!(contents(message).is_some(), expected, "{name}");
+            assert_eq!(summarize(message).is_some(), expected, "{name}");
         }
     }
 
@@ -179,7 +179,7 @@ mod tests {
             ("the largest index", b"\x0a\x01k\x1a\x0e\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x1a\x01x", 1, false),
         ];
         for (name, message, user_records, has_all_keys) in table {
-            assert_eq!(contents(message), Some(Contents { user_records, has_all_keys }), "{name}");
+            assert_eq!(summarize(message), Some(AggregateSummary { user_records, has_all_keys }), "{name}");
         }
     }
 
@@ -187,6 +187,6 @@ mod tests {
     #[test]
     fn the_last_of_two_equal_fields_counts() {
         let fields = UserRecordFields { partition_key: 2, explicit_hash_key: Some(1), data: b"y" };
-        assert_eq!(user_record(b"\x08\x00\x1a\x01x\x10\x01\x08\x02\x1a\x01y"), Some(fields));
+        assert_eq!(parse_user_record(b"\x08\x00\x1a\x01x\x10\x01\x08\x02\x1a\x01y"), Some(fields));
     }
 }

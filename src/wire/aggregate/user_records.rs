@@ -5,8 +5,8 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{
-    MAGIC, TRAILER,
-    message::{self, Value},
+    MAGIC, TRAILER_LEN,
+    message::{self, ProtobufValue},
 };
 
 /// A user record. Its data is a slice of the aggregated record.
@@ -22,7 +22,7 @@ pub(crate) struct UserRecord {
 pub(crate) struct UserRecords {
     message: Bytes,
     /// Where the next field of the message begins.
-    at: usize,
+    offset: usize,
     partition_keys: Vec<Range<usize>>,
     explicit_hash_keys: Vec<Range<usize>>,
 }
@@ -30,23 +30,23 @@ pub(crate) struct UserRecords {
 impl UserRecords {
     /// The user records of a blob for which [`contents`](super::contents) says that it has all keys.
     pub(crate) fn new(blob: &Bytes) -> Self {
-        let message = blob.slice(MAGIC.len()..blob.len() - TRAILER);
+        let message = blob.slice(MAGIC.len()..blob.len() - TRAILER_LEN);
         let (mut partition_keys, mut explicit_hash_keys) = (Vec::new(), Vec::new());
-        message::all_fields(&message, |number, value| {
+        message::visit_fields(&message, |number, value| {
             match (number, value) {
-                (1, Value::Bytes(key)) => partition_keys.push(place(&message, key)),
-                (2, Value::Bytes(key)) => explicit_hash_keys.push(place(&message, key)),
+                (1, ProtobufValue::Bytes(key)) => partition_keys.push(subslice_range(&message, key)),
+                (2, ProtobufValue::Bytes(key)) => explicit_hash_keys.push(subslice_range(&message, key)),
                 _ => {}
             }
             true
         });
-        Self { message, at: 0, partition_keys, explicit_hash_keys }
+        Self { message, offset: 0, partition_keys, explicit_hash_keys }
     }
 
     /// The key at this index of a table. A key that is not UTF-8 gets replacement characters, as in the KCL.
     fn key(&self, table: &[Range<usize>], index: u64) -> Option<Box<str>> {
-        let place = table.get(usize::try_from(index).ok()?)?;
-        Some(String::from_utf8_lossy(&self.message[place.clone()]).into())
+        let range = table.get(usize::try_from(index).ok()?)?;
+        Some(String::from_utf8_lossy(&self.message[range.clone()]).into())
     }
 }
 
@@ -55,11 +55,11 @@ impl Iterator for UserRecords {
 
     fn next(&mut self) -> Option<UserRecord> {
         loop {
-            let mut rest = &self.message[self.at..];
-            let (number, value) = message::field(&mut rest)?;
-            self.at = self.message.len() - rest.len();
-            let (3, Value::Bytes(record)) = (number, value) else { continue };
-            let record = message::user_record(record)?;
+            let mut rest = &self.message[self.offset..];
+            let (number, value) = message::read_field(&mut rest)?;
+            self.offset = self.message.len() - rest.len();
+            let (3, ProtobufValue::Bytes(record)) = (number, value) else { continue };
+            let record = message::parse_user_record(record)?;
             return Some(UserRecord {
                 partition_key: self.key(&self.partition_keys, record.partition_key)?,
                 explicit_hash_key: match record.explicit_hash_key {
@@ -73,7 +73,7 @@ impl Iterator for UserRecords {
 }
 
 /// Where these bytes of the message are.
-fn place(message: &[u8], part: &[u8]) -> Range<usize> {
+fn subslice_range(message: &[u8], part: &[u8]) -> Range<usize> {
     let start = part.as_ptr().addr() - message.as_ptr().addr();
     start..start + part.len()
 }
@@ -83,7 +83,7 @@ mod tests {
     use proptest::{collection::vec, option, prelude::*};
 
     use super::*;
-    use crate::wire::aggregate::{Contents, contents, encode_with_keys, seal};
+    use crate::wire::aggregate::{AggregateSummary, contents, encode_with_keys, seal};
 
     fn user_record(partition_key: &str, explicit_hash_key: Option<&str>, data: &[u8]) -> UserRecord {
         UserRecord {
@@ -108,7 +108,7 @@ mod tests {
             user_record("customer-1", None, b""),
         ];
         for golden in GOLDEN {
-            assert_eq!(contents(golden), Some(Contents { user_records: 4, has_all_keys: true }));
+            assert_eq!(contents(golden), Some(AggregateSummary { user_records: 4, has_all_keys: true }));
             assert_eq!(UserRecords::new(&Bytes::from_static(golden)).collect::<Vec<_>>(), user_records);
         }
     }

@@ -27,7 +27,7 @@ use crate::{
     simulation::random::oracle::{Oracle, RecordRef, record_ref},
     types::id::{SequenceNumber, ShardId},
     util::mutex::lock,
-    wire::{aggregate::AggregateFormat, hash_keys::HashKeys},
+    wire::{aggregate::AggregateFormat, hash_keys::ShardHashRange},
 };
 
 mod fan_out;
@@ -91,7 +91,7 @@ struct State {
 struct Shard {
     parents: Vec<ShardId>,
     closed: bool,
-    hash_keys: Option<HashKeys>,
+    hash_keys: Option<ShardHashRange>,
     records: Vec<RawRecord>,
     /// How many user records there are up to and including each record.
     user_records: Vec<usize>,
@@ -175,7 +175,7 @@ impl Kinesis {
 
     /// Lets listings show the hash keys of a shard.
     pub(crate) fn set_hash_keys(&self, shard: &str, first: u128, last: u128) {
-        let hash_keys = HashKeys::parse(&first.to_string(), &last.to_string());
+        let hash_keys = ShardHashRange::parse(&first.to_string(), &last.to_string());
         self.change(shard, |shard, _| shard.hash_keys = hash_keys);
     }
 

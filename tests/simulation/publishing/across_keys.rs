@@ -31,7 +31,7 @@ use crate::{
     util::mutex::lock,
     wire::{
         aggregate::{UserRecords, is_aggregated},
-        hash_keys::HashKeys,
+        hash_keys::ShardHashRange,
     },
 };
 
@@ -47,7 +47,7 @@ fn even(shards: usize, name: impl Fn(usize) -> String) -> impl Iterator<Item = L
     let last = u128::MAX >> shards.ilog2();
     (0..shards).map(move |shard| {
         let first = last.wrapping_add(1) * shard as u128;
-        let hash_keys = HashKeys::parse(&first.to_string(), &(first + last).to_string());
+        let hash_keys = ShardHashRange::parse(&first.to_string(), &(first + last).to_string());
         ListedShard { id: name(shard).into(), parents: Vec::new(), closed: false, hash_keys }
     })
 }
@@ -134,7 +134,8 @@ impl Stream {
             let mut records: Vec<_> = UserRecords::new(&entry.data).collect();
             let all = records.len();
             if !matches!(reader, Reader::Deaggregating) {
-                records.retain(|record| range.has(&record.partition_key, record.explicit_hash_key.as_deref()));
+                records
+                    .retain(|record| range.contains_record(&record.partition_key, record.explicit_hash_key.as_deref()));
             }
             if records.len() == all || !matches!(reader, Reader::Kcl) {
                 read.extend(records.iter().map(|record| (record.partition_key.to_string(), number(&record.data))));

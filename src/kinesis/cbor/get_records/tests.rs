@@ -97,7 +97,7 @@ fn the_last_page_names_the_children() {
     let body = b"\xa2\x67Records\x80\x6bChildShards\x81\xa3\x67ShardId\x61c\x6cParentShards\x82\x61a\x61b\
         \x6cHashKeyRange\xa2\x6fStartingHashKey\x610\x6dEndingHashKey\x619";
     let fetched = read(body).unwrap().fetched;
-    let hash_keys = HashKeys::parse("0", "9");
+    let hash_keys = ShardHashRange::parse("0", "9");
     let child = ListedShard { id: "c".into(), parents: vec!["a".into(), "b".into()], closed: false, hash_keys };
     assert_eq!((fetched.records.len(), fetched.next, fetched.children), (0, None, vec![child]));
 }
