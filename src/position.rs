@@ -15,8 +15,8 @@
 //! questions to a sink, [`marks`] what a lease row adds, and [`sink`] all that follows from the two.
 
 pub(crate) mod marks;
-pub(crate) mod present;
 pub(crate) mod resume;
+pub(crate) mod service_now;
 pub(crate) mod sink;
 pub(crate) mod start;
 pub(crate) mod stop;
@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// December 2013, when Kinesis began, in Unix milliseconds. Seconds in the place of milliseconds are a time in 1970.
-const KINESIS_BEGAN: i64 = 1_385_856_000_000;
+const KINESIS_LAUNCH_MILLIS: i64 = 1_385_856_000_000;
 
 /// A position in a stream to read from.
 ///
@@ -65,11 +65,11 @@ const KINESIS_BEGAN: i64 = 1_385_856_000_000;
 /// # Ok::<(), KinesisError>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KinesisPosition(pub(crate) AskedPosition);
+pub struct KinesisPosition(pub(crate) RequestedPosition);
 
 /// A position as the user asks for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AskedPosition {
+pub(crate) enum RequestedPosition {
     Fixed(Position),
     /// The time that lies this long before the position is used, by the service's clock.
     Ago(Duration),
@@ -122,7 +122,7 @@ impl KinesisPosition {
     /// consumer's first start. A time before the oldest kept record selects that record.
     #[must_use]
     pub fn ago(time: Duration) -> Self {
-        Self(AskedPosition::Ago(time))
+        Self(RequestedPosition::Ago(time))
     }
 
     /// At one record of one shard. The position has no effect on other shards.
@@ -142,19 +142,21 @@ impl KinesisPosition {
     }
 
     pub(crate) fn fixed(position: Position) -> Self {
-        Self(AskedPosition::Fixed(position))
+        Self(RequestedPosition::Fixed(position))
     }
 
     /// Refuses a time before Kinesis existed. `what` is the setting's name in the API.
-    pub(crate) fn check(&self, what: &'static str) -> Result<(), KinesisError> {
+    pub(crate) fn check(&self, setting: &'static str) -> Result<(), KinesisError> {
         match &self.0 {
-            AskedPosition::Fixed(Position::Timestamp(millis)) if *millis < KINESIS_BEGAN => Err(KinesisError::invalid(
-                what,
-                format!(
-                    "expected a time since December 2013, when Kinesis began, in milliseconds; given: {millis}, which \
+            RequestedPosition::Fixed(Position::Timestamp(millis)) if *millis < KINESIS_LAUNCH_MILLIS => {
+                Err(KinesisError::invalid(
+                    setting,
+                    format!(
+                        "expected a time since December 2013, when Kinesis began, in milliseconds; given: {millis}, which \
                      is {self}: multiply seconds by 1,000, or use horizon() for the oldest record"
-                ),
-            )),
+                    ),
+                ))
+            }
             _ => Ok(()),
         }
     }
@@ -235,13 +237,13 @@ impl Origin {
 
 /// The positions in the descriptor of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Plan {
+pub(crate) struct StartSettings {
     /// `start_at`
     pub(crate) forced: Option<Position>,
     /// `initial_position`
     pub(crate) initial: Option<Position>,
     /// Whether `initial` was given as a time ago.
-    pub(crate) is_ago: bool,
+    pub(crate) is_initial_ago: bool,
 }
 
 impl Checkpoint {

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::layout::FolderNames;
-use crate::{position::sink::progress::Progress, types::sink_position::SinkPosition};
+use crate::{position::sink::progress::SinkProgress, types::sink_position::SinkPosition};
 
 /// The version of the entries and of the layout around them.
 const VERSION: u32 = 1;
@@ -23,21 +23,21 @@ pub(super) struct Entry {
     /// Set if the folders have [`FolderNames::Hive`]. Release 0.1.2 ignores it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     hive_names: bool,
-    /// See [`Progress`]. Release 0.1.3 ignores and drops them.
+    /// See [`SinkProgress`]. Release 0.1.3 ignores and drops them.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     marks: String,
 }
 
 impl Entry {
-    pub(super) fn new(stream: &str, epoch: u64, progress: Progress, names: FolderNames) -> Self {
+    pub(super) fn new(stream: &str, epoch: u64, progress: SinkProgress, names: FolderNames) -> Self {
         let id = Uuid::new_v4().simple().to_string();
         let hive_names = names == FolderNames::Hive;
-        let (stream, marks, position) = (stream.to_owned(), progress.marks(), progress.position);
+        let (stream, marks, position) = (stream.to_owned(), progress.encode_marks(), progress.position);
         Self { version: VERSION, id, stream, epoch, position, files: Vec::new(), hive_names, marks }
     }
 
-    pub(super) fn progress(&self) -> Progress {
-        Progress::parse(self.position.clone(), &self.marks)
+    pub(super) fn progress(&self) -> SinkProgress {
+        SinkProgress::parse(self.position.clone(), &self.marks)
     }
 
     pub(super) fn names(&self) -> FolderNames {

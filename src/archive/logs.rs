@@ -17,8 +17,8 @@ use crate::{
     delivery::step::ShardHandle,
     error::{KinesisError, service::StoreError},
     position::{
-        resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
-        sink::progress::{Note, Progress},
+        resume::{OtherSinkRows, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
+        sink::progress::{PositionUpdate, SinkProgress},
     },
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
@@ -106,7 +106,7 @@ impl Logs {
         Ok(())
     }
 
-    async fn note(&self, shard: &ShardId, note: &Note) -> Result<Option<Progress>, ArchiveError> {
+    async fn note(&self, shard: &ShardId, note: &PositionUpdate) -> Result<Option<SinkProgress>, ArchiveError> {
         let Some(claim) = self.held(shard).filter(|claim| claim.epoch == note.epoch) else { return Ok(None) };
         let mut head = claim.head.lock().await;
         let Some(noted) = note.apply(&head.entry.progress()) else { return Ok(None) };
@@ -121,7 +121,7 @@ impl ProgressStore for StreamLogs {
         Box::pin(async move { self.0.claim(&self.1, &key.shard, epoch).await.map_err(judged) })
     }
 
-    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
+    fn read<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
         Box::pin(async move {
             match self.0.of(&key.shard).last().await.map_err(judged)?.map(|last| last.entry) {
                 None => Ok(SinkClaim::new(0, None)),
@@ -131,15 +131,19 @@ impl ProgressStore for StreamLogs {
         })
     }
 
-    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+    fn update_position<'a>(
+        &'a self,
+        key: &'a SinkKey,
+        note: &'a PositionUpdate,
+    ) -> SinkFuture<'a, Option<SinkProgress>> {
         Box::pin(async move { self.0.note(&key.shard, note).await.map_err(judged) })
     }
 
-    fn elsewhere<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+    fn other_rows<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         Box::pin(async move {
-            Ok(Elsewhere {
-                began: self.0.of(&key.shard).began_of_others().await.map_err(judged)?,
-                ..Elsewhere::default()
+            Ok(OtherSinkRows {
+                started_at: self.0.of(&key.shard).began_of_others().await.map_err(judged)?,
+                ..OtherSinkRows::default()
             })
         })
     }

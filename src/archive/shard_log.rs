@@ -26,7 +26,7 @@ use super::{
     open_files::File,
 };
 use crate::{
-    position::sink::progress::Progress,
+    position::sink::progress::SinkProgress,
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
 };
@@ -78,7 +78,7 @@ impl<'a> ShardLog<'a> {
         let mut last = self.last().await?;
         loop {
             let (number, kept, progress) = match last {
-                None => (0, self.names_of_others().await?, Progress::default()),
+                None => (0, self.names_of_others().await?, SinkProgress::default()),
                 Some(last) if last.entry.stream != stream => return Err(ArchiveError::OtherStream(last.entry.stream)),
                 Some(last) if last.entry.epoch > epoch => return Ok(last),
                 Some(last) => {
@@ -107,7 +107,7 @@ impl<'a> ShardLog<'a> {
         if last.entry.epoch != to.epoch() {
             return Err(ArchiveError::Fenced);
         }
-        let progress = Progress { position: Some(to), ..last.entry.progress() };
+        let progress = SinkProgress { position: Some(to), ..last.entry.progress() };
         let mut entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.names());
         let (number, mut staged, mut uploads) = (last.number.saturating_add(1), Staged::new(), Vec::new());
         for (index, File { folder, extension, content }) in files.into_iter().enumerate() {
@@ -127,7 +127,7 @@ impl<'a> ShardLog<'a> {
     }
 
     /// Appends an entry without files, if `last` is still the last one.
-    pub(super) async fn note(&self, last: &Head, progress: Progress) -> Result<Option<Head>, ArchiveError> {
+    pub(super) async fn note(&self, last: &Head, progress: SinkProgress) -> Result<Option<Head>, ArchiveError> {
         let entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.names());
         let note = Head { number: last.number.saturating_add(1), entry };
         Ok(self.append(&note).await?.is_none().then_some(note))
@@ -163,7 +163,7 @@ impl<'a> ShardLog<'a> {
     pub(super) async fn began_of_others(&self) -> Result<Option<i64>, ArchiveError> {
         for shard in self.shards().await?.iter().take(OLDEST_SHARDS) {
             let last = Self::new(self.store, self.prefix, self.known, shard).last().await?;
-            if let Some(began) = last.and_then(|last| last.entry.progress().began) {
+            if let Some(began) = last.and_then(|last| last.entry.progress().started_at) {
                 return Ok(Some(began).filter(|began| *began > 0));
             }
         }

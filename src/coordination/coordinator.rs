@@ -37,7 +37,7 @@ use crate::{
     },
     error::{KinesisError, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Lease, Leases},
-    position::Plan,
+    position::StartSettings,
     reading::read_ahead::Pages,
     state::{
         context::{EndsTheSubscription, Identity, SubscriptionContext},
@@ -93,7 +93,7 @@ impl Drop for Coordinator {
 pub(crate) fn start(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
-    (beginning, plan): (Beginning, Plan),
+    (beginning, plan): (Beginning, StartSettings),
     (opened, seeks): (mpsc::UnboundedSender<Pages>, mpsc::UnboundedReceiver<Seek>),
     ready: Ready,
 ) -> JoinHandle<()> {

@@ -15,7 +15,7 @@ use crate::{
     kinesis::ListedShard,
     position::{
         Checkpoint,
-        start::{Ancestry, Start},
+        start::{Ancestry, ResolvedStart},
         stream_shard::{StreamShard, parents_first},
     },
     types::id::ShardId,
@@ -76,8 +76,9 @@ pub(crate) struct InitialShards {
 }
 
 impl InitialShards {
-    pub(crate) fn new<'a>(start: &Start, listed: impl IntoIterator<Item = &'a ListedShard>) -> Self {
-        let shards = listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.passes_over(&shard.id)));
+    pub(crate) fn new<'a>(start: &ResolvedStart, listed: impl IntoIterator<Item = &'a ListedShard>) -> Self {
+        let shards =
+            listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.skips_if_closed(&shard.id)));
         Self { shards: shards.collect(), new_lines: BTreeSet::new(), lost_lines: false }
     }
 
@@ -99,8 +100,8 @@ impl InitialShards {
     fn ancestry(&self, shard: &ShardId, is_below_read: bool) -> Ancestry {
         match (is_below_read || !self.shards.contains_key(shard), self.new_lines.contains(shard)) {
             (false, _) => Ancestry::Root,
-            (true, true) => Ancestry::NewLine,
-            (true, false) => Ancestry::KnownLine,
+            (true, true) => Ancestry::NewLineage,
+            (true, false) => Ancestry::KnownLineage,
         }
     }
 
@@ -236,14 +237,14 @@ mod tests {
         text.split_whitespace().map(row).collect()
     }
 
-    fn plan(name: &str) -> Start {
+    fn plan(name: &str) -> ResolvedStart {
         let position = match name {
             "latest" => Position::Latest,
             "horizon" => Position::Horizon,
             "record of m" => Position::Sequence("m".into(), ExtendedSequenceNumber::new("1", 0)),
             _ => panic!("{name}"),
         };
-        Start::new(position, false, 9)
+        ResolvedStart::new(position, false, 9)
     }
 
     fn text(verdicts: &BTreeMap<ShardId, ShardVerdict>) -> String {

@@ -53,7 +53,7 @@ use crate::{
     coordination::lineage::ShardVerdict,
     error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Leases, is_same_stream},
-    position::start::Start,
+    position::start::ResolvedStart,
     state::{context::Identity, service::siblings::Shares, shard::ShardView},
     types::id::ShardId,
 };
@@ -106,8 +106,8 @@ enum Stage {
 pub(crate) struct Starts {
     /// When the stream was created, in Unix milliseconds.
     pub(crate) created: Option<i64>,
-    pub(crate) initial: Start,
-    pub(crate) forced: Option<Start>,
+    pub(crate) initial: ResolvedStart,
+    pub(crate) forced: Option<ResolvedStart>,
 }
 
 /// See the module.
@@ -256,7 +256,7 @@ impl Planner {
         let is_recreated = !is_same_stream(created, self.known.stream.created);
         let local = if is_recreated { &blank } else { local };
         if is_recreated {
-            self.known.stream = StreamState::new(created, Start::RECREATED);
+            self.known.stream = StreamState::new(created, ResolvedStart::RECREATED);
             self.resets.start_over(&self.known.identity.stream);
             self.actions.push_back(Action::StartOver);
         }
@@ -288,7 +288,7 @@ impl Planner {
         !self.known.settings.is_scripted && self.listings.is_eager(now) && self.known.stream.misses_children(local)
     }
 
-    fn seek(&mut self, to: Start, local: &Local, now: Instant) {
+    fn seek(&mut self, to: ResolvedStart, local: &Local, now: Instant) {
         if let Some(shard) = to.named_shard().filter(|shard| !local.of(shard).can_move()) {
             let refused =
                 KinesisError::NotHeld { stream: Arc::clone(&self.known.identity.stream), shard: shard.clone() };
@@ -579,7 +579,7 @@ impl Planner {
     fn start(&mut self) {
         self.stage = Stage::Running;
         if !self.known.stream.is_listed() {
-            self.known.stream.start = self.known.stream.start.clone().listed_late();
+            self.known.stream.start = self.known.stream.start.clone().for_late_listing();
         }
         self.resets.listed_late();
     }

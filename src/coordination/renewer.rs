@@ -51,7 +51,7 @@ use crate::{
         work::SubscriptionWork,
     },
     lease::{Lease, Renewal, Write},
-    position::sink::progress::Note,
+    position::sink::progress::PositionUpdate,
     state::{
         context::SubscriptionContext,
         shard::{Exit, GRAIN, InFlightOp, NextOp, Shard, Shards, StoreOp},
@@ -370,7 +370,7 @@ impl Drop for EndOnDrop {
     }
 }
 
-async fn send_note(shard: Arc<Shard>, generation: u64, note: Note) -> Arc<Shard> {
+async fn send_note(shard: Arc<Shard>, generation: u64, note: PositionUpdate) -> Arc<Shard> {
     if let Some(calls) = SinkCalls::of(&shard) {
         shard.noted(generation, &note, calls.note(&note).await);
     }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     database::blame::{Failed, Fault},
-    position::{resume::SinkKey, sink::progress::Note},
+    position::{resume::SinkKey, sink::progress::PositionUpdate},
     types::sink_position::SinkPosition,
 };
 
@@ -110,8 +110,14 @@ impl<D: SinkDatabase> Suite<D> {
         let key = &SinkKey { arn: Some("a".repeat(3_500).into()), ..self.key("stale") };
         let note = |delivery| {
             let record = crate::ExtendedSequenceNumber::new("9".repeat(129), 0);
-            let front = Some(SinkPosition::for_delivery(key.shard.clone(), 2, delivery, record));
-            Note { epoch: 2, front, began: Some(0), is_end: true, ..Note::default() }
+            let settled_position = Some(SinkPosition::for_delivery(key.shard.clone(), 2, delivery, record));
+            PositionUpdate {
+                epoch: 2,
+                settled_position,
+                started_at: Some(0),
+                is_end: true,
+                ..PositionUpdate::default()
+            }
         };
         works("a claim", self.first.claim_row(key, 2).await);
         let held = works("a claim", self.second.claim_row(key, 1).await);

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::{
     position::{
         resume::{SinkClaim, SinkKey},
-        sink::progress::{Note, Progress},
+        sink::progress::{PositionUpdate, SinkProgress},
     },
     types::sink_position::SinkPosition,
 };
@@ -24,7 +24,7 @@ pub(crate) struct RowState {
     /// The sink that has claimed the row.
     pub(crate) writer: Option<String>,
     pub(crate) arn: Option<String>,
-    pub(crate) progress: Progress,
+    pub(crate) progress: SinkProgress,
     /// The [mark](super::mark) of a transaction. Release 0.1.4 ignores and drops it.
     pub(crate) open: Option<String>,
 }
@@ -58,14 +58,14 @@ impl RowState {
             epoch: fields["epoch"].as_u64().ok_or(malformed)?,
             writer: field("writer")?.map(Into::into),
             arn: arn.map(Into::into),
-            progress: Progress::parse(position, field("marks")?.unwrap_or_default()),
+            progress: SinkProgress::parse(position, field("marks")?.unwrap_or_default()),
             open: fields["open"].as_str().map(Into::into),
         })
     }
 
     pub(crate) fn text(&self) -> String {
         let Self { epoch, writer, arn, progress, open } = self;
-        let (position, marks) = (progress.position.as_ref().map(ToString::to_string), progress.marks());
+        let (position, marks) = (progress.position.as_ref().map(ToString::to_string), progress.encode_marks());
         let mut fields = json!({
             "format": FORMAT, "epoch": epoch, "writer": writer, "arn": arn, "position": position, "marks": marks
         });
@@ -86,7 +86,7 @@ impl RowState {
     }
 
     /// The state after a note. None if the row is not as this sink left it.
-    pub(super) fn noted(&self, note: &Note, writer: &str) -> Option<Self> {
+    pub(super) fn noted(&self, note: &PositionUpdate, writer: &str) -> Option<Self> {
         let progress = note.apply(&self.progress).filter(|_| self.is_claimed(note.epoch, writer))?;
         Some(Self { progress, ..self.clone() })
     }
@@ -126,7 +126,7 @@ mod tests {
     fn version_1_is_read_whole_and_written_unchanged() {
         let state = RowState::parse(VERSION_1, &key()).unwrap();
         assert!(state.is_claimed(3, "me") && state.progress.has_end());
-        assert_eq!((state.progress.began, &state.progress.position), (Some(5), &"a.3.40.9.0".parse().ok()));
+        assert_eq!((state.progress.started_at, &state.progress.position), (Some(5), &"a.3.40.9.0".parse().ok()));
         let fields = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(fields(&state.text()), fields(VERSION_1));
         assert_eq!(RowState::parse("", &key()), Ok(RowState::default()));
@@ -168,7 +168,7 @@ mod tests {
             [(2, "you", false, true), (3, "me", true, true), (3, "you", true, false), (4, "me", true, false)]
         {
             let after = state.claimed(&key(), epoch, writer).unwrap_or_else(|| state.clone());
-            let noted = after.noted(&Note { epoch: 3, ..Note::default() }, "me");
+            let noted = after.noted(&PositionUpdate { epoch: 3, ..PositionUpdate::default() }, "me");
             assert_eq!((after.is_claimed(epoch, writer), noted.is_some()), (holds, first_holds), "{row:?}");
             assert_eq!(after.progress, state.progress);
         }

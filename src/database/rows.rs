@@ -19,8 +19,8 @@ use crate::{
     database::blame::{Failed, Fault},
     error::service::{StoreError, StoreErrorKind},
     position::{
-        resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
-        sink::progress::{Note, Progress},
+        resume::{OtherSinkRows, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
+        sink::progress::{PositionUpdate, SinkProgress},
     },
     util::pool_wait::timeout_with_pool_wait,
 };
@@ -32,7 +32,7 @@ pub(super) const STATE_TIMEOUT: Duration = Duration::from_secs(6);
 const TRIES: u32 = 10;
 
 /// A query over all rows of a table, which makes the row `*` needless.
-pub(crate) type Survey<D> = for<'a> fn(&'a D, &'a SinkKey) -> SinkFuture<'a, Elsewhere>;
+pub(crate) type Survey<D> = for<'a> fn(&'a D, &'a SinkKey) -> SinkFuture<'a, OtherSinkRows>;
 
 /// What a sink and its clones know about [marks](super::mark).
 #[derive(Debug, Default)]
@@ -186,11 +186,11 @@ impl<D: SinkDatabase> Rows<D> {
     }
 
     /// Returns what the row then holds, or none if it is not as this sink left it.
-    pub(super) async fn note_row(&self, key: &SinkKey, note: &Note) -> Result<Option<Progress>, Failed> {
-        if let Some(began) = note.began.filter(|began| *began > 0 && self.survey.is_none()) {
-            let first = Progress { began: Some(began), ..Progress::default() };
+    pub(super) async fn note_row(&self, key: &SinkKey, note: &PositionUpdate) -> Result<Option<SinkProgress>, Failed> {
+        if let Some(began) = note.started_at.filter(|began| *began > 0 && self.survey.is_none()) {
+            let first = SinkProgress { started_at: Some(began), ..SinkProgress::default() };
             let begin = |state: &RowState| {
-                state.progress.began.is_none().then(|| RowState { progress: first.clone(), ..state.clone() })
+                state.progress.started_at.is_none().then(|| RowState { progress: first.clone(), ..state.clone() })
             };
             self.upsert(&of_stream(key), begin).await?;
         }
@@ -204,25 +204,32 @@ impl<D: SinkDatabase> ProgressStore for Rows<D> {
         self.claim_row(key, epoch).map_ok(Into::into).map_err(for_resume).boxed()
     }
 
-    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
+    fn read<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
         self.read(key).map_ok(|state| state.unwrap_or_default().into()).map_err(for_resume).boxed()
     }
 
-    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+    fn update_position<'a>(
+        &'a self,
+        key: &'a SinkKey,
+        note: &'a PositionUpdate,
+    ) -> SinkFuture<'a, Option<SinkProgress>> {
         self.note_row(key, note).map_err(for_resume).boxed()
     }
 
-    fn elsewhere<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+    fn other_rows<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         if let Some(survey) = self.survey {
             return survey(&self.database, key);
         }
         Box::pin(async {
             let state = self.read(&of_stream(key)).await.map_err(for_resume)?;
-            Ok(Elsewhere { began: state.and_then(|state| state.progress.began), ..Elsewhere::default() })
+            Ok(OtherSinkRows {
+                started_at: state.and_then(|state| state.progress.started_at),
+                ..OtherSinkRows::default()
+            })
         })
     }
 
-    fn look_respelled<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
+    fn read_stream_alias<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
         Box::pin(async {
             match self.read(key).await {
                 Ok(state) => Ok(state.filter(|state| state.arn.is_some()).map(Into::into)),

@@ -1,12 +1,12 @@
 //! The positions that a sink may store together with some deliveries (Z4). This gathers the facts, and
-//! [`cover`](crate::position::sink::cover) decides.
+//! [`cover`](crate::position::sink::coverage) decides.
 
 use std::collections::BTreeMap;
 
 use crate::{
     config::position_sink::PositionSink,
     delivery::record::Delivery,
-    position::sink::cover::{BatchFacts, Covers, Reached, Shape, Unsettled, is_awaited},
+    position::sink::coverage::{BatchFacts, BatchShape, PositionCoverage, ScanEnd, UnsettledLocation, blocks_in_order},
     state::{
         progress::{
             stage::Stage,
@@ -34,7 +34,7 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     let batch = BatchFacts {
         is_in_order: last.stage() == Stage::SINK,
         shape: deliveries.iter().map(|delivery| shape(delivery)).max()?,
-        is_users: shard.context.settings.position_sink == PositionSink::User,
+        is_stored_by_user: shard.context.settings.position_sink == PositionSink::User,
     };
     if batch.is_exact() {
         return Some((last, Some(last.own_position())));
@@ -47,18 +47,18 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     };
     let held = whole_records(&deliveries, |_| false);
     let mut seen = walk(&held, ticket(last), is_ahead);
-    let (reached, walked) = match shard.reach(ticket(last).generation(), |obstacle| batch.passes(seen(obstacle))) {
-        Ok(reach) if reach.obstacle_to(ticket(last)).is_none() => (Reached::Last, reach.last),
-        Ok(reach) => (Reached::Before, reach.last),
-        Err(GenerationOver) => (Reached::Revoked, None),
+    let (reached, walked) = match shard.reach(ticket(last).generation(), |obstacle| batch.can_pass(seen(obstacle))) {
+        Ok(reach) if reach.obstacle_to(ticket(last)).is_none() => (ScanEnd::LastRecord, reach.last),
+        Ok(reach) => (ScanEnd::BeforeLast, reach.last),
+        Err(GenerationOver) => (ScanEnd::Revoked, None),
     };
-    if reached == Reached::Last && given.is_some() {
+    if reached == ScanEnd::LastRecord && given.is_some() {
         shard.exact_position_taken(ticket(last));
     }
-    let position = match batch.covers(reached) {
-        Covers::Last => Some(last.own_position()),
-        Covers::Walked => walked.map(|place| shard.offer_position(last.epoch(), place)),
-        Covers::Nothing => None,
+    let position = match batch.coverage(reached) {
+        PositionCoverage::LastRecord => Some(last.own_position()),
+        PositionCoverage::LastScanned => walked.map(|place| shard.offer_position(last.epoch(), place)),
+        PositionCoverage::Nothing => None,
     };
     Some((last, position))
 }
@@ -73,15 +73,15 @@ pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<Obstacle> {
     }
     let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
     let mut seen = walk(&held, ticket(last), |_| false);
-    let passes = |obstacle: &Obstacle| obstacle.ticket <= ticket(last) && !is_awaited(seen(obstacle));
+    let passes = |obstacle: &Obstacle| obstacle.ticket <= ticket(last) && !blocks_in_order(seen(obstacle));
     shard.reach(ticket(last).generation(), passes).ok()?.obstacle_to(ticket(last))
 }
 
-fn shape<T>(delivery: &Delivery<T>) -> Shape {
+fn shape<T>(delivery: &Delivery<T>) -> BatchShape {
     match (delivery.is_regrouped(), delivery.is_part()) {
-        (true, _) => Shape::Regrouped,
-        (false, true) => Shape::Parts,
-        (false, false) => Shape::Records,
+        (true, _) => BatchShape::Regrouped,
+        (false, true) => BatchShape::Parts,
+        (false, false) => BatchShape::Records,
     }
 }
 
@@ -97,19 +97,23 @@ fn whole_records<T>(deliveries: &[&Delivery<T>], stands_for_all: impl Fn(&Delive
 }
 
 /// How a batch sees each obstacle, if it holds these sorted records whole. Obstacles are asked for in their order.
-fn walk(mut held: &[Ticket], last: Ticket, is_ahead: impl Fn(&Obstacle) -> bool) -> impl FnMut(&Obstacle) -> Unsettled {
+fn walk(
+    mut held: &[Ticket],
+    last: Ticket,
+    is_ahead: impl Fn(&Obstacle) -> bool,
+) -> impl FnMut(&Obstacle) -> UnsettledLocation {
     move |obstacle| {
         while held.first().is_some_and(|ticket| *ticket < obstacle.ticket) {
             held = &held[1..];
         }
         if last < obstacle.ticket {
-            Unsettled::Behind
+            UnsettledLocation::AfterBatch
         } else if obstacle.pins == 0 && held.first() == Some(&obstacle.ticket) {
-            Unsettled::InHand
+            UnsettledLocation::InBatch
         } else if is_ahead(obstacle) {
-            Unsettled::Ahead
+            UnsettledLocation::InEarlierBatch
         } else {
-            Unsettled::Missing
+            UnsettledLocation::Missing
         }
     }
 }

@@ -13,7 +13,7 @@
 //! text with a part that it does not know. So the last three, which 0.1.3 lacks, never stand beside a move of an open
 //! shard.
 //!
-//! The text may begin with a second front, `front/1 0.0 CHECKPOINT`: see [`Marks::empty_front`]. For 0.1.4 and 0.1.5,
+//! The text may begin with a second front, `front/1 0.0 CHECKPOINT`: see [`Marks::empty_sink_checkpoint`]. For 0.1.4 and 0.1.5,
 //! the `front/1` or `sink/1` that follows replaces it.
 //!
 //! A quiet mark with the epoch 0 may precede all: see [`Marks::stopped_at`]. No lease has that epoch, so releases up to
@@ -27,7 +27,7 @@ use crate::{
     lease::Lease,
     position::{
         Checkpoint,
-        marks::{Marks, Move},
+        marks::{Marks, RepositionMark},
     },
     types::sink_position::PositionOrder,
 };
@@ -68,18 +68,21 @@ pub struct QuietMark(Box<str>);
 impl QuietMark {
     /// The marks of a row with this epoch and this checkpoint.
     pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
-        let (quiet, front) = (marks.quiet_until.zip(checkpoint), marks.front.zip(checkpoint));
-        let has_room = marks.moved.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
+        let (quiet, front) = (marks.quiet_until.zip(checkpoint), marks.settled_stamp.zip(checkpoint));
+        let has_room = marks.reposition.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
         let has_written = front.is_some_and(|(needs, _)| needs > PositionOrder::NONE);
-        let empty_front = marks.empty_front.as_ref().filter(|_| has_written && marks.moved.is_none());
+        let empty_front = marks.empty_sink_checkpoint.as_ref().filter(|_| has_written && marks.reposition.is_none());
         let mut parts = [
             marks.stopped_at.zip(checkpoint).map(|(time, checkpoint)| format!("{QUIET} 0 {time} {checkpoint}")),
             empty_front.map(|at| format!("{FRONT} {} {at}", PositionOrder::NONE)),
             quiet.map(|(until, checkpoint)| format!("{QUIET} {epoch} {until} {checkpoint}")),
-            quiet.and(marks.front).map(|needs| format!("{SINK} {needs}")),
-            marks.moved.as_ref().map(|Move { from, place }| format!("{MOVE} {from} {place}")),
+            quiet.and(marks.settled_stamp).map(|needs| format!("{SINK} {needs}")),
+            marks
+                .reposition
+                .as_ref()
+                .map(|RepositionMark { effective_from, target }| format!("{MOVE} {effective_from} {target}")),
             front.filter(|_| has_room && quiet.is_none()).map(|(needs, at)| format!("{FRONT} {needs} {at}")),
-            marks.began.filter(|_| has_room).map(|millis| format!("{BEGAN} {millis}")),
+            marks.started_at.filter(|_| has_room).map(|millis| format!("{BEGAN} {millis}")),
             checkpoint.filter(|_| has_room && marks.is_tentative).map(|at| format!("{TENTATIVE} {at}")),
         ];
         if parts.iter().flatten().map(|part| part.len() + SEPARATOR.len()).sum::<usize>() >= TEXT_LIMIT {
@@ -132,26 +135,29 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
                 let counts = epoch.parse() == Ok(row.epoch) && Some(Checkpoint::parse(checkpoint)?) == row.checkpoint;
                 marks.quiet_until = counts.then_some(millis.parse().ok()?);
             }
-            (SINK, order) => marks.front = marks.quiet_until.and(Some(PositionOrder::parse(order)?)),
+            (SINK, order) => marks.settled_stamp = marks.quiet_until.and(Some(PositionOrder::parse(order)?)),
             (MOVE, rest) => {
                 let (from, place) = rest.split_once(' ')?;
-                marks.moved = Some(Move { from: PositionOrder::parse(from)?, place: Checkpoint::parse(place)? });
+                marks.reposition = Some(RepositionMark {
+                    effective_from: PositionOrder::parse(from)?,
+                    target: Checkpoint::parse(place)?,
+                });
             }
             (FRONT, rest) => {
                 let (needs, checkpoint) = rest.split_once(' ')?;
                 let needs = PositionOrder::parse(needs)?;
-                marks.front = is_rows(checkpoint).then_some(needs);
+                marks.settled_stamp = is_rows(checkpoint).then_some(needs);
                 if needs == PositionOrder::NONE {
-                    marks.empty_front = Checkpoint::parse(checkpoint);
+                    marks.empty_sink_checkpoint = Checkpoint::parse(checkpoint);
                 }
             }
-            (BEGAN, millis) => marks.began = Some(millis.parse().ok()?),
+            (BEGAN, millis) => marks.started_at = Some(millis.parse().ok()?),
             (TENTATIVE, checkpoint) => marks.is_tentative = is_rows(checkpoint),
             _ => return None,
         }
     }
     // Without a later front that counts, another program may have moved the checkpoint since.
-    marks.empty_front.take_if(|_| marks.front <= Some(PositionOrder::NONE));
+    marks.empty_sink_checkpoint.take_if(|_| marks.settled_stamp <= Some(PositionOrder::NONE));
     Some(marks)
 }
 
@@ -195,13 +201,21 @@ mod tests {
             (Some(7), "front/1 0.0 after 8; quiet/1 3 7 after 49; sink/1 3.41"),
         ];
         for (quiet_until, text) in table {
-            let front = Some(PositionOrder { epoch: 3, delivery: 41 });
-            let marks = Marks { quiet_until, front, empty_front: Checkpoint::parse("after 8"), ..Marks::default() };
+            let settled_stamp = Some(PositionOrder { epoch: 3, delivery: 41 });
+            let marks = Marks {
+                quiet_until,
+                settled_stamp,
+                empty_sink_checkpoint: Checkpoint::parse("after 8"),
+                ..Marks::default()
+            };
             assert_eq!(QuietMark::new(3, checkpoint.as_ref(), &marks).as_str(), text);
             assert_eq!(read(text), marks);
         }
         assert_eq!(read("front/1 0.0 after 8"), Marks::default());
-        assert_eq!(read("front/1 0.0 after 49"), Marks { front: Some(PositionOrder::NONE), ..Marks::default() });
+        assert_eq!(
+            read("front/1 0.0 after 49"),
+            Marks { settled_stamp: Some(PositionOrder::NONE), ..Marks::default() }
+        );
     }
 
     // R14, Z1. Rows hold these texts, too.
@@ -209,29 +223,31 @@ mod tests {
     fn the_marks_for_a_sink_are_their_text() {
         let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 2));
         let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(Some(checkpoint.clone()));
-        let (quiet, front) = (Some(7), Some(PositionOrder { epoch: 3, delivery: 41 }));
-        let moved = |place| Some(Move { from: PositionOrder { epoch: 2, delivery: 5 }, place });
+        let (quiet, settled_stamp) = (Some(7), Some(PositionOrder { epoch: 3, delivery: 41 }));
+        let reposition =
+            |target| Some(RepositionMark { effective_from: PositionOrder { epoch: 2, delivery: 5 }, target });
         let table = [
             ("none", None, None),
-            ("move/1 2.5 since 0 ms", None, moved(Checkpoint::Since(0))),
-            ("move/1 2.5 after 49:2", None, moved(checkpoint.clone())),
+            ("move/1 2.5 since 0 ms", None, reposition(Checkpoint::Since(0))),
+            ("move/1 2.5 after 49:2", None, reposition(checkpoint.clone())),
             ("quiet/1 3 7 after 49:2; sink/1 3.41", quiet, None),
-            ("quiet/1 3 7 after 49:2; sink/1 3.41; move/1 2.5 at 8", quiet, moved(Checkpoint::At("8".into()))),
+            ("quiet/1 3 7 after 49:2; sink/1 3.41; move/1 2.5 at 8", quiet, reposition(Checkpoint::At("8".into()))),
         ];
         let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
-        for (text, quiet, moved) in table {
-            let marks = Marks { quiet_until: quiet, front: quiet.and(front), moved, ..Marks::default() };
+        for (text, quiet, reposition) in table {
+            let marks =
+                Marks { quiet_until: quiet, settled_stamp: quiet.and(settled_stamp), reposition, ..Marks::default() };
             assert_eq!(QuietMark::new(3, Some(&checkpoint), &marks).as_str(), text);
             assert_eq!(read(text), marks);
         }
-        let begun = Marks { front, began: Some(5), ..Marks::default() };
+        let begun = Marks { settled_stamp, started_at: Some(5), ..Marks::default() };
         assert_eq!(QuietMark::new(3, Some(&checkpoint), &begun).as_str(), "front/1 3.41 after 49:2; began/1 5");
         assert_eq!(read("front/1 3.41 after 49:2; began/1 5"), begun);
-        assert_eq!(read("front/1 3.41 after 49; began/1 5"), Marks { front: None, ..begun.clone() });
+        assert_eq!(read("front/1 3.41 after 49; began/1 5"), Marks { settled_stamp: None, ..begun.clone() });
         let tentative = Marks { is_tentative: true, ..Marks::default() };
         assert_eq!(QuietMark::new(3, Some(&checkpoint), &tentative).as_str(), "tentative/1 after 49:2");
         assert_eq!([read("tentative/1 after 49:2"), read("tentative/1 since 5 ms")], [tentative, Marks::default()]);
-        let moving = Marks { moved: moved(Checkpoint::Since(0)), ..begun };
+        let moving = Marks { reposition: reposition(Checkpoint::Since(0)), ..begun };
         assert_eq!(QuietMark::new(3, Some(&checkpoint), &moving).as_str(), "move/1 2.5 since 0 ms");
         let ended = QuietMark::new(3, Some(&Checkpoint::ShardEnd), &moving);
         assert_eq!(ended.as_str(), "move/1 2.5 since 0 ms; front/1 3.41 SHARD_END; began/1 5");
@@ -248,14 +264,14 @@ mod tests {
         let checkpoint = Checkpoint::parse("after 49");
         let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(checkpoint.clone());
         let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
-        let front = Some(PositionOrder { epoch: 3, delivery: 41 });
+        let settled_stamp = Some(PositionOrder { epoch: 3, delivery: 41 });
         let table = [
             (None, None, "quiet/1 0 9 after 49"),
-            (None, front, "quiet/1 0 9 after 49; front/1 3.41 after 49"),
-            (Some(7), front, "quiet/1 0 9 after 49; quiet/1 3 7 after 49; sink/1 3.41"),
+            (None, settled_stamp, "quiet/1 0 9 after 49; front/1 3.41 after 49"),
+            (Some(7), settled_stamp, "quiet/1 0 9 after 49; quiet/1 3 7 after 49; sink/1 3.41"),
         ];
-        for (quiet_until, front, text) in table {
-            let marks = Marks { stopped_at: Some(9), quiet_until, front, ..Marks::default() };
+        for (quiet_until, settled_stamp, text) in table {
+            let marks = Marks { stopped_at: Some(9), quiet_until, settled_stamp, ..Marks::default() };
             assert_eq!(QuietMark::new(3, checkpoint.as_ref(), &marks).as_str(), text);
             assert_eq!(read(text), marks);
         }
@@ -263,7 +279,7 @@ mod tests {
 
         let long = Checkpoint::parse(&format!("after {}", "4".repeat(56)));
         let time = Some(1_767_225_600_000);
-        let full = Marks { front, empty_front: long.clone(), began: time, ..Marks::default() };
+        let full = Marks { settled_stamp, empty_sink_checkpoint: long.clone(), started_at: time, ..Marks::default() };
         let stopped = Marks { stopped_at: time, ..full.clone() };
         assert_eq!(QuietMark::new(3, long.as_ref(), &stopped), QuietMark::new(3, long.as_ref(), &full));
     }

@@ -4,7 +4,7 @@ use super::{Held, Lease, QuietMark};
 use crate::{
     position::{
         Checkpoint,
-        marks::{Marks, Move},
+        marks::{Marks, RepositionMark},
     },
     types::sink_position::PositionOrder,
 };
@@ -42,8 +42,8 @@ impl Renewal {
     #[must_use]
     pub fn moving_to(held: &Held, checkpoint: Checkpoint) -> Self {
         let from = PositionOrder::first_in_epoch(held.epoch.saturating_add(1));
-        let moved = (!checkpoint.is_end()).then(|| Move { from, place: checkpoint.clone() });
-        let mark = QuietMark::new(held.epoch, None, &Marks { moved, ..Marks::default() });
+        let moved = (!checkpoint.is_end()).then(|| RepositionMark { effective_from: from, target: checkpoint.clone() });
+        let mark = QuietMark::new(held.epoch, None, &Marks { reposition: moved, ..Marks::default() });
         Self { checkpoint: Some(checkpoint), quiet: Some(mark), weight: None }
     }
 

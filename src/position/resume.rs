@@ -5,7 +5,7 @@ use std::{error::Error, fmt, sync::Arc};
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 
 use crate::{
-    position::sink::progress::{Note, Progress},
+    position::sink::progress::{PositionUpdate, SinkProgress},
     types::{id::ShardId, sink_position::SinkPosition},
 };
 
@@ -18,7 +18,7 @@ use crate::{
 #[must_use = "the library needs the answer to open the shard"]
 pub struct SinkClaim {
     pub(crate) epoch: Option<u64>,
-    pub(crate) progress: Progress,
+    pub(crate) progress: SinkProgress,
 }
 
 impl SinkClaim {
@@ -35,7 +35,7 @@ impl SinkClaim {
     ///
     /// Nothing is delivered under an epoch before its claim. So a position with the same epoch is from a lease row that
     /// was lost, and new records would compare as older than it.
-    pub(crate) fn overtakes(&self, epoch: u64) -> Option<u64> {
+    pub(crate) fn conflicting_epoch(&self, epoch: u64) -> Option<u64> {
         let used = self.progress.position.as_ref().map(SinkPosition::epoch).filter(|used| *used >= epoch);
         let used = used.map(|used| used.max(epoch.saturating_add(1)));
         self.epoch.filter(|held| *held > epoch).max(used)
@@ -49,7 +49,7 @@ impl SinkClaim {
 
 impl From<Option<SinkPosition>> for SinkClaim {
     fn from(position: Option<SinkPosition>) -> Self {
-        Self { epoch: None, progress: Progress { position, ..Progress::default() } }
+        Self { epoch: None, progress: SinkProgress { position, ..SinkProgress::default() } }
     }
 }
 
@@ -98,13 +98,13 @@ pub(crate) type SinkFuture<'a, T> = BoxFuture<'a, Result<T, SinkError>>;
 
 /// What a sink holds besides the shard that it was asked about.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Elsewhere {
+pub(crate) struct OtherSinkRows {
     /// When the consumer began with another shard of the stream, in Unix milliseconds.
-    pub(crate) began: Option<i64>,
+    pub(crate) started_at: Option<i64>,
     /// The other consumers and streams with a position in a shard of this id, for the log.
-    pub(crate) holders: Vec<String>,
+    pub(crate) other_consumers: Vec<String>,
     /// The position of one of the `holders` was not written by the library, so it may be meant for this consumer.
-    pub(crate) has_migrated: bool,
+    pub(crate) has_migrated_position: bool,
 }
 
 /// Where a sink keeps its progress. A `resume_from` of the user's only claims, and the other calls make do with that.
@@ -113,24 +113,28 @@ pub(crate) trait ProgressStore: Send + Sync {
     fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim>;
 
     /// Reads without a claim. `epoch` is that of the lease row, or 0: a claim with it fences no current owner.
-    fn look<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
+    fn read<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
         self.claim(key, epoch)
     }
 
     /// Stores a note. Returns what the sink then holds, or none if it is not as this instance left it.
-    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+    fn update_position<'a>(
+        &'a self,
+        key: &'a SinkKey,
+        update: &'a PositionUpdate,
+    ) -> SinkFuture<'a, Option<SinkProgress>> {
         let checked = |SinkClaim { epoch, progress }| {
-            Some(progress).filter(|stored| epoch <= Some(note.epoch) && !note.is_ahead_of(stored))
+            Some(progress).filter(|stored| epoch <= Some(update.epoch) && !update.is_ahead_of(stored))
         };
-        self.claim(key, note.epoch).map_ok(checked).boxed()
+        self.claim(key, update.epoch).map_ok(checked).boxed()
     }
 
-    fn elsewhere<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
-        futures::future::ok(Elsewhere::default()).boxed()
+    fn other_rows<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
+        futures::future::ok(OtherSinkRows::default()).boxed()
     }
 
     /// Reads a row whose key spells the stream in another way. None unless the row is of the key's very ARN (S2).
-    fn look_respelled<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
+    fn read_stream_alias<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
         futures::future::ok(None).boxed()
     }
 }
@@ -196,13 +200,17 @@ mod tests {
     #[tokio::test]
     async fn a_users_sink_confirms_a_note_only_with_its_claim_and_all_that_it_has_held() {
         let key = SinkKey { consumer: "c".into(), stream: "s".into(), arn: None, shard: "a".into() };
-        let note = Note { epoch: 3, known: PositionOrder { epoch: 3, delivery: 40 }, ..Note::default() };
+        let note = PositionUpdate {
+            epoch: 3,
+            confirmed_order: PositionOrder { epoch: 3, delivery: 40 },
+            ..PositionUpdate::default()
+        };
         // The epoch and the position of the sink, and whether the note holds.
         let table = [(3, "a.3.40.9.0", true), (4, "a.3.40.9.0", false), (3, "a.3.39.8.0", false), (4, "", false)];
         for (epoch, position, holds) in table {
             let claim = SinkClaim::new(epoch, position.parse().ok());
             let sink = ResumeFrom::new(move |_, _| futures::future::ok::<_, SinkError>(claim.clone()));
-            assert_eq!(sink.0.note(&key, &note).await.unwrap().is_some(), holds, "{epoch}, {position}");
+            assert_eq!(sink.0.update_position(&key, &note).await.unwrap().is_some(), holds, "{epoch}, {position}");
         }
     }
 }

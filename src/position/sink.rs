@@ -11,8 +11,8 @@
 //! | [`opening`] | what the sink and the lease row store when a shard opens |
 //! | [`cover`] | which records the position of a batch or a fold may cover |
 
-pub(crate) mod cover;
-pub(crate) mod family;
+pub(crate) mod coverage;
+pub(crate) mod lineage_snapshot;
 pub(crate) mod opening;
-pub(crate) mod place;
 pub(crate) mod progress;
+pub(crate) mod start_point;

@@ -1,7 +1,7 @@
 //! Where a shard opens: pure. A sink that stores positions may then [decide otherwise](super::sink).
 //!
 //! **The lease row holds the position.** A shard opens at the checkpoint of its row. A row without one gets the
-//! [first place](Start::first_place) with its take, and a seek or a forced start is a [reset](Start::reset) of rows. So
+//! [first place](ResolvedStart::first_position) with its take, and a seek or a forced start is a [reset](ResolvedStart::reset_positions) of rows. So
 //! no instance has to know anything but the rows, and no way of leaving a shard has to repair them.
 //!
 //! **A time that stands for the tip lies before it.** Opening there may repeat records of that second, and skips none.
@@ -21,13 +21,13 @@ use crate::{
 const CLOCK_SLACK_MILLIS: i64 = 1_000;
 
 /// The time that stands for the tip, if the service has told this time. Both are Unix milliseconds.
-pub(crate) fn tip_at(told: i64) -> i64 {
-    told.saturating_sub(CLOCK_SLACK_MILLIS)
+pub(crate) fn tip_timestamp(service_millis: i64) -> i64 {
+    service_millis.saturating_sub(CLOCK_SLACK_MILLIS)
 }
 
 /// A position of the user, resolved against the service's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Start {
+pub(crate) struct ResolvedStart {
     time: StartTime,
     /// The one shard that begins at a record instead.
     record: Option<(ShardId, Origin)>,
@@ -52,15 +52,15 @@ pub(crate) enum Ancestry {
     /// The consumer has read none of the ancestors.
     Root,
     /// The consumer has read the ancestors, and began with their line in this subscription.
-    NewLine,
+    NewLineage,
     /// The consumer had the line of the ancestors before, or the shard appeared later. All records of the shard are
     /// owed.
-    KnownLine,
+    KnownLineage,
 }
 
 /// Where a shard opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OpeningPlace {
+pub(crate) struct OpeningPosition {
     /// What the row holds, or is to hold.
     pub(crate) checkpoint: Checkpoint,
     /// Where this reader begins. It may be more exact than a checkpoint can be: the very tip, or behind all user
@@ -68,17 +68,17 @@ pub(crate) struct OpeningPlace {
     pub(crate) origin: Origin,
 }
 
-impl From<Checkpoint> for OpeningPlace {
+impl From<Checkpoint> for OpeningPosition {
     fn from(checkpoint: Checkpoint) -> Self {
         Self { origin: checkpoint.origin(), checkpoint }
     }
 }
 
-impl Start {
+impl ResolvedStart {
     /// The start in a stream that was deleted and created again (H7).
     pub(crate) const RECREATED: Self = Self { time: StartTime::Recreated, record: None };
 
-    /// `is_ago`: the position is a time that counts from the present. `tip`: the time that stands for the tip.
+    /// `is_initial_ago`: the position is a time that counts from the present. `tip`: the time that stands for the tip.
     pub(crate) fn new(position: Position, is_ago: bool, tip: i64) -> Self {
         let (time, record) = match position {
             Position::Horizon => (StartTime::Fixed(0), None),
@@ -93,7 +93,7 @@ impl Start {
 
     /// Adapts this start to a listing that comes late: a shard that the listing shows as closed may have records since
     /// the tip.
-    pub(crate) fn listed_late(self) -> Self {
+    pub(crate) fn for_late_listing(self) -> Self {
         match self.time {
             StartTime::Tip(millis) => Self { time: StartTime::Relative(millis), ..self },
             _ => self,
@@ -119,15 +119,15 @@ impl Start {
     }
 
     /// Where a shard without a checkpoint opens (R5).
-    pub(crate) fn first_place(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPlace {
+    pub(crate) fn first_position(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPosition {
         let record = self.record.as_ref().filter(|(named, _)| named == shard);
         match (record, self.time, ancestry) {
-            (Some((_, origin)), ..) => OpeningPlace { checkpoint: origin.as_checkpoint(), origin: origin.clone() },
+            (Some((_, origin)), ..) => OpeningPosition { checkpoint: origin.as_checkpoint(), origin: origin.clone() },
             (None, StartTime::Tip(millis), Ancestry::Root) => {
-                OpeningPlace { checkpoint: Checkpoint::Since(millis), origin: Origin::Latest }
+                OpeningPosition { checkpoint: Checkpoint::Since(millis), origin: Origin::Latest }
             }
             (None, StartTime::Fixed(millis), _)
-            | (None, StartTime::Relative(millis), Ancestry::Root | Ancestry::NewLine) => {
+            | (None, StartTime::Relative(millis), Ancestry::Root | Ancestry::NewLineage) => {
                 Checkpoint::Since(millis).into()
             }
             (None, StartTime::Tip(_) | StartTime::Relative(_) | StartTime::Recreated, _) => Checkpoint::Since(0).into(),
@@ -148,7 +148,7 @@ impl Start {
     }
 
     /// Whether this shard, if it is closed, has no record from here on (H5).
-    pub(crate) fn passes_over(&self, shard: &ShardId) -> bool {
+    pub(crate) fn skips_if_closed(&self, shard: &ShardId) -> bool {
         matches!(self.time, StartTime::Tip(_)) && self.named_shard() != Some(shard)
     }
 
@@ -156,18 +156,18 @@ impl Start {
     ///
     /// A time goes to every shard, also to those that were read to their end. A record goes to its shard, and the
     /// shards that came from it are read from their oldest record.
-    pub(crate) fn reset<'a>(&self, shards: &[StreamShard<'a>]) -> Vec<(StreamShard<'a>, OpeningPlace)> {
-        let mut moved = BTreeSet::new();
+    pub(crate) fn reset_positions<'a>(&self, shards: &[StreamShard<'a>]) -> Vec<(StreamShard<'a>, OpeningPosition)> {
+        let mut repositioned = BTreeSet::new();
         let mut place = |shard: StreamShard<'a>| {
             let place = match self.named_shard() {
-                None if shard.is_closed && self.passes_over(shard.id) => Checkpoint::ShardEnd.into(),
+                None if shard.is_closed && self.skips_if_closed(shard.id) => Checkpoint::ShardEnd.into(),
                 Some(named) if named != shard.id => {
-                    shard.parents.iter().find(|parent| moved.contains(parent))?;
+                    shard.parents.iter().find(|parent| repositioned.contains(parent))?;
                     Checkpoint::Since(0).into()
                 }
-                None | Some(_) => self.first_place(shard.id, Ancestry::Root),
+                None | Some(_) => self.first_position(shard.id, Ancestry::Root),
             };
-            moved.insert(shard.id);
+            repositioned.insert(shard.id);
             Some((shard, place))
         };
         parents_first(shards).into_iter().filter_map(&mut place).collect()
@@ -179,21 +179,21 @@ mod tests {
     use super::*;
     use crate::types::extended_sequence_number::ExtendedSequenceNumber;
 
-    const ANCESTRIES: [Ancestry; 3] = [Ancestry::Root, Ancestry::NewLine, Ancestry::KnownLine];
+    const ANCESTRIES: [Ancestry; 3] = [Ancestry::Root, Ancestry::NewLineage, Ancestry::KnownLineage];
 
     /// The tip is at 9 ms, a time at 5 ms, and the shard is `a`.
-    fn start(name: &str) -> Start {
-        let new = |position, is_ago| Start::new(position, is_ago, 9);
+    fn start(name: &str) -> ResolvedStart {
+        let new = |position, is_ago| ResolvedStart::new(position, is_ago, 9);
         match name {
             "horizon" => new(Position::Horizon, false),
             "time" => new(Position::Timestamp(5), false),
             "ago" => new(Position::Timestamp(5), true),
             "latest" => new(Position::Latest, false),
-            "late" => new(Position::Latest, false).listed_late(),
+            "late" => new(Position::Latest, false).for_late_listing(),
             "record" => new(Position::Sequence("a".into(), ExtendedSequenceNumber::new("7", 0)), false),
             "after" => new(Position::After("a".into(), "7".into()), false),
             "elsewhere" => new(Position::After("z".into(), "7".into()), false),
-            "recreated" => Start::RECREATED,
+            "recreated" => ResolvedStart::RECREATED,
             "restarted" => start("latest").after_first_start(Some(3)),
             "joined" => start("ago").after_first_start(Some(7)),
             "forgotten" => start("latest").after_first_start(None),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     /// The checkpoint, and the origin if that is another place.
-    fn text(place: &OpeningPlace) -> String {
+    fn text(place: &OpeningPosition) -> String {
         let checkpoint = place.checkpoint.to_string().replace("since ", "").replace(" ms", "");
         if place.origin == place.checkpoint.origin() { checkpoint } else { format!("{checkpoint}/{:?}", place.origin) }
     }
@@ -227,11 +227,11 @@ mod tests {
         let a = ShardId::new("a");
         for (name, places, stored, passes_over) in table {
             let start = start(name);
-            assert_eq!(ANCESTRIES.map(|ancestry| text(&start.first_place(&a, ancestry))), places, "{name}");
+            assert_eq!(ANCESTRIES.map(|ancestry| text(&start.first_position(&a, ancestry))), places, "{name}");
             assert_eq!(ANCESTRIES.map(|ancestry| start.must_be_stored(&a, ancestry)), stored, "{name}");
-            assert_eq!(start.passes_over(&a), passes_over, "{name}");
+            assert_eq!(start.skips_if_closed(&a), passes_over, "{name}");
         }
-        let after = start("after").first_place(&a, Ancestry::Root);
+        let after = start("after").first_position(&a, Ancestry::Root);
         assert_eq!((after.checkpoint.to_string(), after.origin), ("after 7".to_owned(), Origin::After("7".into())));
     }
 
@@ -252,7 +252,7 @@ mod tests {
             ("elsewhere", ""),
         ];
         for (name, expected) in table {
-            let places = start(name).reset(&shards);
+            let places = start(name).reset_positions(&shards);
             let places: Vec<_> = places.iter().map(|(shard, place)| format!("{}={}", shard.id, text(place))).collect();
             assert_eq!(places.join(" "), expected, "{name}");
         }

@@ -29,7 +29,7 @@ pub(crate) enum StopPoint {
 impl StopPoint {
     /// How many of these records come before the stop. None if all do. A record is its sequence number and its time of
     /// arrival.
-    pub(crate) fn cut<'a>(
+    pub(crate) fn cut_index<'a>(
         &self,
         shard: &ShardId,
         records: impl IntoIterator<Item = (&'a str, Option<i64>)>,
@@ -45,7 +45,7 @@ impl StopPoint {
     }
 
     /// Whether a shard stops here that is at its tip, when the service shows at least this time.
-    pub(crate) fn is_at_tip(&self, service_millis: Option<i64>) -> bool {
+    pub(crate) fn stops_at_tip(&self, service_millis: Option<i64>) -> bool {
         match self {
             Self::Time(end) => service_millis.is_some_and(|now| now >= end.saturating_add(ARRIVAL_SLACK_MILLIS)),
             Self::Tip | Self::Before(..) | Self::After(..) => true,
@@ -105,7 +105,11 @@ mod tests {
             (StopPoint::Before(here.clone(), "7".into()), None, None),
         ];
         for (stop, cut_here, cut_there) in table {
-            assert_eq!((stop.cut(&here, records), stop.cut(&there, records)), (cut_here, cut_there), "{stop:?}");
+            assert_eq!(
+                (stop.cut_index(&here, records), stop.cut_index(&there, records)),
+                (cut_here, cut_there),
+                "{stop:?}"
+            );
         }
     }
 
@@ -114,8 +118,8 @@ mod tests {
     fn a_shard_at_its_tip_waits_until_the_time_has_passed() {
         let table = [(None, false), (Some(5_000), false), (Some(5_999), false), (Some(6_000), true)];
         for (now, stops) in table {
-            assert_eq!(StopPoint::Time(5_000).is_at_tip(now), stops, "{now:?}");
-            assert!(StopPoint::Tip.is_at_tip(now) && StopPoint::After("a".into(), "1".into()).is_at_tip(now));
+            assert_eq!(StopPoint::Time(5_000).stops_at_tip(now), stops, "{now:?}");
+            assert!(StopPoint::Tip.stops_at_tip(now) && StopPoint::After("a".into(), "1".into()).stops_at_tip(now));
         }
     }
 

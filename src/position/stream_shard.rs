@@ -23,25 +23,25 @@ impl<'a> StreamShard<'a> {
 /// The shards, each once and after those of its parents that are among them. If the parents form a circle, the edge
 /// that closes it is ignored. It is a loop, not a recursion, because a lineage can be as deep as the listing is long.
 pub(crate) fn parents_first<'a>(shards: &[StreamShard<'a>]) -> Vec<StreamShard<'a>> {
-    enum Walk<'a> {
+    enum TraversalStep<'a> {
         Visit(&'a ShardId),
-        Place(StreamShard<'a>),
+        Emit(StreamShard<'a>),
     }
     let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, *shard)).collect();
     let mut order = Vec::with_capacity(by_id.len());
     let mut visited = BTreeSet::new();
-    let mut steps: Vec<_> = by_id.keys().rev().map(|id| Walk::Visit(id)).collect();
+    let mut steps: Vec<_> = by_id.keys().rev().map(|id| TraversalStep::Visit(id)).collect();
     while let Some(step) = steps.pop() {
         match step {
-            Walk::Visit(id) => {
+            TraversalStep::Visit(id) => {
                 if let Some(shard) = by_id.get(id)
                     && visited.insert(id)
                 {
-                    steps.push(Walk::Place(*shard));
-                    steps.extend(shard.parents.iter().map(Walk::Visit));
+                    steps.push(TraversalStep::Emit(*shard));
+                    steps.extend(shard.parents.iter().map(TraversalStep::Visit));
                 }
             }
-            Walk::Place(shard) => order.push(shard),
+            TraversalStep::Emit(shard) => order.push(shard),
         }
     }
     order

@@ -6,35 +6,35 @@ use aws_smithy_types::date_time::{DateTime, Format};
 
 use crate::{
     error::KinesisError,
-    position::{AskedPosition, KinesisPosition, Origin, Position},
+    position::{KinesisPosition, Origin, Position, RequestedPosition},
     util::truncate::truncate,
 };
 
 /// The units of a time that has passed, the longest first, in milliseconds.
 const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)];
 
-const FORMS: &str = "horizon, latest, a time such as 2026-01-01T00:00:00Z or in Unix milliseconds, 90min ago, \
+const EXPECTED_FORMATS: &str = "horizon, latest, a time such as 2026-01-01T00:00:00Z or in Unix milliseconds, 90min ago, \
                      at SHARD:NUMBER or after SHARD:NUMBER";
 
 /// The text that [`FromStr`] reads.
 impl fmt::Display for KinesisPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            AskedPosition::Ago(time) => {
+            RequestedPosition::Ago(time) => {
                 let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
                 let (unit, length) = *UNITS.iter().find(|(_, length)| millis % length == 0).unwrap_or(&("ms", 1));
                 write!(f, "{}{unit} ago", millis / length)
             }
-            AskedPosition::Fixed(Position::Horizon) => f.write_str("horizon"),
-            AskedPosition::Fixed(Position::Latest) => f.write_str("latest"),
-            AskedPosition::Fixed(Position::Timestamp(millis)) => {
+            RequestedPosition::Fixed(Position::Horizon) => f.write_str("horizon"),
+            RequestedPosition::Fixed(Position::Latest) => f.write_str("latest"),
+            RequestedPosition::Fixed(Position::Timestamp(millis)) => {
                 match DateTime::from_millis(*millis).fmt(Format::DateTime) {
                     Ok(time) => f.write_str(&time),
                     Err(_) => write!(f, "{millis}"),
                 }
             }
-            AskedPosition::Fixed(Position::Sequence(shard, number)) => write!(f, "at {shard}:{number}"),
-            AskedPosition::Fixed(Position::After(shard, number)) => write!(f, "after {shard}:{number}"),
+            RequestedPosition::Fixed(Position::Sequence(shard, number)) => write!(f, "at {shard}:{number}"),
+            RequestedPosition::Fixed(Position::After(shard, number)) => write!(f, "after {shard}:{number}"),
         }
     }
 }
@@ -74,10 +74,15 @@ impl FromStr for KinesisPosition {
                 Some(Self::horizon())
             }
             _ if text.eq_ignore_ascii_case("latest") => Some(Self::latest()),
-            _ => text.strip_suffix("ago").and_then(passed).map(Self::ago).or_else(|| time(text).map(Self::timestamp)),
+            _ => text
+                .strip_suffix("ago")
+                .and_then(parse_duration)
+                .map(Self::ago)
+                .or_else(|| parse_timestamp(text).map(Self::timestamp)),
         };
-        let given = || KinesisError::invalid("position", format!("expected {FORMS}; given: {:?}", truncate(text)));
-        position.ok_or_else(given)
+        let invalid_error =
+            || KinesisError::invalid("position", format!("expected {EXPECTED_FORMATS}; given: {:?}", truncate(text)));
+        position.ok_or_else(invalid_error)
     }
 }
 
@@ -97,17 +102,17 @@ impl<'de> serde::Deserialize<'de> for KinesisPosition {
 }
 
 /// A number with its unit.
-fn passed(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let text = text.trim();
-    let (number, unit) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit())?);
+    let (number, unit) = text.split_at(text.find(|character: char| !character.is_ascii_digit())?);
     let (_, length) = UNITS.iter().find(|(name, _)| *name == unit.trim())?;
     number.parse::<u64>().ok()?.checked_mul(*length).map(Duration::from_millis)
 }
 
 /// A time in Unix milliseconds.
-fn time(text: &str) -> Option<i64> {
-    let written = || DateTime::from_str(text, Format::DateTimeWithOffset).ok()?.to_millis().ok();
-    text.parse().ok().or_else(written)
+fn parse_timestamp(text: &str) -> Option<i64> {
+    let parse_rfc3339 = || DateTime::from_str(text, Format::DateTimeWithOffset).ok()?.to_millis().ok();
+    text.parse().ok().or_else(parse_rfc3339)
 }
 
 #[cfg(test)]

@@ -24,8 +24,8 @@ use crate::{
     },
     error::{KinesisError, chain::ErrorChain, service::StoreError},
     position::{
-        resume::{Elsewhere, SinkFuture, SinkKey},
-        sink::progress::Progress,
+        resume::{OtherSinkRows, SinkFuture, SinkKey},
+        sink::progress::SinkProgress,
     },
     postgres::{
         address::Address,
@@ -78,7 +78,7 @@ impl PositionTable {
     }
 
     /// What the table holds besides the row of this key.
-    pub(super) fn survey<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+    pub(super) fn survey<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         Box::pin(async move {
             let others = format!(
                 "(SELECT writer, NULL AS holder FROM {0} WHERE consumer = $1 AND stream = $2 AND shard <> $3 \
@@ -87,14 +87,14 @@ impl PositionTable {
                  AND position IS NOT NULL AND (consumer, stream) <> ($1, $2) ORDER BY writer NULLS FIRST LIMIT 5)",
                 self.table.name
             );
-            let mut elsewhere = Elsewhere::default();
+            let mut elsewhere = OtherSinkRows::default();
             for row in self.table.query(StatementKind::Read, &others, &KeyValues::of(key).parameters()).await? {
                 let writer = self.text(&row, "writer")?;
                 match self.text(&row, "holder")? {
-                    None => elsewhere.began = Progress::parse(None, writer.unwrap_or_default()).began,
+                    None => elsewhere.started_at = SinkProgress::parse(None, writer.unwrap_or_default()).started_at,
                     Some(holder) => {
-                        elsewhere.holders.push(truncate(holder).to_string());
-                        elsewhere.has_migrated |= writer.is_none();
+                        elsewhere.other_consumers.push(truncate(holder).to_string());
+                        elsewhere.has_migrated_position |= writer.is_none();
                     }
                 }
             }
@@ -120,7 +120,7 @@ impl PositionTable {
             epoch: row.try_get::<_, i64>("epoch").map_err(column)?.try_into().unwrap_or_default(),
             writer: writer.and_then(|writer| writer.split(';').next()).map(Into::into),
             arn: arn?.map(Into::into),
-            progress: Progress::parse(position, writer.unwrap_or_default()),
+            progress: SinkProgress::parse(position, writer.unwrap_or_default()),
             open: None,
         })
     }
@@ -138,7 +138,7 @@ impl PositionTable {
              AND current_setting('{IS_LOCKED}', true) = 'on' RETURNING 1) SELECT 1 / count(*) FROM moved",
             self.table.name
         );
-        let (epoch, marks) = (i64::try_from(*epoch).unwrap_or(i64::MAX), progress.marks());
+        let (epoch, marks) = (i64::try_from(*epoch).unwrap_or(i64::MAX), progress.encode_marks());
         let writer = if marks.is_empty() {
             writer.clone()
         } else {

@@ -71,7 +71,7 @@ impl PageFacts {
 
     /// Whether another read at once would show nothing new. At the tip of a closed shard, it would show the end.
     pub(crate) fn has_read_all(&self, stop: Option<&StopPoint>) -> bool {
-        let must_confirm = |stop: &StopPoint| stop.needs_empty_response() && stop.is_at_tip(self.shows);
+        let must_confirm = |stop: &StopPoint| stop.needs_empty_response() && stop.stops_at_tip(self.shows);
         let is_open = self.link != Link::Missing && !self.is_closed;
         let may_have_more = self.fill == Fill::Full || self.fill == Fill::Partial && stop.is_some_and(must_confirm);
         self.is_at_tip() && is_open && !may_have_more
@@ -97,7 +97,7 @@ impl PageFacts {
 
     /// See the module.
     pub(crate) fn next(&self, stop: Option<&StopPoint>) -> Next {
-        let stops_at = |time| stop.is_some_and(|stop| stop.is_at_tip(time));
+        let stops_at = |time| stop.is_some_and(|stop| stop.stops_at_tip(time));
         match self.link {
             _ if self.fill == Fill::Cut => Next::Stop,
             Link::Children => Next::End,

@@ -25,7 +25,7 @@ use crate::{
     budget::{Forecast, ReadGrant},
     error::{KinesisError, service::ServiceFailure},
     kinesis::ListedShard,
-    position::{KinesisPosition, Origin, start::tip_at},
+    position::{KinesisPosition, Origin, start::tip_timestamp},
     reading::{
         catch_up::CatchUp,
         expired_position::ExpiredPosition,
@@ -285,7 +285,7 @@ impl Reader {
         match self.open_place().await {
             Ok(opened) => {
                 if let Some(told) = opened.now {
-                    self.pin_tip(Origin::Timestamp(tip_at(told.0)));
+                    self.pin_tip(Origin::Timestamp(tip_timestamp(told.0)));
                 }
                 self.place_at(opened.place);
             }

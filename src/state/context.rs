@@ -108,7 +108,7 @@ pub(crate) struct SubscriptionContext {
     /// Whether the user's sink works.
     pub(crate) breaker: SharedBreaker,
     pub(crate) failing_shard: Mutex<FailingShard>,
-    /// See [`Answers::has_outlived_leases`](crate::position::sink::family::Answers::has_outlived_leases).
+    /// See [`Answers::has_outlived_leases`](crate::position::sink::lineage_snapshot::Answers::has_outlived_leases).
     pub(crate) sink_outlived_leases: OnceCell<bool>,
     /// Whether the sink has progress in any shard under this spelling of the stream (S2).
     pub(crate) sink_has_begun: OnceCell<bool>,

@@ -8,10 +8,10 @@ use crate::{
     config::{stream_arn::StreamArn, timing::SINK_CALL_TIMEOUT},
     lease::is_same_stream,
     position::{
-        resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
+        resume::{OtherSinkRows, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
         sink::{
-            family::{Answers, Ask, Family},
-            progress::{Note, Progress},
+            lineage_snapshot::{LineageSnapshot, NeedsSinkRead, SinkResponses},
+            progress::{PositionUpdate, SinkProgress},
         },
     },
     state::{context::SubscriptionContext, shard::Shard},
@@ -36,40 +36,45 @@ impl SinkCalls {
         in_time(self.store.claim(&self.key, epoch)).await
     }
 
-    pub(crate) async fn note(&self, note: &Note) -> Result<Option<Progress>, SinkError> {
-        in_time(self.store.note(&self.key, note)).await
+    pub(crate) async fn note(&self, note: &PositionUpdate) -> Result<Option<SinkProgress>, SinkError> {
+        in_time(self.store.update_position(&self.key, note)).await
     }
 
-    pub(crate) async fn elsewhere(&self) -> Result<Elsewhere, SinkError> {
-        in_time(self.store.elsewhere(&self.key)).await
+    pub(crate) async fn elsewhere(&self) -> Result<OtherSinkRows, SinkError> {
+        in_time(self.store.other_rows(&self.key)).await
     }
 
     /// Asks about one shard after another, until `decide` has all that it needs.
     pub(crate) async fn gather<T>(
         &self,
-        family: &Family,
-        answers: &mut Answers,
-        decide: impl Fn(&Answers) -> Result<T, Ask>,
+        family: &LineageSnapshot,
+        answers: &mut SinkResponses,
+        decide: impl Fn(&SinkResponses) -> Result<T, NeedsSinkRead>,
     ) -> Result<T, SinkError> {
         loop {
             match decide(answers) {
                 Ok(decided) => return Ok(decided),
-                Err(Ask(shard)) => drop(answers.shards.insert(shard.clone(), self.look(family, &shard).await?)),
+                Err(NeedsSinkRead(shard)) => {
+                    drop(answers.shards.insert(shard.clone(), self.look(family, &shard).await?))
+                }
             }
         }
     }
 
     /// What is known before any question about a shard.
-    pub(crate) fn answers(&self) -> Answers {
-        Answers { has_outlived_leases: self.context.sink_outlived_leases.get() == Some(&true), ..Answers::default() }
+    pub(crate) fn answers(&self) -> SinkResponses {
+        SinkResponses {
+            has_outlived_leases: self.context.sink_outlived_leases.get() == Some(&true),
+            ..SinkResponses::default()
+        }
     }
 
     /// Asks about this shard, which has no lease row. A sink without epochs shows no earlier claim, so the first call of
     /// a subscription then looks for a position in any such shard. The others wait, since they would soon write one.
-    pub(crate) async fn survey(&self, family: &Family) -> Result<Answers, SinkError> {
+    pub(crate) async fn survey(&self, family: &LineageSnapshot) -> Result<SinkResponses, SinkError> {
         let own = self.look(family, &self.key.shard).await?;
         let has_position = async || {
-            for shard in family.without_rows() {
+            for shard in family.shards_without_checkpoint() {
                 if self.look(family, shard).await?.progress.position.is_some() {
                     return Ok(true);
                 }
@@ -79,30 +84,30 @@ impl SinkCalls {
         if own.epoch.is_none() {
             self.context.sink_outlived_leases.get_or_try_init(has_position).await?;
         }
-        Ok(Answers { shards: [(self.key.shard.clone(), own)].into(), ..self.answers() })
+        Ok(SinkResponses { shards: [(self.key.shard.clone(), own)].into(), ..self.answers() })
     }
 
     /// The name of the stream instead of its ARN or the reverse, if only that has progress (S2). `answers` are those
     /// about this shard and its ancestors.
     pub(crate) async fn former_spelling(
         &self,
-        family: &Family,
-        answers: &Answers,
+        family: &LineageSnapshot,
+        answers: &SinkResponses,
     ) -> Result<Option<Arc<str>>, SinkError> {
         let name = StreamArn::parse(&self.key.stream).map(|arn| Arc::from(arn.name));
         let Some(other) = name.or_else(|| self.key.arn.clone()) else { return Ok(None) };
-        if answers.shards.values().any(|own| own.progress.has_begun()) {
+        if answers.shards.values().any(|own| own.progress.has_started()) {
             return Ok(None);
         }
         for shard in answers.shards.keys() {
             let key = SinkKey { stream: Arc::clone(&other), shard: shard.clone(), ..self.key.clone() };
-            let mut found = in_time(self.store.look_respelled(&key)).await;
+            let mut found = in_time(self.store.read_stream_alias(&key)).await;
             if found.is_err() {
                 // The program has never used this key, so a database that works may have no table for it.
                 _ = self.look(family, shard).await?;
-                found = in_time(self.store.look_respelled(&key)).await;
+                found = in_time(self.store.read_stream_alias(&key)).await;
             }
-            if found.ok().flatten().is_some_and(|found| of_this_stream(found, family).progress.has_begun()) {
+            if found.ok().flatten().is_some_and(|found| of_this_stream(found, family).progress.has_started()) {
                 let has_begun = self.context.sink_has_begun.get_or_try_init(|| self.has_begun_any(family)).await?;
                 return Ok(if *has_begun { None } else { Some(other) });
             }
@@ -110,20 +115,20 @@ impl SinkCalls {
         Ok(None)
     }
 
-    async fn has_begun_any(&self, family: &Family) -> Result<bool, SinkError> {
-        for shard in family.members.keys() {
-            if self.look(family, shard).await?.progress.has_begun() {
+    async fn has_begun_any(&self, family: &LineageSnapshot) -> Result<bool, SinkError> {
+        for shard in family.shards.keys() {
+            if self.look(family, shard).await?.progress.has_started() {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    async fn look(&self, family: &Family, shard: &ShardId) -> Result<SinkClaim, SinkError> {
+    async fn look(&self, family: &LineageSnapshot, shard: &ShardId) -> Result<SinkClaim, SinkError> {
         let key = SinkKey { shard: shard.clone(), ..self.key.clone() };
-        let member = family.member(shard);
-        let epoch = if member.row.is_some() { member.epoch } else { 0 };
-        Ok(of_this_stream(in_time(self.store.look(&key, epoch)).await?, family))
+        let member = family.shard(shard);
+        let epoch = if member.checkpoint.is_some() { member.epoch } else { 0 };
+        Ok(of_this_stream(in_time(self.store.read(&key, epoch)).await?, family))
     }
 }
 
@@ -131,9 +136,9 @@ impl SinkCalls {
 ///
 /// The position stays, and Kinesis refuses it. An instance that has not yet noticed the new stream may have stored a
 /// position of that one.
-pub(crate) fn of_this_stream(mut claim: SinkClaim, family: &Family) -> SinkClaim {
-    claim.progress.end.take_if(|end| !is_same_stream(end.created, family.created));
-    claim.progress.is_of_deleted_stream = !is_same_stream(claim.progress.created, family.created);
+pub(crate) fn of_this_stream(mut claim: SinkClaim, family: &LineageSnapshot) -> SinkClaim {
+    claim.progress.end.take_if(|end| !is_same_stream(end.stream_created, family.stream_created));
+    claim.progress.is_of_deleted_stream = !is_same_stream(claim.progress.stream_created, family.stream_created);
     claim
 }
 

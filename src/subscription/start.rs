@@ -30,7 +30,7 @@ use crate::{
         describes::{DescribeOutcome, Describes, LONGEST_PAUSE, pauses},
     },
     lease::{Lease, Leases},
-    position::{Plan, present::Present, stop::StopPoint},
+    position::{StartSettings, service_now::ServiceNow, stop::StopPoint},
     reading::consumer,
     state::{context::SubscriptionContext, shard::Shards, watchdog},
     status::warnings::{Cause, log_failure},
@@ -116,17 +116,20 @@ pub(crate) async fn start_with(
 }
 
 /// Checks the streams, and decides where reading begins and stops.
-async fn plan_start(context: &SubscriptionContext, quota: &Describes) -> Result<(Beginning, Plan), KinesisError> {
+async fn plan_start(
+    context: &SubscriptionContext,
+    quota: &Describes,
+) -> Result<(Beginning, StartSettings), KinesisError> {
     let beginning = checked_streams(context, quota).await?;
     let present = beginning.present();
-    let plan = present.plan(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
+    let plan = present.start_settings(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
     if let Some(stop_at) = context.settings.stop_at.clone() {
         let stop = StopPoint::from(present.resolve(stop_at));
         stop.check_start(plan.forced.as_ref().or(plan.initial.as_ref()))?;
         // Nobody else sets it.
         context.stop.get_or_init(|| stop);
     }
-    sleep(present.until_plan(&plan)).await;
+    sleep(present.time_until_start(&plan)).await;
     Ok((beginning, plan))
 }
 
@@ -141,12 +144,12 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
     let Described { arn, created, now, max_record_kib, retention, .. } = described;
     context.arn.get_or_init(|| Arc::clone(&arn));
     context.retention.at_start.get_or_init(|| retention);
-    let present = Present::new(now.map(|now| now.0), clock::unix_millis());
+    let present = ServiceNow::new(now.map(|now| now.0), clock::unix_millis());
     context.service_clock.note(present.at_least, Instant::now());
     // The initial position of a service grows old while its checkpoints advance.
     let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
     if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
-        && let Some(expired) = present.expired(start.clone(), created.unwrap_or(0), retention)
+        && let Some(expired) = present.expired_duration(start.clone(), created.unwrap_or(0), retention)
     {
         tracing::warn!(
             stream = %context.stream, ?retention, ?expired,

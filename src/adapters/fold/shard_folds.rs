@@ -26,7 +26,7 @@ use crate::{
             wait_at_the_end,
         },
     },
-    position::sink::cover::{BeforeFold, FoldFate, Waited, fold_fate},
+    position::sink::coverage::{FoldDecision, FoldPredecessor, FoldWait, decide_fold},
     types::sink_position::SinkPosition,
 };
 
@@ -241,28 +241,28 @@ impl<A> ShardFolds<A> {
         let (is_stored, redelivers) = (self.sink.is_some(), self.shard.assignment().redelivers());
         let fate = |obstacle: &Obstacle, waited| {
             let record = match obstacle.stage {
-                None if obstacle.sink == self.sink && obstacle.ticket <= fold.last => BeforeFold::OwnSet,
-                None => BeforeFold::OtherSet,
-                Some(_) if !obstacle.is_nacked => BeforeFold::UnderWay,
-                Some(_) if redelivers => BeforeFold::GivenBack,
-                Some(_) => BeforeFold::Abandoned,
+                None if obstacle.sink == self.sink && obstacle.ticket <= fold.last => FoldPredecessor::InOwnSet,
+                None => FoldPredecessor::InOtherSet,
+                Some(_) if !obstacle.is_nacked => FoldPredecessor::InFlight,
+                Some(_) if redelivers => FoldPredecessor::AwaitingRedelivery,
+                Some(_) => FoldPredecessor::Abandoned,
             };
-            fold_fate(is_stored, record, waited)
+            decide_fold(is_stored, record, waited)
         };
-        let passes = |obstacle: &Obstacle| fate(obstacle, Waited::Briefly) == FoldFate::Complete;
+        let passes = |obstacle: &Obstacle| fate(obstacle, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
         let Ok(reach) = self.shard.reach(passes) else { return FoldReadiness::Void };
         let Some(obstacle) = reach.obstacle_to(fold.last) else {
             return FoldReadiness::Complete(self.sink.and(reach.last));
         };
         let waited = match ended {
-            Some(since) if now - since >= wait_at_the_end(&self.shard) => Waited::ToTheEnd,
-            None if now - fold.since < STRAGGLER_WAIT => Waited::Briefly,
-            _ => Waited::ForStragglers,
+            Some(since) if now - since >= wait_at_the_end(&self.shard) => FoldWait::FinalTimeout,
+            None if now - fold.since < STRAGGLER_WAIT => FoldWait::WithinGracePeriod,
+            _ => FoldWait::StragglerTimeout,
         };
         match fate(&obstacle, waited) {
-            FoldFate::Complete => FoldReadiness::Complete(None),
-            FoldFate::Waits => FoldReadiness::Waits(obstacle),
-            FoldFate::Void => FoldReadiness::Void,
+            FoldDecision::Complete => FoldReadiness::Complete(None),
+            FoldDecision::Wait => FoldReadiness::Waits(obstacle),
+            FoldDecision::Discard => FoldReadiness::Void,
         }
     }
 

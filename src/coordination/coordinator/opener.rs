@@ -37,7 +37,7 @@ use crate::{
         work::SubscriptionWork,
     },
     lease::{Take, Write},
-    position::{Checkpoint, Origin, start::tip_at},
+    position::{Checkpoint, Origin, start::tip_timestamp},
     reading::{
         feed::SILENT,
         place,
@@ -222,7 +222,7 @@ impl Opener {
     ) -> Reader {
         let awaited_until = plan.awaited_until.filter(|until| Instant::now() < *until);
         let service_time = placed.as_ref().and_then(|placed| placed.now);
-        let tip = service_time.map_or_else(|| place.checkpoint.origin(), |now| Origin::Timestamp(tip_at(now.0)));
+        let tip = service_time.map_or_else(|| place.checkpoint.origin(), |now| Origin::Timestamp(tip_timestamp(now.0)));
         let is_late = place.origin == Origin::Latest && awaited_until.is_none();
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
         let must_ask = self.context.settings.resumes_from_sink() && shard.view().sink_epoch() < opening.epoch;

@@ -9,9 +9,9 @@ use crate::{
     coordination::planner::Starts,
     error::KinesisError,
     position::{
-        AskedPosition, KinesisPosition, Plan, Position,
-        present::Present,
-        start::{Start, tip_at},
+        KinesisPosition, Position, RequestedPosition, StartSettings,
+        service_now::ServiceNow,
+        start::{ResolvedStart, tip_timestamp},
     },
     state::context::SubscriptionContext,
     util::clock,
@@ -32,26 +32,26 @@ pub(crate) struct Seek {
 pub(crate) struct Beginning {
     /// When the stream was created.
     created: Option<i64>,
-    present: Present,
+    present: ServiceNow,
     /// When `present` was noted.
     noted_at: Instant,
 }
 
 impl Beginning {
     /// A stream that was created at this time, in Unix milliseconds.
-    pub(crate) fn new(present: Present, created: Option<i64>) -> Self {
+    pub(crate) fn new(present: ServiceNow, created: Option<i64>) -> Self {
         Self { created, present, noted_at: Instant::now() }
     }
 
     /// The present by the service's clock, as far as it is known without a call.
-    pub(crate) fn present(&self) -> Present {
-        self.present.after(self.noted_at.elapsed())
+    pub(crate) fn present(&self) -> ServiceNow {
+        self.present.advanced_by(self.noted_at.elapsed())
     }
 
-    pub(super) fn starts(&self, Plan { forced, initial, is_ago }: Plan) -> Starts {
-        let tip = tip_at(self.present.at_least);
-        let initial = Start::new(initial.unwrap_or(Position::Latest), is_ago, tip);
-        Starts { created: self.created, initial, forced: forced.map(|forced| Start::new(forced, false, tip)) }
+    pub(super) fn starts(&self, StartSettings { forced, initial, is_initial_ago }: StartSettings) -> Starts {
+        let tip = tip_timestamp(self.present.at_least);
+        let initial = ResolvedStart::new(initial.unwrap_or(Position::Latest), is_initial_ago, tip);
+        Starts { created: self.created, initial, forced: forced.map(|forced| ResolvedStart::new(forced, false, tip)) }
     }
 
     /// The position of a seek. A time that is slightly ahead becomes the service's present, and is waited for.
@@ -62,22 +62,22 @@ impl Beginning {
         self,
         context: &SubscriptionContext,
         asked: KinesisPosition,
-    ) -> Result<Start, KinesisError> {
+    ) -> Result<ResolvedStart, KinesisError> {
         let needs_present = match &asked.0 {
-            AskedPosition::Ago(_) | AskedPosition::Fixed(Position::Latest) => true,
-            AskedPosition::Fixed(position) => !self.present().until(position).is_zero(),
+            RequestedPosition::Ago(_) | RequestedPosition::Fixed(Position::Latest) => true,
+            RequestedPosition::Fixed(position) => !self.present().time_until(position).is_zero(),
         };
         let described = async || timeout(CLOCK_LIMIT, context.service.describe(&context.stream)).await.ok()?.ok()?.now;
         let told = if needs_present { described().await } else { None };
         context.service_clock.saw(told);
-        let present = told.map_or_else(|| self.present(), |told| Present::new(Some(told.0), clock::unix_millis()));
-        let position = present.settle("position", present.resolve(asked))?;
-        let wait = present.until(&position);
+        let present = told.map_or_else(|| self.present(), |told| ServiceNow::new(Some(told.0), clock::unix_millis()));
+        let position = present.clamp_future("position", present.resolve(asked))?;
+        let wait = present.time_until(&position);
         if !wait.is_zero() {
             sleep(wait).await;
         }
         // No time that was counted on: a clock that runs fast would move the tip past records.
-        let passed = Present::new(context.service_clock.told(), clock::unix_millis()).at_least;
-        Ok(Start::new(position, false, tip_at(passed)))
+        let passed = ServiceNow::new(context.service_clock.told(), clock::unix_millis()).at_least;
+        Ok(ResolvedStart::new(position, false, tip_timestamp(passed)))
     }
 }

@@ -32,9 +32,9 @@ impl FirstStart {
         let mut times = Vec::new();
         for row in rows {
             let marks = marks(row);
-            times.extend(marks.began);
+            times.extend(marks.started_at);
             // The time in a row that was repositioned is that of the reset.
-            if marks.moved.is_none() {
+            if marks.reposition.is_none() {
                 times.extend(row.checkpoint.as_ref().and_then(Checkpoint::time));
             }
         }

@@ -17,8 +17,8 @@ use crate::{
     kinesis::ListedShard,
     lease::{Consistency, Lease, Leases, QuietMark, Take},
     position::{
-        marks::Move,
-        start::{OpeningPlace, Start},
+        marks::RepositionMark,
+        start::{OpeningPosition, ResolvedStart},
     },
     reading::reader::SinkDecides,
     state::{service::siblings::Shares, shard::ShardView},
@@ -35,7 +35,7 @@ pub(crate) enum Input {
     /// A shard ended, or the service denied one.
     ListWanted { shard_ended: bool },
     /// The user asks for a seek. [`Action::SeekDone`] answers it.
-    Seek(Start),
+    Seek(ResolvedStart),
     /// The result of [`Action::List`].
     Listed(ListingResult),
     /// The result of [`Action::ReadRows`].
@@ -160,9 +160,9 @@ pub(crate) struct Step {
     pub(crate) shard: ListedShard,
     /// None if this instance holds the lease already.
     pub(crate) take: Option<Take>,
-    pub(crate) place: OpeningPlace,
+    pub(crate) place: OpeningPosition,
     /// The move that the row records.
-    pub(crate) moved: Option<Move>,
+    pub(crate) moved: Option<RepositionMark>,
     /// The settled records after the checkpoint, as the last owner has listed them (A17).
     pub(crate) acks: Option<QuietMark>,
     pub(crate) purpose: Purpose,

@@ -30,7 +30,7 @@ use crate::{
     lease::Lease,
     position::{
         Checkpoint,
-        start::{Ancestry, OpeningPlace, Start},
+        start::{Ancestry, OpeningPosition, ResolvedStart},
         stream_shard::{StreamShard, parents_first},
     },
     types::id::ShardId,
@@ -53,7 +53,7 @@ enum ResetCause {
 #[derive(Debug)]
 struct Change {
     cause: ResetCause,
-    place: OpeningPlace,
+    place: OpeningPosition,
     /// The row when the reset was planned.
     before: Option<Lease>,
     is_below_peer: bool,
@@ -87,7 +87,7 @@ struct SeekProgress {
 #[derive(Debug, Default)]
 pub(super) struct Resets {
     /// Resets that wait until shards and rows are known.
-    unplanned: Vec<(Start, ResetCause)>,
+    unplanned: Vec<(ResolvedStart, ResetCause)>,
     changes: BTreeMap<ShardId, Change>,
     /// The changes that were sent since the rows were read, and the progress of those that are done.
     sent: BTreeMap<ShardId, Option<Progress>>,
@@ -96,12 +96,12 @@ pub(super) struct Resets {
 
 impl Resets {
     /// With the position of `start_at`, which waits for the owners of its shards until this time.
-    pub(super) fn new(forced: Option<Start>, until: Instant) -> Self {
+    pub(super) fn new(forced: Option<ResolvedStart>, until: Instant) -> Self {
         Self { unplanned: forced.map(|to| (to, ResetCause::Start(until))).into_iter().collect(), ..Self::default() }
     }
 
     /// Begins a seek. None may be under way.
-    pub(super) fn seek(&mut self, to: Start, now: Instant) {
+    pub(super) fn seek(&mut self, to: ResolvedStart, now: Instant) {
         let (named, failed, unplaced) = (to.named_shard().cloned(), BTreeSet::new(), BTreeMap::new());
         self.seek = Some(SeekProgress { named, failed, unplaced, unstored: None, refused: None });
         self.unplanned.push((to, ResetCause::Seek(now + RESET_LIMIT)));
@@ -134,7 +134,7 @@ impl Resets {
 
     /// `subscribe` returns. A forced start that is not planned yet will see a later listing.
     pub(super) fn listed_late(&mut self) {
-        self.unplanned.iter_mut().for_each(|(to, _)| *to = to.clone().listed_late());
+        self.unplanned.iter_mut().for_each(|(to, _)| *to = to.clone().for_late_listing());
     }
 
     /// The stream was recreated: a forced start does not apply to the new one, and a seek fails.
@@ -169,7 +169,7 @@ impl Resets {
         }
     }
 
-    fn plan(&mut self, to: &Start, cause: ResetCause, scene: Scene<'_>) {
+    fn plan(&mut self, to: &ResolvedStart, cause: ResetCause, scene: Scene<'_>) {
         let Scene { stream, table, .. } = scene;
         let cause = if let ResetCause::Seek(_) = cause { ResetCause::Seek(table.read_at + RESET_LIMIT) } else { cause };
         let is_ended = |shard| stream.checkpoint(table, shard).is_some_and(Checkpoint::is_end);
@@ -178,7 +178,8 @@ impl Resets {
             stream.shards.inferred().filter(|shard| matches!(cause, ResetCause::Seek(_)) || !is_ended(&shard.id));
         let missed = missed.map(|shard| StreamShard::new(&shard.id, &shard.parents, is_ended(&shard.id)));
         let shards: Vec<_> = stream.shards.takeable().map(ListedShard::as_stream_shard).chain(missed).collect();
-        let moved: Vec<_> = to.reset(&shards).into_iter().map(|(shard, place)| (shard.id.clone(), place)).collect();
+        let moved: Vec<_> =
+            to.reset_positions(&shards).into_iter().map(|(shard, place)| (shard.id.clone(), place)).collect();
         let above = self.unbegun(moved.iter().map(|(shard, _)| shard.clone()).collect(), scene);
         for (shard, place) in above.into_iter().chain(moved).collect::<BTreeMap<_, _>>() {
             if place.checkpoint.is_end() && stream.checkpoint(table, &shard).is_some_and(Checkpoint::is_end) {
@@ -195,7 +196,7 @@ impl Resets {
 
     /// The first places of these shards and of the ancestors that they wait for, where there is no checkpoint. Once a
     /// shard has one, its ancestors without a row would count as read (H6).
-    fn unbegun(&self, mut open: Vec<ShardId>, scene: Scene<'_>) -> BTreeMap<ShardId, OpeningPlace> {
+    fn unbegun(&self, mut open: Vec<ShardId>, scene: Scene<'_>) -> BTreeMap<ShardId, OpeningPosition> {
         let Scene { stream, table, local, .. } = scene;
         let mut verdicts = stream.verdicts(table, local, self.progress(scene)).unwrap_or_default();
         let mut places = BTreeMap::new();
@@ -204,12 +205,12 @@ impl Resets {
                 Some(ShardVerdict::Ready(ancestry)) => ancestry,
                 Some(ShardVerdict::Waits(parents)) => {
                     open.extend(parents);
-                    Ancestry::KnownLine
+                    Ancestry::KnownLineage
                 }
                 _ => continue,
             };
             if stream.checkpoint(table, &above).is_none() && !self.has(&above) {
-                places.insert(above.clone(), stream.start.first_place(&above, ancestry));
+                places.insert(above.clone(), stream.start.first_position(&above, ancestry));
             }
         }
         places
@@ -232,7 +233,7 @@ impl Resets {
     }
 
     /// The rows to write now, each with its place and the time at which the write has failed.
-    pub(super) fn due(&mut self, scene: Scene<'_>, now: Instant) -> Vec<(ShardId, OpeningPlace, Instant)> {
+    pub(super) fn due(&mut self, scene: Scene<'_>, now: Instant) -> Vec<(ShardId, OpeningPosition, Instant)> {
         let parents = |shard: &ShardId| scene.stream.shards.get(shard).map_or(&[][..], |shard| &shard.parents);
         let mut due = Vec::new();
         let pending: Vec<_> = self.changes.keys().cloned().collect();

@@ -14,7 +14,7 @@ use crate::{
     lease::{Lease, LeaseKey, Take, marks},
     position::{
         Checkpoint,
-        sink::family::{Family, Member},
+        sink::lineage_snapshot::{LineageSnapshot, ShardSnapshot},
     },
     state::context::Identity,
     types::id::ShardId,
@@ -67,28 +67,29 @@ impl Scene<'_> {
     }
 
     /// What the readers weigh against the answers of a sink.
-    pub(super) fn family(&self) -> Family {
+    pub(super) fn family(&self) -> LineageSnapshot {
         let Self { stream, table, local, settings, .. } = *self;
         let member = |shard: &ShardId| {
             let (lease, row) = (table.row(shard), stream.checkpoint(table, shard));
             let mut marks = row.and(lease).map(marks).unwrap_or_default();
-            marks.front = marks.front.or(local.of(shard).end_stamp().filter(|_| row.is_some_and(Checkpoint::is_end)));
-            Member {
+            marks.settled_stamp =
+                marks.settled_stamp.or(local.of(shard).end_stamp().filter(|_| row.is_some_and(Checkpoint::is_end)));
+            ShardSnapshot {
                 is_listed: stream.shards.is_takeable(shard),
                 parents: stream.shards.get(shard).map(|listed| listed.parents.clone()).unwrap_or_default(),
-                row: row.filter(|_| !marks.is_tentative).cloned(),
-                tentative: row.filter(|_| marks.is_tentative).cloned(),
+                checkpoint: row.filter(|_| !marks.is_tentative).cloned(),
+                tentative_checkpoint: row.filter(|_| marks.is_tentative).cloned(),
                 epoch: lease.map_or(0, |lease| lease.epoch),
                 marks,
             }
         };
         let shards = stream.shards.takeable().map(|shard| &shard.id).chain(table.rows().map(|row| &row.key.shard));
-        Family {
-            members: shards.map(|shard| (shard.clone(), member(shard))).collect(),
+        LineageSnapshot {
+            shards: shards.map(|shard| (shard.clone(), member(shard))).collect(),
             start: stream.start.clone(),
-            created: stream.created,
-            adopts: settings.new_sink == NewSinkStart::AdoptCheckpoints,
-            takes_notes: settings.sink_takes_position_updates(),
+            stream_created: stream.created,
+            adopts_checkpoints: settings.new_sink == NewSinkStart::AdoptCheckpoints,
+            is_built_in_sink: settings.sink_takes_position_updates(),
         }
     }
 

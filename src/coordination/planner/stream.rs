@@ -17,7 +17,7 @@ use crate::{
     },
     kinesis::ListedShard,
     lease::Lease,
-    position::{Checkpoint, start::Start},
+    position::{Checkpoint, start::ResolvedStart},
     types::id::ShardId,
 };
 
@@ -30,7 +30,7 @@ pub(super) struct StreamState {
     /// When the stream was created, in Unix milliseconds.
     pub(super) created: Option<i64>,
     /// Where shards without a checkpoint open.
-    pub(super) start: Start,
+    pub(super) start: ResolvedStart,
     /// None before the opening, and if `start` does not depend on it.
     pub(super) first_start: Option<FirstStart>,
     pub(super) shards: ShardList,
@@ -54,7 +54,7 @@ enum Phase {
 }
 
 impl StreamState {
-    pub(super) fn new(created: Option<i64>, start: Start) -> Self {
+    pub(super) fn new(created: Option<i64>, start: ResolvedStart) -> Self {
         let (shards, held_by_others) = (ShardList::default(), BTreeSet::new());
         Self {
             created,
@@ -91,7 +91,7 @@ impl StreamState {
         let Phase::Listed(first) = &self.phase else { return false };
         let (rows, foreign): (Vec<&Lease>, Vec<&Lease>) = table.rows().partition(|row| row.is_of_stream(self.created));
         if !foreign.is_empty() {
-            self.start = Start::RECREATED;
+            self.start = ResolvedStart::RECREATED;
         }
         // A sink that stores positions has its own record of the first start (Z1).
         if self.start.counts_from_first_start() && !settings.resumes_from_sink() {

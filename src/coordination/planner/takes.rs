@@ -27,8 +27,8 @@ use crate::{
     lease::marks,
     position::{
         marks::Marks,
-        sink::family::Family,
-        start::{Ancestry, OpeningPlace},
+        sink::lineage_snapshot::LineageSnapshot,
+        start::{Ancestry, OpeningPosition},
     },
     reading::reader::SinkDecides,
     state::{progress::ack_mark, shard::ShardView},
@@ -82,7 +82,7 @@ impl Takes {
         &mut self,
         scene: Scene<'_>,
         verdicts: &Verdicts,
-        due: Vec<(ShardId, OpeningPlace, Instant)>,
+        due: Vec<(ShardId, OpeningPosition, Instant)>,
     ) {
         let Scene { stream, table, local, .. } = scene;
         let pause = table.holds_back(local);
@@ -156,19 +156,20 @@ fn ready(
     scene: Scene<'_>,
     shard: &ListedShard,
     ancestry: Ancestry,
-    family: &LazyCell<Arc<Family>, impl FnOnce() -> Arc<Family>>,
+    family: &LazyCell<Arc<LineageSnapshot>, impl FnOnce() -> Arc<LineageSnapshot>>,
 ) -> Candidate {
     let Scene { stream, table, settings, .. } = scene;
     let (id, checkpoint) = (&shard.id, stream.checkpoint(table, &shard.id));
     let asks_sink = settings.resumes_from_sink();
-    let Marks { quiet_until, stopped_at, moved, .. } = checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
-    let place = checkpoint.map_or_else(|| stream.start.first_place(id, ancestry), |row| row.clone().into());
+    let Marks { quiet_until, stopped_at, reposition: moved, .. } =
+        checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
+    let place = checkpoint.map_or_else(|| stream.start.first_position(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
         sink: if asks_sink { SinkDecides::Beginning(Arc::clone(family), ancestry) } else { SinkDecides::Nothing },
         quiet_until: quiet_until.filter(|_| !asks_sink),
         stopped_at,
         awaited_until: None,
-        is_first_start_unknown: ancestry != Ancestry::KnownLine && stream.first_start == Some(FirstStart::Unknown),
+        is_first_start_unknown: ancestry != Ancestry::KnownLineage && stream.first_start == Some(FirstStart::Unknown),
     };
     let purpose = match checkpoint {
         Some(_) => Purpose::Resume,

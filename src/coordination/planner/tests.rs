@@ -19,7 +19,7 @@ impl Driven {
     fn new(forced: Position) -> Self {
         let now = Instant::now();
         let identity = Identity { consumer: "c".into(), stream: "s".into(), owner: "me".into() };
-        let [initial, forced] = [Position::Latest, forced].map(|position| Start::new(position, false, 9));
+        let [initial, forced] = [Position::Latest, forced].map(|position| ResolvedStart::new(position, false, 9));
         let starts = Starts { created: None, initial, forced: Some(forced) };
         let mut planner = Planner::new(identity, Settings::default(), starts, now);
         let shard = |id: &str, parents: &[&str]| {

@@ -16,37 +16,37 @@ const STREAM: &str = "stream/1";
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct SinkProgress {
     pub(crate) position: Option<SinkPosition>,
     /// In Unix milliseconds; 0 is the oldest record.
-    pub(crate) began: Option<i64>,
-    pub(crate) end: Option<End>,
+    pub(crate) started_at: Option<i64>,
+    pub(crate) end: Option<EndMark>,
     /// When the stream was created in which the shard was last read.
-    pub(crate) created: Option<i64>,
+    pub(crate) stream_created: Option<i64>,
     /// That stream was deleted, and another one has its name (H7). This is not stored.
     pub(crate) is_of_deleted_stream: bool,
 }
 
 /// The end of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct End {
-    /// The [stamp](Progress::stamp) that the sink's position must have for this end to count.
+pub(crate) struct EndMark {
+    /// The [stamp](SinkProgress::stamp) that the sink's position must have for this end to count.
     stamp: PositionOrder,
     /// When the stream was created. One that replaces it has shards with the same ids.
-    pub(crate) created: Option<i64>,
+    pub(crate) stream_created: Option<i64>,
 }
 
-impl Progress {
+impl SinkProgress {
     /// A position, and the text of the marks.
     pub(crate) fn parse(position: Option<SinkPosition>, marks: &str) -> Self {
         let mut progress = Self { position, ..Self::default() };
         for mark in marks.split(';') {
             match mark.split_whitespace().collect::<Vec<_>>()[..] {
-                [BEGAN, millis] => progress.began = millis.parse().ok(),
-                [STREAM, millis] => progress.created = millis.parse().ok(),
+                [BEGAN, millis] => progress.started_at = millis.parse().ok(),
+                [STREAM, millis] => progress.stream_created = millis.parse().ok(),
                 [END, stamp, created] => {
-                    progress.end =
-                        PositionOrder::parse(stamp).map(|stamp| End { stamp, created: created.parse().ok() });
+                    progress.end = PositionOrder::parse(stamp)
+                        .map(|stamp| EndMark { stamp, stream_created: created.parse().ok() });
                 }
                 _ => {}
             }
@@ -55,15 +55,15 @@ impl Progress {
     }
 
     /// The text of the marks. It is empty if there are none.
-    pub(crate) fn marks(&self) -> String {
-        let end = |End { stamp, created }| match created {
-            Some(created) => format!("{END} {stamp} {created}"),
+    pub(crate) fn encode_marks(&self) -> String {
+        let end = |EndMark { stamp, stream_created }| match stream_created {
+            Some(stream_created) => format!("{END} {stamp} {stream_created}"),
             None => format!("{END} {stamp} -"),
         };
         let marks = [
-            self.began.map(|millis| format!("{BEGAN} {millis}")),
+            self.started_at.map(|millis| format!("{BEGAN} {millis}")),
             self.end.map(end),
-            self.created.map(|millis| format!("{STREAM} {millis}")),
+            self.stream_created.map(|millis| format!("{STREAM} {millis}")),
         ];
         marks.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
@@ -78,8 +78,8 @@ impl Progress {
     }
 
     /// Whether the sink has begun with this shard of the present stream.
-    pub(crate) fn has_begun(&self) -> bool {
-        !self.is_of_deleted_stream && (self.position.is_some() || self.began.is_some() || self.has_end())
+    pub(crate) fn has_started(&self) -> bool {
+        !self.is_of_deleted_stream && (self.position.is_some() || self.started_at.is_some() || self.has_end())
     }
 
     pub(crate) fn has_end(&self) -> bool {
@@ -89,36 +89,40 @@ impl Progress {
 
 /// Progress that no rows carry into the sink.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Note {
+pub(crate) struct PositionUpdate {
     /// The epoch of the claim, which must still hold.
     pub(crate) epoch: u64,
     /// The sink is known to have held this position.
-    pub(crate) known: PositionOrder,
+    pub(crate) confirmed_order: PositionOrder,
     /// All up to this position is settled.
-    pub(crate) front: Option<SinkPosition>,
-    pub(crate) began: Option<i64>,
+    pub(crate) settled_position: Option<SinkPosition>,
+    pub(crate) started_at: Option<i64>,
     /// The front is the end of the shard.
     pub(crate) is_end: bool,
     /// When the stream was created.
-    pub(crate) created: Option<i64>,
+    pub(crate) stream_created: Option<i64>,
 }
 
-impl Note {
+impl PositionUpdate {
     /// Whether the sink has lost transactions, as in a failover. The front would then pass their rows.
-    pub(crate) fn is_ahead_of(&self, stored: &Progress) -> bool {
-        stored.order() < self.known
+    pub(crate) fn is_ahead_of(&self, stored: &SinkProgress) -> bool {
+        stored.order() < self.confirmed_order
     }
 
     /// What a sink holds after the note. None if the note [is ahead of it](Self::is_ahead_of).
-    pub(crate) fn apply(&self, stored: &Progress) -> Option<Progress> {
-        let front = self.front.clone().filter(|front| stored.position.is_none() || stored.order() < front.order());
-        let position = front.or_else(|| stored.position.clone());
-        let (began, created) = (stored.began.or(self.began), self.created.or(stored.created));
-        let mut noted = Progress { position, began, created, ..stored.clone() };
+    pub(crate) fn apply(&self, stored: &SinkProgress) -> Option<SinkProgress> {
+        let settled_position = self
+            .settled_position
+            .clone()
+            .filter(|settled_position| stored.position.is_none() || stored.order() < settled_position.order());
+        let position = settled_position.or_else(|| stored.position.clone());
+        let (started_at, stream_created) =
+            (stored.started_at.or(self.started_at), self.stream_created.or(stored.stream_created));
+        let mut updated = SinkProgress { position, started_at, stream_created, ..stored.clone() };
         if self.is_end {
-            noted.end = Some(End { stamp: noted.stamp(), created: self.created });
+            updated.end = Some(EndMark { stamp: updated.stamp(), stream_created: self.stream_created });
         }
-        (!self.is_ahead_of(stored)).then_some(noted)
+        (!self.is_ahead_of(stored)).then_some(updated)
     }
 }
 
@@ -141,10 +145,13 @@ mod tests {
             ("a.0.0.9.0", "end/1 0.0 -", None, false),
         ];
         for (position, marks, began, has_end) in table {
-            let progress = Progress::parse(position.parse().ok(), marks);
-            assert_eq!((progress.began, progress.has_end(), progress.marks()), (began, has_end, marks.to_owned()));
+            let progress = SinkProgress::parse(position.parse().ok(), marks);
+            assert_eq!(
+                (progress.started_at, progress.has_end(), progress.encode_marks()),
+                (began, has_end, marks.to_owned())
+            );
         }
-        assert_eq!(Progress::parse(None, "began/2 5; end/1 x -; began/1 7").marks(), "began/1 7");
+        assert_eq!(SinkProgress::parse(None, "began/2 5; end/1 x -; began/1 7").encode_marks(), "began/1 7");
     }
 
     // Z1
@@ -158,11 +165,18 @@ mod tests {
             ("a.3.39.8.0", "a.3.50.19.0", None),
             ("", "a.3.50.19.0", None),
         ];
-        for (stored, front, expected) in table {
-            let (known, front) = (PositionOrder { epoch: 3, delivery: 40 }, front.parse().ok());
-            let note = Note { known, front, began: Some(7), is_end: true, ..Note::default() };
-            let noted = note.apply(&Progress::parse(stored.parse().ok(), "began/1 5"));
-            assert!(noted.iter().all(|noted| noted.has_end() && noted.began == Some(5)));
+        for (stored, settled_position, expected) in table {
+            let (confirmed_order, settled_position) =
+                (PositionOrder { epoch: 3, delivery: 40 }, settled_position.parse().ok());
+            let note = PositionUpdate {
+                confirmed_order,
+                settled_position,
+                started_at: Some(7),
+                is_end: true,
+                ..PositionUpdate::default()
+            };
+            let noted = note.apply(&SinkProgress::parse(stored.parse().ok(), "began/1 5"));
+            assert!(noted.iter().all(|noted| noted.has_end() && noted.started_at == Some(5)));
             assert_eq!(noted.and_then(|noted| noted.position), expected.map(|text| text.parse().unwrap()), "{stored}");
         }
     }

@@ -14,7 +14,7 @@ use crate::{
         chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
     },
-    position::{AskedPosition, Origin, Position},
+    position::{Origin, Position, RequestedPosition},
     reading::{
         expired_position::{Continuity, ExpiredPosition, PageTimes, is_usual_for_job},
         giving_up::{AfterFailure, Surroundings},
@@ -217,8 +217,10 @@ impl Reader {
     fn is_at_configured_record(&self) -> bool {
         let settings = &self.context.settings;
         settings.start_at.iter().chain(&settings.initial_position).any(|position| match &position.0 {
-            AskedPosition::Fixed(Position::Sequence(_, number)) => self.checkpoint() == Some(number.sequence_number()),
-            AskedPosition::Fixed(Position::After(_, number)) => self.checkpoint() == Some(number),
+            RequestedPosition::Fixed(Position::Sequence(_, number)) => {
+                self.checkpoint() == Some(number.sequence_number())
+            }
+            RequestedPosition::Fixed(Position::After(_, number)) => self.checkpoint() == Some(number),
             _ => false,
         })
     }

@@ -156,7 +156,7 @@ impl Reader {
     /// What is known about the page, and the page without the records from the stop on.
     fn cut_at_stop(&self, mut arrival: Arrival) -> (PageFacts, Arrival) {
         let Arrival { records, next, behind, limit, asked_at } = &mut arrival;
-        let fill = match self.context.stop.get().and_then(|stop| stop.cut(&self.shard.id, records.positions())) {
+        let fill = match self.context.stop.get().and_then(|stop| stop.cut_index(&self.shard.id, records.positions())) {
             Some(kept) => {
                 records.truncate(kept);
                 Fill::Cut

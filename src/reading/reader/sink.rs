@@ -17,11 +17,11 @@ use crate::{
     error::{KinesisError, chain::ErrorChain},
     position::{
         Checkpoint, Origin,
-        resume::{Elsewhere, SinkError},
+        resume::{OtherSinkRows, SinkError},
         sink::{
-            family::{Ancestors, Answers, Family},
-            opening::Opening,
-            place::{Basis, InitialKind, Records},
+            lineage_snapshot::{AncestorReport, LineageSnapshot, SinkResponses},
+            opening::OpeningDecision,
+            start_point::{InitialKind, ProgressSources, StartReason},
         },
         start::Ancestry,
     },
@@ -38,7 +38,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) enum SinkDecides {
     /// Where the reader begins.
-    Beginning(Arc<Family>, Ancestry),
+    Beginning(Arc<LineageSnapshot>, Ancestry),
     /// Nothing: a seek says where the reader begins. The sink only learns of the epoch.
     Nothing,
 }
@@ -119,7 +119,7 @@ impl Reader {
         };
         self.question.iter_mut().for_each(|question| question.is_forgotten = Some(is_forgotten));
         let claim = calls.claim(epoch).await?;
-        if let Some(held) = claim.overtakes(epoch) {
+        if let Some(held) = claim.conflicting_epoch(epoch) {
             log_overtaken(epoch, held);
             self.shard.overtaken_in_sink(generation, held);
             return Ok(Asked::Left);
@@ -127,36 +127,41 @@ impl Reader {
         self.shard.claimed_in_sink(epoch, &claim.progress);
         let SinkDecides::Beginning(family, ancestry) = &question.decides else { return Ok(Asked::Answered) };
         let (id, claim) = (self.shard.id.clone(), of_this_stream(claim, family));
-        let (mut row, mut marks) = (family.member(&id).row.clone(), family.member(&id).marks.clone());
+        let (mut row, mut marks) = (family.shard(&id).checkpoint.clone(), family.shard(&id).marks.clone());
         if is_forgotten {
-            (row, marks.began) = (Some(Checkpoint::Since(0)), Some(0));
+            (row, marks.started_at) = (Some(Checkpoint::Since(0)), Some(0));
         }
-        marks.moved = marks.moved.into_iter().chain(self.shard.last_seek()).max_by_key(|moved| moved.from);
+        marks.reposition =
+            marks.reposition.into_iter().chain(self.shard.last_seek()).max_by_key(|moved| moved.effective_from);
         let progress = claim.progress.clone();
-        let records = Records { row: row.as_ref(), marks: &marks, sink: &progress };
+        let records = ProgressSources { checkpoint: row.as_ref(), marks: &marks, sink: &progress };
         let (mut setup, mut ancestors, mut elsewhere) =
-            (family.setup(&id, *ancestry), Ancestors::default(), Elsewhere::default());
+            (family.start_context(&id, *ancestry), AncestorReport::default(), OtherSinkRows::default());
         let mut is_finished = false;
-        if !records.has_begun() {
+        if !records.has_started() {
             elsewhere = calls.elsewhere().await?;
-            let own_time = records.row.unwrap_or(&setup.initial).time().filter(|_| setup.kind == InitialKind::Relative);
-            setup.earlier = elsewhere.began.filter(|began| Some(*began) < own_time);
-            let mut answers = Answers { earlier: setup.earlier, ..calls.answers() };
+            let own_time = records
+                .checkpoint
+                .unwrap_or(&setup.initial)
+                .time()
+                .filter(|_| setup.initial_kind == InitialKind::Relative);
+            setup.earlier_start = elsewhere.started_at.filter(|began| Some(*began) < own_time);
+            let mut answers = SinkResponses { earlier_start: setup.earlier_start, ..calls.answers() };
             answers.shards.insert(id.clone(), claim);
-            ancestors = calls.gather(family, &mut answers, |answers| family.ancestors(&id, answers)).await?;
-            setup.line = ancestors.line;
+            ancestors = calls.gather(family, &mut answers, |answers| family.check_ancestors(&id, answers)).await?;
+            setup.lineage_start = ancestors.lineage_start;
             self.check_spelling(calls, family, &answers).await?;
-            if is_forgotten && records.moved().is_none() {
+            if is_forgotten && records.reposition().is_none() {
                 is_finished =
-                    calls.gather(family, &mut answers, |answers| family.has_begun_below(&id, answers)).await?;
+                    calls.gather(family, &mut answers, |answers| family.has_started_descendant(&id, answers)).await?;
             }
         }
-        let mut opening = Opening::new(records, setup);
+        let mut opening = OpeningDecision::new(records, setup);
         if is_finished {
-            opening.place = Checkpoint::ShardEnd;
-            opening.basis = Basis::Descendant;
+            opening.start = Checkpoint::ShardEnd;
+            opening.reason = StartReason::StartedDescendant;
         }
-        if opening.basis == Basis::LostRows {
+        if opening.reason == StartReason::LostRows {
             self.context.fail(lost_rows(&id));
             // The row keeps its marks, so that each start ends here.
             return pending().await;
@@ -166,20 +171,23 @@ impl Reader {
             tracing::info!(?unfinished, "the sink lacks the end of an ancestor of the shard, which is opened first");
             // With the time of the earlier start in the row, the next opening would take that start for its own, and
             // pass over the ancestors.
-            if opening.setup.earlier.is_none() {
-                _ = self.shard.resume(generation, opening.resumption());
+            if opening.context.earlier_start.is_none() {
+                _ = self.shard.resume(generation, opening.lease_update());
             }
             self.shard.await_ancestors(generation, ancestors.unfinished);
             return Ok(Asked::Left);
         }
-        if let Some(note) = opening.first_note(&self.shard.id, epoch, family.created).filter(|_| family.takes_notes) {
+        if let Some(note) = opening
+            .initial_position_update(&self.shard.id, epoch, family.stream_created)
+            .filter(|_| family.is_built_in_sink)
+        {
             let stored = calls.note(&note).await?.ok_or("the sink no longer holds the claim of this instance")?;
             self.shard.claimed_in_sink(epoch, &stored);
         }
         ancestors.lost.into_iter().for_each(|shard| self.report_gone(shard));
         warn_of_nothing_to_adopt(&opening, family);
         warn_of_repeats(&opening, &elsewhere);
-        self.begin_at(&opening, &family.start.first_place(&id, *ancestry).origin);
+        self.begin_at(&opening, &family.start.first_position(&id, *ancestry).origin);
         Ok(Asked::Answered)
     }
 
@@ -190,7 +198,12 @@ impl Reader {
     }
 
     /// Ends the subscription if the consumer has switched between the name and the ARN of its stream (S2).
-    async fn check_spelling(&self, calls: &SinkCalls, family: &Family, answers: &Answers) -> Result<(), SinkError> {
+    async fn check_spelling(
+        &self,
+        calls: &SinkCalls,
+        family: &LineageSnapshot,
+        answers: &SinkResponses,
+    ) -> Result<(), SinkError> {
         let Some(former) = calls.former_spelling(family, answers).await? else { return Ok(()) };
         let problem = format!(
             "the sink has this consumer's progress under {former:?}, so rows would be skipped or written twice. Give \
@@ -201,46 +214,54 @@ impl Reader {
     }
 
     /// Whether a sink of the user's knows this shard, which has no lease row and would begin at the present start.
-    async fn is_forgotten(&self, calls: &SinkCalls, family: &Family, ancestry: Ancestry) -> Result<bool, SinkError> {
-        let (id, setup) = (&self.shard.id, family.setup(&self.shard.id, ancestry));
-        if family.takes_notes || family.member(id).row.is_some() || setup.kind != InitialKind::Relative {
+    async fn is_forgotten(
+        &self,
+        calls: &SinkCalls,
+        family: &LineageSnapshot,
+        ancestry: Ancestry,
+    ) -> Result<bool, SinkError> {
+        let (id, setup) = (&self.shard.id, family.start_context(&self.shard.id, ancestry));
+        if family.is_built_in_sink
+            || family.shard(id).checkpoint.is_some()
+            || setup.initial_kind != InitialKind::Relative
+        {
             return Ok(false);
         }
         let mut answers = calls.survey(family).await?;
-        let is_forgotten = calls.gather(family, &mut answers, |answers| family.has_forgotten(id, answers)).await?;
+        let is_forgotten = calls.gather(family, &mut answers, |answers| family.is_start_lost(id, answers)).await?;
         self.shard.confirm_beginning(self.opening.generation, setup.initial.time().filter(|_| is_forgotten)).await;
         Ok(is_forgotten)
     }
 
     /// `initial` is the origin of a new consumer.
-    fn begin_at(&mut self, opening: &Opening<'_>, initial: &Origin) {
-        let Opening { records, setup, place, basis } = opening;
-        if self.shard.resume(self.opening.generation, opening.resumption()).is_err() {
+    fn begin_at(&mut self, opening: &OpeningDecision<'_>, initial: &Origin) {
+        let OpeningDecision { sources, context, start, reason } = opening;
+        if self.shard.resume(self.opening.generation, opening.lease_update()).is_err() {
             return;
         }
-        if records.has_begun() || setup.line == Some(0) {
+        if sources.has_started() || context.lineage_start == Some(0) {
             self.shard.take_doubt();
         }
-        match (basis, records.row) {
-            _ if place.is_end() => self.cursor = Cursor::End(Vec::new()),
+        match (reason, sources.checkpoint) {
+            _ if start.is_end() => self.cursor = Cursor::End(Vec::new()),
             // The origin of a new consumer may be more exact than a checkpoint.
-            (Basis::Initial, None) if setup.kind == InitialKind::Relative => {
+            (StartReason::InitialPosition, None) if context.initial_kind == InitialKind::Relative => {
                 self.context.warn_of_default_start(&self.shard.id);
             }
-            (Basis::Initial, _) => self.resume = initial.clone(),
-            _ => (self.resume, self.forecast) = (place.origin(), Forecast::Unknown),
+            (StartReason::InitialPosition, _) => self.resume = initial.clone(),
+            _ => (self.resume, self.forecast) = (start.origin(), Forecast::Unknown),
         }
         // The quiet mark of the row says nothing about another place.
         self.expired_position = ExpiredPosition::default();
-        if *basis != Basis::Initial && records.marks.moved.is_none() {
+        if *reason != StartReason::InitialPosition && sources.marks.reposition.is_none() {
             self.resumes_earlier_start();
         }
-        if records.row == Some(place) {
-            self.quiet_until(records.marks.quiet_until);
-            self.follows_stop(records.marks.stopped_at);
+        if sources.checkpoint == Some(start) {
+            self.quiet_until(sources.marks.quiet_until);
+            self.follows_stop(sources.marks.stopped_at);
         }
-        let (origin, position) = (self.resume.clone(), records.sink.position.clone());
-        self.opening_line = Some(OpeningLine { origin, decided_by: Some(basis.text()), position });
+        let (origin, position) = (self.resume.clone(), sources.sink.position.clone());
+        self.opening_line = Some(OpeningLine { origin, decided_by: Some(reason.description()), position });
     }
 
     /// Ends the subscription if the first record shows that the initial position would have skipped it, and nobody
@@ -284,10 +305,14 @@ fn log_overtaken(epoch: u64, held: u64) {
 }
 
 /// Warns if the setting has no effect on any shard.
-fn warn_of_nothing_to_adopt(opening: &Opening<'_>, family: &Family) {
-    let has_no_rows = || family.without_rows().count() == family.members.len();
-    if family.adopts && opening.basis == Basis::Initial && opening.records.row.is_none() && has_no_rows() {
-        let place = &opening.place;
+fn warn_of_nothing_to_adopt(opening: &OpeningDecision<'_>, family: &LineageSnapshot) {
+    let has_no_rows = || family.shards_without_checkpoint().count() == family.shards.len();
+    if family.adopts_checkpoints
+        && opening.reason == StartReason::InitialPosition
+        && opening.sources.checkpoint.is_none()
+        && has_no_rows()
+    {
+        let place = &opening.start;
         tracing::warn!(
             %place, "`adopt_checkpoints` finds no checkpoint: check the name of the consumer and its lease store"
         );
@@ -295,22 +320,22 @@ fn warn_of_nothing_to_adopt(opening: &Opening<'_>, family: &Family) {
 }
 
 /// Warns if the sink may get records a second time.
-fn warn_of_repeats(opening: &Opening<'_>, elsewhere: &Elsewhere) {
-    let Opening { records, place, basis, .. } = opening;
-    let positions_of = (!elsewhere.holders.is_empty()).then(|| elsewhere.holders.join(", "));
-    let checkpoint = records.row.map(tracing::field::display);
-    match (basis, records.row) {
-        _ if opening.repeats_checkpoint() => tracing::warn!(
-            checkpoint, %place, positions_of,
+fn warn_of_repeats(opening: &OpeningDecision<'_>, elsewhere: &OtherSinkRows) {
+    let OpeningDecision { sources, start, reason, .. } = opening;
+    let positions_of = (!elsewhere.other_consumers.is_empty()).then(|| elsewhere.other_consumers.join(", "));
+    let checkpoint = sources.checkpoint.map(tracing::field::display);
+    match (reason, sources.checkpoint) {
+        _ if opening.starts_before_checkpoint() => tracing::warn!(
+            checkpoint, place = %start, positions_of,
             "the sink has no position, although the consumer has a checkpoint: the shard begins anew. To continue at the \
              checkpoint, set `adopt_checkpoints` before the sink writes, or `reset` the shard to it"
         ),
-        (Basis::Move, Some(row @ Checkpoint::After(_))) if row != place => tracing::warn!(
-            checkpoint, %place,
+        (StartReason::Reposition, Some(row @ Checkpoint::After(_))) if row != start => tracing::warn!(
+            checkpoint, place = %start,
             "the sink's position predates the last seek or reset: the shard resumes at the target of that seek or reset"
         ),
-        _ if elsewhere.has_migrated && records.sink.position.is_none() => tracing::warn!(
-            %place, positions_of,
+        _ if elsewhere.has_migrated_position && sources.sink.position.is_none() => tracing::warn!(
+            place = %start, positions_of,
             "the sink has no position for this consumer and stream, but one that was migrated under other names: if that \
              is meant for this program, stop it and correct the names"
         ),

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     budget::ShardWaitingBytes,
     kinesis::ListedShard,
-    position::marks::Move,
+    position::marks::RepositionMark,
     state::{
         context::SubscriptionContext,
         page::Page,
@@ -89,7 +89,7 @@ pub(super) struct ShardInner {
     pub(super) rewound: Option<u64>,
     pub(super) set_retries: SetRetries,
     /// The last seek of this instance, for a lease store that keeps no marks.
-    pub(super) seek: Option<Move>,
+    pub(super) seek: Option<RepositionMark>,
     pub(super) marks: SinkMarks,
     pub(super) succession: Succession,
     /// The last reader gave up, so the shard is taken again only after a listing.

@@ -26,8 +26,8 @@ use crate::{
     lease::{Held, Lease, QuietMark, marks},
     position::{
         Checkpoint,
-        marks::{Marks, Move},
-        sink::{opening::Resumption, progress::Note},
+        marks::{Marks, RepositionMark},
+        sink::{opening::ResumeLeaseUpdate, progress::PositionUpdate},
     },
     state::{
         progress::{
@@ -254,7 +254,10 @@ impl LeaseTerm {
         if settings.resumes_from_sink() {
             self.had_marks = true;
             // The positions that the sink has stored in this generation are lost, too.
-            self.checkpointer.owe_move(Move { from: self.order(self.next_ticket(tracker)), place: place.clone() });
+            self.checkpointer.owe_move(RepositionMark {
+                effective_from: self.order(self.next_ticket(tracker)),
+                target: place.clone(),
+            });
         }
         if self.read(tracker) == 0 {
             self.discard_acks(AfterDiscard::Continue);
@@ -269,19 +272,19 @@ impl LeaseTerm {
     }
 
     /// The move with which this generation begins at this place.
-    pub(crate) fn move_to(&self, place: Checkpoint, generation: u64) -> Move {
-        Move { from: self.order(Ticket::first_of(generation)), place }
+    pub(crate) fn move_to(&self, target: Checkpoint, generation: u64) -> RepositionMark {
+        RepositionMark { effective_from: self.order(Ticket::first_of(generation)), target }
     }
 
     /// Owes the row what the answer of the sink has decided.
     pub(crate) fn resume(
         &mut self,
-        Resumption { place, is_row_foreign, stamp, moved, began, empty_front }: Resumption,
+        ResumeLeaseUpdate { checkpoint, is_row_foreign, stamp, reposition, started_at, empty_sink_checkpoint }: ResumeLeaseUpdate,
     ) {
-        self.checkpointer.resume(place, moved);
+        self.checkpointer.resume(checkpoint, reposition);
         self.sink.resumed(stamp, is_row_foreign);
-        self.sink.began = began;
-        self.sink.empty_front = empty_front;
+        self.sink.began = started_at;
+        self.sink.empty_front = empty_sink_checkpoint;
     }
 
     /// Owes the row a checkpoint that is no longer tentative: the same one, or the oldest record if the sink has known
@@ -303,17 +306,25 @@ impl LeaseTerm {
     }
 
     /// The note that the sink is owed now, if there is one. No other is due until its result is known.
-    pub(crate) fn send_note(&mut self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<Note> {
+    pub(crate) fn send_note(&mut self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<PositionUpdate> {
         let settled = self.settled(tracker, now, settings);
         if !self.sink.is_due(settled, now) || self.leave_at.is_some_and(|at| now >= self.sink.last_note_at(at)) {
             return None;
         }
         self.sink.sent();
-        let front = settled.front.zip(tracker.watermark()).map(|(PositionOrder { epoch, delivery }, mark)| {
-            SinkPosition::for_delivery(self.held.key.shard.clone(), epoch, delivery, mark.number.clone())
-        });
-        let (epoch, known, created) = (self.held.epoch, self.sink.holds(), self.created);
-        Some(Note { epoch, known, front, began: None, is_end: settled.is_drained, created })
+        let settled_position =
+            settled.front.zip(tracker.watermark()).map(|(PositionOrder { epoch, delivery }, mark)| {
+                SinkPosition::for_delivery(self.held.key.shard.clone(), epoch, delivery, mark.number.clone())
+            });
+        let (epoch, confirmed_order, stream_created) = (self.held.epoch, self.sink.holds(), self.created);
+        Some(PositionUpdate {
+            epoch,
+            confirmed_order,
+            settled_position,
+            started_at: None,
+            is_end: settled.is_drained,
+            stream_created,
+        })
     }
 
     fn settled(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> Settled {
@@ -373,7 +384,13 @@ impl LeaseTerm {
     /// the previous generation may still take effect; its waiters learn that their commit is superseded.
     ///
     /// Returns whether the shard is read from there. If not, the lease is released once the row holds the checkpoint.
-    pub(crate) fn open_at(&mut self, checkpoint: Checkpoint, moved: Option<Move>, reads: bool, now: Instant) -> bool {
+    pub(crate) fn open_at(
+        &mut self,
+        checkpoint: Checkpoint,
+        moved: Option<RepositionMark>,
+        reads: bool,
+        now: Instant,
+    ) -> bool {
         let reads = reads && self.view().can_move();
         let is_reopened = checkpoint.is_end();
         self.checkpointer.open_at(checkpoint);
@@ -482,18 +499,27 @@ impl LeaseTerm {
         // Marks name the checkpoint for which they count: the one that the row has after this call.
         let row = if let StoreOp::Save(to, upto) = store_op { Some((to, *upto)) } else { self.checkpointer.row() };
         let next = |upto| self.order(Ticket::of(tracker.generation(), upto));
-        let front = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
-        let (moved, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
+        let settled_stamp = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
+        let (reposition, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
         // Acks change only with their checkpoint, so a plain renewal leaves them in the row.
         let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
         let marks = if settings.resumes_from_sink() {
             // An empty front serves only a sink that has no position yet.
-            let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == PositionOrder::NONE);
-            Marks { quiet_until, stopped_at, front, empty_front, moved, began: *began, is_tentative: *is_tentative }
+            let empty_sink_checkpoint =
+                self.sink.empty_front.clone().filter(|_| self.sink.holds() == PositionOrder::NONE);
+            Marks {
+                quiet_until,
+                stopped_at,
+                settled_stamp,
+                empty_sink_checkpoint,
+                reposition,
+                started_at: *began,
+                is_tentative: *is_tentative,
+            }
         } else {
             let began = if keeps_acks { None } else { self.first_start };
             self.had_marks |= began.is_some();
-            Marks { quiet_until, stopped_at, began, ..Marks::default() }
+            Marks { quiet_until, stopped_at, started_at: began, ..Marks::default() }
         };
         // A store can only replace a mark. So every later write sends one, even an empty one, or the checkpoint would
         // stay tentative after the sink has answered.

@@ -8,11 +8,11 @@ use crate::{
     config::redelivery::NackReason,
     error::{KinesisError, service::StoreError},
     position::{
-        marks::Move,
+        marks::RepositionMark,
         resume::{SinkError, SinkKey},
         sink::{
-            opening::Resumption,
-            progress::{Note, Progress},
+            opening::ResumeLeaseUpdate,
+            progress::{PositionUpdate, SinkProgress},
         },
     },
     state::shard::{
@@ -31,7 +31,7 @@ impl Shard {
     }
 
     /// Notes that the sink has granted the claim under this epoch, and what it holds.
-    pub(crate) fn claimed_in_sink(&self, epoch: u64, stored: &Progress) {
+    pub(crate) fn claimed_in_sink(&self, epoch: u64, stored: &SinkProgress) {
         self.write(|inner| {
             inner.inquiry.epoch = inner.inquiry.epoch.max(epoch);
             inner.rivalry.granted(epoch);
@@ -77,7 +77,7 @@ impl Shard {
     }
 
     /// The last seek of this instance, which the row may lack.
-    pub(crate) fn last_seek(&self) -> Option<Move> {
+    pub(crate) fn last_seek(&self) -> Option<RepositionMark> {
         self.write(|inner| inner.seek.clone())
     }
 
@@ -105,7 +105,7 @@ impl Shard {
     }
 
     /// Notes where the shard opens, before anything is read (Z1).
-    pub(crate) fn resume(&self, generation: u64, resumption: Resumption) -> Result<(), GenerationOver> {
+    pub(crate) fn resume(&self, generation: u64, resumption: ResumeLeaseUpdate) -> Result<(), GenerationOver> {
         self.write_and_wake(|inner| inner.current(generation).map(|term| term.resume(resumption)).ok_or(GenerationOver))
     }
 
@@ -126,12 +126,12 @@ impl Shard {
         self.write(|inner| {
             let Some(term) = inner.current(generation) else { return };
             term.sink_has(position.order(), Instant::now());
-            inner.seek.take_if(|seek| seek.from <= position.order());
+            inner.seek.take_if(|seek| seek.effective_from <= position.order());
         });
     }
 
     /// The note that is due now, with its generation. It is noted as sent.
-    pub(crate) fn next_note(&self, now: Instant) -> Option<(u64, Note)> {
+    pub(crate) fn next_note(&self, now: Instant) -> Option<(u64, PositionUpdate)> {
         let settings = &self.context.settings;
         settings.resume_from.as_ref()?;
         self.write(|inner| {
@@ -144,7 +144,12 @@ impl Shard {
     }
 
     /// Applies the answer of the sink to a note.
-    pub(crate) fn noted(&self, generation: u64, note: &Note, answer: Result<Option<Progress>, SinkError>) {
+    pub(crate) fn noted(
+        &self,
+        generation: u64,
+        note: &PositionUpdate,
+        answer: Result<Option<SinkProgress>, SinkError>,
+    ) {
         let (now, stored) = (Instant::now(), answer.as_ref().ok().and_then(Option::as_ref));
         let failures = self.write(|inner| {
             let is_end = note.is_end && generation == inner.tracker.generation();
@@ -161,7 +166,7 @@ impl Shard {
             }
             None
         });
-        match (answer, failures, &note.front) {
+        match (answer, failures, &note.settled_position) {
             (Ok(Some(_)), _, Some(front)) => self.sink_has(generation, front),
             (Ok(None), Some(_), _) => {
                 let reason = "the sink no longer holds the claim or the position that this instance left there";

@@ -8,7 +8,7 @@ use crate::{
     error::{KinesisError, service::StoreError},
     kinesis::ListedShard,
     lease::{Held, Lease, QuietMark},
-    position::{Checkpoint, marks::Move},
+    position::{Checkpoint, marks::RepositionMark},
     state::shard::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
         lease_term::{LeaseTerm, remembered_acks::AfterDiscard, throughput::WeightMeter},
@@ -46,7 +46,7 @@ pub(crate) enum NextOp {
 #[derive(Debug)]
 pub(crate) enum OpenCause {
     /// The row says so. It had this move.
-    Row(Option<Move>),
+    Row(Option<RepositionMark>),
     /// The initial position, unless the sink knows the shard.
     Tentative,
     /// A seek or a forced start.

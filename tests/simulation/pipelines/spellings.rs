@@ -4,7 +4,7 @@ use super::steps::{Transactions, items, to_end};
 use crate::{
     KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, SinkDatabase, SinkKey,
     database::row_state::RowState,
-    position::sink::progress::Progress,
+    position::sink::progress::SinkProgress,
     simulation::{
         model::{harness::Harness, kinesis::Kinesis},
         positions::exactly_once::sink::{Pending, Sink},
@@ -21,7 +21,8 @@ async fn job(harness: &Harness, table: &Sink, stream: &str, from: KinesisPositio
 /// Stores under the name `s` that a shard of the stream with this ARN was begun.
 async fn begin_by_name(table: &Sink, shard: &str, arn: &str) {
     let key = SinkKey { consumer: "test".into(), stream: "s".into(), arn: None, shard: shard.into() };
-    let state = RowState { arn: Some(arn.into()), progress: Progress::parse(None, "began/1 0"), ..RowState::default() };
+    let state =
+        RowState { arn: Some(arn.into()), progress: SinkProgress::parse(None, "began/1 0"), ..RowState::default() };
     let mut pending = Pending::default();
     table.store(&mut pending, &key, &state.text()).await.unwrap();
     table.commit(pending).await.unwrap();

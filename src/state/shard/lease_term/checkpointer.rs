@@ -4,7 +4,7 @@
 //! over, its reader gave up or the subscription closes.
 
 use crate::{
-    position::{Checkpoint, marks::Move},
+    position::{Checkpoint, marks::RepositionMark},
     state::progress::tracker::Watermark,
     types::sink_position::PositionOrder,
 };
@@ -49,7 +49,7 @@ pub(super) struct Checkpointer {
     quiet: Option<IdleStretch>,
     /// The stretch up to the stop of a bounded read (H7).
     stop: Option<IdleStretch>,
-    moved: Option<Move>,
+    moved: Option<RepositionMark>,
     mark_debt: MarkDebt,
 }
 
@@ -72,7 +72,7 @@ impl Checkpointer {
     }
 
     /// Owes the row this move, with the next checkpoint.
-    pub(super) fn owe_move(&mut self, moved: Move) {
+    pub(super) fn owe_move(&mut self, moved: RepositionMark) {
         (self.moved, self.mark_debt) = (Some(moved), MarkDebt::Owed);
     }
 
@@ -82,26 +82,29 @@ impl Checkpointer {
     }
 
     /// The move that outranks older positions of the sink.
-    pub(super) fn moved(&self) -> Option<&Move> {
+    pub(super) fn moved(&self) -> Option<&RepositionMark> {
         self.moved.as_ref()
     }
 
     /// Notes that the sink has this position. A move before it must not outrank a sink that is restored later.
     pub(super) fn sink_has(&mut self, position: PositionOrder) {
-        self.moved.take_if(|moved| moved.from <= position);
+        self.moved.take_if(|moved| moved.effective_from <= position);
     }
 
     /// Notes that the sink knows this epoch. If the lease is valid all the same, its row is younger than every position
     /// of the sink, and so is a move in it (Z2).
     pub(super) fn outrank(&mut self, epoch: u64) {
         let row = self.beginning.as_ref().map(|beginning| &beginning.checkpoint);
-        if let Some(moved) = self.moved.take_if(|moved| row.is_some_and(|row| moved.is_fresh(row))) {
-            self.owe_move(Move { from: PositionOrder::first_in_epoch(epoch.saturating_add(1)), ..moved });
+        if let Some(moved) = self.moved.take_if(|moved| row.is_some_and(|row| moved.has_no_progress(row))) {
+            self.owe_move(RepositionMark {
+                effective_from: PositionOrder::first_in_epoch(epoch.saturating_add(1)),
+                ..moved
+            });
         }
     }
 
     /// Owes the row the place that the sink has decided, before anything is read. `moved` is the move that still holds.
-    pub(super) fn resume(&mut self, place: Option<Checkpoint>, moved: Option<Move>) {
+    pub(super) fn resume(&mut self, place: Option<Checkpoint>, moved: Option<RepositionMark>) {
         self.moved = moved;
         let begun = self.beginning.as_ref().map(|beginning| &beginning.checkpoint);
         if let Some(place) = place.filter(|place| Some(place) != begun) {
@@ -258,7 +261,8 @@ mod tests {
                     mark = Some(Watermark { upto, number: ExtendedSequenceNumber::new((upto - 1).to_string(), 0) });
                 }
                 "send" => checkpointer.sent(),
-                "move" => checkpointer.owe_move(Move { from: PositionOrder::first_in_epoch(2), place: after(9) }),
+                "move" => checkpointer
+                    .owe_move(RepositionMark { effective_from: PositionOrder::first_in_epoch(2), target: after(9) }),
                 "late" => checkpointer.saved(&after(9), None),
                 "store" => {
                     let (checkpoint, upto) = checkpointer.owed(mark.as_ref()).unwrap();

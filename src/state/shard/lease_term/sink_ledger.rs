@@ -10,7 +10,7 @@ use crate::{
     config::timing::{
         DEAD_LETTER_UPDATE_INTERVAL, DEAD_LETTER_UPDATE_WAIT, POSITION_UPDATE_INTERVAL, SINK_RETRY_BACKOFF,
     },
-    position::{Checkpoint, marks::Marks, sink::progress::Progress},
+    position::{Checkpoint, marks::Marks, sink::progress::SinkProgress},
     types::sink_position::PositionOrder,
     util::backoff::exponential_backoff,
 };
@@ -56,9 +56,9 @@ pub(crate) struct SinkLedger {
     is_row_foreign: bool,
     /// The front of the row at its take.
     taken_front: Option<PositionOrder>,
-    /// See [`Marks::empty_front`].
+    /// See [`Marks::empty_sink_checkpoint`].
     pub(super) empty_front: Option<Checkpoint>,
-    /// See [`Marks::began`].
+    /// See [`Marks::started_at`].
     pub(super) began: Option<i64>,
     /// See [`Marks::is_tentative`].
     pub(crate) is_tentative: bool,
@@ -73,17 +73,17 @@ impl SinkLedger {
     /// Keeps what the row says, until the sink has answered.
     pub(super) fn of_row(marks: &Marks) -> Self {
         Self {
-            needs: marks.front,
-            taken_front: marks.front,
-            empty_front: marks.empty_front.clone(),
-            began: marks.began,
+            needs: marks.settled_stamp,
+            taken_front: marks.settled_stamp,
+            empty_front: marks.empty_sink_checkpoint.clone(),
+            began: marks.started_at,
             is_tentative: marks.is_tentative,
             ..Self::default()
         }
     }
 
     /// Notes the answer to the claim.
-    pub(crate) fn claimed(&mut self, stored: &Progress, now: Instant) {
+    pub(crate) fn claimed(&mut self, stored: &SinkProgress, now: Instant) {
         (self.holds, self.notes) = (stored.order(), Notes::Idle(now));
     }
 
@@ -140,7 +140,7 @@ impl SinkLedger {
         self.has_end
     }
 
-    /// See [`Marks::front`]. The checkpoint covers the records before `next`, of which `is_first` says that there is
+    /// See [`Marks::settled_stamp`]. The checkpoint covers the records before `next`, of which `is_first` says that there is
     /// none in this generation.
     pub(super) fn front(&self, checkpoint: &Checkpoint, next: PositionOrder, is_first: bool) -> Option<PositionOrder> {
         match self.needs? {
@@ -178,7 +178,7 @@ impl SinkLedger {
     }
 
     /// Notes that the sink holds this after a note. `is_end`: that was the end of the current generation.
-    pub(crate) fn noted(&mut self, stored: &Progress, is_end: bool, now: Instant) {
+    pub(crate) fn noted(&mut self, stored: &SinkProgress, is_end: bool, now: Instant) {
         (self.holds, self.notes, self.failures) = (self.holds.max(stored.order()), Notes::Idle(now), 0);
         if is_end {
             (self.needs, self.has_end) = (Some(stored.stamp()), true);
@@ -218,7 +218,7 @@ mod tests {
             let (mut ledger, settled) =
                 (SinkLedger::default(), Settled { front: front.map(order), is_drained, is_last_chance });
             assert!(!ledger.is_due(settled, start + Duration::from_hours(1)), "nothing is due before the claim");
-            ledger.claimed(&Progress::parse("a.1.5.9.0".parse().ok(), ""), start);
+            ledger.claimed(&SinkProgress::parse("a.1.5.9.0".parse().ok(), ""), start);
             (0..failures).for_each(|_| _ = ledger.failed(false, start));
             let due = (0..100).find(|seconds| ledger.is_due(settled, start + Duration::from_secs(*seconds)));
             assert_eq!(due, expected, "{settled:?}, {failures}");

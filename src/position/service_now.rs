@@ -12,53 +12,60 @@ use std::time::Duration;
 
 use crate::{
     error::KinesisError,
-    position::{AskedPosition, Checkpoint, KinesisPosition, Plan, Position, start::Start, stream_shard::StreamShard},
+    position::{
+        Checkpoint, KinesisPosition, Position, RequestedPosition, StartSettings, start::ResolvedStart,
+        stream_shard::StreamShard,
+    },
     types::id::ShardId,
 };
 
 /// A timestamp that is ahead by this much, in milliseconds, is refused. The clock of a host is hardly this wrong, or
 /// no signature would be accepted for much longer.
-const REFUSED_MILLIS: i64 = 60_000;
+const FUTURE_LIMIT_MILLIS: i64 = 60_000;
 
 /// The service tells its time without this fraction of a second.
-const UNTOLD_MILLIS: i64 = 999;
+const MAX_TRUNCATED_MILLIS: i64 = 999;
 
 /// Subtracted from this host's clock if the service does not tell its time: the clock may be ahead by as much.
 const HOST_CLOCK_SLACK_MILLIS: i64 = 60_000;
 
 /// How much is known of the service's clock, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Present {
+pub(crate) struct ServiceNow {
     /// The service shows this time, or a later one.
     pub(crate) at_least: i64,
     /// The time that the service most likely shows.
-    about: i64,
+    estimate: i64,
     /// The latest time that is worth waiting for.
-    at_most: i64,
+    max_awaitable: i64,
 }
 
-impl Present {
+impl ServiceNow {
     /// The time that the service tells, or else one from the clock of this host.
     pub(crate) fn new(service_millis: Option<i64>, host_millis: i64) -> Self {
-        if let Some(told) = service_millis {
-            return Self { at_least: told, about: told, at_most: told.saturating_add(UNTOLD_MILLIS) };
+        if let Some(reported) = service_millis {
+            return Self {
+                at_least: reported,
+                estimate: reported,
+                max_awaitable: reported.saturating_add(MAX_TRUNCATED_MILLIS),
+            };
         }
         let at_least = host_millis.saturating_sub(HOST_CLOCK_SLACK_MILLIS);
-        Self { at_least, about: host_millis, at_most: at_least }
+        Self { at_least, estimate: host_millis, max_awaitable: at_least }
     }
 
     /// The present after this time has passed.
-    pub(crate) fn after(self, elapsed: Duration) -> Self {
+    pub(crate) fn advanced_by(self, elapsed: Duration) -> Self {
         let millis = i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX);
         Self {
             at_least: self.at_least.saturating_add(millis),
-            about: self.about.saturating_add(millis),
-            at_most: self.at_most.saturating_add(millis),
+            estimate: self.estimate.saturating_add(millis),
+            max_awaitable: self.max_awaitable.saturating_add(millis),
         }
     }
 
     /// How long until the time of this position has certainly come. Zero for positions that are no time.
-    pub(crate) fn until(self, position: &Position) -> Duration {
+    pub(crate) fn time_until(self, position: &Position) -> Duration {
         match position {
             Position::Timestamp(millis) => {
                 Duration::from_millis(u64::try_from(millis.saturating_sub(self.at_least)).unwrap_or(0))
@@ -68,60 +75,65 @@ impl Present {
     }
 
     /// How long until the times of both positions of a plan have certainly come.
-    pub(crate) fn until_plan(self, plan: &Plan) -> Duration {
-        let positions = [&plan.forced, &plan.initial].into_iter().flatten();
-        positions.map(|position| self.until(position)).max().unwrap_or(Duration::ZERO)
+    pub(crate) fn time_until_start(self, settings: &StartSettings) -> Duration {
+        let positions = [&settings.forced, &settings.initial].into_iter().flatten();
+        positions.map(|position| self.time_until(position)).max().unwrap_or(Duration::ZERO)
     }
 
     /// The position, with the present in place of a time that is slightly ahead of it. An error if it is far ahead.
-    /// The caller waits for the result, see [`until`](Self::until). `what` is the setting's name in the API.
-    pub(crate) fn settle(self, what: &'static str, position: Position) -> Result<Position, KinesisError> {
+    /// The caller waits for the result, see [`until`](Self::time_until). `what` is the setting's name in the API.
+    pub(crate) fn clamp_future(self, setting: &'static str, position: Position) -> Result<Position, KinesisError> {
         match position {
-            Position::Timestamp(millis) if millis.saturating_sub(self.about) >= REFUSED_MILLIS => {
-                let now = self.about;
+            Position::Timestamp(millis) if millis.saturating_sub(self.estimate) >= FUTURE_LIMIT_MILLIS => {
+                let now = self.estimate;
                 Err(KinesisError::invalid(
-                    what,
+                    setting,
                     format!(
                         "a timestamp may be at most the present of the service, {now} (Unix milliseconds); {millis} \
                          is in the future"
                     ),
                 ))
             }
-            Position::Timestamp(millis) => Ok(Position::Timestamp(millis.min(self.at_most))),
+            Position::Timestamp(millis) => Ok(Position::Timestamp(millis.min(self.max_awaitable))),
             position => Ok(position),
         }
     }
 
     /// The position that the user asks for, where a time that has passed counts from the present.
-    pub(crate) fn resolve(self, KinesisPosition(asked): KinesisPosition) -> Position {
-        match asked {
-            AskedPosition::Fixed(position) => position,
-            AskedPosition::Ago(time) => {
+    pub(crate) fn resolve(self, KinesisPosition(requested): KinesisPosition) -> Position {
+        match requested {
+            RequestedPosition::Fixed(position) => position,
+            RequestedPosition::Ago(time) => {
                 let millis = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-                Position::Timestamp(self.about.saturating_sub(millis).max(0))
+                Position::Timestamp(self.estimate.saturating_sub(millis).max(0))
             }
         }
     }
 
     /// How much of the time from this position on has expired, in a stream that was created at this time.
-    pub(crate) fn expired(self, position: KinesisPosition, created: i64, retention: Duration) -> Option<Duration> {
+    pub(crate) fn expired_duration(
+        self,
+        position: KinesisPosition,
+        created: i64,
+        retention: Duration,
+    ) -> Option<Duration> {
         let Position::Timestamp(from) = self.resolve(position) else { return None };
-        let age = u64::try_from(self.about.saturating_sub(from.max(created))).ok()?;
+        let age = u64::try_from(self.estimate.saturating_sub(from.max(created))).ok()?;
         Duration::from_millis(age).checked_sub(retention).filter(|expired| !expired.is_zero())
     }
 
     /// The plan for the positions that the user asks for: `start_at` and `initial_position`.
-    pub(crate) fn plan(
+    pub(crate) fn start_settings(
         self,
         forced: Option<KinesisPosition>,
         initial: Option<KinesisPosition>,
-    ) -> Result<Plan, KinesisError> {
-        let is_ago = matches!(initial, Some(KinesisPosition(AskedPosition::Ago(_))));
-        let settle = |what, asked: Option<KinesisPosition>| {
-            asked.map(|position| self.settle(what, self.resolve(position))).transpose()
+    ) -> Result<StartSettings, KinesisError> {
+        let is_initial_ago = matches!(initial, Some(KinesisPosition(RequestedPosition::Ago(_))));
+        let resolve_setting = |setting, requested: Option<KinesisPosition>| {
+            requested.map(|position| self.clamp_future(setting, self.resolve(position))).transpose()
         };
-        let (forced, initial) = (settle("start_at", forced)?, settle("initial_position", initial)?);
-        Ok(Plan { forced, initial, is_ago })
+        let (forced, initial) = (resolve_setting("start_at", forced)?, resolve_setting("initial_position", initial)?);
+        Ok(StartSettings { forced, initial, is_initial_ago })
     }
 }
 
@@ -178,9 +190,10 @@ impl KinesisPosition {
         now: i64,
     ) -> Result<Vec<(&'a ShardId, Checkpoint)>, KinesisError> {
         self.check("position")?;
-        let present = Present::new(Some(now), now);
-        let start = Start::new(present.settle("position", present.resolve(self.clone()))?, false, now);
-        Ok(start.reset(shards).into_iter().map(|(shard, place)| (shard.id, place.checkpoint)).collect())
+        let service_now = ServiceNow::new(Some(now), now);
+        let start =
+            ResolvedStart::new(service_now.clamp_future("position", service_now.resolve(self.clone()))?, false, now);
+        Ok(start.reset_positions(shards).into_iter().map(|(shard, place)| (shard.id, place.checkpoint)).collect())
     }
 }
 
@@ -189,8 +202,8 @@ mod tests {
     use super::*;
     use crate::types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber};
 
-    fn settled(present: Present, millis: i64) -> Result<Position, String> {
-        present.settle("start_at", Position::Timestamp(millis)).map_err(|refused| refused.to_string())
+    fn settled(present: ServiceNow, millis: i64) -> Result<Position, String> {
+        present.clamp_future("start_at", Position::Timestamp(millis)).map_err(|refused| refused.to_string())
     }
 
     // R6
@@ -200,8 +213,8 @@ mod tests {
             let words = "invalid start_at: a timestamp may be at most the present of the service";
             Err(format!("{words}, {now} (Unix milliseconds); {given} is in the future"))
         };
-        let told = Present::new(Some(100_000), 0);
-        let untold = Present::new(None, 100_000);
+        let told = ServiceNow::new(Some(100_000), 0);
+        let untold = ServiceNow::new(None, 100_000);
         let table = [
             (told, 99_999, Ok(99_999)),
             (told, 100_000, Ok(100_000)),
@@ -216,11 +229,11 @@ mod tests {
             (untold, 40_001, Ok(40_000)),
             (untold, 159_999, Ok(40_000)),
             (untold, 160_000, refused(100_000, 160_000)),
-            (told.after(Duration::from_mins(1)), 160_000, Ok(160_000)),
+            (told.advanced_by(Duration::from_mins(1)), 160_000, Ok(160_000)),
         ];
         for (present, given, expected) in table {
             if let Ok(millis) = expected {
-                assert!(present.until(&Position::Timestamp(millis)) <= Duration::from_millis(999), "{given}");
+                assert!(present.time_until(&Position::Timestamp(millis)) <= Duration::from_millis(999), "{given}");
             }
             assert_eq!(settled(present, given), expected.map(Position::Timestamp), "{present:?}, {given}");
         }
@@ -236,9 +249,9 @@ mod tests {
             Position::Sequence(shard(), number().into()),
             Position::After(shard(), number()),
         ] {
-            let present = Present::new(Some(0), 0);
-            assert_eq!(present.until(&position), Duration::ZERO);
-            assert_eq!(present.settle("position", position.clone()).unwrap(), position);
+            let present = ServiceNow::new(Some(0), 0);
+            assert_eq!(present.time_until(&position), Duration::ZERO);
+            assert_eq!(present.clamp_future("position", position.clone()).unwrap(), position);
         }
     }
 
@@ -247,12 +260,12 @@ mod tests {
     fn a_refusal_names_the_setting() {
         let at = |millis| Some(KinesisPosition::timestamp(millis));
         let plan = |forced, initial| {
-            Present::new(Some(0), 0).plan(at(forced), at(initial)).map_err(|refused| refused.to_string())
+            ServiceNow::new(Some(0), 0).start_settings(at(forced), at(initial)).map_err(|refused| refused.to_string())
         };
         let present = Some(Position::Timestamp(999));
         let settled = plan(59_999, 59_999).unwrap();
-        assert_eq!(settled, Plan { forced: present.clone(), initial: present, is_ago: false });
-        assert_eq!(Present::new(Some(0), 0).until_plan(&settled), Duration::from_millis(999));
+        assert_eq!(settled, StartSettings { forced: present.clone(), initial: present, is_initial_ago: false });
+        assert_eq!(ServiceNow::new(Some(0), 0).time_until_start(&settled), Duration::from_millis(999));
         assert!(plan(60_000, 59_999).unwrap_err().starts_with("invalid start_at: "));
         assert!(plan(59_999, 60_000).unwrap_err().starts_with("invalid initial_position: "));
     }
@@ -260,7 +273,7 @@ mod tests {
     // R3
     #[test]
     fn a_time_that_has_passed_counts_from_the_present_of_the_service() {
-        let present = Present::new(Some(100_000), 7);
+        let present = ServiceNow::new(Some(100_000), 7);
         let ago = |millis| present.resolve(KinesisPosition::ago(Duration::from_millis(millis)));
         assert_eq!(ago(40_000), Position::Timestamp(60_000));
         assert_eq!(ago(u64::MAX), Position::Timestamp(0));

@@ -1,0 +1,336 @@
+//! Where one shard begins or resumes under a sink: the table of Z1, from top to bottom.
+
+use super::progress::SinkProgress;
+use crate::{
+    position::{
+        Checkpoint,
+        marks::{Marks, RepositionMark},
+    },
+    types::sink_position::PositionOrder,
+};
+
+/// What the two records of progress say about a shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProgressSources<'a> {
+    /// The checkpoint of the lease row before its last take.
+    pub(crate) checkpoint: Option<&'a Checkpoint>,
+    pub(crate) marks: &'a Marks,
+    pub(crate) sink: &'a SinkProgress,
+}
+
+/// What decides if the sink has no position for the shard.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardStartContext {
+    /// Where a new consumer opens the shard: at its end if it passes over it.
+    pub(crate) initial: Checkpoint,
+    pub(crate) initial_kind: InitialKind,
+    /// `adopt_checkpoints`
+    pub(crate) adopts_checkpoints: bool,
+    /// A descendant has a checkpoint, so the consumer has finished this shard once, whatever its row says now.
+    pub(crate) was_finished: bool,
+    /// From when on the ancestors of the shard are owed to the sink, if it knows one.
+    pub(crate) lineage_start: Option<i64>,
+    /// When the sink began with other shards, if that was at an earlier start.
+    pub(crate) earlier_start: Option<i64>,
+}
+
+/// What the initial position means for a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InitialKind {
+    /// The shard begins at one fixed place at every start.
+    Fixed,
+    /// The shard begins at another place at every start: `latest` or `ago`.
+    Relative,
+    /// The oldest record, because the shard is a child under `latest`.
+    ChildAtLatest,
+}
+
+/// What has decided.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StartReason {
+    SettledPosition,
+    Reposition,
+    SinkEnd,
+    StartedDescendant,
+    SinkPosition,
+    AdoptedCheckpoint,
+    FirstStart,
+    Checkpoint,
+    InitialPosition,
+    /// The checkpoint would decide, but the sink has lost rows from before it. The shard must not be read.
+    LostRows,
+}
+
+impl StartReason {
+    /// For the log.
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Self::SettledPosition => "the lease row, since the sink lacks nothing before that place",
+            Self::Reposition => "a seek or a reset that is newer than the sink's position",
+            Self::SinkEnd => "the sink, which has the end of the shard",
+            Self::StartedDescendant => "the sink, which has begun with a descendant of the shard",
+            Self::SinkPosition => "the sink",
+            Self::AdoptedCheckpoint => "the checkpoint, which the sink adopts",
+            Self::FirstStart => "the first start of the consumer, since the sink has no position",
+            Self::Checkpoint => "the checkpoint, since the sink has no position",
+            Self::InitialPosition => "the initial position, since the sink has no position",
+            Self::LostRows => "nothing, since the sink has lost rows",
+        }
+    }
+}
+
+impl<'a> ProgressSources<'a> {
+    /// The move of the row, unless the sink has a newer position.
+    pub(crate) fn reposition(self) -> Option<&'a RepositionMark> {
+        let outranks = |reposition: &&RepositionMark| {
+            self.sink.position.as_ref().is_none_or(|at| reposition.outranks(at, self.checkpoint))
+        };
+        self.marks.reposition.as_ref().filter(outranks)
+    }
+
+    /// Whether the consumer has come to this shard for this sink, so that nothing above it is owed any more.
+    pub(crate) fn has_started(self) -> bool {
+        match self.reposition() {
+            Some(reposition) => !matches!(reposition.target, Checkpoint::Since(..=0)),
+            None => self.sink.has_started(),
+        }
+    }
+
+    /// When the consumer began, if either record has kept that.
+    pub(crate) fn started_at(self) -> Option<i64> {
+        self.marks.started_at.or(self.sink.started_at)
+    }
+
+    /// Where the shard opens. It is finished if that is its end.
+    pub(crate) fn decide_start(self, context: &ShardStartContext) -> (Checkpoint, StartReason) {
+        let has_written = self.marks.settled_stamp > Some(PositionOrder::NONE);
+        match self.resume_point().unwrap_or_else(|| self.initial_point(context)) {
+            (
+                start @ (Checkpoint::After(_) | Checkpoint::ShardEnd),
+                StartReason::AdoptedCheckpoint | StartReason::Checkpoint,
+            ) if has_written => {
+                match &self.marks.empty_sink_checkpoint {
+                    // The records since then had no rows, or the sink has lost them. Reading them again suits both.
+                    Some(first) if !context.adopts_checkpoints => (first.clone(), StartReason::FirstStart),
+                    _ => (start, StartReason::LostRows),
+                }
+            }
+            decided => decided,
+        }
+    }
+
+    fn resume_point(self) -> Option<(Checkpoint, StartReason)> {
+        let reposition = self.reposition();
+        // Any other position is older, as after a restore, or newer than the checkpoint, as after a crash.
+        let is_settled_in_sink =
+            |stamp| stamp == self.sink.stamp() || stamp == PositionOrder::NONE && reposition.is_some();
+        let position = self.sink.position.as_ref().map(|at| Checkpoint::After(at.extended_sequence_number().clone()));
+        Some(match (self.checkpoint, reposition) {
+            (row, None) if row == position.as_ref() && !self.sink.has_end() => (position?, StartReason::SinkPosition),
+            (Some(row), _) if self.marks.settled_stamp.is_some_and(is_settled_in_sink) => {
+                (row.clone(), StartReason::SettledPosition)
+            }
+            // The row may be more exact: it names the first record that followed a time (R13).
+            (Some(row), Some(reposition)) if reposition.has_no_progress(row) => (row.clone(), StartReason::Reposition),
+            (_, Some(reposition)) => (reposition.target.clone(), StartReason::Reposition),
+            _ if self.sink.has_end() => (Checkpoint::ShardEnd, StartReason::SinkEnd),
+            _ => (position?, StartReason::SinkPosition),
+        })
+    }
+
+    fn initial_point(
+        self,
+        ShardStartContext { initial, initial_kind, adopts_checkpoints, was_finished, lineage_start, earlier_start }: &ShardStartContext,
+    ) -> (Checkpoint, StartReason) {
+        use Checkpoint::{After, At, ShardEnd, Since};
+        let adopts_checkpoints = *adopts_checkpoints && self.sink.started_at.or(*lineage_start).is_none();
+        match (self.checkpoint, *initial_kind, self.started_at().or(*lineage_start)) {
+            // A start without the setting has opened the shard again.
+            (Some(Since(_) | At(_)), ..) if adopts_checkpoints && *was_finished => {
+                (ShardEnd, StartReason::AdoptedCheckpoint)
+            }
+            (Some(row), ..) if adopts_checkpoints => (row.clone(), StartReason::AdoptedCheckpoint),
+            // A start under another initial position has left that time.
+            (Some(Since(time)), InitialKind::Fixed, Some(lineage_start))
+                if lineage_start < *time && self.started_at().is_none() =>
+            {
+                (Since(lineage_start), StartReason::FirstStart)
+            }
+            (Some(row @ (Since(_) | At(_))), InitialKind::Fixed, _) => (row.clone(), StartReason::Checkpoint),
+            (_, InitialKind::Fixed, _) => (initial.clone(), StartReason::InitialPosition),
+            (Some(row @ At(_)), ..) if self.started_at().is_some() => (row.clone(), StartReason::Checkpoint),
+            (.., Some(started_at)) => (Since(started_at), StartReason::FirstStart),
+            (None | Some(Since(1..)), ..) if earlier_start.is_some() => {
+                (Since(earlier_start.unwrap_or(0)), StartReason::FirstStart)
+            }
+            (None, ..) | (Some(After(_)), InitialKind::ChildAtLatest, _) => {
+                (initial.clone(), StartReason::InitialPosition)
+            }
+            (Some(row @ (Since(_) | At(_) | After(_) | ShardEnd)), ..) => (row.clone(), StartReason::Checkpoint),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn checkpoint(text: &str) -> Option<Checkpoint> {
+        if text == "end" { Some(Checkpoint::ShardEnd) } else { Checkpoint::parse(text) }
+    }
+
+    fn setup(name: &str) -> ShardStartContext {
+        let (initial, initial_kind) = match name.split(' ').next().unwrap() {
+            "horizon" => (Checkpoint::Since(0), InitialKind::Fixed),
+            "latest" => (Checkpoint::Since(90), InitialKind::Relative),
+            "passed" => (Checkpoint::ShardEnd, InitialKind::Relative),
+            _ => (Checkpoint::Since(0), InitialKind::ChildAtLatest),
+        };
+        let (lineage_start, earlier_start) =
+            (name.contains("line").then_some(3), name.contains("earlier").then_some(4));
+        ShardStartContext {
+            initial,
+            initial_kind,
+            adopts_checkpoints: name.contains("adopts"),
+            was_finished: name.contains("finished"),
+            lineage_start,
+            earlier_start,
+        }
+    }
+
+    /// `sink` is a position and marks, separated by `|`.
+    fn place(row: &str, marks: &Marks, sink: &str, setup: &ShardStartContext) -> (Option<Checkpoint>, StartReason) {
+        let (row, (position, text)) = (checkpoint(row), sink.split_once('|').unwrap_or((sink, "")));
+        let sink = SinkProgress::parse(position.parse().ok(), text);
+        let (place, basis) = ProgressSources { checkpoint: row.as_ref(), marks, sink: &sink }.decide_start(setup);
+        (Some(place), basis)
+    }
+
+    // Z1
+    #[test]
+    fn a_move_holds_until_the_sink_has_a_newer_position() {
+        // The row, the sink, the place, and whether the move holds.
+        let table = [
+            ("since 5 ms", "", "since 5 ms", true),
+            ("since 5 ms", "a.2.99.70.0", "since 5 ms", true),
+            ("at 10", "a.3.39.70.0", "at 10", true),
+            ("after 20", "a.3.39.70.0", "since 5 ms", true),
+            ("after 20", "", "since 5 ms", true),
+            ("at 10", "a.3.40.10.0", "after 10", false),
+            ("after 20", "a.4.0.30.1", "after 30:1", false),
+            ("at 10", "a.0.0.70.0", "at 10", true),
+            ("after 20", "a.0.0.30.0", "after 30", false),
+            ("end", "a.2.99.70.0|end/1 2.99 -", "since 5 ms", true),
+            ("end", "a.4.99.70.0|end/1 4.99 -", "end", false),
+        ];
+        let moved =
+            RepositionMark { effective_from: PositionOrder { epoch: 3, delivery: 40 }, target: Checkpoint::Since(5) };
+        let marks = Marks { reposition: Some(moved), ..Marks::default() };
+        for (row, sink, expected, holds) in table {
+            let (place, basis) = place(row, &marks, sink, &setup("horizon"));
+            assert_eq!((place, basis == StartReason::Reposition), (checkpoint(expected), holds), "{row}, {sink}");
+        }
+    }
+
+    // R14, Z1
+    #[test]
+    fn a_checkpoint_counts_for_the_one_position_that_lacks_nothing_before_it() {
+        let (written, none) = (Some(PositionOrder { epoch: 3, delivery: 40 }), Some(PositionOrder::NONE));
+        let without_epoch = Some(SinkProgress::parse("a.0.0.10.0".parse().ok(), "").stamp());
+        // What the mark needs, the sink, and the place.
+        let table = [
+            (written, "a.3.40.10.0", "after 20"),
+            (written, "a.3.61.21.0", "after 21"),
+            (written, "a.3.39.9.0", "after 9"),
+            (written, "", "since 0 ms"),
+            (written, "a.0.0.10.0", "after 10"),
+            (without_epoch, "a.0.0.10.0", "after 20"),
+            (without_epoch, "a.0.0.21.0", "after 21"),
+            (none, "", "after 20"),
+            (none, "a.0.0.21.0", "after 21"),
+            (None, "", "since 0 ms"),
+            (None, "a.3.40.10.0", "after 10"),
+        ];
+        for (settled_stamp, sink, expected) in table {
+            let (place, _) = place("after 20", &Marks { settled_stamp, ..Marks::default() }, sink, &setup("horizon"));
+            assert_eq!(place, checkpoint(expected), "{settled_stamp:?}, {sink}");
+        }
+    }
+
+    // Z1
+    #[test]
+    fn an_empty_sink_does_not_begin_at_a_checkpoint_up_to_which_a_sink_has_written() {
+        let table = [
+            ("horizon adopts", "after 20", StartReason::LostRows),
+            ("latest adopts", "end", StartReason::LostRows),
+            ("latest", "after 20", StartReason::LostRows),
+            ("horizon adopts", "at 10", StartReason::AdoptedCheckpoint),
+            ("horizon", "after 20", StartReason::InitialPosition),
+        ];
+        let written = Marks { settled_stamp: Some(PositionOrder { epoch: 3, delivery: 40 }), ..Marks::default() };
+        for (name, row, basis) in table {
+            assert_eq!(place(row, &written, "", &setup(name)).1, basis, "{name}, {row}");
+        }
+    }
+
+    // Z1
+    #[test]
+    fn an_empty_sink_returns_to_the_checkpoint_up_to_which_it_lacks_nothing() {
+        let table = [
+            ("latest", "", "after 5", StartReason::FirstStart),
+            ("latest", "a.3.39.9.0", "after 9", StartReason::SinkPosition),
+            ("latest adopts", "", "after 20", StartReason::LostRows),
+            ("horizon", "", "since 0 ms", StartReason::InitialPosition),
+        ];
+        let settled_stamp = Some(PositionOrder { epoch: 3, delivery: 40 });
+        let marks = Marks { settled_stamp, empty_sink_checkpoint: checkpoint("after 5"), ..Marks::default() };
+        for (name, sink, expected, basis) in table {
+            assert_eq!(place("after 20", &marks, sink, &setup(name)), (checkpoint(expected), basis), "{name}, {sink}");
+        }
+    }
+
+    // Z1, R5
+    #[test]
+    fn a_shard_without_a_position_begins_where_the_sink_first_began() {
+        use StartReason::{AdoptedCheckpoint, Checkpoint as Row, FirstStart, InitialPosition};
+        // The setup, the row, the sink, the place, and what decides.
+        let table = [
+            ("horizon", "", "", "since 0 ms", InitialPosition),
+            ("horizon", "at 10", "", "at 10", Row),
+            ("horizon", "since 50 ms", "", "since 50 ms", Row),
+            ("horizon", "since 50 ms", "|began/1 7", "since 50 ms", Row),
+            ("horizon line", "since 50 ms", "", "since 3 ms", FirstStart),
+            ("horizon", "after 20", "", "since 0 ms", InitialPosition),
+            ("horizon", "end", "", "since 0 ms", InitialPosition),
+            ("horizon", "", "|began/1 7", "since 0 ms", InitialPosition),
+            ("horizon adopts", "after 20:3", "", "after 20:3", AdoptedCheckpoint),
+            ("horizon adopts", "end", "", "end", AdoptedCheckpoint),
+            ("horizon adopts finished", "at 10", "", "end", AdoptedCheckpoint),
+            ("horizon finished", "at 10", "", "at 10", Row),
+            ("horizon adopts", "", "", "since 0 ms", InitialPosition),
+            ("horizon adopts", "after 20", "|began/1 0", "since 0 ms", InitialPosition),
+            ("horizon adopts line", "after 20", "", "since 0 ms", InitialPosition),
+            ("latest", "", "", "since 90 ms", InitialPosition),
+            ("latest", "since 50 ms", "", "since 50 ms", Row),
+            ("latest", "after 20", "", "after 20", Row),
+            ("latest", "end", "", "end", Row),
+            ("latest", "", "|began/1 7", "since 7 ms", FirstStart),
+            ("latest", "since 50 ms", "|began/1 7", "since 7 ms", FirstStart),
+            ("latest", "after 20", "|began/1 7", "since 7 ms", FirstStart),
+            ("latest", "at 10", "|began/1 7", "at 10", Row),
+            ("latest line", "at 10", "", "since 3 ms", FirstStart),
+            ("latest line earlier", "", "", "since 3 ms", FirstStart),
+            ("latest earlier", "", "", "since 4 ms", FirstStart),
+            ("latest earlier", "after 20", "", "after 20", Row),
+            ("passed", "", "", "end", InitialPosition),
+            ("passed line", "", "", "since 3 ms", FirstStart),
+            ("child", "after 20", "", "since 0 ms", InitialPosition),
+        ];
+        for (name, row, sink, expected, basis) in table {
+            let found = place(row, &Marks::default(), sink, &setup(name));
+            assert_eq!(found, (checkpoint(expected), basis), "{name}, {row}, {sink}");
+        }
+        let began = Marks { started_at: Some(6), ..Marks::default() };
+        assert_eq!(place("after 20", &began, "", &setup("latest")), (checkpoint("since 6 ms"), FirstStart));
+    }
+}
