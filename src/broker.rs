@@ -16,7 +16,7 @@ use crate::cloudwatch::{CloudWatchMetrics, Reporter};
 #[cfg(feature = "object-store-aws")]
 use crate::{archive::s3, util::mutex::lock};
 use crate::{
-    aws::config::{self, Access},
+    aws::config::{self, AwsOverrides},
     config::{
         fan_out::FanOut, limits::check_name, settings::Settings, stream_arn::check_stream, wire_format::WireFormat,
     },
@@ -314,7 +314,7 @@ impl KinesisBroker {
                     loaded = config::load(&self.settings.access, config::KINESIS) => loaded?,
                     Some(()) = OptionFuture::from(listener.map(StopListener::asked)) => return Ok(self.interrupted()),
                 },
-                Some(config) => config::with_access((**config).clone(), &self.settings.access)?,
+                Some(config) => config::with_overrides((**config).clone(), &self.settings.access)?,
             };
             config::check(&config, config::KINESIS)?;
             let config = match self.settings.call_timeout {
@@ -346,7 +346,7 @@ impl KinesisBroker {
 
     /// What `connect` returns after a signal. The connection of the clones stays as it is.
     fn interrupted(self) -> ConnectedKinesisBroker {
-        let config = config::unusable("a signal has ended `connect`");
+        let config = config::failing_config("a signal has ended `connect`");
         let connection = Connection::default();
         #[cfg(feature = "object-store-aws")]
         lock(&connection.s3_config).replace(config.clone());
@@ -367,7 +367,7 @@ impl KinesisBroker {
         }
     }
 
-    fn set(mut self, set: impl FnOnce(&mut Access)) -> Self {
+    fn set(mut self, set: impl FnOnce(&mut AwsOverrides)) -> Self {
         set(&mut self.settings.access);
         self
     }

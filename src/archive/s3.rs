@@ -13,7 +13,7 @@ use object_store::{
 use super::error::CREDENTIALS;
 use crate::{
     aws::{
-        config::{self, Access},
+        config::{self, AwsOverrides},
         credentials::{self, BackgroundCredentials},
     },
     error::{KinesisError, chain::ErrorChain},
@@ -21,7 +21,7 @@ use crate::{
 
 /// The configuration of a broker without an endpoint that was given for Kinesis alone, such as that of a VPC. A local
 /// server that takes test credentials may serve both.
-pub(crate) fn config(of_kinesis: &SdkConfig, access: &Access) -> SdkConfig {
+pub(crate) fn config(of_kinesis: &SdkConfig, access: &AwsOverrides) -> SdkConfig {
     let mut config = of_kinesis.to_builder();
     if access.endpoint.is_some() && !access.test_credentials {
         config.set_endpoint_url(None);
@@ -41,7 +41,7 @@ pub(crate) fn store(
         return Err(KinesisError::invalid("bucket", problem));
     }
     let region = sdk.region().map(ToString::to_string).unwrap_or_default();
-    let provider = credentials::in_background(sdk).1.ok_or(KinesisError::NotConnected)?;
+    let provider = credentials::with_background_loading(sdk).1.ok_or(KinesisError::NotConnected)?;
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(bucket)
         .with_credentials(Arc::new(SdkCredentials(provider.clone())))
@@ -113,7 +113,7 @@ impl HttpService for RefusalWatch {
         let response = self.client.execute(request).await?;
         // An expired token has the status 400, and a response to HEAD has no body that could tell more.
         if matches!(response.status().as_u16(), 400 | 401 | 403) {
-            self.credentials.refused();
+            self.credentials.on_auth_failure();
         }
         Ok(response)
     }

@@ -33,35 +33,35 @@ pub(crate) const JSON: &str = "application/x-amz-json-1.1";
 
 /// The client. Clones share the responses and the recorded requests.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Canned(Arc<Mutex<Tape>>);
+pub(crate) struct Canned(Arc<Mutex<CannedState>>);
 
 #[derive(Debug, Default)]
-struct Tape {
-    answers: VecDeque<Answer>,
+struct CannedState {
+    responses: VecDeque<CannedResponse>,
     requests: Vec<String>,
     /// The SDK will not use the connection again.
     is_poisoned: Arc<AtomicBool>,
 }
 
 /// Status, content type and body.
-type Answer = (u16, &'static str, Vec<u8>);
+type CannedResponse = (u16, &'static str, Vec<u8>);
 
 impl Canned {
     /// Serves these responses, as status and body. A request after the last one hangs.
     #[cfg(test)]
     pub(crate) fn new<'a>(answers: impl IntoIterator<Item = (u16, &'a str)>) -> Self {
-        Self::of(answers.into_iter().map(|(status, body)| (status, JSON, body.into())))
+        Self::with_responses(answers.into_iter().map(|(status, body)| (status, JSON, body.into())))
     }
 
     /// Serves these responses, as status, content type and body.
     #[cfg(test)]
-    pub(crate) fn of(answers: impl IntoIterator<Item = Answer>) -> Self {
-        Self(Arc::new(Mutex::new(Tape { answers: answers.into_iter().collect(), ..Tape::default() })))
+    pub(crate) fn with_responses(answers: impl IntoIterator<Item = CannedResponse>) -> Self {
+        Self(Arc::new(Mutex::new(CannedState { responses: answers.into_iter().collect(), ..CannedState::default() })))
     }
 
     /// Serves this response next, and forgets the requests so far.
-    pub(crate) fn serve_only(&self, answer: Answer) {
-        *lock(&self.0) = Tape { answers: [answer].into(), ..Tape::default() };
+    pub(crate) fn serve_only(&self, response: CannedResponse) {
+        *lock(&self.0) = CannedState { responses: [response].into(), ..CannedState::default() };
     }
 
     /// A complete configuration that uses this client.
@@ -92,17 +92,17 @@ impl HttpConnector for Canned {
         let target = request.headers().get("x-amz-target").unwrap_or_default();
         let operation = target.rsplit('.').next().unwrap_or_default();
         let body = String::from_utf8_lossy(request.body().bytes().unwrap_or_default()).into_owned();
-        let mut tape = lock(&self.0);
+        let mut state = lock(&self.0);
         if let Some(connection) = request.extension::<CaptureSmithyConnection>() {
-            let is_poisoned = Arc::clone(&tape.is_poisoned);
+            let is_poisoned = Arc::clone(&state.is_poisoned);
             connection.set_connection_retriever(move || {
                 let is_poisoned = Arc::clone(&is_poisoned);
                 let poison = move || is_poisoned.store(true, Ordering::Relaxed);
                 Some(ConnectionMetadata::builder().proxied(false).poison_fn(poison).build())
             });
         }
-        tape.requests.push(format!("{operation} {body}"));
-        let Some((status, content_type, body)) = tape.answers.pop_front() else {
+        state.requests.push(format!("{operation} {body}"));
+        let Some((status, content_type, body)) = state.responses.pop_front() else {
             return HttpConnectorFuture::new(future::pending());
         };
         let length = body.len().to_string();

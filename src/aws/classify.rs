@@ -17,50 +17,50 @@ use crate::{
 };
 
 /// Classifies an error by how a caller reacts to it, and describes it. The error becomes the source.
-pub(crate) fn failure<E>(action: Action, error: SdkError<E, HttpResponse>) -> ServiceFailure
+pub(crate) fn to_service_failure<E>(action: Action, error: SdkError<E, HttpResponse>) -> ServiceFailure
 where
     E: ProvideErrorMetadata + Error + Send + Sync + 'static,
 {
     let (mut kind, detail) = kind_and_detail(&error);
-    if matches!(action, Action::GetShardIterator | Action::SubscribeToShard) && refuses_an_argument(&error) {
+    if matches!(action, Action::GetShardIterator | Action::SubscribeToShard) && is_invalid_argument(&error) {
         kind = FailureKind::InvalidPosition;
     }
     let mut failure = ServiceFailure::new(action, kind, detail);
     if let Some(response) = error.raw_response() {
         failure = failure.with_status(response.status().as_u16());
     }
-    if lost_the_connection(&error) {
+    if is_connection_lost(&error) {
         failure = failure.with_lost_connection();
     }
-    if kind == FailureKind::Denied && !forbids_the_action(&error) {
+    if kind == FailureKind::Denied && !is_action_forbidden(&error) {
         failure = failure.with_unknown_credentials();
     }
-    if is_answer(&error) { failure.with_included_source(error) } else { failure.caused_by(error) }
+    if is_service_error(&error) { failure.with_included_source(error) } else { failure.caused_by(error) }
 }
 
 /// Whether the service answered with an error: [`kind_and_detail`] then says all of it.
-pub(crate) fn is_answer<E>(error: &SdkError<E, HttpResponse>) -> bool {
+pub(crate) fn is_service_error<E>(error: &SdkError<E, HttpResponse>) -> bool {
     matches!(error, SdkError::ServiceError(_))
 }
 
 /// Whether the connection broke before a response began. The HTTP client calls that an I/O error if the peer reset the
 /// connection, and another one of a known kind if the peer closed it.
-fn lost_the_connection<E>(error: &SdkError<E, HttpResponse>) -> bool {
+fn is_connection_lost<E>(error: &SdkError<E, HttpResponse>) -> bool {
     matches!(error, SdkError::DispatchFailure(failed)
         if failed.is_io() || failed.as_other().is_some())
 }
 
 /// Whether the service refuses an argument. Of a request for an iterator or a subscription this is its position:
 /// earlier calls have shown that the stream and the shard are valid.
-fn refuses_an_argument<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
-    matches!(error, SdkError::ServiceError(answer) if answer.err().meta().code() == Some("InvalidArgumentException"))
+fn is_invalid_argument<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
+    matches!(error, SdkError::ServiceError(response) if response.err().meta().code() == Some("InvalidArgumentException"))
 }
 
 /// Whether the service knows the credentials and says that they may not make this call. Otherwise it does not accept
 /// the credentials themselves, as for some seconds after they were made or replaced.
-fn forbids_the_action<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
-    let SdkError::ServiceError(answer) = error else { return false };
-    let named = [
+fn is_action_forbidden<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
+    let SdkError::ServiceError(response) = error else { return false };
+    let forbidden_codes = [
         "AccessDenied",
         "AccessDeniedException",
         "KMSAccessDeniedException",
@@ -68,7 +68,7 @@ fn forbids_the_action<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>
         "NotAuthorized",
         "OptInRequired",
     ];
-    answer.err().meta().code().is_some_and(|code| named.contains(&code))
+    response.err().meta().code().is_some_and(|code| forbidden_codes.contains(&code))
 }
 
 /// The kind and the description of an error, for any AWS service. The error itself tells why no response came.
@@ -77,20 +77,27 @@ where
     E: ProvideErrorMetadata + Error + 'static,
 {
     match error {
-        SdkError::ServiceError(answer) => refused(answer.err().meta(), answer.raw().status().as_u16()),
-        SdkError::ResponseError(answer) => unreadable(answer.raw().status().as_u16()),
-        SdkError::TimeoutError(_) | SdkError::DispatchFailure(_) => unsent(error, FailureKind::Unreachable),
-        _ => unsent(error, FailureKind::Other),
+        SdkError::ServiceError(response) => {
+            classify_service_error(response.err().meta(), response.raw().status().as_u16())
+        }
+        SdkError::ResponseError(response) => classify_unreadable_response(response.raw().status().as_u16()),
+        SdkError::TimeoutError(_) | SdkError::DispatchFailure(_) => {
+            classify_no_response(error, FailureKind::Unreachable)
+        }
+        _ => classify_no_response(error, FailureKind::Other),
     }
 }
 
 /// The service answered with an error.
-fn refused(meta: &ErrorMetadata, status: u16) -> (FailureKind, String) {
+fn classify_service_error(meta: &ErrorMetadata, status: u16) -> (FailureKind, String) {
     // The SDK calls a success that it cannot read an error of the service, too.
     if meta.code().is_none() && is_success(status) {
-        return unreadable(status);
+        return classify_unreadable_response(status);
     }
-    let kind = meta.code().and_then(|code| of_answer(code, meta.message())).unwrap_or_else(|| of_status(status));
+    let kind = meta
+        .code()
+        .and_then(|code| kind_from_code_and_message(code, meta.message()))
+        .unwrap_or_else(|| kind_from_status(status));
     let detail = match (meta.code(), meta.message()) {
         (Some(code), Some(message)) => format!("{code}: {message}"),
         (Some(code), None) => code.to_owned(),
@@ -102,29 +109,29 @@ fn refused(meta: &ErrorMetadata, status: u16) -> (FailureKind, String) {
 
 /// The kind for an error code and its message. A signature is refused if it does not match, and also if it is too old
 /// or too young, as after a pause of the process; the next one is good.
-pub(crate) fn of_answer(code: &str, message: Option<&str>) -> Option<FailureKind> {
-    let is_late = || {
+pub(crate) fn kind_from_code_and_message(code: &str, message: Option<&str>) -> Option<FailureKind> {
+    let is_signature_time_error = || {
         let message = message.unwrap_or_default();
         ["Signature expired", "Signature not yet current"].iter().any(|text| message.contains(text))
     };
-    match of_code(code) {
-        Some(FailureKind::Denied) if is_late() => Some(FailureKind::Credentials),
+    match kind_from_code(code) {
+        Some(FailureKind::Denied) if is_signature_time_error() => Some(FailureKind::Credentials),
         kind => kind,
     }
 }
 
 /// The response is not one of Kinesis: a gateway answered, or the server closed the connection half-way.
-fn unreadable(status: u16) -> (FailureKind, String) {
-    (of_status(status), format!("HTTP {status} with an answer that cannot be read"))
+fn classify_unreadable_response(status: u16) -> (FailureKind, String) {
+    (kind_from_status(status), format!("HTTP {status} with an answer that cannot be read"))
 }
 
 /// The response reports success but lacks the requested value.
-pub(crate) fn incomplete(action: Action, missing: &str) -> ServiceFailure {
+pub(crate) fn missing_field_failure(action: Action, missing: &str) -> ServiceFailure {
     ServiceFailure::new(action, FailureKind::Unreadable, format!("the answer holds no {missing}"))
 }
 
 /// No response arrived. A request that could not be signed ends here too.
-fn unsent(error: &(dyn Error + 'static), kind: FailureKind) -> (FailureKind, String) {
+fn classify_no_response(error: &(dyn Error + 'static), kind: FailureKind) -> (FailureKind, String) {
     let mut causes = iter::successors(error.source(), |cause| (*cause).source());
     if causes.any(<dyn Error>::is::<CredentialsError>) {
         return (FailureKind::Credentials, NO_CREDENTIALS.to_owned());
@@ -141,7 +148,7 @@ fn unsent(error: &(dyn Error + 'static), kind: FailureKind) -> (FailureKind, Str
 ///
 /// [KMS]: https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html#API_GetRecords_Errors
 /// [common]: https://docs.aws.amazon.com/kinesis/latest/APIReference/CommonErrors.html
-fn of_code(code: &str) -> Option<FailureKind> {
+fn kind_from_code(code: &str) -> Option<FailureKind> {
     let kind = match code {
         "ProvisionedThroughputExceededException"
         | "LimitExceededException"
@@ -200,7 +207,7 @@ fn of_code(code: &str) -> Option<FailureKind> {
 
 /// The kind for an HTTP status, if there is no known error code. A bare 503 counts as an outage and not as a throttle,
 /// because throttles are not reported and an outage must be.
-fn of_status(status: u16) -> FailureKind {
+fn kind_from_status(status: u16) -> FailureKind {
     match status {
         429 => FailureKind::Throttled,
         401 | 403 => FailureKind::Denied,
@@ -232,7 +239,7 @@ mod tests {
     }
 
     fn answered(status: u16, meta: ErrorMetadata) -> ServiceFailure {
-        failure(Action::GetRecords, Failed::service_error(GetRecordsError::generic(meta), response(status)))
+        to_service_failure(Action::GetRecords, Failed::service_error(GetRecordsError::generic(meta), response(status)))
     }
 
     fn with_code(code: &str) -> ServiceFailure {
@@ -240,7 +247,7 @@ mod tests {
     }
 
     fn dispatch(error: ConnectorError) -> ServiceFailure {
-        failure(Action::GetRecords, Failed::dispatch_failure(error))
+        to_service_failure(Action::GetRecords, Failed::dispatch_failure(error))
     }
 
     #[derive(Debug, thiserror::Error)]
@@ -302,7 +309,7 @@ mod tests {
         }
         assert_eq!((bare(502), bare(503)), (FailureKind::Unavailable, FailureKind::Unavailable));
         let unreadable = Failed::response_error("unexpected token '<'", response(429));
-        assert_eq!(failure(Action::GetRecords, unreadable).kind(), FailureKind::Throttled);
+        assert_eq!(to_service_failure(Action::GetRecords, unreadable).kind(), FailureKind::Throttled);
     }
 
     #[test]
@@ -319,7 +326,7 @@ mod tests {
         assert!(said.iter().all(|said| said.len() < 2_000), "{said:?}");
         let gateway = Failed::response_error("unexpected token '<'", response(502));
         assert_eq!(
-            failure(Action::PutRecord, gateway).to_string(),
+            to_service_failure(Action::PutRecord, gateway).to_string(),
             "kinesis:PutRecord failed: HTTP 502 with an answer that cannot be read"
         );
     }
@@ -329,7 +336,7 @@ mod tests {
     fn only_408_and_504_are_timeouts_of_a_gateway() {
         for (status, expected) in [(408, true), (500, false), (503, false), (504, true)] {
             let page = Failed::response_error("unexpected token '<'", response(status));
-            assert_eq!(failure(Action::PutRecords, page).is_gateway_timeout(), expected, "{status}");
+            assert_eq!(to_service_failure(Action::PutRecords, page).is_gateway_timeout(), expected, "{status}");
             assert_eq!(answered(status, ErrorMetadata::builder().build()).is_gateway_timeout(), expected, "{status}");
         }
     }
@@ -345,12 +352,13 @@ mod tests {
              Connection refused (os error 111)"
         );
 
-        let late = failure(Action::ListShards, Failed::timeout_error("operation timeout occurred after 30s"));
+        let late =
+            to_service_failure(Action::ListShards, Failed::timeout_error("operation timeout occurred after 30s"));
         assert_eq!(late.kind(), FailureKind::Unreachable);
         assert_eq!(late.to_string(), "kinesis:ListShards failed: no answer");
         assert!(ErrorChain(&late).to_string().ends_with(": operation timeout occurred after 30s"));
 
-        let unmade = failure(Action::PutRecord, Failed::construction_failure("no such field"));
+        let unmade = to_service_failure(Action::PutRecord, Failed::construction_failure("no such field"));
         assert_eq!(unmade.kind(), FailureKind::Other);
         assert_eq!(unmade.to_string(), "kinesis:PutRecord failed: the request could not be sent");
         assert!(ErrorChain(&unmade).to_string().ends_with(": no such field"));
@@ -361,7 +369,7 @@ mod tests {
     fn only_an_invalid_argument_of_an_iterator_request_is_an_invalid_position() {
         let kind = |action, code| {
             let meta = ErrorMetadata::builder().code(code).message("StartingSequenceNumber 49 is invalid").build();
-            failure(action, Failed::service_error(GetRecordsError::generic(meta), response(400))).kind()
+            to_service_failure(action, Failed::service_error(GetRecordsError::generic(meta), response(400))).kind()
         };
         assert_eq!(kind(Action::GetShardIterator, "InvalidArgumentException"), FailureKind::InvalidPosition);
         assert_eq!(kind(Action::GetRecords, "InvalidArgumentException"), FailureKind::Rejected);
@@ -370,7 +378,7 @@ mod tests {
         }
         let bare = ErrorMetadata::builder().build();
         let gateway = Failed::service_error(GetRecordsError::generic(bare), response(413));
-        assert_eq!(failure(Action::GetShardIterator, gateway).kind(), FailureKind::Rejected);
+        assert_eq!(to_service_failure(Action::GetShardIterator, gateway).kind(), FailureKind::Rejected);
     }
 
     // L3
@@ -411,8 +419,8 @@ mod tests {
             (dispatch(closed(Some(ErrorKind::TransientError))), true),
             (dispatch(closed(None)), false),
             (dispatch(ConnectorError::timeout(io::Error::other("late").into())), false),
-            (failure(Action::GetRecords, Failed::timeout_error("late")), false),
-            (failure(Action::GetRecords, Failed::response_error("cut off", response(200))), false),
+            (to_service_failure(Action::GetRecords, Failed::timeout_error("late")), false),
+            (to_service_failure(Action::GetRecords, Failed::response_error("cut off", response(200))), false),
             (with_code("InternalFailure"), false),
         ];
         for (failure, is_lost) in table {

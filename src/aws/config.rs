@@ -28,21 +28,21 @@ pub(crate) const TEST_REGION: &str = "us-east-1";
 
 /// Durations above this are refused: the SDK adds some up as floating-point seconds and panics when they overflow,
 /// which `Duration::MAX` in the place of "never" provokes.
-const LONGEST: Duration = Duration::from_hours(365 * 24);
+const MAX_SDK_DURATION: Duration = Duration::from_hours(365 * 24);
 
 /// How to reach Kinesis. Unset parts come from the SDK's standard chain.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Access {
+pub(crate) struct AwsOverrides {
     pub(crate) endpoint: Option<String>,
     pub(crate) region: Option<String>,
     /// Sign with fixed keys that no AWS account knows and local servers accept.
     pub(crate) test_credentials: bool,
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for AwsOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Access")
-            .field("endpoint", &self.endpoint.as_deref().map(without_user))
+            .field("endpoint", &self.endpoint.as_deref().map(strip_userinfo))
             .field("region", &self.region)
             .field("test_credentials", &self.test_credentials)
             .finish()
@@ -50,53 +50,53 @@ impl fmt::Debug for Access {
 }
 
 /// A URL without the user and password that it may hold, for texts that people read.
-pub(crate) fn without_user(url: &str) -> String {
-    let start = url.find("//").map_or(0, |at| at + 2);
+pub(crate) fn strip_userinfo(url: &str) -> String {
+    let start = url.find("//").map_or(0, |index| index + 2);
     // The last `@` anywhere: a password may hold a `/`, `?` or `#` that should have been escaped.
-    let host = url[start..].rfind('@').map_or(start, |at| start + at + 1);
+    let host = url[start..].rfind('@').map_or(start, |index| start + index + 1);
     format!("{}{}", &url[..start], &url[host..])
 }
 
 /// An endpoint as errors show it: without a user, a password and a query.
-pub(crate) fn shown_endpoint(url: &str) -> String {
-    let url = without_user(url);
+pub(crate) fn redact_endpoint(url: &str) -> String {
+    let url = strip_userinfo(url);
     url.split(['?', '#']).next().unwrap_or_default().to_owned()
 }
 
-/// The keys of [`Access::test_credentials`].
+/// The keys of [`AwsOverrides::test_credentials`].
 pub(crate) fn test_keys() -> Credentials {
     Credentials::new("test", "test", None, None, "test credentials")
 }
 
 /// A configuration with these settings instead of its own.
-pub(crate) fn with_access(config: SdkConfig, access: &Access) -> Result<SdkConfig, KinesisError> {
+pub(crate) fn with_overrides(config: SdkConfig, overrides: &AwsOverrides) -> Result<SdkConfig, KinesisError> {
     let has_region = config.region().is_some();
     let mut builder = config.into_builder();
-    if let Some(endpoint) = &access.endpoint {
+    if let Some(endpoint) = &overrides.endpoint {
         check_endpoint(endpoint)?;
         builder.set_endpoint_url(Some(endpoint.clone()));
         // Otherwise an endpoint of the environment takes precedence.
         builder.insert_origin("endpoint_url", Origin::shared_config());
     }
-    if access.test_credentials {
+    if overrides.test_credentials {
         builder.set_credentials_provider(Some(SharedCredentialsProvider::new(test_keys())));
     }
-    if let Some(region) = access.region.clone() {
+    if let Some(region) = overrides.region.clone() {
         builder.set_region(Some(Region::new(region)));
-    } else if access.test_credentials && !has_region {
+    } else if overrides.test_credentials && !has_region {
         builder.set_region(Some(Region::from_static(TEST_REGION)));
     }
     Ok(builder.build())
 }
 
 /// Loads the configuration for this service. The first request fetches the credentials.
-pub(crate) async fn load(access: &Access, service: &str) -> Result<SdkConfig, KinesisError> {
-    if let Some(endpoint) = &access.endpoint {
+pub(crate) async fn load(overrides: &AwsOverrides, service: &str) -> Result<SdkConfig, KinesisError> {
+    if let Some(endpoint) = &overrides.endpoint {
         check_endpoint(endpoint)?;
     }
     check_http_client(has_default_client(BehaviorVersion::latest()))?;
-    let mut config = loader(access).load().await;
-    if !access.test_credentials {
+    let mut config = loader(overrides).load().await;
+    if !overrides.test_credentials {
         let chain = StandardCredentials::new(config.region().cloned());
         config = config.into_builder().credentials_provider(SharedCredentialsProvider::new(chain)).build();
     }
@@ -105,7 +105,7 @@ pub(crate) async fn load(access: &Access, service: &str) -> Result<SdkConfig, Ki
 }
 
 /// A configuration with which no request can be signed, for this reason.
-pub(crate) fn unusable(reason: &'static str) -> SdkConfig {
+pub(crate) fn failing_config(reason: &'static str) -> SdkConfig {
     let refuse = move || ready(Err(CredentialsError::not_loaded(reason)));
     SdkConfig::builder()
         .behavior_version(BehaviorVersion::latest())
@@ -114,15 +114,15 @@ pub(crate) fn unusable(reason: &'static str) -> SdkConfig {
         .build()
 }
 
-fn loader(access: &Access) -> ConfigLoader {
+fn loader(overrides: &AwsOverrides) -> ConfigLoader {
     let mut loader = aws_config::defaults(BehaviorVersion::latest());
-    if let Some(endpoint) = &access.endpoint {
+    if let Some(endpoint) = &overrides.endpoint {
         loader = loader.endpoint_url(endpoint);
     }
-    if access.test_credentials {
+    if overrides.test_credentials {
         loader = loader.credentials_provider(test_keys()).region(local_region());
     }
-    if let Some(region) = &access.region {
+    if let Some(region) = &overrides.region {
         loader = loader.region(Region::new(region.clone()));
     }
     loader
@@ -169,12 +169,12 @@ fn check_http_client(exists: bool) -> Result<(), KinesisError> {
 }
 
 /// The attempt timeouts that can be set: below them no call is answered, above them a dead connection is no news.
-const SHORTEST_CALL: Duration = Duration::from_millis(1);
-const LONGEST_CALL: Duration = Duration::from_hours(1);
+const MIN_CALL_TIMEOUT: Duration = Duration::from_millis(1);
+const MAX_CALL_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Checks that this is a valid timeout for an attempt.
 pub(crate) fn check_call_timeout(limit: Duration) -> Result<(), KinesisError> {
-    if (SHORTEST_CALL..=LONGEST_CALL).contains(&limit) {
+    if (MIN_CALL_TIMEOUT..=MAX_CALL_TIMEOUT).contains(&limit) {
         return Ok(());
     }
     Err(KinesisError::invalid("call_timeout", format!("expected 1 ms to 1 h; given: {limit:?}")))
@@ -188,10 +188,10 @@ pub(crate) fn with_call_timeout(config: SdkConfig, limit: Duration) -> SdkConfig
 
 /// The configuration's timeouts, with this attempt timeout unless the configuration sets or disables it.
 pub(crate) fn timeouts(config: &SdkConfig, limit: Duration) -> TimeoutConfig {
-    let ours = TimeoutConfig::builder().operation_attempt_timeout(limit);
+    let defaults = TimeoutConfig::builder().operation_attempt_timeout(limit);
     match config.timeout_config() {
-        Some(theirs) => theirs.to_builder().take_unset_from(ours).build(),
-        None => ours.build(),
+        Some(configured) => configured.to_builder().take_unset_from(defaults).build(),
+        None => defaults.build(),
     }
 }
 
@@ -213,19 +213,19 @@ pub(crate) fn service_endpoint(config: &SdkConfig, service: &str) -> Option<Stri
 
 pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), KinesisError> {
     let absolute = endpoint.parse::<Uri>().is_ok_and(|uri| {
-        matches!(uri.scheme_str(), Some("http" | "https")) && uri.authority().is_some_and(names_a_host)
+        matches!(uri.scheme_str(), Some("http" | "https")) && uri.authority().is_some_and(has_valid_host_and_port)
     });
     if absolute {
         return Ok(());
     }
     Err(KinesisError::invalid(
         "endpoint",
-        format!("an absolute http:// or https:// URL is needed; given: {:?}", without_user(endpoint)),
+        format!("an absolute http:// or https:// URL is needed; given: {:?}", strip_userinfo(endpoint)),
     ))
 }
 
 /// Whether the authority names a host and, if it has a port, a valid one: the parser ignores a port that is too large.
-fn names_a_host(authority: &Authority) -> bool {
+fn has_valid_host_and_port(authority: &Authority) -> bool {
     !authority.host().is_empty() && (authority.port().is_some() || authority.as_str().ends_with(authority.host()))
 }
 
@@ -235,10 +235,10 @@ fn check_region(region: Option<&Region>) -> Result<(), KinesisError> {
         let remedy = "none is known: set AWS_REGION, the region of the AWS profile, or region(..)";
         return Err(KinesisError::invalid("region", remedy));
     };
-    let label = (1..=63).contains(&region.len())
+    let is_valid_label = (1..=63).contains(&region.len())
         && region.starts_with(|c: char| c.is_ascii_alphanumeric())
         && region.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    if label {
+    if is_valid_label {
         return Ok(());
     }
     Err(KinesisError::invalid("region", format!("1 to 63 letters, digits and hyphens are needed; given: {region:?}")))
@@ -253,10 +253,10 @@ fn check_durations(config: &SdkConfig) -> Result<(), KinesisError> {
         ("initial backoff", retries.map(RetryConfig::initial_backoff)),
         ("maximum backoff", retries.map(RetryConfig::max_backoff)),
     ];
-    match durations.into_iter().find(|(_, duration)| duration.is_some_and(|duration| duration > LONGEST)) {
-        Some((what, Some(given))) => {
+    match durations.into_iter().find(|(_, duration)| duration.is_some_and(|duration| duration > MAX_SDK_DURATION)) {
+        Some((setting, Some(given))) => {
             let problem = format!("at most a year, or disabled; given: {} seconds", given.as_secs());
-            Err(KinesisError::invalid(what, problem))
+            Err(KinesisError::invalid(setting, problem))
         }
         _ => Ok(()),
     }
@@ -396,10 +396,11 @@ mod tests {
 
     #[test]
     fn a_call_timeout_is_from_a_millisecond_to_an_hour() {
-        for limit in [SHORTEST_CALL, Duration::from_secs(30), LONGEST_CALL] {
+        for limit in [MIN_CALL_TIMEOUT, Duration::from_secs(30), MAX_CALL_TIMEOUT] {
             check_call_timeout(limit).unwrap();
         }
-        for limit in [Duration::ZERO, Duration::from_micros(999), LONGEST_CALL + Duration::from_nanos(1), Duration::MAX]
+        for limit in
+            [Duration::ZERO, Duration::from_micros(999), MAX_CALL_TIMEOUT + Duration::from_nanos(1), Duration::MAX]
         {
             let refused = check_call_timeout(limit).unwrap_err().to_string();
             assert_eq!(refused, format!("invalid call_timeout: expected 1 ms to 1 h; given: {limit:?}"));
@@ -430,10 +431,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_config_that_passes_the_check_never_panics() {
-        let year = TimeoutConfig::builder().connect_timeout(LONGEST).operation_attempt_timeout(LONGEST).build();
+        let year = TimeoutConfig::builder()
+            .connect_timeout(MAX_SDK_DURATION)
+            .operation_attempt_timeout(MAX_SDK_DURATION)
+            .build();
         let never = TimeoutConfig::builder().read_timeout(Duration::MAX).operation_timeout(Duration::MAX).build();
         let zero = TimeoutConfig::builder().operation_timeout(Duration::ZERO).build();
-        let slow = RetryConfig::standard().with_initial_backoff(LONGEST).with_max_backoff(LONGEST);
+        let slow = RetryConfig::standard().with_initial_backoff(MAX_SDK_DURATION).with_max_backoff(MAX_SDK_DURATION);
         let config = || Canned::new([(500, "{}"), (500, "{}")]).config();
         let odd = [
             config().timeout_config(year).retry_config(slow),
@@ -455,7 +459,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_wrong_endpoint_is_refused_before_anything_is_loaded() {
-        let access = Access { endpoint: Some("localhost:4566".into()), ..Access::default() };
+        let access = AwsOverrides { endpoint: Some("localhost:4566".into()), ..AwsOverrides::default() };
         let refused = load(&access, KINESIS).await.unwrap_err().to_string();
         assert!(refused.starts_with("invalid endpoint: an absolute http:// or https:// URL is needed"), "{refused}");
         assert!(refused.ends_with(r#"given: "localhost:4566""#), "{refused}");
@@ -474,9 +478,9 @@ mod tests {
             ("", ""),
         ];
         for (url, shown) in table {
-            assert_eq!(without_user(url), shown);
+            assert_eq!(strip_userinfo(url), shown);
         }
-        let access = Access { endpoint: Some("http://user:secret@host/".into()), ..Access::default() };
+        let access = AwsOverrides { endpoint: Some("http://user:secret@host/".into()), ..AwsOverrides::default() };
         assert!(!format!("{access:?}").contains("secret"));
         let refused = refusal(minimal().endpoint_url("ftp://user:secret@host"));
         assert!(refused.ends_with(r#"given: "ftp://host""#), "{refused}");
@@ -485,31 +489,31 @@ mod tests {
     // L3
     #[test]
     fn settings_take_precedence_over_a_given_config_and_fill_its_gaps() {
-        let access = Access {
+        let access = AwsOverrides {
             endpoint: Some("http://localhost:4566".into()),
             region: Some("eu-north-1".into()),
             test_credentials: true,
         };
         for config in [minimal().build(), SdkConfig::builder().build()] {
-            let config = with_access(config, &access).unwrap();
+            let config = with_overrides(config, &access).unwrap();
             assert_eq!(endpoint(&config, KINESIS).as_deref(), Some("http://localhost:4566"));
             assert_eq!(config.region().map(AsRef::as_ref), Some("eu-north-1"));
             check(&config, KINESIS).unwrap();
         }
-        let test_credentials = Access { test_credentials: true, ..Access::default() };
-        let bare = with_access(SdkConfig::builder().build(), &test_credentials).unwrap();
+        let test_credentials = AwsOverrides { test_credentials: true, ..AwsOverrides::default() };
+        let bare = with_overrides(SdkConfig::builder().build(), &test_credentials).unwrap();
         assert_eq!(bare.region().map(AsRef::as_ref), Some(TEST_REGION));
-        let kept = with_access(minimal().region(Region::new("eu-west-1")).build(), &test_credentials).unwrap();
+        let kept = with_overrides(minimal().region(Region::new("eu-west-1")).build(), &test_credentials).unwrap();
         assert_eq!(kept.region().map(AsRef::as_ref), Some("eu-west-1"));
         assert_eq!(kept.endpoint_url(), Some("http://127.0.0.1:1"));
-        let wrong = Access { endpoint: Some("localhost".into()), ..Access::default() };
-        assert!(with_access(minimal().build(), &wrong).is_err());
+        let wrong = AwsOverrides { endpoint: Some("localhost".into()), ..AwsOverrides::default() };
+        assert!(with_overrides(minimal().build(), &wrong).is_err());
     }
 
     // L3
     #[tokio::test]
     async fn settings_of_the_broker_take_precedence_over_the_standard_credentials() {
-        let access = Access {
+        let access = AwsOverrides {
             endpoint: Some("http://localhost:4566".into()),
             region: Some("eu-north-1".into()),
             test_credentials: true,
@@ -517,7 +521,7 @@ mod tests {
         let config = load(&access, KINESIS).await.unwrap();
         assert_eq!(config.endpoint_url(), Some("http://localhost:4566"));
         assert_eq!(config.region().map(AsRef::as_ref), Some("eu-north-1"));
-        let loaded = load(&Access { region: None, ..access }, KINESIS).await.unwrap();
+        let loaded = load(&AwsOverrides { region: None, ..access }, KINESIS).await.unwrap();
         assert!(loaded.region().is_some(), "test credentials need no region");
     }
 }

@@ -37,39 +37,39 @@ use crate::{
 };
 
 /// How long one load may take. A credential process may ask a person.
-const LONGEST_LOAD: Duration = Duration::from_mins(2);
+const LOAD_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// How far ahead of their end credentials are loaded again, if their life is long enough.
-const AHEAD: Duration = Duration::from_mins(5);
+const REFRESH_AHEAD: Duration = Duration::from_mins(5);
 
 /// The last part of their life, in which they are not used: a request takes time, and clocks differ.
-const MARGIN: Duration = Duration::from_secs(10);
+const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
 /// The pause after a refresh that failed or brought credentials that end as soon. It doubles while refreshes fail.
-const REFRESH_PAUSE: Duration = Duration::from_secs(10);
-const LONGEST_PAUSE: Duration = Duration::from_mins(1);
+const MIN_REFRESH_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_REFRESH_BACKOFF: Duration = Duration::from_mins(1);
 
 /// How long a failed load answers the calls that have no credentials to use.
-const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+const FAILURE_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// How long credentials stay in use after a load that brought no better ones. It spans the next pause and load, so no
 /// call of a busy program waits. A program that was idle for longer asks the source first.
-const EXTENSION: Duration = Duration::from_mins(4);
+const EXPIRY_EXTENSION: Duration = Duration::from_mins(4);
 
 /// How long a call waits for a load if it may use the expired credentials instead.
-const WAIT_IN_OUTAGE: Duration = Duration::from_secs(5);
+const MAX_WAIT_IF_EXTENSIBLE: Duration = Duration::from_secs(5);
 
 /// When credentials without an end are loaded again.
-const ENDLESS: Duration = Duration::from_mins(15);
+const NO_EXPIRY_REFRESH_INTERVAL: Duration = Duration::from_mins(15);
 
 /// No life is longer than this, so that adding it to a time cannot overflow.
-const LONGEST_LIFE: Duration = Duration::from_hours(24 * 365);
+const MAX_LIFETIME: Duration = Duration::from_hours(24 * 365);
 
 /// A provider around another one. Clones share the loads and the credentials.
 #[derive(Clone)]
-pub(crate) struct BackgroundCredentials(Arc<Inner>);
+pub(crate) struct BackgroundCredentials(Arc<CredentialsInner>);
 
-struct Inner {
+struct CredentialsInner {
     provider: SharedCredentialsProvider,
     state: Mutex<LoadState>,
     warnings: Warnings,
@@ -77,65 +77,74 @@ struct Inner {
 
 #[derive(Default)]
 struct LoadState {
-    current: Option<(Credentials, Lifetime)>,
-    load: Option<Load>,
+    current: Option<(Credentials, CredentialsLifetime)>,
+    in_flight: Option<SharedCredentialsLoad>,
     /// The last load, if it failed, and when.
-    failure: Option<(LoadError, Instant)>,
+    last_failure: Option<(LoadError, Instant)>,
     /// How many loads in a row brought no valid credentials.
-    setbacks: u32,
+    failed_loads: u32,
 }
 
 impl LoadState {
     /// The lifetime of the credentials, if they may be used after their end.
-    fn extensible(&mut self) -> Option<&mut Lifetime> {
+    fn extensible_lifetime(&mut self) -> Option<&mut CredentialsLifetime> {
         let (credentials, lifetime) = self.current.as_mut()?;
         credentials.get_property::<StaticStabilityEligible>().map(|_| lifetime)
     }
 
     /// Notes how a load ended. Returns what the calls that waited for it get.
-    fn loaded(&mut self, loaded: Loaded, now: Instant, unix_now: i64) -> Loaded {
-        let pause = REFRESH_PAUSE.saturating_mul(2_u32.saturating_pow(self.setbacks)).min(LONGEST_PAUSE);
-        (self.load, self.failure, self.setbacks) = (None, None, self.setbacks.saturating_add(1));
-        let error = match loaded {
+    fn on_load_finished(&mut self, result: CredentialsResult, now: Instant, unix_now: i64) -> CredentialsResult {
+        let backoff =
+            MIN_REFRESH_BACKOFF.saturating_mul(2_u32.saturating_pow(self.failed_loads)).min(MAX_REFRESH_BACKOFF);
+        (self.in_flight, self.last_failure, self.failed_loads) = (None, None, self.failed_loads.saturating_add(1));
+        let error = match result {
             Ok(credentials) => {
-                let mut lifetime = Lifetime::new(expiry(&credentials), now, unix_now);
-                if lifetime.need(now, unix_now) == Need::Load {
+                let mut lifetime = CredentialsLifetime::new(expiry_millis(&credentials), now, unix_now);
+                if lifetime.freshness(now, unix_now) == CredentialsFreshness::Expired {
                     // The source has no better ones, or the clock of this host is ahead.
-                    lifetime.last_for(EXTENSION, now, unix_now);
-                    lifetime.refresh_at = now + pause;
+                    lifetime.extend_to_at_least(EXPIRY_EXTENSION, now, unix_now);
+                    lifetime.refresh_at = now + backoff;
                 } else {
-                    lifetime.refresh_at = lifetime.refresh_at.max(now + REFRESH_PAUSE);
-                    self.setbacks = 0;
+                    lifetime.refresh_at = lifetime.refresh_at.max(now + MIN_REFRESH_BACKOFF);
+                    self.failed_loads = 0;
                 }
                 self.current = Some((credentials.clone(), lifetime));
                 return Ok(credentials);
             }
             Err(error) => error,
         };
-        self.failure = Some((error.clone(), now));
-        if let Some(lifetime) = self.extensible().filter(|_| !error.needs_a_person()) {
-            lifetime.last_for(EXTENSION, now, unix_now);
+        self.last_failure = Some((error.clone(), now));
+        if let Some(lifetime) = self.extensible_lifetime().filter(|_| !error.is_unrecoverable()) {
+            lifetime.extend_to_at_least(EXPIRY_EXTENSION, now, unix_now);
         }
         let Some((credentials, lifetime)) = &mut self.current else { return Err(error) };
-        (lifetime.loaded_at, lifetime.refresh_at) = (now, now + pause);
+        (lifetime.loaded_at, lifetime.refresh_at) = (now, now + backoff);
         // Without new ones, the margin is worth using.
-        lifetime.last_for(expiry(credentials).map_or(Duration::ZERO, |expiry| left(expiry, unix_now)), now, unix_now);
-        if lifetime.need(now, unix_now) == Need::Load { Err(error) } else { Ok(credentials.clone()) }
+        lifetime.extend_to_at_least(
+            expiry_millis(credentials).map_or(Duration::ZERO, |expiry| time_until(expiry, unix_now)),
+            now,
+            unix_now,
+        );
+        if lifetime.freshness(now, unix_now) == CredentialsFreshness::Expired {
+            Err(error)
+        } else {
+            Ok(credentials.clone())
+        }
     }
 }
 
 /// The stated end of credentials, in Unix milliseconds.
-fn expiry(credentials: &Credentials) -> Option<i64> {
+fn expiry_millis(credentials: &Credentials) -> Option<i64> {
     i64::try_from(credentials.expiry()?.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
 }
 
 /// The time until an end in Unix milliseconds.
-fn left(expiry: i64, unix_now: i64) -> Duration {
-    Duration::from_millis(u64::try_from(expiry.saturating_sub(unix_now)).unwrap_or(0)).min(LONGEST_LIFE)
+fn time_until(expiry: i64, unix_now: i64) -> Duration {
+    Duration::from_millis(u64::try_from(expiry.saturating_sub(unix_now)).unwrap_or(0)).min(MAX_LIFETIME)
 }
 
-type Loaded = Result<Credentials, LoadError>;
-type Load = Shared<oneshot::Receiver<Loaded>>;
+type CredentialsResult = Result<Credentials, LoadError>;
+type SharedCredentialsLoad = Shared<oneshot::Receiver<CredentialsResult>>;
 
 /// A load that failed. All calls that waited for it get it.
 #[derive(Clone, Debug)]
@@ -147,71 +156,73 @@ impl LoadError {
     }
 
     /// Whether the source says that this is no outage, as when a login has expired.
-    fn needs_a_person(&self) -> bool {
+    fn is_unrecoverable(&self) -> bool {
         let causes = iter::successors(Some::<&(dyn Error + 'static)>(&*self.0), |cause| (*cause).source());
         let mut errors = causes.filter_map(<dyn Error>::downcast_ref::<CredentialsError>);
         errors.any(|error| error.is_non_recoverable() || matches!(error, CredentialsError::SourceExpired(_)))
     }
 
     /// What went wrong.
-    pub(crate) fn cause(self) -> Arc<dyn Error + Send + Sync> {
+    pub(crate) fn into_cause(self) -> Arc<dyn Error + Send + Sync> {
         self.0
     }
 }
 
 /// How long credentials are used. Wall time tells that they have expired while the host was suspended.
 #[derive(Clone, Copy, Debug)]
-struct Lifetime {
+struct CredentialsLifetime {
     /// When the last load ended.
     loaded_at: Instant,
     refresh_at: Instant,
     /// The end on the monotonic clock, and in Unix milliseconds.
-    end: Option<(Instant, i64)>,
+    deadline: Option<(Instant, i64)>,
 }
 
 /// What to do before credentials are used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
-    Nothing,
+enum CredentialsFreshness {
+    Fresh,
     /// Load new ones, and use these meanwhile.
-    Refresh,
+    RefreshDue,
     /// Wait for new ones.
-    Load,
+    Expired,
 }
 
-impl Lifetime {
+impl CredentialsLifetime {
     /// The life of credentials that were loaded now.
     fn new(expiry: Option<i64>, now: Instant, unix_now: i64) -> Self {
-        let Some(expiry) = expiry else { return Self { loaded_at: now, refresh_at: now + ENDLESS, end: None } };
-        let left = left(expiry, unix_now);
-        let (ahead, margin) = (AHEAD.min(left / 4), MARGIN.min(left / 8));
+        let Some(expiry) = expiry else {
+            return Self { loaded_at: now, refresh_at: now + NO_EXPIRY_REFRESH_INTERVAL, deadline: None };
+        };
+        let remaining = time_until(expiry, unix_now);
+        let (ahead, margin) = (REFRESH_AHEAD.min(remaining / 4), EXPIRY_MARGIN.min(remaining / 8));
         let margin_millis = i64::try_from(margin.as_millis()).unwrap_or(0);
-        let (refresh_after, ends_after) = (left.saturating_sub(ahead), left.saturating_sub(margin));
-        let end = Some((now + ends_after, expiry.saturating_sub(margin_millis)));
-        Self { loaded_at: now, refresh_at: now + refresh_after, end }
+        let (refresh_after, ends_after) = (remaining.saturating_sub(ahead), remaining.saturating_sub(margin));
+        let deadline = Some((now + ends_after, expiry.saturating_sub(margin_millis)));
+        Self { loaded_at: now, refresh_at: now + refresh_after, deadline }
     }
 
     /// Puts the end off, so that at least this much time is left.
-    fn last_for(&mut self, time: Duration, now: Instant, unix_now: i64) {
-        if let Some((end, unix_end)) = &mut self.end {
-            *end = (*end).max(now + time);
-            *unix_end = (*unix_end).max(unix_now.saturating_add(i64::try_from(time.as_millis()).unwrap_or(0)));
+    fn extend_to_at_least(&mut self, duration: Duration, now: Instant, unix_now: i64) {
+        if let Some((end, unix_end)) = &mut self.deadline {
+            *end = (*end).max(now + duration);
+            *unix_end = (*unix_end).max(unix_now.saturating_add(i64::try_from(duration.as_millis()).unwrap_or(0)));
         }
     }
 
-    fn need(&self, now: Instant, unix_now: i64) -> Need {
-        if self.end.is_some_and(|(end, unix_end)| now >= end || unix_now >= unix_end) {
-            Need::Load
+    fn freshness(&self, now: Instant, unix_now: i64) -> CredentialsFreshness {
+        if self.deadline.is_some_and(|(end, unix_end)| now >= end || unix_now >= unix_end) {
+            CredentialsFreshness::Expired
         } else if now >= self.refresh_at {
-            Need::Refresh
+            CredentialsFreshness::RefreshDue
         } else {
-            Need::Nothing
+            CredentialsFreshness::Fresh
         }
     }
 }
 
 /// Makes a configuration load its credentials in a task of their own. None if it has no provider.
-pub(crate) fn in_background(config: &SdkConfig) -> (SdkConfig, Option<BackgroundCredentials>) {
+pub(crate) fn with_background_loading(config: &SdkConfig) -> (SdkConfig, Option<BackgroundCredentials>) {
     let Some(provider) = config.credentials_provider() else { return (config.clone(), None) };
     let credentials = BackgroundCredentials::new(provider);
     // The provider is the cache. A second one on top would keep credentials that were refreshed.
@@ -222,26 +233,31 @@ pub(crate) fn in_background(config: &SdkConfig) -> (SdkConfig, Option<Background
 
 impl BackgroundCredentials {
     fn new(provider: SharedCredentialsProvider) -> Self {
-        Self(Arc::new(Inner { provider, state: Mutex::default(), warnings: Warnings::default() }))
+        Self(Arc::new(CredentialsInner { provider, state: Mutex::default(), warnings: Warnings::default() }))
     }
 
     /// Waits until there are credentials, at most for this time. The load continues after that.
     pub(crate) async fn ready(&self, limit: Duration) -> Result<(), LoadError> {
-        let limit = if lock(&self.0.state).extensible().is_some() { limit.min(WAIT_IN_OUTAGE) } else { limit };
-        if let Ok(loaded) = timeout(limit, self.get()).await {
-            return loaded.map(drop);
+        let limit =
+            if lock(&self.0.state).extensible_lifetime().is_some() { limit.min(MAX_WAIT_IF_EXTENSIBLE) } else { limit };
+        if let Ok(result) = timeout(limit, self.get()).await {
+            return result.map(drop);
         }
         let mut state = lock(&self.0.state);
-        let late = || LoadError::new(format!("the credentials are still being loaded after {limit:?}"));
-        state.extensible().ok_or_else(late)?.last_for(EXTENSION, Instant::now(), clock::unix_millis());
+        let timeout_error = || LoadError::new(format!("the credentials are still being loaded after {limit:?}"));
+        state.extensible_lifetime().ok_or_else(timeout_error)?.extend_to_at_least(
+            EXPIRY_EXTENSION,
+            Instant::now(),
+            clock::unix_millis(),
+        );
         Ok(())
     }
 
     /// Notes that the service refused the credentials: the next call has them loaded again, unless they are new.
-    pub(crate) fn refused(&self) {
+    pub(crate) fn on_auth_failure(&self) {
         let refused = {
             let Some((credentials, lifetime)) = &mut lock(&self.0.state).current else { return };
-            lifetime.refresh_at = lifetime.refresh_at.min(lifetime.loaded_at + REFRESH_PAUSE);
+            lifetime.refresh_at = lifetime.refresh_at.min(lifetime.loaded_at + MIN_REFRESH_BACKOFF);
             credentials.clone()
         };
         // The provider of `aws login` would return the same ones again.
@@ -250,51 +266,51 @@ impl BackgroundCredentials {
         }
     }
 
-    async fn get(&self) -> Loaded {
+    async fn get(&self) -> CredentialsResult {
         let load = {
             let state = &mut *lock(&self.0.state);
             // A task that panicked or ended with its runtime left its load behind.
-            state.load.take_if(|load| load.clone().now_or_never().is_some());
-            let need = |lifetime: &Lifetime| lifetime.need(Instant::now(), clock::unix_millis());
+            state.in_flight.take_if(|load| load.clone().now_or_never().is_some());
+            let freshness = |lifetime: &CredentialsLifetime| lifetime.freshness(Instant::now(), clock::unix_millis());
             match &state.current {
-                Some((credentials, lifetime)) if need(lifetime) != Need::Load => {
-                    if need(lifetime) == Need::Refresh && state.load.is_none() {
-                        state.load = Some(self.begin());
+                Some((credentials, lifetime)) if freshness(lifetime) != CredentialsFreshness::Expired => {
+                    if freshness(lifetime) == CredentialsFreshness::RefreshDue && state.in_flight.is_none() {
+                        state.in_flight = Some(self.spawn_load());
                     }
                     return Ok(credentials.clone());
                 }
-                _ => match &state.failure {
-                    Some((error, at)) if at.elapsed() < FAILURE_PAUSE => return Err(error.clone()),
-                    _ => state.load.get_or_insert_with(|| self.begin()).clone(),
+                _ => match &state.last_failure {
+                    Some((error, at)) if at.elapsed() < FAILURE_CACHE_TTL => return Err(error.clone()),
+                    _ => state.in_flight.get_or_insert_with(|| self.spawn_load()).clone(),
                 },
             }
         };
-        let ended = || LoadError::new("the task that loaded the credentials ended");
-        let loaded = load.clone().await.unwrap_or_else(|_| Err(ended()));
+        let task_ended_error = || LoadError::new("the task that loaded the credentials ended");
+        let result = load.clone().await.unwrap_or_else(|_| Err(task_ended_error()));
         // The task removes it, unless it panicked or ended with its runtime.
-        lock(&self.0.state).load.take_if(|current| current.ptr_eq(&load));
-        loaded
+        lock(&self.0.state).in_flight.take_if(|current| current.ptr_eq(&load));
+        result
     }
 
     /// Begins to load.
-    fn begin(&self) -> Load {
+    fn spawn_load(&self) -> SharedCredentialsLoad {
         let (sender, receiver) = oneshot::channel();
         let inner = Arc::clone(&self.0);
         tokio::spawn(async move {
-            let loaded = match timeout(LONGEST_LOAD, inner.provider.provide_credentials()).await {
+            let result = match timeout(LOAD_TIMEOUT, inner.provider.provide_credentials()).await {
                 Ok(Ok(credentials)) => Ok(credentials),
                 Ok(Err(error)) => Err(LoadError(Arc::new(error))),
-                Err(_) => Err(LoadError(Arc::new(CredentialsError::provider_timed_out(LONGEST_LOAD)))),
+                Err(_) => Err(LoadError(Arc::new(CredentialsError::provider_timed_out(LOAD_TIMEOUT)))),
             };
-            if let Err(error) = &loaded {
+            if let Err(error) = &result {
                 let what = "the credentials could not be loaded";
                 let severity = inner.warnings.severity(Cause::of_consumer(what).because(&root_cause(error)));
                 log_failure!(severity, error = %error, cause = %error.0, "{what}");
             }
             inner.warnings.log_repeats(None);
-            let loaded = lock(&inner.state).loaded(loaded, Instant::now(), clock::unix_millis());
+            let result = lock(&inner.state).on_load_finished(result, Instant::now(), clock::unix_millis());
             // It fails if no call waits.
-            let _ = sender.send(loaded);
+            let _ = sender.send(result);
         });
         receiver.shared()
     }
@@ -305,7 +321,7 @@ impl ProvideCredentials for BackgroundCredentials {
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(self.get().map(|loaded| loaded.map_err(CredentialsError::provider_error)))
+        future::ProvideCredentials::new(self.get().map(|result| result.map_err(CredentialsError::provider_error)))
     }
 }
 
@@ -360,27 +376,27 @@ mod tests {
         let (now, hour, minute) = (Instant::now(), 3_600_000, 60_000);
         // Life in milliseconds, time passed on the monotonic clock and on the wall clock, and what is needed.
         let table = [
-            (Some(hour), 0, 0, Need::Nothing),
-            (Some(hour), 55 * minute - 1, 55 * minute - 1, Need::Nothing),
-            (Some(hour), 55 * minute, 55 * minute, Need::Refresh),
-            (Some(hour), hour - 10_001, hour - 10_001, Need::Refresh),
-            (Some(hour), hour - 10_000, hour - 10_000, Need::Load),
+            (Some(hour), 0, 0, CredentialsFreshness::Fresh),
+            (Some(hour), 55 * minute - 1, 55 * minute - 1, CredentialsFreshness::Fresh),
+            (Some(hour), 55 * minute, 55 * minute, CredentialsFreshness::RefreshDue),
+            (Some(hour), hour - 10_001, hour - 10_001, CredentialsFreshness::RefreshDue),
+            (Some(hour), hour - 10_000, hour - 10_000, CredentialsFreshness::Expired),
             // The host was suspended, and its monotonic clock stood still.
-            (Some(hour), 0, hour - 10_000, Need::Load),
+            (Some(hour), 0, hour - 10_000, CredentialsFreshness::Expired),
             // Its wall clock was set back.
-            (Some(hour), hour, 0, Need::Load),
-            (Some(8_000), 5_999, 5_999, Need::Nothing),
-            (Some(8_000), 6_000, 6_000, Need::Refresh),
-            (Some(8_000), 7_000, 7_000, Need::Load),
-            (Some(-5), 0, 0, Need::Load),
-            (Some(i64::MAX), hour, hour, Need::Nothing),
-            (None, 15 * minute - 1, 15 * minute - 1, Need::Nothing),
-            (None, hour * 1_000, hour * 1_000, Need::Refresh),
+            (Some(hour), hour, 0, CredentialsFreshness::Expired),
+            (Some(8_000), 5_999, 5_999, CredentialsFreshness::Fresh),
+            (Some(8_000), 6_000, 6_000, CredentialsFreshness::RefreshDue),
+            (Some(8_000), 7_000, 7_000, CredentialsFreshness::Expired),
+            (Some(-5), 0, 0, CredentialsFreshness::Expired),
+            (Some(i64::MAX), hour, hour, CredentialsFreshness::Fresh),
+            (None, 15 * minute - 1, 15 * minute - 1, CredentialsFreshness::Fresh),
+            (None, hour * 1_000, hour * 1_000, CredentialsFreshness::RefreshDue),
         ];
         for (life, passed, unix_passed, need) in table {
-            let lifetime = Lifetime::new(life, now, 0);
+            let lifetime = CredentialsLifetime::new(life, now, 0);
             let later = now + Duration::from_millis(u64::try_from(passed).unwrap());
-            assert_eq!(lifetime.need(later, unix_passed), need, "{life:?} after {passed}");
+            assert_eq!(lifetime.freshness(later, unix_passed), need, "{life:?} after {passed}");
         }
     }
 
@@ -439,7 +455,7 @@ mod tests {
             assert!(text.starts_with("kinesis:ListShards failed in us-east-1: no credentials: "), "{text}");
             assert!(text.ends_with("the login has expired"), "{text}");
             service.list(Listing::Stream("s")).await.unwrap_err();
-            sleep(FAILURE_PAUSE).await;
+            sleep(FAILURE_CACHE_TTL).await;
         }
         service.list(Listing::Stream("s")).await.unwrap();
         assert_eq!(provider.loads(), 3);
@@ -455,7 +471,7 @@ mod tests {
         let text = ErrorChain(&credentials.ready(seconds(90.0)).await.unwrap_err()).to_string();
         assert!(text.contains("120"), "{text}");
         assert_eq!(provider.loads(), 1);
-        sleep(FAILURE_PAUSE).await;
+        sleep(FAILURE_CACHE_TTL).await;
         credentials.ready(seconds(1.0)).await.unwrap_err();
         assert_eq!(provider.loads(), 2);
     }
@@ -484,10 +500,10 @@ mod tests {
             if is_marked {
                 credentials.set_property(StaticStabilityEligible::default());
             }
-            state.loaded(Ok(credentials), start, 0).unwrap();
+            state.on_load_finished(Ok(credentials), start, 0).unwrap();
             // A chain wraps the error of its link.
             let error = LoadError::new(CredentialsError::provider_error(failure("no")));
-            let loaded = state.loaded(Err(error), start + seconds(second.into()), i64::from(second) * 1_000);
+            let loaded = state.on_load_finished(Err(error), start + seconds(second.into()), i64::from(second) * 1_000);
             assert_eq!(loaded.is_ok(), is_used, "{is_marked}, {:?} after {second} s", failure(""));
         }
     }
@@ -513,7 +529,7 @@ mod tests {
         let (mut old, refusals) = (hour_long(clock::unix_millis()), Arc::new(Mutex::new(0)));
         let counted = Arc::clone(&refusals);
         old.set_property(StaticStabilityEligible::with_invalidation_hook(move |_| *lock(&counted) += 1));
-        lock(&credentials.0.state).loaded(Ok(old), Instant::now(), clock::unix_millis()).unwrap();
+        lock(&credentials.0.state).on_load_finished(Ok(old), Instant::now(), clock::unix_millis()).unwrap();
         sleep(seconds(7_200.0)).await;
         let start = Instant::now();
         for _ in 0..100 {
@@ -522,7 +538,7 @@ mod tests {
             sleep(seconds(10.0)).await;
         }
         assert_eq!(start.elapsed().as_secs(), 1_005);
-        credentials.refused();
+        credentials.on_auth_failure();
         assert_eq!(*lock(&refusals), 1, "the provider learns of a refusal");
     }
 
@@ -559,7 +575,7 @@ mod tests {
         let service = service(&provider, 10);
         for _ in 0..3 {
             service.list(Listing::Stream("s")).await.unwrap();
-            sleep(ENDLESS).await;
+            sleep(NO_EXPIRY_REFRESH_INTERVAL).await;
         }
         assert_eq!(provider.loads(), 3);
     }

@@ -12,7 +12,7 @@ use aws_smithy_runtime_api::{
 };
 use aws_smithy_types::config_bag::ConfigBag;
 
-use crate::aws::config::shown_endpoint;
+use crate::aws::config::redact_endpoint;
 
 /// An interceptor that calls a function before each attempt, with the endpoint as a log may show it.
 pub(crate) struct OnDestination<F>(pub(crate) F);
@@ -28,7 +28,7 @@ impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        self.0(shown_endpoint(context.request().uri().trim_end_matches('/')));
+        self.0(redact_endpoint(context.request().uri().trim_end_matches('/')));
         Ok(())
     }
 }

@@ -11,37 +11,40 @@ use aws_smithy_runtime_api::client::{
 use self::pool::ClientPool;
 
 mod call;
-mod member;
-mod patience;
+mod latency;
 pub(crate) mod pool;
+mod pooled_client;
 
 /// How long calls may have no response before their connection is checked.
-pub(crate) const CALL_SILENCE: Duration = Duration::from_secs(3);
+pub(crate) const CALL_SILENCE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// How long a subscription to a shard may be silent before its connection is checked. Kinesis sends an event every five
 /// seconds.
-pub(crate) const EVENT_SILENCE: Duration = Duration::from_secs(6);
+pub(crate) const EVENT_SILENCE_THRESHOLD: Duration = Duration::from_secs(6);
 
 /// Makes the SDK's own HTTP clients. It makes none if the configuration names a client.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OwnClients(Option<BehaviorVersion>);
+pub(crate) struct DefaultClientFactory(Option<BehaviorVersion>);
 
-impl OwnClients {
+impl DefaultClientFactory {
     pub(crate) fn new(config: &SdkConfig) -> Self {
         let version = || config.behavior_version().unwrap_or_else(BehaviorVersion::latest);
         Self(config.http_client().is_none().then(version))
     }
 
     /// A new client with connections of its own.
-    fn client(self) -> Option<SharedHttpClient> {
+    fn new_client(self) -> Option<SharedHttpClient> {
         let plugin = default_http_client_plugin_v2(self.0?)?;
         plugin.runtime_components(&RuntimeComponentsBuilder::new("own client")).http_client()
     }
 
     /// A client that spreads its calls over as many clients as they need, and checks one after this much silence.
-    pub(crate) fn pool(self, silence: Duration) -> Option<SharedHttpClient> {
-        let first = self.client()?;
-        Some(SharedHttpClient::new(ClientPool::new(move || self.client().unwrap_or_else(|| first.clone()), silence)))
+    pub(crate) fn new_pool(self, silence_threshold: Duration) -> Option<SharedHttpClient> {
+        let first = self.new_client()?;
+        Some(SharedHttpClient::new(ClientPool::new(
+            move || self.new_client().unwrap_or_else(|| first.clone()),
+            silence_threshold,
+        )))
     }
 }
 
@@ -53,8 +56,10 @@ mod tests {
     // R11
     #[test]
     fn clients_are_made_unless_the_user_brought_one() {
-        assert!(OwnClients::new(&Canned::new([]).config().build()).pool(CALL_SILENCE).is_none());
-        let ours = OwnClients::new(&SdkConfig::builder().build());
-        assert_eq!(ours.pool(CALL_SILENCE).is_some(), cfg!(feature = "default-https-client"));
+        assert!(
+            DefaultClientFactory::new(&Canned::new([]).config().build()).new_pool(CALL_SILENCE_THRESHOLD).is_none()
+        );
+        let ours = DefaultClientFactory::new(&SdkConfig::builder().build());
+        assert_eq!(ours.new_pool(CALL_SILENCE_THRESHOLD).is_some(), cfg!(feature = "default-https-client"));
     }
 }

@@ -13,9 +13,9 @@ use hyper_util::client::proxy::matcher::Matcher;
 
 /// Makes calls to a server on this host go past proxies. A client that the user brought stays.
 #[cfg(feature = "default-https-client")]
-pub(crate) fn past_for_this_host(config: SdkConfig, endpoint: Option<&str>) -> SdkConfig {
-    let is_plain = |uri: &Uri| uri.scheme_str() == Some("http") && uri.host().is_some_and(is_this_host);
-    let direct = endpoint.and_then(|endpoint| endpoint.parse().ok()).is_some_and(|uri| is_plain(&uri));
+pub(crate) fn bypass_for_loopback(config: SdkConfig, endpoint: Option<&str>) -> SdkConfig {
+    let is_plain_http = |uri: &Uri| uri.scheme_str() == Some("http") && uri.host().is_some_and(is_loopback_host);
+    let direct = endpoint.and_then(|endpoint| endpoint.parse().ok()).is_some_and(|uri| is_plain_http(&uri));
     if !direct || config.http_client().is_some() {
         return config;
     }
@@ -24,34 +24,35 @@ pub(crate) fn past_for_this_host(config: SdkConfig, endpoint: Option<&str>) -> S
 
 /// Without the SDK's own HTTP client, the user's client decides about proxies.
 #[cfg(not(feature = "default-https-client"))]
-pub(crate) fn past_for_this_host(config: SdkConfig, _endpoint: Option<&str>) -> SdkConfig {
+pub(crate) fn bypass_for_loopback(config: SdkConfig, _endpoint: Option<&str>) -> SdkConfig {
     config
 }
 
 /// Names the proxy on the way to this endpoint, and the variable that sets it. None if there is none, or if it is on
 /// this host and reached directly. Without an endpoint, the service is reached by HTTPS.
-pub(crate) fn on_the_way(endpoint: Option<&str>, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+pub(crate) fn describe_proxy(endpoint: Option<&str>, env_var: impl Fn(&str) -> Option<String>) -> Option<String> {
     let uri = endpoint.and_then(|endpoint| endpoint.parse::<Uri>().ok()).unwrap_or_default();
-    let (is_plain, host) = (uri.scheme_str() == Some("http"), uri.host().unwrap_or("amazonaws.com"));
-    let set = |name: &'static str| variable(name).filter(|value| !value.is_empty()).map(|value| (name, value));
-    let exceptions = set("NO_PROXY").or_else(|| set("no_proxy")).map(|(_, hosts)| hosts).unwrap_or_default();
-    if (is_plain && is_this_host(host)) || is_excepted(host, &exceptions) {
+    let (is_plain_http, host) = (uri.scheme_str() == Some("http"), uri.host().unwrap_or("amazonaws.com"));
+    let non_empty_var = |name: &'static str| env_var(name).filter(|value| !value.is_empty()).map(|value| (name, value));
+    let no_proxy =
+        non_empty_var("NO_PROXY").or_else(|| non_empty_var("no_proxy")).map(|(_, hosts)| hosts).unwrap_or_default();
+    if (is_plain_http && is_loopback_host(host)) || matches_no_proxy(host, &no_proxy) {
         return None;
     }
-    let names = if is_plain { ["HTTP_PROXY", "http_proxy"] } else { ["HTTPS_PROXY", "https_proxy"] };
-    let (name, proxy) = names.into_iter().chain(["ALL_PROXY", "all_proxy"]).find_map(set)?;
-    Some(format!("{} (from {name})", super::config::without_user(&proxy)))
+    let names = if is_plain_http { ["HTTP_PROXY", "http_proxy"] } else { ["HTTPS_PROXY", "https_proxy"] };
+    let (name, proxy) = names.into_iter().chain(["ALL_PROXY", "all_proxy"]).find_map(non_empty_var)?;
+    Some(format!("{} (from {name})", super::config::strip_userinfo(&proxy)))
 }
 
-fn is_this_host(host: &str) -> bool {
+fn is_loopback_host(host: &str) -> bool {
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
 /// Whether `NO_PROXY` covers the host, by the matcher that the SDK's HTTP client uses.
-fn is_excepted(host: &str, exceptions: &str) -> bool {
+fn matches_no_proxy(host: &str, no_proxy: &str) -> bool {
     // The matcher shows an exception only as the absence of a proxy, so it needs one.
-    let matcher = Matcher::builder().all("http://proxy.invalid").no(exceptions).build_lossy();
+    let matcher = Matcher::builder().all("http://proxy.invalid").no(no_proxy).build_lossy();
     format!("http://{host}").parse().is_ok_and(|uri| matcher.intercept(&uri).is_none())
 }
 
@@ -83,7 +84,7 @@ mod tests {
         ];
         for (endpoint, variables, named) in table {
             let variable = |name: &str| variables.iter().find(|(set, _)| *set == name).map(|(_, to)| (*to).to_owned());
-            assert_eq!(on_the_way(endpoint, variable).as_deref(), named, "{endpoint:?} {variables:?}");
+            assert_eq!(describe_proxy(endpoint, variable).as_deref(), named, "{endpoint:?} {variables:?}");
         }
     }
 
@@ -101,7 +102,7 @@ mod tests {
         use crate::{
             aws::{
                 canned::Canned,
-                config::{Access, KINESIS, load},
+                config::{AwsOverrides, KINESIS, load},
             },
             config::wire_format::WireFormat,
             kinesis::{Listing, SdkService, Service},
@@ -110,7 +111,8 @@ mod tests {
         // L3
         #[test]
         fn only_a_server_on_this_host_is_reached_past_proxies_and_a_client_of_the_user_stays() {
-            let changed = |endpoint| past_for_this_host(SdkConfig::builder().build(), endpoint).http_client().is_some();
+            let changed =
+                |endpoint| bypass_for_loopback(SdkConfig::builder().build(), endpoint).http_client().is_some();
             for (endpoint, direct) in [
                 (Some("http://127.0.0.1:4567"), true),
                 (Some("http://localhost:4566/"), true),
@@ -122,7 +124,7 @@ mod tests {
                 assert_eq!(changed(endpoint), direct, "{endpoint:?}");
             }
             let canned = Canned::new([]);
-            let config = past_for_this_host(canned.config().build(), Some("http://127.0.0.1:1"));
+            let config = bypass_for_loopback(canned.config().build(), Some("http://127.0.0.1:1"));
             assert!(format!("{:?}", config.http_client()).contains("Canned"));
         }
 
@@ -138,7 +140,7 @@ mod tests {
             });
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let access = Access { endpoint, region: None, test_credentials: true };
+                let access = AwsOverrides { endpoint, region: None, test_credentials: true };
                 let config = load(&access, KINESIS).await.unwrap();
                 SdkService::new(&config, WireFormat::Json).list(Listing::Stream("s")).await.unwrap();
             });

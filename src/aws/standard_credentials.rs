@@ -16,17 +16,17 @@ use crate::util::mutex::lock;
 #[derive(Debug)]
 pub(crate) struct StandardCredentials {
     region: Option<Region>,
-    kept: Mutex<Option<SharedCredentialsProvider>>,
+    cached_chain: Mutex<Option<SharedCredentialsProvider>>,
 }
 
 impl StandardCredentials {
     /// The region is that of the services which some links of the chain call.
     pub(crate) fn new(region: Option<Region>) -> Self {
-        Self { region, kept: Mutex::default() }
+        Self { region, cached_chain: Mutex::default() }
     }
 
     /// A new chain, with the settings of the environment and the profile.
-    async fn build(&self) -> Result<SharedCredentialsProvider, CredentialsError> {
+    async fn build_chain(&self) -> Result<SharedCredentialsProvider, CredentialsError> {
         let loaded = aws_config::defaults(BehaviorVersion::latest()).region(self.region.clone()).load().await;
         loaded.credentials_provider().ok_or_else(|| CredentialsError::not_loaded("the SDK has no chain of providers"))
     }
@@ -38,14 +38,14 @@ impl ProvideCredentials for StandardCredentials {
         Self: 'a,
     {
         future::ProvideCredentials::new(async {
-            let kept = lock(&self.kept).take();
+            let kept = lock(&self.cached_chain).take();
             let chain = match kept {
                 Some(chain) => chain,
-                None => self.build().await?,
+                None => self.build_chain().await?,
             };
             let credentials = chain.provide_credentials().await?;
             if credentials.expiry().is_some() {
-                *lock(&self.kept) = Some(chain);
+                *lock(&self.cached_chain) = Some(chain);
             }
             Ok(credentials)
         })

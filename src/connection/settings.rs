@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::{aws::config::Access, config::wire_format::WireFormat};
+use crate::{aws::config::AwsOverrides, config::wire_format::WireFormat};
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionSettings {
     /// These take precedence over the SDK's configuration.
-    pub(crate) access: Access,
+    pub(crate) access: AwsOverrides,
     pub(crate) call_timeout: Option<Duration>,
     pub(crate) wire_format: Option<WireFormat>,
 }

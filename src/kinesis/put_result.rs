@@ -5,7 +5,7 @@ use std::{borrow::Cow, ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    aws::classify::{incomplete, of_answer},
+    aws::classify::{kind_from_code_and_message, missing_field_failure},
     error::service::{Action, CallTarget, FailureKind, ServiceFailure},
     kinesis::Put,
     types::id::{SequenceNumber, ShardId},
@@ -54,10 +54,10 @@ impl PutResult<'_> {
     /// The result of an entry of PutRecords.
     pub(super) fn of_entry(&self) -> Result<Put, ServiceFailure> {
         let Some(code) = self.code.as_deref() else {
-            return self.stored().ok_or_else(|| incomplete(Action::PutRecords, "sequence number"));
+            return self.stored().ok_or_else(|| missing_field_failure(Action::PutRecords, "sequence number"));
         };
         let message = self.message.as_deref();
-        let kind = of_answer(code, message).unwrap_or(FailureKind::Other);
+        let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
         let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
         Err(ServiceFailure::new(Action::PutRecords, kind, detail))
     }

@@ -25,12 +25,12 @@ use aws_sdk_kinesis::{
 
 use crate::{
     aws::{
-        classify::{failure, incomplete},
+        classify::{missing_field_failure, to_service_failure},
         config::{self, timeouts},
         credentials::{self, BackgroundCredentials, LoadError},
         dead_connections::DeadConnections,
         destination::OnDestination,
-        http_clients::{CALL_SILENCE, OwnClients},
+        http_clients::{CALL_SILENCE_THRESHOLD, DefaultClientFactory},
         proxy,
     },
     config::{stream_arn::is_arn, wire_format::WireFormat},
@@ -73,7 +73,7 @@ pub(crate) struct SdkService {
     /// The same without retries, for the calls that carry records. An override would be resolved for each call.
     once: Client,
     /// HTTP clients for subscriptions to shards.
-    own_clients: OwnClients,
+    own_clients: DefaultClientFactory,
     /// Loaded in a task of their own; none if the configuration has no provider.
     credentials: Option<BackgroundCredentials>,
     /// The proxy on the way to the service.
@@ -92,18 +92,18 @@ impl SdkService {
     pub(crate) fn new(config: &SdkConfig, format: WireFormat) -> Self {
         let endpoint = config::endpoint(config, config::KINESIS);
         let is_ours = config.http_client().is_none();
-        let proxy = proxy::on_the_way(endpoint.as_deref(), |name| env::var(name).ok()).filter(|_| is_ours);
+        let proxy = proxy::describe_proxy(endpoint.as_deref(), |name| env::var(name).ok()).filter(|_| is_ours);
         let target = Arc::new(CallTarget {
             region: config.region().map(ToString::to_string).unwrap_or_default(),
-            endpoint: endpoint.as_deref().map(config::shown_endpoint),
+            endpoint: endpoint.as_deref().map(config::redact_endpoint),
         });
-        let config = proxy::past_for_this_host(config.clone(), endpoint.as_deref());
-        let own_clients = OwnClients::new(&config);
-        let (config, credentials) = credentials::in_background(&config);
+        let config = proxy::bypass_for_loopback(config.clone(), endpoint.as_deref());
+        let own_clients = DefaultClientFactory::new(&config);
+        let (config, credentials) = credentials::with_background_loading(&config);
         let timeouts = timeouts(&config, ATTEMPT_TIMEOUT);
         let mut builder = Builder::from(&config).timeout_config(timeouts);
         builder.push_interceptor(SharedInterceptor::permanent(DeadConnections));
-        if let Some(pool) = own_clients.pool(CALL_SILENCE) {
+        if let Some(pool) = own_clients.new_pool(CALL_SILENCE_THRESHOLD) {
             builder = builder.http_client(pool);
         }
         let client = Client::from_conf(builder.clone().build());
@@ -127,9 +127,9 @@ impl SdkService {
     where
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
     {
-        let failure = failure(action, error).with_target(&self.target);
+        let failure = to_service_failure(action, error).with_target(&self.target);
         if failure.kind() == FailureKind::Credentials || failure.has_unknown_credentials() {
-            self.credentials.iter().for_each(BackgroundCredentials::refused);
+            self.credentials.iter().for_each(BackgroundCredentials::on_auth_failure);
         }
         match &self.proxy {
             Some(proxy) if failure.kind() == FailureKind::Unreachable => failure.with_proxy(proxy),
@@ -139,7 +139,7 @@ impl SdkService {
 
     /// The response reports success but lacks the requested value.
     fn incomplete(&self, action: Action, missing: &str) -> ServiceFailure {
-        incomplete(action, missing).with_target(&self.target)
+        missing_field_failure(action, missing).with_target(&self.target)
     }
 
     fn warn_of_silence(&self, stream: &str, endpoint: Option<&str>) {
@@ -154,7 +154,7 @@ impl SdkService {
         let Some(credentials) = &self.credentials else { return Ok(()) };
         let unready = |error: LoadError| {
             let failure = ServiceFailure::new(action, FailureKind::Credentials, NO_CREDENTIALS);
-            failure.with_target(&self.target).caused_by(error.cause())
+            failure.with_target(&self.target).caused_by(error.into_cause())
         };
         credentials.ready(CREDENTIALS_WAIT).await.map_err(unready)
     }

@@ -38,7 +38,7 @@ use self::{
     table::Table,
 };
 use crate::{
-    aws::config::{self, Access},
+    aws::config::{self, AwsOverrides},
     error::KinesisError,
     error::service::StoreError,
     lease::{Consistency, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
@@ -255,7 +255,7 @@ impl DynamoDbLeaseStore {
         self.set(|access| access.test_credentials = true)
     }
 
-    fn set(mut self, set: impl FnOnce(&mut Access)) -> Self {
+    fn set(mut self, set: impl FnOnce(&mut AwsOverrides)) -> Self {
         self.table.source = self.table.source.set(set);
         self
     }

@@ -24,7 +24,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use crate::{
     aws::{
         canned::Canned,
-        http_clients::{CALL_SILENCE, pool::ClientPool},
+        http_clients::{CALL_SILENCE_THRESHOLD, pool::ClientPool},
     },
     simulation::model::harness::{CapturedLogs, millis, seconds},
     util::mutex::lock,
@@ -114,7 +114,7 @@ impl Caller {
             let connection = Connection { network: Arc::clone(&shared), number: Arc::default(), busy_until };
             http_client_fn(move |_, _| SharedHttpConnector::new(connection.clone()))
         };
-        Self { network, pool: ClientPool::new(source, CALL_SILENCE), components: components().await }
+        Self { network, pool: ClientPool::new(source, CALL_SILENCE_THRESHOLD), components: components().await }
     }
 
     /// Whether a call to this host gets its whole response.

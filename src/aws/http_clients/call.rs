@@ -26,31 +26,31 @@ use tokio::{
     time::{Duration, Instant},
 };
 
-use super::{member::Place, patience::Patience};
+use super::{latency::PoolLatencyTracker, pooled_client::ClientCallGuard};
 use crate::util::timer::Timer;
 
 /// How long the body of a call that is safe to repeat may stall. Kinesis sends an event every five seconds.
-const LONGEST_STALL: Duration = Duration::from_secs(7);
+const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// How long the body may still go on after its stall was noticed. A stopped process has yet to read its sockets.
 const STALL_GRACE: Duration = Duration::from_secs(1);
 
 /// A subscription that has had events for this long has shown that its server sends them when the shard is idle too.
-const STEADY_AFTER: Duration = Duration::from_secs(9);
+const STALL_DETECTION_WARM_UP: Duration = Duration::from_secs(9);
 
 /// The usual size of a frame of HTTP/2. Pieces of 4 KiB cost a publisher up to 17 % more CPU there, and these 2 %.
-const PIECE: usize = 16 << 10;
+const UPLOAD_CHUNK_BYTES: usize = 16 << 10;
 
 /// What a call does, as far as that decides whether it may be cut off or repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CallKind {
+pub(super) enum PooledCallKind {
     Read,
     Subscription,
     Other,
 }
 
-impl CallKind {
-    pub(super) fn of(request: &HttpRequest) -> Self {
+impl PooledCallKind {
+    pub(super) fn from_request(request: &HttpRequest) -> Self {
         match request.headers().get("x-amz-target") {
             Some("Kinesis_20131202.GetRecords") => Self::Read,
             Some("Kinesis_20131202.SubscribeToShard") => Self::Subscription,
@@ -61,77 +61,80 @@ impl CallKind {
 
 /// How the body of a response is arriving.
 #[derive(Clone, Copy, Debug)]
-enum Flow {
+enum BodyStallState {
     /// No part is awaited, or a stall would prove nothing.
-    Moving,
+    Flowing,
     /// The next part is awaited since this time.
-    Waits(Instant),
+    Waiting(Instant),
     /// The stall was noticed at this time.
     Stalled(Instant),
 }
 
 /// See the module.
 pub(super) struct WatchedCall {
-    place: Place,
-    kind: CallKind,
+    guard: ClientCallGuard,
+    kind: PooledCallKind,
     /// Completes when the member is dead. None once it has.
-    death: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
-    patience: Arc<Patience>,
+    dead_signal: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+    latency: Arc<PoolLatencyTracker>,
 }
 
 impl WatchedCall {
     pub(super) fn new(
-        place: Place,
-        kind: CallKind,
+        guard: ClientCallGuard,
+        kind: PooledCallKind,
         death: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
-        patience: Arc<Patience>,
+        latency: Arc<PoolLatencyTracker>,
     ) -> Self {
-        Self { place, kind, death: Some(death), patience }
+        Self { guard, kind, dead_signal: Some(death), latency }
     }
 
     /// Waits for the response to begin. The stream is open until the body is read, so the body then owns the call.
-    pub(super) async fn response(mut self, response: HttpConnectorFuture) -> Result<HttpResponse, ConnectorError> {
+    pub(super) async fn wait_for_response(
+        mut self,
+        response: HttpConnectorFuture,
+    ) -> Result<HttpResponse, ConnectorError> {
         let sent_at = Instant::now();
         let response = select! {
             biased;
             response = response => response,
-            error = std::future::poll_fn(|cx| self.poll_death(cx)) => return Err(ConnectorError::io(error)),
+            error = std::future::poll_fn(|cx| self.poll_connection_dead(cx)) => return Err(ConnectorError::io(error)),
         };
-        self.place.is_answered = true;
-        let silence = self.place.member.hear();
+        self.guard.has_response = true;
+        let silence = self.guard.client.on_bytes_received();
         let mut response = response?;
-        self.patience.note(silence, sent_at, self.place.is_upload);
+        self.latency.record_response(silence, sent_at, self.guard.is_upload);
         let body = WatchedBody {
             body: response.take_body(),
-            may_not_stall: self.kind == CallKind::Read,
+            detects_stalls: self.kind == PooledCallKind::Read,
             call: self,
-            began: Instant::now(),
-            flow: Flow::Moving,
+            started_at: Instant::now(),
+            stall_state: BodyStallState::Flowing,
             timer: Timer::default(),
         };
         *response.body_mut() = SdkBody::from_body_1_x(body);
         Ok(response)
     }
 
-    fn poll_death(&mut self, cx: &mut Context<'_>) -> Poll<BoxError> {
-        if self.death.as_mut().is_some_and(|death| death.as_mut().poll(cx).is_pending()) {
+    fn poll_connection_dead(&mut self, cx: &mut Context<'_>) -> Poll<BoxError> {
+        if self.dead_signal.as_mut().is_some_and(|death| death.as_mut().poll(cx).is_pending()) {
             return Poll::Pending;
         }
-        self.death = None;
-        Poll::Ready(went_silent())
+        self.dead_signal = None;
+        Poll::Ready(silent_connection_error())
     }
 }
 
-fn went_silent() -> BoxError {
+fn silent_connection_error() -> BoxError {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the connection went silent").into()
 }
 
 struct WatchedBody {
     body: SdkBody,
     call: WatchedCall,
-    began: Instant,
-    may_not_stall: bool,
-    flow: Flow,
+    started_at: Instant,
+    detects_stalls: bool,
+    stall_state: BodyStallState,
     timer: Timer,
 }
 
@@ -139,14 +142,14 @@ impl WatchedBody {
     /// Ready once the body has stalled for too long.
     fn poll_stall(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            self.flow = match self.flow {
-                Flow::Moving if self.may_not_stall => Flow::Waits(Instant::now()),
-                Flow::Moving => return Poll::Pending,
-                Flow::Waits(since) => {
-                    ready!(self.timer.poll(since + LONGEST_STALL, cx));
-                    Flow::Stalled(Instant::now())
+            self.stall_state = match self.stall_state {
+                BodyStallState::Flowing if self.detects_stalls => BodyStallState::Waiting(Instant::now()),
+                BodyStallState::Flowing => return Poll::Pending,
+                BodyStallState::Waiting(since) => {
+                    ready!(self.timer.poll(since + BODY_STALL_TIMEOUT, cx));
+                    BodyStallState::Stalled(Instant::now())
                 }
-                Flow::Stalled(since) => return self.timer.poll(since + STALL_GRACE, cx),
+                BodyStallState::Stalled(since) => return self.timer.poll(since + STALL_GRACE, cx),
             };
         }
     }
@@ -160,15 +163,15 @@ impl Body for WatchedBody {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         if frame.is_pending() {
             if self.poll_stall(cx).is_ready() {
-                self.call.place.member.warn_of_dead_connection(LONGEST_STALL + STALL_GRACE, 1);
-                return Poll::Ready(Some(Err(went_silent())));
+                self.call.guard.client.warn_dead_connection(BODY_STALL_TIMEOUT + STALL_GRACE, 1);
+                return Poll::Ready(Some(Err(silent_connection_error())));
             }
-            return self.call.poll_death(cx).map(|error| Some(Err(error)));
+            return self.call.poll_connection_dead(cx).map(|error| Some(Err(error)));
         }
-        self.call.place.member.hear();
-        self.flow = Flow::Moving;
-        if !self.may_not_stall && self.call.kind == CallKind::Subscription {
-            self.may_not_stall = self.began.elapsed() >= STEADY_AFTER;
+        self.call.guard.client.on_bytes_received();
+        self.stall_state = BodyStallState::Flowing;
+        if !self.detects_stalls && self.call.kind == PooledCallKind::Subscription {
+            self.detects_stalls = self.started_at.elapsed() >= STALL_DETECTION_WARM_UP;
         }
         frame
     }
@@ -186,10 +189,11 @@ impl Body for WatchedBody {
 ///
 /// Over HTTP/1.1, hyper sends all that it has taken from a body, even after the call has timed out. A whole body would
 /// occupy a slow line, and be stored beside its retry. Of a body in pieces, hyper takes only 16 ahead.
-pub(super) fn in_pieces(body: SdkBody) -> SdkBody {
+pub(super) fn into_chunked_body(body: SdkBody) -> SdkBody {
     let split = |mut rest: Bytes| {
-        let pieces = (0..rest.len().div_ceil(PIECE)).map(move |_| rest.split_to(rest.len().min(PIECE)));
-        stream::iter(pieces.map(Frame::data).map(Ok::<_, BoxError>))
+        let chunks = (0..rest.len().div_ceil(UPLOAD_CHUNK_BYTES))
+            .map(move |_| rest.split_to(rest.len().min(UPLOAD_CHUNK_BYTES)));
+        stream::iter(chunks.map(Frame::data).map(Ok::<_, BoxError>))
     };
     SdkBody::from_body_1_x(StreamBody::new(body.into_data_stream().map_ok(split).try_flatten()))
 }
@@ -201,7 +205,7 @@ mod tests {
 
     use crate::aws::{
         canned::Canned,
-        http_clients::{CALL_SILENCE, pool::ClientPool},
+        http_clients::{CALL_SILENCE_THRESHOLD, pool::ClientPool},
     };
 
     // P4
@@ -210,7 +214,7 @@ mod tests {
         // More than the buffers of the sockets hold.
         const BYTES: usize = 10 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let pool = ClientPool::new(|| aws_smithy_http_client::Builder::new().build_http(), CALL_SILENCE);
+        let pool = ClientPool::new(|| aws_smithy_http_client::Builder::new().build_http(), CALL_SILENCE_THRESHOLD);
         let config = Canned::new([]).config().endpoint_url(format!("http://{}", listener.local_addr().unwrap()));
         let client = Client::new(&config.http_client(pool).build());
         let put = client.put_record().stream_name("orders").partition_key("key").data(Blob::new(vec![7; BYTES]));

@@ -44,52 +44,58 @@ use tokio::{
 };
 
 use super::{
-    call::{CallKind, WatchedCall, in_pieces},
-    member::{Member, Place, SilenceCheck},
-    patience::Patience,
+    call::{PooledCallKind, WatchedCall, into_chunked_body},
+    latency::PoolLatencyTracker,
+    pooled_client::{ClientCallGuard, LivenessCheckGuard, PooledClient},
 };
 use crate::util::mutex::lock;
 
 /// How many calls share a client. One less than five: the server counts a stream a little longer than the client does,
 /// and a probe needs one.
-const CALLS_PER_CLIENT: usize = 4;
+const MAX_CALLS_PER_CLIENT: usize = 4;
 
 /// A request of this many bytes is an upload.
-const LEAST_UPLOAD: u64 = 32 << 10;
+const MIN_UPLOAD_BYTES: u64 = 32 << 10;
 
 /// How long a probe may take before a witness is asked, which may cost a connection.
-const HEAD_START: Duration = Duration::from_millis(500);
+const CONTROL_PROBE_DELAY: Duration = Duration::from_millis(500);
 
 /// How long a silent client may still answer after the witness has, besides twice the time that the witness took.
-const GRACE: Duration = Duration::from_millis(1_500);
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// After this time without an answer to any probe, the service itself is unreachable.
-const LONGEST_CHECK: Duration = Duration::from_secs(30);
+const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client that has had a response this long after another one fell silent has survived whatever happened to that.
-const SURVIVAL: Duration = Duration::from_secs(1);
+const PROVEN_ALIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// How long a read may have no response before it is sent once more. A check has ended by then.
-const REPEAT_AFTER: Duration = Duration::from_secs(8);
+const HEDGE_DELAY: Duration = Duration::from_secs(8);
 
 /// See the module.
 pub(crate) struct ClientPool {
     /// Answers the SDK's questions about the clients, and makes no call.
-    sample: SharedHttpClient,
-    shared: Arc<Shared>,
+    template: SharedHttpClient,
+    shared: Arc<ClientPoolShared>,
 }
 
-struct Shared {
-    source: Box<dyn Fn() -> SharedHttpClient + Send + Sync>,
+struct ClientPoolShared {
+    new_client: Box<dyn Fn() -> SharedHttpClient + Send + Sync>,
     /// A call goes to the first one that fits, so that the connections of the last ones close after a burst.
-    members: Mutex<Vec<Arc<Member>>>,
-    patience: Arc<Patience>,
+    clients: Mutex<Vec<Arc<PooledClient>>>,
+    latency: Arc<PoolLatencyTracker>,
 }
 
 impl ClientPool {
-    pub(crate) fn new(source: impl Fn() -> SharedHttpClient + Send + Sync + 'static, silence: Duration) -> Self {
-        let (sample, patience) = (source(), Arc::new(Patience::new(silence)));
-        Self { sample, shared: Arc::new(Shared { source: Box::new(source), members: Mutex::default(), patience }) }
+    pub(crate) fn new(
+        new_client: impl Fn() -> SharedHttpClient + Send + Sync + 'static,
+        silence_threshold: Duration,
+    ) -> Self {
+        let (template, latency) = (new_client(), Arc::new(PoolLatencyTracker::new(silence_threshold)));
+        Self {
+            template,
+            shared: Arc::new(ClientPoolShared { new_client: Box::new(new_client), clients: Mutex::default(), latency }),
+        }
     }
 }
 
@@ -105,15 +111,15 @@ impl HttpClient for ClientPool {
         components: &RuntimeComponentsBuilder,
         config: &ConfigBag,
     ) -> Result<(), BoxError> {
-        self.sample.validate_base_client_config(components, config)
+        self.template.validate_base_client_config(components, config)
     }
 
     fn validate_final_config(&self, components: &RuntimeComponents, config: &ConfigBag) -> Result<(), BoxError> {
-        self.sample.validate_final_config(components, config)
+        self.template.validate_final_config(components, config)
     }
 
     fn connector_metadata(&self) -> Option<ConnectorMetadata> {
-        self.sample.connector_metadata()
+        self.template.connector_metadata()
     }
 }
 
@@ -126,174 +132,178 @@ impl fmt::Debug for ClientPool {
 /// The pool, with what the SDK has given for one attempt of a call. The probes of a check use the same settings.
 #[derive(Clone)]
 struct PoolConnector {
-    pool: Arc<Shared>,
+    pool: Arc<ClientPoolShared>,
     sdk: Arc<(HttpConnectorSettings, RuntimeComponents)>,
 }
 
 impl HttpConnector for PoolConnector {
     fn call(&self, mut request: HttpRequest) -> HttpConnectorFuture {
-        let is_upload = request.body().content_length() >= Some(LEAST_UPLOAD);
+        let is_upload = request.body().content_length() >= Some(MIN_UPLOAD_BYTES);
         if is_upload && request.headers().contains_key("content-length") {
-            *request.body_mut() = in_pieces(request.take_body());
+            *request.body_mut() = into_chunked_body(request.take_body());
         }
-        let place = self.choose(origin(request.uri()), |member| member.enter(is_upload));
-        let repeat = if CallKind::of(&request) == CallKind::Read { request.try_clone() } else { None };
-        let call = self.call_from(place, request);
-        match repeat {
-            Some(request) => HttpConnectorFuture::new(self.clone().repeat_if_silent(call, request)),
+        let guard = self.pick_client(origin(request.uri()), |client| client.start_call(is_upload));
+        let hedge_request =
+            if PooledCallKind::from_request(&request) == PooledCallKind::Read { request.try_clone() } else { None };
+        let call = self.send_watched(guard, request);
+        match hedge_request {
+            Some(request) => HttpConnectorFuture::new(self.clone().hedge_if_silent(call, request)),
             None => call,
         }
     }
 }
 
 impl PoolConnector {
-    fn call_from(&self, place: Place, request: HttpRequest) -> HttpConnectorFuture {
-        let kind = CallKind::of(&request);
-        let response = self.send(&place.member, request);
-        let death = Box::pin(self.clone().watch(Arc::clone(&place.member)));
-        let call = WatchedCall::new(place, kind, death, Arc::clone(&self.pool.patience));
-        HttpConnectorFuture::new(call.response(response))
+    fn send_watched(&self, guard: ClientCallGuard, request: HttpRequest) -> HttpConnectorFuture {
+        let kind = PooledCallKind::from_request(&request);
+        let response = self.send(&guard.client, request);
+        let dead_signal = Box::pin(self.clone().monitor_until_dead(Arc::clone(&guard.client)));
+        let call = WatchedCall::new(guard, kind, dead_signal, Arc::clone(&self.pool.latency));
+        HttpConnectorFuture::new(call.wait_for_response(response))
     }
 
     /// The response to a read, or to its repetition if that comes first.
-    async fn repeat_if_silent(
+    async fn hedge_if_silent(
         self,
         first: HttpConnectorFuture,
         request: HttpRequest,
     ) -> Result<HttpResponse, ConnectorError> {
         let mut first = pin!(first);
-        if let Ok(response) = timeout(REPEAT_AFTER, &mut first).await {
+        if let Ok(response) = timeout(HEDGE_DELAY, &mut first).await {
             return response;
         }
-        if self.pool.patience.are_reads_slow() {
+        if self.pool.latency.are_reads_slow() {
             return first.await;
         }
-        let member = Member::new((self.pool.source)(), origin(request.uri()));
+        let client = PooledClient::new((self.pool.new_client)(), origin(request.uri()));
         select! {
             biased;
             response = &mut first => {
                 if response.is_ok() {
-                    self.pool.patience.note_slow_read();
+                    self.pool.latency.record_slow_read();
                 }
                 response
             }
-            Some(response) = self.repeat(&member, &request) => Ok(response),
+            Some(response) = self.send_hedged_read(&client, &request) => Ok(response),
         }
     }
 
     /// Repeats a read until it succeeds. A refusal, such as a throttle, must not end the first call, which may be slow.
-    async fn repeat(&self, member: &Arc<Member>, request: &HttpRequest) -> Option<HttpResponse> {
+    async fn send_hedged_read(&self, client: &Arc<PooledClient>, request: &HttpRequest) -> Option<HttpResponse> {
         loop {
             let sent_at = Instant::now();
-            let response = self.call_from(member.enter(false), request.try_clone()?).await;
+            let response = self.send_watched(client.start_call(false), request.try_clone()?).await;
             if let Some(response) = response.ok().filter(|response| response.status().is_success()) {
-                if sent_at.elapsed() < GRACE {
-                    member.warn_of_dead_connection(REPEAT_AFTER, 1);
+                if sent_at.elapsed() < RESPONSE_GRACE_PERIOD {
+                    client.warn_dead_connection(HEDGE_DELAY, 1);
                 } else {
-                    self.pool.patience.note_slow_read();
+                    self.pool.latency.record_slow_read();
                 }
                 return Some(response);
             }
-            sleep(GRACE).await;
+            sleep(RESPONSE_GRACE_PERIOD).await;
         }
     }
 
-    fn send(&self, member: &Member, request: HttpRequest) -> HttpConnectorFuture {
+    fn send(&self, client: &PooledClient, request: HttpRequest) -> HttpConnectorFuture {
         let (settings, components) = &*self.sdk;
-        member.client.http_connector(settings, components).call(request)
+        client.http.http_connector(settings, components).call(request)
     }
 
     /// Hands the first member with room to `take`, or a new one. While any is silent, only survivors are chosen.
-    fn choose<T>(&self, origin: &str, take: impl FnOnce(&Arc<Member>) -> T) -> T {
-        let (mut members, now) = (lock(&self.pool.members), Instant::now());
-        let patience = self.pool.patience.at(now);
-        let of_host = || members.iter().filter(|member| *member.origin == *origin);
-        let doubt = of_host().filter_map(|member| self.check_if_silent(member, patience, now)).max();
-        let fits = |member: &&Arc<Member>| {
-            let activity = member.activity();
-            activity.calls < CALLS_PER_CLIENT && doubt.is_none_or(|since| activity.heard_at >= since + SURVIVAL)
+    fn pick_client<T>(&self, origin: &str, use_client: impl FnOnce(&Arc<PooledClient>) -> T) -> T {
+        let (mut clients, now) = (lock(&self.pool.clients), Instant::now());
+        let threshold = self.pool.latency.silence_threshold(now);
+        let host_clients = || clients.iter().filter(|client| *client.origin == *origin);
+        let latest_silence_start =
+            host_clients().filter_map(|client| self.start_check_if_silent(client, threshold, now)).max();
+        let is_usable = |client: &&Arc<PooledClient>| {
+            let activity = client.activity();
+            activity.calls < MAX_CALLS_PER_CLIENT
+                && latest_silence_start.is_none_or(|since| activity.last_received_at >= since + PROVEN_ALIVE_AFTER)
         };
-        if let Some(member) = of_host().find(fits) {
-            return take(member);
+        if let Some(client) = host_clients().find(is_usable) {
+            return use_client(client);
         }
-        let member = Member::new((self.pool.source)(), origin);
-        members.push(Arc::clone(&member));
-        take(&member)
+        let client = PooledClient::new((self.pool.new_client)(), origin);
+        clients.push(Arc::clone(&client));
+        use_client(&client)
     }
 
     /// Checks the member whenever it is silent. Completes once it is dead.
-    async fn watch(self, member: Arc<Member>) {
+    async fn monitor_until_dead(self, client: Arc<PooledClient>) {
         let checks = async {
             loop {
                 let now = Instant::now();
-                let patience = self.pool.patience.at(now);
-                let is_silent = self.check_if_silent(&member, patience, now).is_some();
-                let since = member.activity().silent_since.filter(|_| !is_silent);
-                sleep_until(since.unwrap_or(now) + patience).await;
+                let threshold = self.pool.latency.silence_threshold(now);
+                let is_silent = self.start_check_if_silent(&client, threshold, now).is_some();
+                let since = client.activity().silent_since.filter(|_| !is_silent);
+                sleep_until(since.unwrap_or(now) + threshold).await;
             }
         };
-        member.death.run_until_cancelled(checks).await;
+        client.dead_token.run_until_cancelled(checks).await;
     }
 
     /// Since when the member is silent, if that is too long. A check is then under way.
-    fn check_if_silent(&self, member: &Arc<Member>, patience: Duration, now: Instant) -> Option<Instant> {
-        let since = member.activity().silent_since.filter(|since| now >= *since + patience)?;
-        if let Some(check) = member.begin_check() {
-            tokio::spawn(self.clone().check(check, since));
+    fn start_check_if_silent(&self, client: &Arc<PooledClient>, threshold: Duration, now: Instant) -> Option<Instant> {
+        let since = client.activity().silent_since.filter(|since| now >= *since + threshold)?;
+        if let Some(check) = client.try_start_check() {
+            tokio::spawn(self.clone().check_liveness(check, since));
         }
         Some(since)
     }
 
     /// Finds out whether the connection of a silent member is dead, and acts on that.
-    async fn check(self, check: SilenceCheck, since: Instant) {
-        let member = &check.0;
-        let heard = member.heard();
-        if member.activity().silent_since != Some(since) {
+    async fn check_liveness(self, check: LivenessCheckGuard, since: Instant) {
+        let client = &check.0;
+        let bytes_received = client.bytes_received();
+        if client.activity().silent_since != Some(since) {
             return;
         }
-        let may_be_slow = member.activity().uploads > 0 && self.pool.patience.are_uploads_slow();
+        let may_be_slow = client.activity().uploads > 0 && self.pool.latency.are_uploads_slow();
         select! {
             biased;
-            () = heard => {}
-            _ = self.probe(member) => {}
-            () = self.witness(&member.origin), if !may_be_slow => self.bury(member, since),
-            () = sleep(LONGEST_CHECK) => {
-                lock(&self.pool.members).retain(|other| !Arc::ptr_eq(other, member) || other.activity().calls > 0);
+            () = bytes_received => {}
+            _ = self.probe(client) => {}
+            () = self.run_control_probe(&client.origin), if !may_be_slow => self.evict_dead_client(client, since),
+            () = sleep(LIVENESS_CHECK_TIMEOUT) => {
+                lock(&self.pool.clients).retain(|other| !Arc::ptr_eq(other, client) || other.activity().calls > 0);
             }
         }
     }
 
     /// Whether the member gets a response. An error also ends its silence: the client has given the connection up.
-    async fn probe(&self, member: &Member) -> bool {
-        let Ok(request) = HttpRequest::get(format!("{}/", member.origin)) else { return false };
-        let (sent_at, response) = (Instant::now(), self.send(member, request).await);
-        self.pool.patience.note(member.hear(), sent_at, false);
+    async fn probe(&self, client: &PooledClient) -> bool {
+        let Ok(request) = HttpRequest::get(format!("{}/", client.origin)) else { return false };
+        let (sent_at, response) = (Instant::now(), self.send(client, request).await);
+        self.pool.latency.record_response(client.on_bytes_received(), sent_at, false);
         response.is_ok()
     }
 
     /// Completes once another member has had a response, and a living connection would have had one too.
-    async fn witness(&self, origin: &str) {
-        sleep(HEAD_START).await;
+    async fn run_control_probe(&self, origin: &str) {
+        sleep(CONTROL_PROBE_DELAY).await;
         loop {
-            let (witness, asked_at) = (self.choose(origin, Arc::clone), Instant::now());
-            if witness.death.run_until_cancelled(self.probe(&witness)).await == Some(true) {
-                return sleep(GRACE + 2 * asked_at.elapsed()).await;
+            let (control, sent_at) = (self.pick_client(origin, Arc::clone), Instant::now());
+            if control.dead_token.run_until_cancelled(self.probe(&control)).await == Some(true) {
+                return sleep(RESPONSE_GRACE_PERIOD + 2 * sent_at.elapsed()).await;
             }
-            sleep(GRACE).await;
+            sleep(RESPONSE_GRACE_PERIOD).await;
         }
     }
 
     /// Fails the calls of a dead member. Idle members that are no survivors leave the pool with it.
-    fn bury(&self, member: &Arc<Member>, since: Instant) {
-        lock(&self.pool.members).retain(|other| {
+    fn evict_dead_client(&self, client: &Arc<PooledClient>, since: Instant) {
+        lock(&self.pool.clients).retain(|other| {
             let activity = other.activity();
-            !Arc::ptr_eq(other, member) && (activity.calls > 0 || activity.heard_at >= since + SURVIVAL)
+            !Arc::ptr_eq(other, client)
+                && (activity.calls > 0 || activity.last_received_at >= since + PROVEN_ALIVE_AFTER)
         });
-        if member.activity().uploads > 0 {
-            self.pool.patience.note_slow_upload();
+        if client.activity().uploads > 0 {
+            self.pool.latency.record_slow_upload();
         }
-        member.warn_of_dead_connection(since.elapsed(), member.activity().calls);
-        member.death.cancel();
+        client.warn_dead_connection(since.elapsed(), client.activity().calls);
+        client.dead_token.cancel();
     }
 }
 
@@ -305,6 +315,6 @@ impl fmt::Debug for PoolConnector {
 
 /// A URI up to its path. With the ARN of a stream, the SDK calls one host for records and another for the rest.
 fn origin(uri: &str) -> &str {
-    let host = uri.find("//").map_or(0, |at| at + 2);
+    let host = uri.find("//").map_or(0, |index| index + 2);
     uri[host..].find(['/', '?']).map_or(uri, |end| &uri[..host + end])
 }

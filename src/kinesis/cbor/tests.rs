@@ -32,7 +32,7 @@ fn cbor(status: u16, body: &[u8]) -> (u16, &'static str, Vec<u8>) {
 // R1
 #[tokio::test]
 async fn a_page_is_asked_for_and_read_in_cbor() {
-    let canned = Canned::of([cbor(200, PAGE)]);
+    let canned = Canned::with_responses([cbor(200, PAGE)]);
     let fetched = service(&canned).read("s", "i", 10).await.unwrap();
     assert_eq!(&fetched.records.get(0).unwrap().data[..], b"abc");
     assert_eq!(canned.requests(), [IN_CBOR]);
@@ -43,7 +43,7 @@ async fn a_page_is_asked_for_and_read_in_cbor() {
 async fn an_error_in_cbor_is_the_typed_error_of_the_sdk() {
     type Failed = SdkError<GetRecordsError, HttpResponse>;
     let body = b"\xbf\x66__type\x78\x18ExpiredIteratorException\x67message\x63old\xff";
-    let canned = Canned::of([cbor(400, body), cbor(500, b"")]);
+    let canned = Canned::with_responses([cbor(400, body), cbor(500, b"")]);
     let service = service(&canned);
 
     let expired = service.read("s", "i", 10).await.unwrap_err();
@@ -58,7 +58,7 @@ async fn an_error_in_cbor_is_the_typed_error_of_the_sdk() {
 
 #[tokio::test]
 async fn a_success_that_cannot_be_read_is_a_failure() {
-    let canned = Canned::of([cbor(200, &PAGE[..20])]);
+    let canned = Canned::with_responses([cbor(200, &PAGE[..20])]);
     let failed = service(&canned).read("s", "i", 10).await.unwrap_err();
     assert_eq!(failed.kind(), FailureKind::Unreadable);
     assert_eq!(
@@ -70,7 +70,7 @@ async fn a_success_that_cannot_be_read_is_a_failure() {
 #[tokio::test]
 async fn a_server_that_answers_in_json_is_asked_in_json_from_then_on() {
     let page = r#"{"Records":[{"SequenceNumber":"1","Data":"YWJj"}]}"#;
-    let canned = Canned::of([json(200, page), json(200, page)]);
+    let canned = Canned::with_responses([json(200, page), json(200, page)]);
     let service = service(&canned);
     for _ in 0..2 {
         let fetched = service.read("s", "i", 10).await.unwrap();
@@ -84,7 +84,7 @@ async fn a_server_that_refuses_cbor_gets_the_call_again_in_json() {
     let refusal = || (415, "text/plain", Vec::new());
     let throttled = r#"{"__type":"ProvisionedThroughputExceededException"}"#;
     let end = r#"{"MillisBehindLatest":0}"#;
-    let canned = Canned::of([refusal(), json(400, throttled), refusal(), json(200, end), json(200, end)]);
+    let canned = Canned::with_responses([refusal(), json(400, throttled), refusal(), json(200, end), json(200, end)]);
     let service = service(&canned);
 
     // A failure in JSON does not prove that the server understands JSON better.
@@ -96,7 +96,7 @@ async fn a_server_that_refuses_cbor_gets_the_call_again_in_json() {
 
 #[tokio::test]
 async fn a_server_that_once_answered_in_cbor_is_always_asked_in_cbor() {
-    let canned = Canned::of([cbor(200, PAGE), json(500, "{}"), cbor(200, PAGE)]);
+    let canned = Canned::with_responses([cbor(200, PAGE), json(500, "{}"), cbor(200, PAGE)]);
     let service = service(&canned);
     service.read("s", "i", 10).await.unwrap();
     assert_eq!(service.read("s", "i", 10).await.unwrap_err().kind(), FailureKind::Unavailable);
@@ -115,7 +115,7 @@ fn entry() -> PutEntry {
 // P1
 #[tokio::test]
 async fn a_record_is_put_in_cbor() {
-    let canned = Canned::of([cbor(200, b"\xa2\x67ShardId\x61s\x6eSequenceNumber\x617")]);
+    let canned = Canned::with_responses([cbor(200, b"\xa2\x67ShardId\x61s\x6eSequenceNumber\x617")]);
     let put = service(&canned).put("orders", entry()).await.unwrap();
     assert_eq!((put.shard.as_str(), put.sequence_number.as_str()), ("s", "7"));
     assert_eq!(canned.requests(), ["PutRecord \u{fffd}jStreamNamefordersdDataCabclPartitionKeyak"]);
@@ -125,7 +125,7 @@ async fn a_record_is_put_in_cbor() {
 #[tokio::test]
 async fn records_are_put_in_cbor_and_a_failed_one_names_the_region() {
     let body = b"\xa1\x67Records\x81\xa1\x69ErrorCode\x6fInternalFailure";
-    let canned = Canned::of([cbor(200, body)]);
+    let canned = Canned::with_responses([cbor(200, body)]);
     let results = service(&canned).put_all("orders", PutBatch::of("orders", &[entry()])).await.unwrap();
     let [Err(failed)] = &results.iter().collect::<Vec<_>>()[..] else { panic!("{results:?}") };
     assert_eq!(failed.to_string(), "kinesis:PutRecords failed in us-east-1: InternalFailure");
@@ -135,7 +135,7 @@ async fn records_are_put_in_cbor_and_a_failed_one_names_the_region() {
 // P4
 #[tokio::test]
 async fn a_put_without_a_result_for_each_record_says_that_records_may_be_stored() {
-    let canned = Canned::of([cbor(200, b"\xa1\x67Records\x80"), cbor(200, b"<html>"), cbor(200, b"\xa0")]);
+    let canned = Canned::with_responses([cbor(200, b"\xa1\x67Records\x80"), cbor(200, b"<html>"), cbor(200, b"\xa0")]);
     let service = service(&canned);
     let failures = [
         service.put_all("orders", PutBatch::of("orders", &[entry()])).await.unwrap_err(),
@@ -153,7 +153,7 @@ async fn a_put_without_a_result_for_each_record_says_that_records_may_be_stored(
 async fn a_server_that_refuses_cbor_gets_the_records_in_json() {
     let results = r#"{"FailedRecordCount":0,"Records":[{"ShardId":"s","SequenceNumber":"7"}]}"#;
     let refusal = json(400, r#"{"__type":"SerializationException"}"#);
-    let canned = Canned::of([refusal, json(200, results), json(200, results)]);
+    let canned = Canned::with_responses([refusal, json(200, results), json(200, results)]);
     let service = service(&canned);
     for _ in 0..2 {
         let results = service.put_all("orders", PutBatch::of("orders", &[entry()])).await.unwrap();

@@ -28,7 +28,7 @@ use http_body_util::StreamBody;
 
 use super::{child, records::records};
 use crate::{
-    aws::classify::of_answer,
+    aws::classify::kind_from_code_and_message,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         fan_out::{Incoming, Pushed, PushedEvents, UNANNOUNCED},
@@ -194,7 +194,7 @@ where
 {
     let Some(answer) = error.as_service_error() else { return broke(error.into()) };
     let (code, message) = (code(answer), answer.message());
-    let kind = of_answer(code, message).unwrap_or(FailureKind::Other);
+    let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
     let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
     let failure = ServiceFailure::new(Action::SubscribeToShard, kind, detail).with_included_source(error);
     // The service routinely ends healthy subscriptions with an internal failure.

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::{SdkService, events::BodyTaker};
 use crate::{
-    aws::{classify::incomplete, http_clients::EVENT_SILENCE},
+    aws::{classify::missing_field_failure, http_clients::EVENT_SILENCE_THRESHOLD},
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Call,
@@ -37,7 +37,7 @@ impl SdkService {
     /// What a subscription overrides: the HTTP client.
     fn subscription_overrides(&self) -> Builder {
         let mut overrides = Builder::new();
-        overrides.set_http_client(self.own_clients.pool(EVENT_SILENCE));
+        overrides.set_http_client(self.own_clients.new_pool(EVENT_SILENCE_THRESHOLD));
         overrides
     }
 }
@@ -53,7 +53,8 @@ impl FanOutService for SdkService {
             };
             let output = call.send().await.map_err(|error| self.failed(Action::DescribeStreamConsumer, error))?;
             let described = output.consumer_description;
-            let described = described.ok_or_else(|| incomplete(Action::DescribeStreamConsumer, "consumer"))?;
+            let described =
+                described.ok_or_else(|| missing_field_failure(Action::DescribeStreamConsumer, "consumer"))?;
             Ok(RegisteredConsumer { arn: described.consumer_arn.into(), status: status(&described.consumer_status) })
         })
     }
@@ -63,7 +64,8 @@ impl FanOutService for SdkService {
             self.ready(Action::RegisterStreamConsumer).await?;
             let call = self.client.register_stream_consumer().stream_arn(stream_arn).consumer_name(name);
             let output = call.send().await.map_err(|error| self.failed(Action::RegisterStreamConsumer, error))?;
-            let consumer = output.consumer.ok_or_else(|| incomplete(Action::RegisterStreamConsumer, "consumer"))?;
+            let consumer =
+                output.consumer.ok_or_else(|| missing_field_failure(Action::RegisterStreamConsumer, "consumer"))?;
             Ok(RegisteredConsumer { arn: consumer.consumer_arn.into(), status: status(&consumer.consumer_status) })
         })
     }
@@ -162,7 +164,7 @@ mod tests {
 
     /// What a subscription yields for this body: the payloads and children of each event, or the kind of its failure.
     async fn yielded(frames: &[Vec<u8>]) -> Vec<String> {
-        let canned = Canned::of([(200, "application/vnd.amazon.eventstream", frames.concat())]);
+        let canned = Canned::with_responses([(200, "application/vnd.amazon.eventstream", frames.concat())]);
         let service = SdkService::new(&canned.config().build(), WireFormat::Json);
         let subscribed = service.subscribe(ARN, &"shard".into(), &Origin::Latest).await.unwrap();
         let told = |event: Result<Incoming, ServiceFailure>| match event {

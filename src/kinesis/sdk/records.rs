@@ -23,7 +23,7 @@ use aws_sdk_kinesis::{
 
 use super::{Named, SdkService, child, millis, saturated};
 use crate::{
-    aws::classify::failure,
+    aws::classify::to_service_failure,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Fetched, Put, PutBatch, PutEntry, PutResults, RawRecord, Records,
@@ -177,7 +177,7 @@ impl SdkService {
         let entries = batch.entries().into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
         // So the buffer is freed as soon as the SDK has written its JSON.
         drop(batch);
-        let entries = entries.map_err(|error| failure(Action::PutRecords, invalid_request(error)))?;
+        let entries = entries.map_err(|error| to_service_failure(Action::PutRecords, invalid_request(error)))?;
         let call = call.set_records(Some(entries));
         let output = call.send().await.map_err(|error| self.failed(Action::PutRecords, error))?;
         self.format.answered_in_json(refusal);

@@ -18,10 +18,10 @@ use futures::{
 
 use crate::{
     aws::{
-        config::{self, Access},
+        config::{self, AwsOverrides},
         credentials::{self, BackgroundCredentials, LoadError},
         dead_connections::DeadConnections,
-        http_clients::{CALL_SILENCE, OwnClients},
+        http_clients::{CALL_SILENCE_THRESHOLD, DefaultClientFactory},
         proxy,
     },
     error::{
@@ -48,13 +48,13 @@ pub(super) enum ClientSource {
     /// The user made it. Settings make another client of its configuration.
     Given {
         given: Client,
-        access: Access,
+        access: AwsOverrides,
         client: Result<Client, StoreError>,
     },
     /// Made from the user's configuration, with settings on top.
     Configured {
         config: Box<SdkConfig>,
-        access: Access,
+        access: AwsOverrides,
         connected: Result<Connected, StoreError>,
     },
     StandardChain(StandardChain),
@@ -72,7 +72,7 @@ pub(super) struct Connected {
 /// The SDK's standard chain, with the user's settings on top.
 #[derive(Clone, Default)]
 pub(super) struct StandardChain {
-    access: Access,
+    access: AwsOverrides,
     /// An abandoned call leaves this, and the next call continues it.
     loading: Arc<Mutex<Option<Loading>>>,
 }
@@ -83,16 +83,16 @@ impl ClientSource {
     /// A client of this configuration, which the caller has checked.
     pub(super) fn of(config: SdkConfig) -> Self {
         let connected = Ok(Connected::new(config.clone()));
-        Self::Configured { config: Box::new(config), access: Access::default(), connected }
+        Self::Configured { config: Box::new(config), access: AwsOverrides::default(), connected }
     }
 
     /// This client.
     pub(super) fn given(client: Client) -> Self {
-        Self::Given { given: client.clone(), access: Access::default(), client: Ok(client) }
+        Self::Given { given: client.clone(), access: AwsOverrides::default(), client: Ok(client) }
     }
 
     /// Changes the settings that take precedence.
-    pub(super) fn set(self, set: impl FnOnce(&mut Access)) -> Self {
+    pub(super) fn set(self, set: impl FnOnce(&mut AwsOverrides)) -> Self {
         match self {
             Self::StandardChain(mut chain) => {
                 set(&mut chain.access);
@@ -100,7 +100,7 @@ impl ClientSource {
             }
             Self::Configured { config, mut access, .. } => {
                 set(&mut access);
-                let changed = config::with_access((*config).clone(), &access);
+                let changed = config::with_overrides((*config).clone(), &access);
                 let connected = changed.map(Connected::new).map_err(unusable);
                 Self::Configured { config, access, connected }
             }
@@ -114,7 +114,7 @@ impl ClientSource {
 
     /// The endpoint, as errors show it. None for the region's own one, or if only the client knows it.
     pub(super) fn endpoint(&self) -> Option<String> {
-        let set = |access: &Access| access.endpoint.clone();
+        let set = |access: &AwsOverrides| access.endpoint.clone();
         let endpoint = match self {
             Self::Given { access, .. } => set(access),
             Self::Configured { config, access, .. } => {
@@ -122,7 +122,7 @@ impl ClientSource {
             }
             Self::StandardChain(chain) => set(&chain.access).or_else(|| chain.loaded()?.endpoint),
         };
-        endpoint.as_deref().map(config::shown_endpoint)
+        endpoint.as_deref().map(config::redact_endpoint)
     }
 
     /// The proxy on the way to the table. None if there is none, or if the user brought the HTTP client.
@@ -132,7 +132,7 @@ impl ClientSource {
             Self::Configured { config, .. } => config.http_client().is_none(),
             Self::StandardChain(_) => true,
         };
-        let named = || proxy::on_the_way(self.endpoint().as_deref(), |name| env::var(name).ok());
+        let named = || proxy::describe_proxy(self.endpoint().as_deref(), |name| env::var(name).ok());
         is_ours.then(named).flatten()
     }
 
@@ -143,7 +143,7 @@ impl ClientSource {
             Self::Configured { connected, .. } => connected.as_ref().ok().cloned(),
             Self::StandardChain(chain) => chain.loaded(),
         };
-        connected.and_then(|connected| connected.credentials).iter().for_each(BackgroundCredentials::refused);
+        connected.and_then(|connected| connected.credentials).iter().for_each(BackgroundCredentials::on_auth_failure);
     }
 
     /// The client.
@@ -164,9 +164,9 @@ impl Connected {
     /// A client of this configuration, which loads its credentials in a task of their own.
     fn new(config: SdkConfig) -> Self {
         let endpoint = config::endpoint(&config, config::DYNAMODB);
-        let config = proxy::past_for_this_host(config, endpoint.as_deref());
-        let (config, credentials) = credentials::in_background(&config);
-        let pool = OwnClients::new(&config).pool(CALL_SILENCE);
+        let config = proxy::bypass_for_loopback(config, endpoint.as_deref());
+        let (config, credentials) = credentials::with_background_loading(&config);
+        let pool = DefaultClientFactory::new(&config).new_pool(CALL_SILENCE_THRESHOLD);
         let mut config =
             Builder::from(&config::with_call_timeout(config, ATTEMPT_TIMEOUT)).interceptor(DeadConnections);
         if let Some(pool) = pool {
@@ -180,7 +180,7 @@ impl Connected {
         if let Some(credentials) = &self.credentials {
             let unready = |error: LoadError| {
                 let failed = StoreError::new("no credentials for DynamoDB").with_kind(StoreErrorKind::Credentials);
-                failed.caused_by(error.cause())
+                failed.caused_by(error.into_cause())
             };
             credentials.ready(CREDENTIALS_WAIT).await.map_err(unready)?;
         }
@@ -214,7 +214,7 @@ pub(super) fn with_own_rate_limiter(client: Client) -> Client {
 }
 
 /// A client like this one, with these settings.
-fn changed(client: &Client, access: &Access) -> Result<Client, KinesisError> {
+fn changed(client: &Client, access: &AwsOverrides) -> Result<Client, KinesisError> {
     let mut config = client.config().to_builder();
     if let Some(endpoint) = &access.endpoint {
         config::check_endpoint(endpoint)?;
@@ -236,7 +236,7 @@ fn unusable(error: KinesisError) -> StoreError {
     failed.caused_by(error)
 }
 
-async fn load(access: Access) -> Result<Connected, StoreError> {
+async fn load(access: AwsOverrides) -> Result<Connected, StoreError> {
     let loaded = config::load(&access, config::DYNAMODB).await.map_err(unusable)?;
     let retries = loaded.retry_config().cloned().unwrap_or_else(RetryConfig::standard);
     let retries = retries.with_initial_backoff(FIRST_BACKOFF);

@@ -211,7 +211,7 @@ impl Table {
         }
         let failure =
             StoreError::new(format!("table {table:?}, {label} failed: {detail}{remedy}")).with_kind(store_kind);
-        if classify::is_answer(&error) { failure.with_included_source(error) } else { failure.caused_by(error) }
+        if classify::is_service_error(&error) { failure.with_included_source(error) } else { failure.caused_by(error) }
     }
 }
 
