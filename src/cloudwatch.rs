@@ -12,7 +12,7 @@ use self::output::Output;
 use crate::{error::KinesisError, status::health::HealthLimits, util::truncate::truncate};
 
 mod collector;
-mod line;
+mod metric_line;
 mod output;
 mod publish_tally;
 mod reporter;
@@ -122,7 +122,7 @@ impl CloudWatchMetrics {
     fn checked_output(&self) -> Result<Arc<Output>, KinesisError> {
         let rule = "a namespace has 1 to 255 ASCII letters, digits, spaces and .-_/#: and begins with no : or AWS/";
         let problem = match &self.output {
-            Ok(output) if line::is_namespace(&self.namespace) => return Ok(Arc::clone(output)),
+            Ok(output) if metric_line::is_namespace(&self.namespace) => return Ok(Arc::clone(output)),
             Ok(_) => format!("{rule}; given: {:?}", truncate(&self.namespace)),
             Err(kind) => format!("no thread can be started for the output: {kind}"),
         };

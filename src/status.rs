@@ -8,9 +8,9 @@
 //! - `growth`: what the shards have counted between two snapshots.
 //! - `recorders`: the two versions of the crate `metrics`.
 
-pub(crate) mod failures;
 #[cfg(any(feature = "cloudwatch-metrics", feature = "metrics"))]
-pub(crate) mod growth;
+pub(crate) mod counter_deltas;
+pub(crate) mod failure_tracker;
 pub(crate) mod health;
 pub(crate) mod metering;
 #[cfg(feature = "metrics")]

@@ -16,8 +16,8 @@ use tokio::{select, time::sleep};
 use crate::{
     state::{context::SubscriptionContext, shard::Shards, snapshot::snapshot},
     status::{
-        growth::{ShardGrowth, is_held},
-        metering::{READS, STORE_CALLS},
+        counter_deltas::{ShardCounterDeltas, is_held},
+        metering::{READ_SECONDS, STORE_CALL_SECONDS},
         recorders::{Counter, Gauge, MetricKind as Kind, Series, Unit, describe},
         stats::{ErrorCounts, LeaseCounts, ShardStats, SubscriptionState, SubscriptionStats},
     },
@@ -25,13 +25,13 @@ use crate::{
 };
 
 /// How often the statistics are exported.
-const INTERVAL: Duration = Duration::from_secs(1);
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A name, and how to read its value from a part of the statistics.
-type Reading<S, V> = (&'static str, fn(&S) -> V);
+type MetricGetter<S, V> = (&'static str, fn(&S) -> V);
 
 /// The counters that are sums over all shards.
-const SHARD_TOTALS: [Reading<ShardStats, u64>; 16] = [
+const SHARD_TOTALS: [MetricGetter<ShardStats, u64>; 16] = [
     ("kinesis_consumer_records_total", |shard| shard.records),
     ("kinesis_consumer_bytes_total", |shard| shard.bytes),
     ("kinesis_consumer_acked_total", |shard| shard.acked),
@@ -50,15 +50,15 @@ const SHARD_TOTALS: [Reading<ShardStats, u64>; 16] = [
     ("kinesis_consumer_expired_iterators_total", |shard| shard.expired_iterators),
 ];
 
-const BUSY: &str = "kinesis_consumer_busy_seconds_total";
-const SATURATED: &str = "kinesis_consumer_saturated_seconds_total";
+const BUSY_SECONDS: &str = "kinesis_consumer_busy_seconds_total";
+const SATURATED_SECONDS: &str = "kinesis_consumer_saturated_seconds_total";
 
 /// The counters of time. They count whole seconds, because the counters of the facade are integers.
-const TIMES: [Reading<SubscriptionStats, u64>; 2] =
-    [(BUSY, |stats| stats.busy_time.as_secs()), (SATURATED, |stats| stats.saturated_time.as_secs())];
+const TIME_COUNTERS: [MetricGetter<SubscriptionStats, u64>; 2] =
+    [(BUSY_SECONDS, |stats| stats.busy_time.as_secs()), (SATURATED_SECONDS, |stats| stats.saturated_time.as_secs())];
 
 const ERRORS: &str = "kinesis_consumer_errors_total";
-const ERROR_CLASSES: [Reading<ErrorCounts, u64>; 5] = [
+const ERROR_CLASSES: [MetricGetter<ErrorCounts, u64>; 5] = [
     ("transient", |errors| errors.transient),
     ("loss", |errors| errors.loss),
     ("lasting", |errors| errors.lasting),
@@ -67,7 +67,7 @@ const ERROR_CLASSES: [Reading<ErrorCounts, u64>; 5] = [
 ];
 
 const LEASE_CHANGES: &str = "kinesis_consumer_lease_changes_total";
-const LEASE_CHANGE_KINDS: [Reading<LeaseCounts, u64>; 4] = [
+const LEASE_CHANGE_KINDS: [MetricGetter<LeaseCounts, u64>; 4] = [
     ("taken", |leases| leases.taken),
     ("handed_over", |leases| leases.handed_over),
     ("lost", |leases| leases.lost),
@@ -75,40 +75,40 @@ const LEASE_CHANGE_KINDS: [Reading<LeaseCounts, u64>; 4] = [
 ];
 
 /// The gauges of each shard that this instance holds.
-const SHARD_GAUGES: [Reading<ShardStats, Option<f64>>; 5] = [
+const SHARD_GAUGES: [MetricGetter<ShardStats, Option<f64>>; 5] = [
     ("kinesis_consumer_lag_seconds", |shard| shard.behind.map(|behind| behind.as_secs_f64())),
     ("kinesis_consumer_work_lag_seconds", |shard| shard.work_lag.map(|lag| lag.as_secs_f64())),
     ("kinesis_consumer_unanswered_seconds", |shard| Some(shard.unanswered.unwrap_or_default().as_secs_f64())),
     ("kinesis_consumer_oldest_unsettled_seconds", |shard| {
         Some(shard.oldest.as_ref().map_or(0.0, |(_, age)| age.as_secs_f64()))
     }),
-    ("kinesis_consumer_in_flight", |shard| Some(count(shard.in_flight))),
+    ("kinesis_consumer_in_flight", |shard| Some(gauge_value(shard.in_flight))),
 ];
 
 const REJECTION_RUN: &str = "kinesis_consumer_rejection_run";
 
 /// The gauges of the subscription.
-const GAUGES: [Reading<SubscriptionStats, f64>; 7] = [
+const GAUGES: [MetricGetter<SubscriptionStats, f64>; 7] = [
     ("kinesis_consumer_sink_failing_seconds", |stats| {
         stats.sink_failure.as_ref().map_or(0.0, |failure| failure.lasted.as_secs_f64())
     }),
     (REJECTION_RUN, |stats| {
         let longest = stats.shards.iter().map(|shard| shard.rejection_run).max().unwrap_or_default();
-        count(usize::try_from(longest).unwrap_or(usize::MAX))
+        gauge_value(usize::try_from(longest).unwrap_or(usize::MAX))
     }),
     ("kinesis_consumer_leases_held", |stats| {
-        count(stats.shards.iter().filter(|shard| is_held(shard, &stats.owner)).count())
+        gauge_value(stats.shards.iter().filter(|shard| is_held(shard, &stats.owner)).count())
     }),
-    ("kinesis_consumer_unowned_shards", |stats| count(stats.unowned)),
-    ("kinesis_consumer_held_bytes", |stats| count(stats.bytes_held)),
-    ("kinesis_consumer_kept_bytes", |stats| count(stats.bytes_kept)),
+    ("kinesis_consumer_unowned_shards", |stats| gauge_value(stats.unowned)),
+    ("kinesis_consumer_held_bytes", |stats| gauge_value(stats.bytes_held)),
+    ("kinesis_consumer_kept_bytes", |stats| gauge_value(stats.bytes_kept)),
     ("kinesis_consumer_failing_seconds", |stats| {
         stats.failing.iter().map(|failure| failure.lasted).max().unwrap_or_default().as_secs_f64()
     }),
 ];
 
 const HEALTH: &str = "kinesis_consumer_health";
-const HEALTH_WORDS: [&str; 6] = ["ok", "behind", "stalled", "denied", "ended", "paused"];
+const HEALTH_LABELS: [&str; 6] = ["ok", "behind", "stalled", "denied", "ended", "paused"];
 
 /// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
 const METRICS: &[(&str, Kind, Unit, &str)] = &[
@@ -133,8 +133,8 @@ const METRICS: &[(&str, Kind, Unit, &str)] = &[
     ("kinesis_consumer_reads_total", Kind::Counter, Unit::Count, "GetRecords calls that were answered."),
     ("kinesis_consumer_throttles_total", Kind::Counter, Unit::Count, "Calls of readers that the service throttled."),
     ("kinesis_consumer_expired_iterators_total", Kind::Counter, Unit::Count, "Reads whose iterator had expired."),
-    (BUSY, Kind::Counter, Unit::Seconds, "Time that the task of the pipeline has spent computing."),
-    (SATURATED, Kind::Counter, Unit::Seconds, "Time for which a step has run all the calls that it may."),
+    (BUSY_SECONDS, Kind::Counter, Unit::Seconds, "Time that the task of the pipeline has spent computing."),
+    (SATURATED_SECONDS, Kind::Counter, Unit::Seconds, "Time for which a step has run all the calls that it may."),
     (ERRORS, Kind::Counter, Unit::Count, "Errors by class."),
     (LEASE_CHANGES, Kind::Counter, Unit::Count, "Leases taken, handed over on request, lost, and given up."),
     ("kinesis_consumer_lag_seconds", Kind::Gauge, Unit::Seconds, "How far reading is behind the tip of a shard."),
@@ -165,8 +165,8 @@ const METRICS: &[(&str, Kind, Unit, &str)] = &[
     ("kinesis_consumer_sink_failing_seconds", Kind::Gauge, Unit::Seconds, "How long the sink has failed every record."),
     (REJECTION_RUN, Kind::Gauge, Unit::Count, "Records in the longest current run of rejections of a shard."),
     (HEALTH, Kind::Gauge, Unit::Count, "1 for the word that health() returns, 0 for the others."),
-    (STORE_CALLS, Kind::Histogram, Unit::Seconds, "Time of a call on the lease store."),
-    (READS, Kind::Histogram, Unit::Seconds, "Time of one GetRecords call."),
+    (STORE_CALL_SECONDS, Kind::Histogram, Unit::Seconds, "Time of a call on the lease store."),
+    (READ_SECONDS, Kind::Histogram, Unit::Seconds, "Time of one GetRecords call."),
 ];
 
 /// Starts the task that exports the statistics. It ends with the subscription.
@@ -178,7 +178,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
             let is_over = select! {
                 biased;
                 _ = context.lifecycle.over() => true,
-                () = sleep(INTERVAL) => false,
+                () = sleep(EXPORT_INTERVAL) => false,
             };
             exporter.export(&snapshot(&context, &shards));
             if is_over {
@@ -192,15 +192,15 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
 struct Exporter {
     labels: [(&'static str, Arc<str>); 2],
     totals: [Counter; SHARD_TOTALS.len()],
-    times: [Counter; TIMES.len()],
+    times: [Counter; TIME_COUNTERS.len()],
     errors: [Counter; 5],
     lease_changes: [Counter; 4],
     gauges: [Gauge; GAUGES.len()],
-    health: [Gauge; HEALTH_WORDS.len()],
+    health: [Gauge; HEALTH_LABELS.len()],
     /// The gauges of the shards that are held.
-    held: BTreeMap<ShardId, [Gauge; SHARD_GAUGES.len()]>,
-    growth: ShardGrowth<{ SHARD_TOTALS.len() }>,
-    exported_times: [u64; TIMES.len()],
+    held_gauges: BTreeMap<ShardId, [Gauge; SHARD_GAUGES.len()]>,
+    deltas: ShardCounterDeltas<{ SHARD_TOTALS.len() }>,
+    exported_times: [u64; TIME_COUNTERS.len()],
     exported_errors: ErrorCounts,
     exported_leases: LeaseCounts,
 }
@@ -213,14 +213,14 @@ impl Exporter {
         let with = |name, key, value| Series::new(name, &labels, &[(key, value)]);
         Self {
             totals: SHARD_TOTALS.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
-            times: TIMES.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
+            times: TIME_COUNTERS.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
             errors: ERROR_CLASSES.map(|(class, _)| with(ERRORS, "class", class).counter()),
             lease_changes: LEASE_CHANGE_KINDS.map(|(kind, _)| with(LEASE_CHANGES, "change", kind).counter()),
             gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[]).gauge()),
-            health: HEALTH_WORDS.map(|word| with(HEALTH, "health", word).gauge()),
-            held: BTreeMap::new(),
-            growth: ShardGrowth::default(),
-            exported_times: [0; TIMES.len()],
+            health: HEALTH_LABELS.map(|label| with(HEALTH, "health", label).gauge()),
+            held_gauges: BTreeMap::new(),
+            deltas: ShardCounterDeltas::default(),
+            exported_times: [0; TIME_COUNTERS.len()],
             exported_errors: ErrorCounts::default(),
             exported_leases: LeaseCounts::default(),
             labels,
@@ -228,11 +228,11 @@ impl Exporter {
     }
 
     fn export(&mut self, stats: &SubscriptionStats) {
-        self.growth.add(stats, |shard| SHARD_TOTALS.map(|(_, read)| read(shard)));
-        for (counter, grown) in self.totals.iter().zip(self.growth.take()) {
-            counter.increment(grown);
+        self.deltas.add(stats, |shard| SHARD_TOTALS.map(|(_, read)| read(shard)));
+        for (counter, delta) in self.totals.iter().zip(self.deltas.take()) {
+            counter.increment(delta);
         }
-        for (((_, read), counter), exported) in TIMES.iter().zip(&self.times).zip(&mut self.exported_times) {
+        for (((_, read), counter), exported) in TIME_COUNTERS.iter().zip(&self.times).zip(&mut self.exported_times) {
             counter.increment(read(stats) - *exported);
             *exported = read(stats);
         }
@@ -247,16 +247,16 @@ impl Exporter {
             gauge.set(read(stats));
         }
         let health = stats.health().as_str();
-        for (word, gauge) in HEALTH_WORDS.iter().zip(&self.health) {
-            gauge.set(if *word == health { 1.0 } else { 0.0 });
+        for (label, gauge) in HEALTH_LABELS.iter().zip(&self.health) {
+            gauge.set(if *label == health { 1.0 } else { 0.0 });
         }
-        self.show_held(stats);
+        self.export_shard_gauges(stats);
     }
 
     /// Sets the gauges of the shards that are held, and clears those of shards that were let go.
-    fn show_held(&mut self, stats: &SubscriptionStats) {
+    fn export_shard_gauges(&mut self, stats: &SubscriptionStats) {
         let is_over = stats.state == SubscriptionState::Ended;
-        let mut before = mem::take(&mut self.held);
+        let mut before = mem::take(&mut self.held_gauges);
         for shard in stats.shards.iter().filter(|shard| is_held(shard, &stats.owner) && !is_over) {
             let gauges = before.remove(&shard.shard).unwrap_or_else(|| self.shard_gauges(&shard.shard));
             for ((_, read), gauge) in SHARD_GAUGES.iter().zip(&gauges) {
@@ -266,7 +266,7 @@ impl Exporter {
                     None => gauge.increment(0.0),
                 }
             }
-            self.held.insert(shard.shard.clone(), gauges);
+            self.held_gauges.insert(shard.shard.clone(), gauges);
         }
         for gauge in before.into_values().flatten() {
             gauge.set(0.0);
@@ -281,7 +281,7 @@ impl Exporter {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
-fn count(number: usize) -> f64 {
+fn gauge_value(number: usize) -> f64 {
     number as f64
 }
 
@@ -389,8 +389,8 @@ mod tests {
         over.state = SubscriptionState::Ended;
         for (stats, word) in [(stats(), "ok"), (sick, "stalled"), (over, "ended")] {
             let seen = exported(&[stats]);
-            let set = HEALTH_WORDS.map(|word| seen[&format!("kinesis_consumer_health health={word}")].clone());
-            assert_eq!(set, HEALTH_WORDS.map(|other| if other == word { "1" } else { "0" }), "{word}");
+            let set = HEALTH_LABELS.map(|word| seen[&format!("kinesis_consumer_health health={word}")].clone());
+            assert_eq!(set, HEALTH_LABELS.map(|other| if other == word { "1" } else { "0" }), "{word}");
         }
     }
 

@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::{
     error::chain::root_cause,
-    status::warnings::{Cause, Warnings, log_failure},
+    status::warnings::{WarningCause, WarningLimiter, log_failure},
     util::{clock, mutex::lock},
 };
 
@@ -72,7 +72,7 @@ pub(crate) struct BackgroundCredentials(Arc<CredentialsInner>);
 struct CredentialsInner {
     provider: SharedCredentialsProvider,
     state: Mutex<LoadState>,
-    warnings: Warnings,
+    warnings: WarningLimiter,
 }
 
 #[derive(Default)]
@@ -233,7 +233,7 @@ pub(crate) fn with_background_loading(config: &SdkConfig) -> (SdkConfig, Option<
 
 impl BackgroundCredentials {
     fn new(provider: SharedCredentialsProvider) -> Self {
-        Self(Arc::new(CredentialsInner { provider, state: Mutex::default(), warnings: Warnings::default() }))
+        Self(Arc::new(CredentialsInner { provider, state: Mutex::default(), warnings: WarningLimiter::default() }))
     }
 
     /// Waits until there are credentials, at most for this time. The load continues after that.
@@ -303,9 +303,10 @@ impl BackgroundCredentials {
                 Err(_) => Err(LoadError(Arc::new(CredentialsError::provider_timed_out(LOAD_TIMEOUT)))),
             };
             if let Err(error) = &result {
-                let what = "the credentials could not be loaded";
-                let severity = inner.warnings.severity(Cause::of_consumer(what).because(&root_cause(error)));
-                log_failure!(severity, error = %error, cause = %error.0, "{what}");
+                let message = "the credentials could not be loaded";
+                let severity =
+                    inner.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(error)));
+                log_failure!(severity, error = %error, cause = %error.0, "{message}");
             }
             inner.warnings.log_repeats(None);
             let result = lock(&inner.state).on_load_finished(result, Instant::now(), clock::unix_millis());

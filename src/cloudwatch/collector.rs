@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
 
 use super::{
-    line::Line,
+    metric_line::MetricLine,
     output::Output,
     publish_tally::{PublishTally, SenderKey, SenderSnapshot},
     schedule::ReportTrigger,
@@ -72,7 +72,7 @@ impl Collector {
         }
     }
 
-    fn send(&self, line: Line) {
+    fn send(&self, line: MetricLine) {
         self.output.send(line.encode(&self.namespace, wall_millis(Instant::now())));
     }
 

@@ -180,7 +180,7 @@ impl OutputWorker {
 
     /// Writes and flushes `text`, however long that takes. Returns whether the writer has accepted the text.
     fn write(&mut self, text: &str) -> bool {
-        self.writer.begin(text);
+        self.writer.start_write(text);
         let early_outcome = self.writer.outcome_within(BLOCKED_AFTER);
         match &early_outcome {
             Some(WriterOutcome::Flushed) => self.has_warned = false,

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use slab::Slab;
 
 use super::{
-    line::Line,
+    metric_line::MetricLine,
     schedule::{LineSchedule, ReportTrigger},
 };
 
@@ -62,7 +62,7 @@ impl PublishTally {
     }
 
     /// Returns a line for each stream if the lines are due, and then begins to count for the next lines.
-    pub(super) fn take_lines(&mut self, trigger: ReportTrigger) -> Vec<Line> {
+    pub(super) fn take_lines(&mut self, trigger: ReportTrigger) -> Vec<MetricLine> {
         if trigger == ReportTrigger::Tick && !self.schedule.tick() {
             return Vec::new();
         }
@@ -79,7 +79,7 @@ impl PublishTally {
         }
         let mut lines = Vec::new();
         for (stream, totals) in mem::take(&mut self.streams) {
-            let line = Line::default()
+            let line = MetricLine::default()
                 .dimension("stream", &stream)
                 .count("PublishFailed", totals.failed)
                 .seconds("PublishAge", Some(totals.oldest));

@@ -19,7 +19,7 @@ use tokio::{
 use super::{
     CloudWatchMetrics,
     collector::{Collector, SubscriptionSnapshot, WatchedSender},
-    line,
+    metric_line,
     output::FLUSH_TIMEOUT,
     publish_tally::SenderSnapshot,
     schedule::{LineSchedule, ReportTrigger},
@@ -51,7 +51,7 @@ impl Reporter {
     /// Reports a subscription of the current runtime until it ends.
     pub(crate) fn watch_subscription(self: &Arc<Self>, snapshot: SubscriptionSnapshot) {
         let stats = snapshot();
-        if !line::is_dimension_value(&stats.consumer) {
+        if !metric_line::is_dimension_value(&stats.consumer) {
             tracing::warn!(
                 stream = %stats.stream, consumer = ?truncate(&stats.consumer),
                 "CloudWatch makes no metrics for this consumer: its name is a dimension, which must be printable ASCII \

@@ -1,11 +1,11 @@
 //! Turns the snapshots of a subscription into lines.
 
 use super::{
-    line::Line,
+    metric_line::MetricLine,
     schedule::{LineSchedule, ReportTrigger},
 };
 use crate::status::{
-    growth::{ShardGrowth, is_held},
+    counter_deltas::{ShardCounterDeltas, is_held},
     health::{Health, HealthLimits},
     stats::{SubscriptionState, SubscriptionStats},
 };
@@ -15,7 +15,7 @@ pub(super) struct SubscriptionTally {
     health_limits: HealthLimits,
     schedule: LineSchedule,
     /// The acks and the spent records since the previous line.
-    growth: ShardGrowth<2>,
+    deltas: ShardCounterDeltas<2>,
     /// The subscription's totals at the previous line. None before the first line.
     reported: Option<EventTotals>,
     /// The last snapshot before the close. A close clears the lags and the stall, which would hide a restart loop.
@@ -34,7 +34,7 @@ impl SubscriptionTally {
         Self {
             health_limits,
             schedule: LineSchedule::default(),
-            growth: ShardGrowth::default(),
+            deltas: ShardCounterDeltas::default(),
             reported: None,
             last_running: None,
             has_ended: false,
@@ -47,8 +47,8 @@ impl SubscriptionTally {
     }
 
     /// Counts a snapshot, and returns a line if one is due.
-    pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<Line> {
-        self.growth.add(&stats, |shard| [shard.acked, shard.spent]);
+    pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<MetricLine> {
+        self.deltas.add(&stats, |shard| [shard.acked, shard.spent]);
         self.has_ended = trigger == ReportTrigger::Exit || stats.state == SubscriptionState::Ended;
         let is_due = match trigger {
             ReportTrigger::Start => true,
@@ -63,11 +63,11 @@ impl SubscriptionTally {
     }
 
     /// Makes a line, and begins to count for the next line.
-    fn take_line(&mut self, stats: &SubscriptionStats) -> Line {
+    fn take_line(&mut self, stats: &SubscriptionStats) -> MetricLine {
         let totals = EventTotals { losses: stats.errors.loss, leases_given_up: stats.leases.given_up };
         let is_first = self.reported.is_none();
         let previous = self.reported.replace(totals).unwrap_or_default();
-        let [acked, spent] = self.growth.take();
+        let [acked, spent] = self.deltas.take();
 
         let running = match &self.last_running {
             Some(last_running) if stats.state != SubscriptionState::Running => last_running,
@@ -83,7 +83,7 @@ impl SubscriptionTally {
         let held: Vec<_> = running.shards.iter().filter(|shard| is_held(shard, &stats.owner)).collect();
         let leases = if self.has_ended { 0 } else { held.len() as u64 };
 
-        Line::default()
+        MetricLine::default()
             .dimension("stream", &stats.stream)
             .dimension("consumer", &stats.consumer)
             .count("Stalled", u64::from(is_stalled || cannot_read))

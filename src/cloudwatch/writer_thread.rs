@@ -36,7 +36,7 @@ impl WriterThread {
     }
 
     /// Begins to write and flush `text`.
-    pub(super) fn begin(&self, text: &str) {
+    pub(super) fn start_write(&self, text: &str) {
         // If the thread has ended, `outcome` reports that.
         _ = self.texts.send(text.to_owned());
     }

@@ -245,7 +245,7 @@ impl Writes {
 
     /// Logs the remedy, once, of a fault that slows the sink down and loses nothing.
     fn advise(&mut self, shard: &ShardHandle, fault: Fault, reason: &NackReason) {
-        let what = match fault {
+        let message = match fault {
             Fault::Conflict => {
                 "transactions conflict, so the sink writes fewer shards and rows at once: sort the rows of each \
                  statement by key, or set max_connections(1)"
@@ -258,7 +258,7 @@ impl Writes {
         };
         if !self.advised.contains(&fault) {
             self.advised.push(fault);
-            tracing::warn!(target: LOG_TARGET, stream = %shard.stream(), error = %reason.redacted(), "{what}");
+            tracing::warn!(target: LOG_TARGET, stream = %shard.stream(), error = %reason.redacted(), "{message}");
         }
     }
 

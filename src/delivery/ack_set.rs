@@ -21,7 +21,7 @@ use crate::{
         shard::Shard,
         verdicts::OpenVerdict,
     },
-    status::warnings::{Cause, log_failure},
+    status::warnings::{WarningCause, log_failure},
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
@@ -125,10 +125,10 @@ impl ShardRange {
                 pause: Duration::ZERO,
             };
             context.breaker.failed(attempt, &mut None, reason);
-            let what = "a set of records was given back: its shard is read again from the checkpoint";
+            let message = "a set of records was given back: its shard is read again from the checkpoint";
             let reason = reason.redacted();
-            let severity = context.warnings.severity(Cause::of_consumer(what).because(&reason));
-            log_failure!(severity, stream = %context.stream, shard = %shard.id, ?reason, "{what}");
+            let severity = context.warnings.severity(WarningCause::for_consumer(message).with_reason(&reason));
+            log_failure!(severity, stream = %context.stream, shard = %shard.id, ?reason, "{message}");
         }
     }
 }

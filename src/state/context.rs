@@ -46,11 +46,11 @@ use crate::{
         watchdog::subscription_watch::SubscriptionWatch,
     },
     status::{
-        failures::Failures,
-        metering::Meter,
+        failure_tracker::FailureTracker,
+        metering::CallMeter,
         stall::OutageKind,
         stats::{ErrorCounts, OngoingFailure},
-        warnings::{Cause, Warnings, log_failure},
+        warnings::{WarningCause, WarningLimiter, log_failure},
     },
     types::{
         close_report::CloseReport,
@@ -119,11 +119,11 @@ pub(crate) struct SubscriptionContext {
     /// The limit that the user has given for the next read of any shard, or 0 (R7).
     read_limit: AtomicU32,
     lease_read_limit: LeaseReadLimit,
-    failures: Mutex<Failures>,
-    pub(crate) warnings: Warnings,
+    failures: Mutex<FailureTracker>,
+    pub(crate) warnings: WarningLimiter,
     /// The ARN of the stream, once the stream is described.
     pub(crate) arn: OnceLock<Arc<str>>,
-    pub(crate) meter: Meter,
+    pub(crate) meter: CallMeter,
     pub(crate) verdicts: VerdictLog,
     /// The first error that has ended the subscription.
     pub(crate) ended_by: OnceLock<KinesisError>,
@@ -149,7 +149,7 @@ impl SubscriptionContext {
         }
         let shard_count = ShardCount::default();
         Arc::new(Self {
-            meter: Meter::new(&stream, &consumer),
+            meter: CallMeter::new(&stream, &consumer),
             breaker: SharedBreaker::new(&settings, &owner, &stream),
             failing_shard: Mutex::default(),
             sink_has_begun: OnceCell::new(),
@@ -167,7 +167,7 @@ impl SubscriptionContext {
             read_health: ReadHealth::new(2 * settings.renew_interval),
             read_limit: AtomicU32::new(settings.read_limit.unwrap_or(0)),
             lease_read_limit: LeaseReadLimit::new(settings.renew_interval),
-            failures: Mutex::new(Failures::new(settings.patience)),
+            failures: Mutex::new(FailureTracker::new(settings.patience)),
             leases_taken: AtomicU32::new(0),
             settings,
             service,
@@ -185,7 +185,7 @@ impl SubscriptionContext {
             distribution: Distribution::default(),
             service_clock: ServiceClock::new(),
             push_consumer: PushConsumer::default(),
-            warnings: Warnings::default(),
+            warnings: WarningLimiter::default(),
             arn: OnceLock::new(),
             verdicts: VerdictLog::default(),
             ended_by: OnceLock::new(),
@@ -203,7 +203,7 @@ impl SubscriptionContext {
         let (sent_at, limit) = (Instant::now(), self.settings.renew_interval);
         let late = |late: CallTimedOut| Err(StoreError::new(format!("no answer within {limit:?}{}", late.advice())));
         let answer = timeout_with_pool_wait(limit, call).await.unwrap_or_else(late);
-        self.meter.store_call(name, sent_at.elapsed(), answer.is_ok());
+        self.meter.record_store_call(name, sent_at.elapsed(), answer.is_ok());
         answer
     }
 
@@ -235,7 +235,7 @@ impl SubscriptionContext {
     ) -> Result<Leases, StoreError> {
         let (begun, limit) = (Instant::now(), self.lease_read_limit.current());
         let answer = timeout_with_pool_wait(limit, read).await;
-        self.meter.store_call("read_leases", begun.elapsed(), matches!(answer, Ok(Ok(_))));
+        self.meter.record_store_call("read_leases", begun.elapsed(), matches!(answer, Ok(Ok(_))));
         let advice = match answer {
             Ok(answer) => return answer.inspect(|_| self.lease_read_limit.answered(begun.elapsed())),
             Err(late) => late.advice(),
@@ -256,30 +256,32 @@ impl SubscriptionContext {
 
     /// Logs an error of the stream: once for each cause, and at ERROR if waiting does not help. Called by tasks, whose
     /// spans name stream and consumer.
-    pub(crate) fn log_error(&self, what: &'static str, error: &KinesisError) {
+    pub(crate) fn log_error(&self, message: &'static str, error: &KinesisError) {
         let reason = root_cause(error);
-        let severity = self.warnings.severity(Cause::of_error(what, error).because(&reason));
-        log_failure!(severity, error = %ErrorChain(error), "{what}");
+        let severity = self.warnings.severity(WarningCause::for_error(message, error).with_reason(&reason));
+        log_failure!(severity, error = %ErrorChain(error), "{message}");
     }
 
     /// Logs a failed call on the lease store. Called by tasks, whose spans name stream and consumer.
     pub(crate) fn log_store_failure(&self, shard: Option<&ShardId>, action: &'static str, error: &StoreError) {
-        let what = "the lease store failed while";
-        let severity = self.warnings.severity(Cause::of_store(what, action, error).because(&root_cause(error)));
-        log_failure!(severity, shard = shard.map(ShardId::as_str), error = %ErrorChain(error), "{what} {action}");
+        let message = "the lease store failed while";
+        let severity = self
+            .warnings
+            .severity(WarningCause::for_store_error(message, action, error).with_reason(&root_cause(error)));
+        log_failure!(severity, shard = shard.map(ShardId::as_str), error = %ErrorChain(error), "{message} {action}");
     }
 
     /// Logs that `subscribe` waits for the lease store, and counts the repeats.
     pub(crate) fn log_start_without_leases(&self, error: &(dyn Error + 'static)) {
-        let what = "the leases cannot be read, and the start waits";
-        let severity = self.warnings.severity(Cause::of_consumer(what).because(&root_cause(error)));
-        log_failure!(severity, stream = %self.stream, error = %ErrorChain(error), "{what}");
+        let message = "the leases cannot be read, and the start waits";
+        let severity = self.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(error)));
+        log_failure!(severity, stream = %self.stream, error = %ErrorChain(error), "{message}");
         self.warnings.log_repeats(Some(&self.stream));
     }
 
     /// Yields an error about one shard, or about the stream.
     pub(crate) fn report(&self, shard: Option<ShardId>, error: KinesisError) {
-        let error = lock(&self.failures).failed(error, Instant::now());
+        let error = lock(&self.failures).on_failure(error, Instant::now());
         if error.class() == ErrorClass::Lasting {
             tracing::error!(
                 stream = %self.stream, consumer = %self.consumer, error = %ErrorChain(&error),
@@ -291,22 +293,22 @@ impl SubscriptionContext {
 
     /// Counts an error that the stream yields without reporting it: one that carries a record.
     pub(crate) fn count_error(&self, error: &KinesisError) {
-        lock(&self.failures).count(error);
+        lock(&self.failures).count_error(error);
     }
 
     /// Shows a loss in the statistics and in the health, before it is yielded.
     pub(crate) fn note_loss(&self, lost: &KinesisError) {
-        lock(&self.failures).failed(lost.clone(), Instant::now());
+        lock(&self.failures).on_failure(lost.clone(), Instant::now());
     }
 
     /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
     pub(crate) fn held_back(&self, error: Option<KinesisError>) {
-        lock(&self.failures).held_back(error, Instant::now());
+        lock(&self.failures).set_row_error(error, Instant::now());
     }
 
     /// Notes that a call of this work succeeded.
     pub(crate) fn succeeded(&self, work: SubscriptionWork) {
-        lock(&self.failures).succeeded(work);
+        lock(&self.failures).on_success(work);
     }
 
     /// Tells the circuit breaker of a success, which may end an outage (B2). Call it only while the breaker
@@ -315,7 +317,7 @@ impl SubscriptionContext {
     pub(crate) fn sink_succeeded(&self, shard: usize, success: Success) {
         lock(&self.failing_shard).succeeded(shard, success);
         if let Some(lasted) = self.breaker.succeeded(success) {
-            self.warnings.drop_repeats("the sink is unavailable");
+            self.warnings.reset_repeats("the sink is unavailable");
             tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
             self.events.nudge();
         }
@@ -359,7 +361,7 @@ impl SubscriptionContext {
         if !self.lifecycle.is_running() {
             return;
         }
-        let what = if failure.outage == Some(OutageKind::Inferred) {
+        let message = if failure.outage == Some(OutageKind::Inferred) {
             "the sink is unavailable: delivery is paused until a probe succeeds. The outage is inferred from ten \
              records that failed in a row. If the sink is down, restore it. If the records are bad, reject them, as \
              with `HandlerError::reject`"
@@ -372,8 +374,8 @@ impl SubscriptionContext {
             "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
              settle with `unavailable`. If the records are bad, reject them, as with `HandlerError::reject`"
         };
-        let severity = self.warnings.severity(Cause::of_consumer(what).because(&failure.reason));
-        log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{what}");
+        let severity = self.warnings.severity(WarningCause::for_consumer(message).with_reason(&failure.reason));
+        log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{message}");
     }
 
     /// Warns if a record keeps its last attempt although no outage is known (B3).
@@ -381,25 +383,25 @@ impl SubscriptionContext {
         if !self.lifecycle.is_running() {
             return;
         }
-        let what = "a record keeps its last attempt: the sink may be down, so the record is given up only once a \
+        let message = "a record keeps its last attempt: the sink may be down, so the record is given up only once a \
                     later call has succeeded, or after the grace. Reject a record that no attempt can help";
         let (error, grace) = (reason.redacted(), self.settings.outage_grace());
         log_failure!(
-            self.warnings.severity(Cause::of_consumer(what).because(&error)),
-            stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number, ?grace, ?error, "{what}"
+            self.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number, ?grace, ?error, "{message}"
         );
     }
 
     /// Warns that the records which block the end of a shard use their attempts during an inferred outage (L12).
     pub(crate) fn warn_of_attempts_in_outage(&self, shard: &ShardId, reason: &NackReason) {
-        let what = "failures use attempts again: no new record has failed for the grace period, and the failing \
+        let message = "failures use attempts again: no new record has failed for the grace period, and the failing \
                     records block a closed shard or the end of a bounded read. If the sink is down, report that with \
                     `unavailable`, or good records are given up";
         let error = reason.redacted();
         log_failure!(
-            self.warnings.severity(Cause::of_consumer(what).because(&error)),
+            self.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
             stream = %self.stream, consumer = %self.consumer, %shard, grace = ?self.settings.outage_grace(), ?error,
-            "{what}"
+            "{message}"
         );
     }
 
@@ -474,13 +476,13 @@ impl SubscriptionContext {
     /// Why dead letters are not written, if they fail.
     pub(crate) fn dead_letter_failure(&self) -> Option<NackReason> {
         lock(&self.failures)
-            .last(SubscriptionWork::WriteDeadLetters)
+            .last_error(SubscriptionWork::WriteDeadLetters)
             .map(|error| NackReason::from_message(ErrorChain(error)))
     }
 
     /// How many errors of each class there were.
     pub(crate) fn errors(&self) -> ErrorCounts {
-        lock(&self.failures).errors()
+        lock(&self.failures).error_counts()
     }
 
     /// The last loss, with its age.

@@ -6,7 +6,7 @@ use crate::{
     config::timing::{STALL_DIVISOR, UNSETTLED_LIMIT},
     error::{KinesisError, chain::ErrorChain},
     status::{
-        stall::Judgement,
+        stall::StallAssessment,
         stats::{ShardStats, SinkFailure, SubscriptionState, SubscriptionStats},
     },
     types::id::{SequenceNumber, ShardId},
@@ -232,7 +232,7 @@ impl SubscriptionStats {
         if let Some(failure) = self.failing.iter().filter(|failure| failure.needs_person).max_by_key(|f| f.lasted) {
             return Health::Denied { error: failure.error.clone(), lasted: failure.lasted };
         }
-        if let Some(stall) = self.stall(limits) {
+        if let Some(stall) = self.find_stall(limits) {
             return Health::Stalled(stall);
         }
         let work_limit = if self.is_falling_behind && !limits.allows_extra_lag() {
@@ -240,22 +240,22 @@ impl SubscriptionStats {
         } else {
             limits.work_lag.unwrap_or(limits.behind.max(self.unsettled_limit(limits)))
         };
-        let lags = self.unpaused().filter_map(|shard| {
+        let lags = self.unpaused_shards().filter_map(|shard| {
             let reading = shard.behind.filter(|lag| *lag > limits.behind);
             Some((shard, reading.or(shard.work_lag.filter(|lag| *lag > work_limit))?))
         });
-        match (lags.max_by_key(|(_, lag)| *lag), self.shards.len() - self.unpaused().count()) {
+        match (lags.max_by_key(|(_, lag)| *lag), self.shards.len() - self.unpaused_shards().count()) {
             (Some((shard, behind)), _) => Health::Behind { shard: shard.shard.clone(), behind },
             (None, 0) => Health::Ok,
             (None, shards) => Health::Paused { shards },
         }
     }
 
-    fn unpaused(&self) -> impl Iterator<Item = &ShardStats> {
+    fn unpaused_shards(&self) -> impl Iterator<Item = &ShardStats> {
         self.shards.iter().filter(|shard| !shard.paused)
     }
 
-    fn stall(&self, limits: &HealthLimits) -> Option<Stall> {
+    fn find_stall(&self, limits: &HealthLimits) -> Option<Stall> {
         let failing = self.failing.iter().max_by_key(|failure| failure.lasted);
         if let Some(failure) = failing.filter(|failure| failure.lasted > limits.failing) {
             return Some(Stall::Failing { error: failure.error.clone(), lasted: failure.lasted });
@@ -263,14 +263,14 @@ impl SubscriptionStats {
         if let Some(failure) = self.sink_failure.as_ref().filter(|failure| failure.lasted >= limits.sink) {
             return Some(Stall::Sink(failure.clone()));
         }
-        let silent = self.unpaused().filter_map(|shard| Some((shard, shard.unanswered?)));
-        if let Some((shard, lasted)) = silent.max_by_key(|(_, lasted)| *lasted)
+        let unanswered = self.unpaused_shards().filter_map(|shard| Some((shard, shard.unanswered?)));
+        if let Some((shard, lasted)) = unanswered.max_by_key(|(_, lasted)| *lasted)
             && lasted > limits.unanswered
         {
             let error = shard.last_error.as_ref().map(|(error, _)| error.clone());
             return Some(Stall::Unanswered { shard: shard.shard.clone(), lasted, error });
         }
-        let unsettled = self.unpaused().filter_map(|shard| self.unsettled(shard, limits));
+        let unsettled = self.unpaused_shards().filter_map(|shard| self.unsettled_stall(shard, limits));
         if let Some((_, stall)) = unsettled.max_by_key(|(age, _)| *age) {
             return Some(stall);
         }
@@ -278,20 +278,23 @@ impl SubscriptionStats {
     }
 
     /// The record that stalls a shard, with its age.
-    fn unsettled(&self, shard: &ShardStats, limits: &HealthLimits) -> Option<(Duration, Stall)> {
-        let stalled = shard.judgement.as_ref().filter(|judgement| {
-            let tolerated = if judgement.keeps_failing() { limits.sink } else { Duration::ZERO };
-            judgement.stalled_for > tolerated.max(limits.unsettled / STALL_DIVISOR)
+    fn unsettled_stall(&self, shard: &ShardStats, limits: &HealthLimits) -> Option<(Duration, Stall)> {
+        let stalled = shard.judgement.as_ref().filter(|assessment| {
+            let tolerated = if assessment.keeps_failing() { limits.sink } else { Duration::ZERO };
+            assessment.stalled_for > tolerated.max(limits.unsettled / STALL_DIVISOR)
         });
         let (sequence_number, age) = match stalled {
-            Some(judgement) => (judgement.record.number.clone(), judgement.record.age.max(judgement.stalled_for)),
+            Some(assessment) => {
+                (assessment.record.sequence_number.clone(), assessment.record.age.max(assessment.stalled_for))
+            }
             None => shard
                 .oldest
                 .clone()
                 .filter(|(_, age)| *age > self.unsettled_limit(limits).saturating_add(shard.oldest_queued_for))?,
         };
-        let judgement = shard.judgement.as_ref().filter(|judgement| judgement.record.number == sequence_number);
-        let cause = judgement.map(Judgement::cause);
+        let assessment =
+            shard.judgement.as_ref().filter(|assessment| assessment.record.sequence_number == sequence_number);
+        let cause = assessment.map(StallAssessment::cause);
         Some((age, Stall::Unsettled { shard: shard.shard.clone(), sequence_number, age, cause }))
     }
 
@@ -338,7 +341,7 @@ impl fmt::Display for Stall {
 mod tests {
     use super::*;
     use crate::status::{
-        stall::{Alarm, HeldBy, WatchedRecord},
+        stall::{HeldBy, StallAction, WatchedRecord},
         stats::{OngoingFailure, samples::stats},
     };
 
@@ -346,10 +349,17 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn held_up(time: Duration) -> Judgement {
-        let (number, holder) = ("7".into(), HeldBy::Step);
-        let record = WatchedRecord { number, holder, age: time, idle: time, awaited: Duration::ZERO, failure: None };
-        Judgement { record, stalled_for: time, alarm: Alarm::None, outage: None }
+    fn held_up(time: Duration) -> StallAssessment {
+        let (sequence_number, holder) = ("7".into(), HeldBy::Step);
+        let record = WatchedRecord {
+            sequence_number,
+            holder,
+            age: time,
+            idle_for: time,
+            awaited_for: Duration::ZERO,
+            failure: None,
+        };
+        StallAssessment { record, stalled_for: time, action: StallAction::None, outage: None }
     }
 
     fn failing(lasted: u64, needs_person: bool) -> OngoingFailure {

@@ -1,4 +1,4 @@
-//! The times of calls, for the feature `metrics`. Without the feature a [`Meter`] measures nothing.
+//! The times of calls, for the feature `metrics`. Without the feature a [`CallMeter`] measures nothing.
 //!
 //! Everything else that the feature exports comes from the statistics: see `telemetry.rs`.
 
@@ -11,61 +11,61 @@ use {super::recorders::Series, crate::util::mutex::lock, foldhash::fast::RandomS
 
 /// Histogram of the time of calls on the lease store.
 #[cfg(feature = "metrics")]
-pub(crate) const STORE_CALLS: &str = "kinesis_consumer_store_call_seconds";
+pub(crate) const STORE_CALL_SECONDS: &str = "kinesis_consumer_store_call_seconds";
 /// Histogram of the time of reads.
 #[cfg(feature = "metrics")]
-pub(crate) const READS: &str = "kinesis_consumer_read_seconds";
+pub(crate) const READ_SECONDS: &str = "kinesis_consumer_read_seconds";
 
 /// The name of a call on the lease store, or none for a read, and whether it succeeded.
 #[cfg(feature = "metrics")]
-type CallKind = (Option<&'static str>, bool);
+type CallSeriesKey = (Option<&'static str>, bool);
 
 /// Records the times of calls under the names of a stream and a consumer.
 #[derive(Debug)]
-pub(crate) struct Meter {
+pub(crate) struct CallMeter {
     #[cfg(feature = "metrics")]
-    names: [(&'static str, Arc<str>); 2],
+    labels: [(&'static str, Arc<str>); 2],
     #[cfg(feature = "metrics")]
-    series: Mutex<HashMap<CallKind, Arc<Series>, RandomState>>,
+    series: Mutex<HashMap<CallSeriesKey, Arc<Series>, RandomState>>,
 }
 
 #[cfg(feature = "metrics")]
-impl Meter {
+impl CallMeter {
     pub(crate) fn new(stream: &Arc<str>, consumer: &Arc<str>) -> Self {
-        Self { names: [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))], series: Mutex::default() }
+        Self { labels: [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))], series: Mutex::default() }
     }
 
     /// Records a call on the lease store.
-    pub(crate) fn store_call(&self, call: &'static str, took: Duration, succeeded: bool) {
-        self.record(Some(call), took, succeeded);
+    pub(crate) fn record_store_call(&self, call: &'static str, elapsed: Duration, succeeded: bool) {
+        self.record(Some(call), elapsed, succeeded);
     }
 
     /// Records a GetRecords call.
-    pub(crate) fn read(&self, took: Duration, succeeded: bool) {
-        self.record(None, took, succeeded);
+    pub(crate) fn record_read(&self, elapsed: Duration, succeeded: bool) {
+        self.record(None, elapsed, succeeded);
     }
 
     /// The meter keeps no handles of histograms, since the recorder may be installed later, or drop idle ones.
-    fn record(&self, call: Option<&'static str>, took: Duration, succeeded: bool) {
+    fn record(&self, call: Option<&'static str>, elapsed: Duration, succeeded: bool) {
         let series = Arc::clone(lock(&self.series).entry((call, succeeded)).or_insert_with(|| {
             let outcome = ("outcome", if succeeded { "ok" } else { "error" });
             Arc::new(match call {
-                Some(call) => Series::new(STORE_CALLS, &self.names, &[("call", call), outcome]),
-                None => Series::new(READS, &self.names, &[outcome]),
+                Some(call) => Series::new(STORE_CALL_SECONDS, &self.labels, &[("call", call), outcome]),
+                None => Series::new(READ_SECONDS, &self.labels, &[outcome]),
             })
         }));
-        series.record(took);
+        series.record(elapsed);
     }
 }
 
 #[cfg(not(feature = "metrics"))]
 #[expect(clippy::unused_self, reason = "the same methods as with the feature")]
-impl Meter {
+impl CallMeter {
     pub(crate) fn new(_: &Arc<str>, _: &Arc<str>) -> Self {
         Self {}
     }
 
-    pub(crate) fn store_call(&self, _: &'static str, _: Duration, _: bool) {}
+    pub(crate) fn record_store_call(&self, _: &'static str, _: Duration, _: bool) {}
 
-    pub(crate) fn read(&self, _: Duration, _: bool) {}
+    pub(crate) fn record_read(&self, _: Duration, _: bool) {}
 }

@@ -44,16 +44,16 @@ impl Series {
     /// The labels are the `names`, such as the stream's, and then the `fixed` ones.
     pub(crate) fn new(
         metric: &'static str,
-        names: &[(&'static str, Arc<str>)],
-        fixed: &[(&'static str, &'static str)],
+        shared_labels: &[(&'static str, Arc<str>)],
+        static_labels: &[(&'static str, &'static str)],
     ) -> Self {
-        let mut labels_0_24 = Vec::with_capacity(names.len() + fixed.len());
-        let mut labels_0_25 = Vec::with_capacity(names.len() + fixed.len());
-        for (key, name) in names {
+        let mut labels_0_24 = Vec::with_capacity(shared_labels.len() + static_labels.len());
+        let mut labels_0_25 = Vec::with_capacity(shared_labels.len() + static_labels.len());
+        for (key, name) in shared_labels {
             labels_0_24.push(metrics::Label::new(*key, Arc::clone(name)));
             labels_0_25.push(metrics_0_25::Label::new(*key, Arc::clone(name)));
         }
-        for &(key, value) in fixed {
+        for &(key, value) in static_labels {
             labels_0_24.push(metrics::Label::new(key, value));
             labels_0_25.push(metrics_0_25::Label::new(key, value));
         }
@@ -75,9 +75,9 @@ impl Series {
     }
 
     /// Adds a time to the histogram.
-    pub(crate) fn record(&self, took: Duration) {
-        metrics::with_recorder(|recorder| recorder.register_histogram(&self.0, &METADATA_0_24)).record(took);
-        metrics_0_25::with_recorder(|recorder| recorder.register_histogram(&self.1, &METADATA_0_25)).record(took);
+    pub(crate) fn record(&self, elapsed: Duration) {
+        metrics::with_recorder(|recorder| recorder.register_histogram(&self.0, &METADATA_0_24)).record(elapsed);
+        metrics_0_25::with_recorder(|recorder| recorder.register_histogram(&self.1, &METADATA_0_25)).record(elapsed);
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 use crate::{
     error::KinesisError,
     position::Checkpoint,
-    status::stall::{Judgement, OutageKind, SINK_OR_RECORDS},
+    status::stall::{INFERRED_OUTAGE_ADVICE, OutageKind, StallAssessment},
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -193,10 +193,10 @@ pub struct SinkFailure {
 
 impl fmt::Display for SinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = if self.is_paused { "paused, the sink has been unavailable" } else { "every record has failed" };
-        write!(f, "{what} for {} s: {:?}", self.lasted.as_secs(), self.reason)?;
+        let summary = if self.is_paused { "paused, the sink has been unavailable" } else { "every record has failed" };
+        write!(f, "{summary} for {} s: {:?}", self.lasted.as_secs(), self.reason)?;
         if self.outage == Some(OutageKind::Inferred) {
-            write!(f, ". {SINK_OR_RECORDS}")?;
+            write!(f, ". {INFERRED_OUTAGE_ADVICE}")?;
         }
         Ok(())
     }
@@ -295,7 +295,7 @@ pub struct ShardStats {
     pub(crate) oldest_queued_for: Duration,
     /// What the watchdog makes of the unsettled records.
     #[cfg_attr(feature = "serde", serde(skip))]
-    pub(crate) judgement: Option<Judgement>,
+    pub(crate) judgement: Option<StallAssessment>,
     /// The length of the current run of rejections, or zero.
     #[cfg_attr(feature = "serde", serde(skip))]
     #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "it is for a gauge"))]

@@ -22,109 +22,126 @@ use crate::{
 };
 
 /// How long warnings of one cause are counted before their number is logged.
-const INTERVAL: Duration = Duration::from_secs(30);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How many reasons of one log line are logged in full while they keep coming, and how many of those may differ only in
 /// their numbers. A reason that names its record would otherwise be new each time.
-const MOST_REASONS: usize = 16;
-const MOST_VARIANTS: usize = 3;
+const MAX_REASONS_PER_LINE: usize = 16;
+const MAX_VARIANTS_PER_REASON: usize = 3;
 
 /// What a warning is about: two warnings with the same cause are one for whoever reads the log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cause<'a> {
-    line: Line,
+pub(crate) struct WarningCause<'a> {
+    key: WarningKey,
     recovery: Recovery,
     reason: Option<&'a str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Line {
+struct WarningKey {
     /// The key words of the log line.
-    what: &'static str,
+    message: &'static str,
     /// The rest of the log line.
     action: &'static str,
     error: Option<Discriminant<KinesisError>>,
     kind: Option<FailureKind>,
 }
 
-impl<'a> Cause<'a> {
+impl<'a> WarningCause<'a> {
     /// The consumer does not go on.
-    pub(crate) fn of_consumer(what: &'static str) -> Self {
-        Self { line: Line { what, action: "", error: None, kind: None }, recovery: Recovery::Uncertain, reason: None }
+    pub(crate) fn for_consumer(message: &'static str) -> Self {
+        Self {
+            key: WarningKey { message, action: "", error: None, kind: None },
+            recovery: Recovery::Uncertain,
+            reason: None,
+        }
     }
 
     /// A failed call on the lease store. `what` and `action` are the log line.
-    pub(crate) fn of_store(what: &'static str, action: &'static str, error: &StoreError) -> Self {
-        Self { line: Line { action, ..Self::of_consumer(what).line }, recovery: error.recovery(), reason: None }
+    pub(crate) fn for_store_error(message: &'static str, action: &'static str, error: &StoreError) -> Self {
+        Self { key: WarningKey { action, ..Self::for_consumer(message).key }, recovery: error.recovery(), reason: None }
     }
 
     /// A failed call on Kinesis of this kind.
-    pub(crate) fn of_kind(what: &'static str, kind: FailureKind) -> Self {
-        let line = Line { kind: Some(kind), ..Self::of_consumer(what).line };
-        Self { line, recovery: kind.recovery(), reason: None }
+    pub(crate) fn for_failure_kind(message: &'static str, kind: FailureKind) -> Self {
+        let key = WarningKey { kind: Some(kind), ..Self::for_consumer(message).key };
+        Self { key, recovery: kind.recovery(), reason: None }
     }
 
     /// An error of the stream. Failed calls differ by their kind, too.
-    pub(crate) fn of_error(what: &'static str, error: &KinesisError) -> Self {
+    pub(crate) fn for_error(message: &'static str, error: &KinesisError) -> Self {
         let kind = match error {
             KinesisError::Read { source, .. } | KinesisError::List { source, .. } => Some(source.kind()),
             _ => None,
         };
         let recovery = error.interrupted_work().map_or(Recovery::Automatic, |(_, recovery)| recovery);
-        Self { line: Line { what, action: "", error: Some(mem::discriminant(error)), kind }, recovery, reason: None }
+        Self {
+            key: WarningKey { message, action: "", error: Some(mem::discriminant(error)), kind },
+            recovery,
+            reason: None,
+        }
     }
 
     /// Makes each new reason a cause of its own.
-    pub(crate) fn because(self, reason: &'a str) -> Self {
+    pub(crate) fn with_reason(self, reason: &'a str) -> Self {
         Self { reason: Some(reason), ..self }
     }
 }
 
 /// How often a cause came after its first warning, and since when that is counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Repeats {
+struct RepeatCount {
     since: Instant,
     count: u64,
     /// The words of the reason that have no digit.
-    words: Vec<String>,
+    reason_words: Vec<String>,
     /// The reasons that were logged in full, and the last one that was counted.
-    logged: Vec<String>,
-    last: Option<String>,
+    logged_reasons: Vec<String>,
+    last_reason: Option<String>,
 }
 
 fn words_without_digits(reason: &str) -> impl Iterator<Item = &str> {
-    reason.split_whitespace().filter(|word| !word.contains(|letter: char| letter.is_ascii_digit()))
+    reason.split_whitespace().filter(|word| !word.contains(|ch: char| ch.is_ascii_digit()))
 }
 
 /// The warnings of one subscription. Pure, with the time passed in.
 #[derive(Debug, Default)]
-struct Counted(HashMap<Line, Vec<Repeats>>);
+struct WarningCounts(HashMap<WarningKey, Vec<RepeatCount>>);
 
-impl Counted {
-    fn is_first(&mut self, cause: Cause<'_>, now: Instant) -> bool {
-        let (causes, reason) = (self.0.entry(cause.line).or_default(), cause.reason.unwrap_or_default());
-        let known = causes.iter().position(|known| words_without_digits(reason).eq(&known.words));
-        let Some(at) = known.or((causes.len() == MOST_REASONS).then_some(MOST_REASONS - 1)) else {
-            let words = words_without_digits(reason).map(String::from).collect();
-            causes.push(Repeats { since: now, count: 0, words, logged: vec![reason.to_owned()], last: None });
+impl WarningCounts {
+    fn should_log(&mut self, cause: WarningCause<'_>, now: Instant) -> bool {
+        let (causes, reason) = (self.0.entry(cause.key).or_default(), cause.reason.unwrap_or_default());
+        let known = causes.iter().position(|known| words_without_digits(reason).eq(&known.reason_words));
+        let Some(index) = known.or((causes.len() == MAX_REASONS_PER_LINE).then_some(MAX_REASONS_PER_LINE - 1)) else {
+            let reason_words = words_without_digits(reason).map(String::from).collect();
+            causes.push(RepeatCount {
+                since: now,
+                count: 0,
+                reason_words,
+                logged_reasons: vec![reason.to_owned()],
+                last_reason: None,
+            });
             return true;
         };
-        let repeats = &mut causes[at];
-        if known.is_some() && repeats.logged.len() < MOST_VARIANTS && !repeats.logged.iter().any(|old| old == reason) {
-            repeats.logged.push(reason.to_owned());
+        let repeats = &mut causes[index];
+        if known.is_some()
+            && repeats.logged_reasons.len() < MAX_VARIANTS_PER_REASON
+            && !repeats.logged_reasons.iter().any(|old| old == reason)
+        {
+            repeats.logged_reasons.push(reason.to_owned());
             return true;
         }
-        (repeats.count, repeats.last) = (repeats.count + 1, cause.reason.map(String::from));
+        (repeats.count, repeats.last_reason) = (repeats.count + 1, cause.reason.map(String::from));
         false
     }
 
     /// The causes that came again, once their interval is over. Forgets a cause that did not.
-    fn take_due(&mut self, now: Instant) -> Vec<(Line, Repeats)> {
+    fn take_due(&mut self, now: Instant) -> Vec<(WarningKey, RepeatCount)> {
         let mut due = Vec::new();
-        self.0.retain(|line, causes| {
-            causes.retain(|repeats| now - repeats.since < INTERVAL || repeats.count > 0);
-            for repeats in causes.iter_mut().filter(|repeats| now - repeats.since >= INTERVAL) {
-                due.push((*line, repeats.clone()));
+        self.0.retain(|key, causes| {
+            causes.retain(|repeats| now - repeats.since < SUMMARY_INTERVAL || repeats.count > 0);
+            for repeats in causes.iter_mut().filter(|repeats| now - repeats.since >= SUMMARY_INTERVAL) {
+                due.push((*key, repeats.clone()));
                 (repeats.since, repeats.count) = (now, 0);
             }
             !causes.is_empty()
@@ -135,21 +152,21 @@ impl Counted {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Warnings(Mutex<Counted>);
+pub(crate) struct WarningLimiter(Mutex<WarningCounts>);
 
-impl Warnings {
+impl WarningLimiter {
     /// How to log a failure of this cause.
-    pub(crate) fn severity(&self, cause: Cause<'_>) -> Severity {
+    pub(crate) fn severity(&self, cause: WarningCause<'_>) -> Severity {
         match cause.recovery {
-            _ if !lock(&self.0).is_first(cause, Instant::now()) => Severity::Repeated,
+            _ if !lock(&self.0).should_log(cause, Instant::now()) => Severity::Repeated,
             Recovery::NeedsOperator => Severity::Lasting,
-            Recovery::Automatic | Recovery::Uncertain => Severity::Passing,
+            Recovery::Automatic | Recovery::Uncertain => Severity::Transient,
         }
     }
 
     /// Drops the counts of the lines that begin with these words, because a summary would no longer be true.
-    pub(crate) fn drop_repeats(&self, words: &str) {
-        for (_, causes) in lock(&self.0).0.iter_mut().filter(|(line, _)| line.what.starts_with(words)) {
+    pub(crate) fn reset_repeats(&self, prefix: &str) {
+        for (_, causes) in lock(&self.0).0.iter_mut().filter(|(key, _)| key.message.starts_with(prefix)) {
             for repeats in causes {
                 repeats.count = 0;
             }
@@ -161,10 +178,10 @@ impl Warnings {
         let stream = stream.map(tracing::field::display);
         let now = Instant::now();
         let due = lock(&self.0).take_due(now);
-        for (Line { what, action, kind, .. }, Repeats { since, count, last, .. }) in due {
-            let (line, within) = ([what, action].join(" "), now - since);
+        for (WarningKey { message, action, kind, .. }, RepeatCount { since, count, last_reason, .. }) in due {
+            let (line, within) = ([message, action].join(" "), now - since);
             let kind = kind.map(tracing::field::debug);
-            tracing::warn!(stream, kind, count, ?within, last, "{} ({count} more)", line.trim_end());
+            tracing::warn!(stream, kind, count, ?within, last = last_reason, "{} ({count} more)", line.trim_end());
         }
     }
 }
@@ -175,7 +192,7 @@ pub(crate) enum Severity {
     /// At ERROR: waiting does not help.
     Lasting,
     /// At WARN: it may end by itself.
-    Passing,
+    Transient,
     /// At DEBUG: another one said the same before.
     Repeated,
 }
@@ -185,7 +202,7 @@ macro_rules! log_failure {
     ($severity:expr, $($fields:tt)*) => {
         match $severity {
             $crate::status::warnings::Severity::Lasting => tracing::error!($($fields)*),
-            $crate::status::warnings::Severity::Passing => tracing::warn!($($fields)*),
+            $crate::status::warnings::Severity::Transient => tracing::warn!($($fields)*),
             $crate::status::warnings::Severity::Repeated => tracing::debug!($($fields)*),
         }
     };
@@ -202,49 +219,50 @@ mod tests {
     // L8
     #[test]
     fn a_failure_that_waiting_does_not_end_is_an_error() {
-        let warnings = Warnings::default();
-        let severity = |kind: FailureKind| warnings.severity(Cause::of_kind("a read failed", kind));
+        let warnings = WarningLimiter::default();
+        let severity = |kind: FailureKind| warnings.severity(WarningCause::for_failure_kind("a read failed", kind));
         assert_eq!(severity(FailureKind::Denied), Severity::Lasting);
         assert_eq!(severity(FailureKind::Denied), Severity::Repeated);
-        assert_eq!(severity(FailureKind::Unreachable), Severity::Passing);
-        assert_eq!(severity(FailureKind::Credentials), Severity::Passing);
+        assert_eq!(severity(FailureKind::Unreachable), Severity::Transient);
+        assert_eq!(severity(FailureKind::Credentials), Severity::Transient);
     }
 
-    fn due(counted: &mut Counted, now: Instant) -> Vec<(Line, u64, Duration)> {
+    fn due(counted: &mut WarningCounts, now: Instant) -> Vec<(WarningKey, u64, Duration)> {
         counted.take_due(now).into_iter().map(|(line, repeats)| (line, repeats.count, now - repeats.since)).collect()
     }
 
     // L8
     #[test]
     fn a_new_reason_is_logged_in_full_but_reasons_that_name_their_record_are_no_flood() {
-        let (mut counted, now) = (Counted::default(), Instant::now());
-        let mut is_first = |reason: &str| counted.is_first(Cause::of_consumer("it failed").because(reason), now);
+        let (mut counted, now) = (WarningCounts::default(), Instant::now());
+        let mut is_first =
+            |reason: &str| counted.should_log(WarningCause::for_consumer("it failed").with_reason(reason), now);
         assert_eq!(
             ["refused", "timed out", "refused", "HTTP 500", "HTTP 503"].map(&mut is_first),
             [true, true, false, true, true]
         );
-        assert_eq!((0..1_000).filter(|row| is_first(&format!("row {row} is wrong"))).count(), MOST_VARIANTS);
+        assert_eq!((0..1_000).filter(|row| is_first(&format!("row {row} is wrong"))).count(), MAX_VARIANTS_PER_REASON);
         assert!(is_first("the disk is full"));
-        assert!((1..1_000).filter(|letters| is_first(&"x".repeat(*letters))).count() < MOST_REASONS);
+        assert!((1..1_000).filter(|letters| is_first(&"x".repeat(*letters))).count() < MAX_REASONS_PER_LINE);
     }
 
     // L8
     #[test]
     fn the_first_warning_of_a_cause_is_logged_and_the_others_are_counted() {
-        let (mut counted, start) = (Counted::default(), Instant::now());
+        let (mut counted, start) = (WarningCounts::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let denied = Cause::of_kind("a read failed", FailureKind::Denied);
-        let read = Cause::of_kind("a read failed", FailureKind::Other);
-        assert!(counted.is_first(read, at(0)));
-        assert!(counted.is_first(denied, at(1)));
+        let denied = WarningCause::for_failure_kind("a read failed", FailureKind::Denied);
+        let read = WarningCause::for_failure_kind("a read failed", FailureKind::Other);
+        assert!(counted.should_log(read, at(0)));
+        assert!(counted.should_log(denied, at(1)));
         for second in 0..29 {
-            assert!(!counted.is_first(read, at(second)));
+            assert!(!counted.should_log(read, at(second)));
         }
         assert_eq!(due(&mut counted, at(29)), []);
-        assert_eq!(due(&mut counted, at(30)), [(read.line, 29, INTERVAL)]);
-        assert!(!counted.is_first(read, at(31)));
-        assert_eq!(due(&mut counted, at(60)), [(read.line, 1, INTERVAL)]);
+        assert_eq!(due(&mut counted, at(30)), [(read.key, 29, SUMMARY_INTERVAL)]);
+        assert!(!counted.should_log(read, at(31)));
+        assert_eq!(due(&mut counted, at(60)), [(read.key, 1, SUMMARY_INTERVAL)]);
         assert_eq!(due(&mut counted, at(90)), []);
-        assert!(counted.is_first(read, at(91)) && counted.is_first(denied, at(91)));
+        assert!(counted.should_log(read, at(91)) && counted.should_log(denied, at(91)));
     }
 }

@@ -57,8 +57,8 @@ impl Pauser {
     }
 
     fn set(&self, shard: Option<ShardId>, is_paused: bool) {
-        let what = if is_paused { "delivery is paused" } else { "delivery is resumed" };
-        tracing::info!(stream = %self.context.stream, shard = shard.as_ref().map(ShardId::as_str), "{what}");
+        let message = if is_paused { "delivery is paused" } else { "delivery is resumed" };
+        tracing::info!(stream = %self.context.stream, shard = shard.as_ref().map(ShardId::as_str), "{message}");
         self.context.pauses.set(shard, is_paused);
         self.shards.all().iter().for_each(|shard| shard.wake());
     }

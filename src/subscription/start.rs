@@ -33,7 +33,7 @@ use crate::{
     position::{StartSettings, service_now::ServiceNow, stop::StopPoint},
     reading::consumer,
     state::{context::SubscriptionContext, shard::Shards, watchdog},
-    status::warnings::{Cause, log_failure},
+    status::warnings::{WarningCause, log_failure},
     types::close_report::CloseReport,
     util::{clock, timer::notify_if_slow},
 };
@@ -323,9 +323,9 @@ fn pause_after(
     if !passes(failure.kind()) || Instant::now() >= deadline {
         return Err(failure);
     }
-    let what = "a call of the start failed: the library repeats it for up to a minute";
-    let severity = context.warnings.severity(Cause::of_consumer(what).because(&root_cause(&failure)));
-    log_failure!(severity, stream, error = %ErrorChain(&failure), "{what}");
+    let message = "a call of the start failed: the library repeats it for up to a minute";
+    let severity = context.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(&failure)));
+    log_failure!(severity, stream, error = %ErrorChain(&failure), "{message}");
     context.warnings.log_repeats(Some(stream));
     let left = deadline.saturating_duration_since(Instant::now());
     Ok(pauses.next().unwrap_or(LONGEST_PAUSE).min(left))

@@ -64,7 +64,7 @@ impl Reader {
             Ok(response) => response,
         };
         traces::received(&span, &response);
-        self.context.meter.read(sent_at.elapsed(), response.is_ok());
+        self.context.meter.record_read(sent_at.elapsed(), response.is_ok());
         match response {
             Ok(fetched) => {
                 if sent_at.elapsed() < LATE_AFTER {

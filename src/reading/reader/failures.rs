@@ -22,7 +22,7 @@ use crate::{
         quiet::QuietStretch,
     },
     state::{service::retention::Unavailable, shard::Exit},
-    status::warnings::{Cause, log_failure},
+    status::warnings::{WarningCause, log_failure},
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
     util::backoff::exponential_backoff,
 };
@@ -278,8 +278,8 @@ impl Reader {
     }
 
     fn warn_of_expiry(&self) {
-        let what = "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
-        log_failure!(self.context.warnings.severity(Cause::of_consumer(what)), checkpoint = %self.resume, "{what}");
+        let message = "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
+        log_failure!(self.context.warnings.severity(WarningCause::for_consumer(message)), checkpoint = %self.resume, "{message}");
     }
 
     /// Has the shard opened again exactly at `resume`.
@@ -320,9 +320,9 @@ impl Reader {
     }
 
     fn report(&self, source: ServiceFailure, failures: u32, gave_up: bool) {
-        let what = if gave_up { "a reader gave up" } else { "a read failed" };
-        let severity = self.context.warnings.severity(Cause::of_kind(what, source.kind()));
-        log_failure!(severity, failures, gave_up, error = %ErrorChain(&source), "{what}");
+        let message = if gave_up { "a reader gave up" } else { "a read failed" };
+        let severity = self.context.warnings.severity(WarningCause::for_failure_kind(message, source.kind()));
+        log_failure!(severity, failures, gave_up, error = %ErrorChain(&source), "{message}");
         self.shard.report(KinesisError::Read {
             stream: Arc::clone(&self.context.stream),
             shard: self.shard.id.clone(),

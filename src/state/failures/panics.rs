@@ -62,7 +62,7 @@ pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, pan
     if after == AfterPanic::FailedCall && call.last.is_some() {
         return reason;
     }
-    let what = match after {
+    let message = match after {
         AfterPanic::FailedCall => "a function panicked: its call has failed, and is repeated as after an error",
         AfterPanic::LacksSettings => {
             "a function panicked, and the panic goes on: set `max_attempts` and `dead_letter`, so that a panic costs \
@@ -79,7 +79,7 @@ pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, pan
         tracing::error!(
             target: LOG_TARGET,
             stream = %context.stream, consumer = %context.consumer, shard = %call.shard, sequence_number = %call.first,
-            last_of_batch = call.last.map(tracing::field::display), error = ?reason.redacted(), "{what}"
+            last_of_batch = call.last.map(tracing::field::display), error = ?reason.redacted(), "{message}"
         );
     }
     if after != AfterPanic::FailedCall {

@@ -17,7 +17,7 @@ use crate::{
             },
         },
     },
-    status::warnings::{Cause, log_failure},
+    status::warnings::{WarningCause, log_failure},
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
@@ -99,9 +99,9 @@ impl Shard {
     }
 
     pub(super) fn warn_of_discarded_acks(&self, cause: &'static str) {
-        let what = "the remembered acks are discarded: the records after the checkpoint repeat";
-        let severity = self.context.warnings.severity(Cause::of_consumer(what));
-        log_failure!(severity, target: LOG_TARGET, shard = %self.id, cause, "{what}");
+        let message = "the remembered acks are discarded: the records after the checkpoint repeat";
+        let severity = self.context.warnings.severity(WarningCause::for_consumer(message));
+        log_failure!(severity, target: LOG_TARGET, shard = %self.id, cause, "{message}");
     }
 
     /// Warns if the lease was released with a mark that lacks settled records.

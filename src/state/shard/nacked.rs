@@ -18,7 +18,7 @@ use crate::{
             lease_term::LeaseTerm,
         },
     },
-    status::warnings::{Cause, log_failure},
+    status::warnings::{WarningCause, log_failure},
 };
 
 /// Who takes a nacked record out of its queue.
@@ -138,7 +138,7 @@ impl Shard {
         }
         let Some(number) = number else { return };
         let context = &self.context;
-        let what = if context.settings.position_sink == PositionSink::User {
+        let message = if context.settings.position_sink == PositionSink::User {
             "a record stays unsettled, because it has no dead letter: it is lost if your sink has stored a later \
              position, and otherwise the next start delivers it again. Set `dead_letter` or `dead_letter_with`"
         } else {
@@ -146,9 +146,9 @@ impl Shard {
              next start delivers it again. Set `dead_letter` or `dead_letter_with` to continue past it"
         };
         log_failure!(
-            context.warnings.severity(Cause::of_consumer(what)),
+            context.warnings.severity(WarningCause::for_consumer(message)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number,
-            "{what}"
+            "{message}"
         );
     }
 
@@ -178,15 +178,15 @@ impl Shard {
         self.leave_unlisted(ticket);
         self.settle_spent(ticket, settlement);
         let Some(number) = number else { return };
-        let what = if context.awaits_errors() {
+        let message = if context.awaits_errors() {
             "the sink skips a record, because the program has handled its error"
         } else {
             "a record is skipped, and only its error carries it: a restart delivers the record again only if the \
              checkpoint has not passed it. The error says what to set"
         };
         log_failure!(
-            context.warnings.severity(Cause::of_consumer(what)),
-            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{what}"
+            context.warnings.severity(WarningCause::for_consumer(message)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{message}"
         );
     }
 

@@ -12,7 +12,7 @@ use crate::{
     },
     status::{
         stats::{OngoingFailure, ShardState, ShardStats},
-        warnings::{Cause, log_failure},
+        warnings::{WarningCause, log_failure},
     },
     types::{
         close_report::{CloseReport, OpenShard, ReadShard},
@@ -133,25 +133,25 @@ impl Shard {
             return self.warn_of_unwritten_letter(open);
         }
         // A call that has just begun is not what has used the drain up.
-        let what = if self.context.watchdog.chunk_calls.has_run_for(self.context.settings.drain_timeout / 2) {
+        let message = if self.context.watchdog.chunk_calls.has_run_for(self.context.settings.drain_timeout / 2) {
             "the drain ran out: a call for a chunk has not ended, so the next holder repeats the unsettled records. \
              Give the call a timeout below `drain_timeout`, or raise that setting"
         } else {
             "the drain ran out: the next holder repeats the unsettled records. Flush on `LeaseToken::leaving`, or \
              raise `drain_timeout`"
         };
-        let severity = self.context.warnings.severity(Cause::of_consumer(what));
-        log_failure!(severity, target: LOG_TARGET, shard = %self.id, open, "{what}");
+        let severity = self.context.warnings.severity(WarningCause::for_consumer(message));
+        log_failure!(severity, target: LOG_TARGET, shard = %self.id, open, "{message}");
     }
 
     fn warn_of_unwritten_letter(&self, open: usize) {
-        let what = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
+        let message = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
                     the destination of the dead letters";
         let destination = self.context.settings.retries.dead_letter.as_deref().unwrap_or("dead_letter_with");
         let error = self.context.dead_letter_failure().map(tracing::field::display);
-        let severity = self.context.warnings.severity(Cause::of_consumer(what));
+        let severity = self.context.warnings.severity(WarningCause::for_consumer(message));
         log_failure!(
-            severity, target: LOG_TARGET, shard = %self.id, open, dead_letter = %destination, error, "{what}"
+            severity, target: LOG_TARGET, shard = %self.id, open, dead_letter = %destination, error, "{message}"
         );
     }
 

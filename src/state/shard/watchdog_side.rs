@@ -26,9 +26,9 @@ use crate::{
         },
     },
     status::{
-        stall::{Alarm, Circumstances, HeldBy, Judgement, LastFailure, WatchedRecord, judge},
+        stall::{HeldBy, LastFailure, StallAction, StallAssessment, StallContext, WatchedRecord, assess},
         stats::SinkFailure,
-        warnings::{Cause, log_failure},
+        warnings::{WarningCause, log_failure},
     },
     util::mutex::lock,
 };
@@ -49,12 +49,12 @@ impl Shard {
             // The failure was logged for the whole batch.
             NackReason::Because(_) if setback.is_in_batch => {}
             NackReason::Because(_) => {
-                let what = if is_reject { "a record was rejected" } else { "an attempt failed" };
+                let message = if is_reject { "a record was rejected" } else { "an attempt failed" };
                 let error = setback.reason.redacted();
                 log_failure!(
-                    context.warnings.severity(Cause::of_consumer(what).because(&error)),
+                    context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
                     stream = %context.stream, consumer = %context.consumer, shard = %self.id,
-                    sequence_number = %number, ?error, "{what}"
+                    sequence_number = %number, ?error, "{message}"
                 );
             }
             NackReason::Nacked => context.advise_a_reason(&self.id),
@@ -67,12 +67,12 @@ impl Shard {
     pub(crate) fn batch_failed(&self, batch: FailedBatch<'_>, reason: &NackReason) {
         let context = &self.context;
         let FailedBatch { shards, records, first, last } = batch;
-        let what = "an attempt failed: a whole batch has failed, so any of its records may be the cause";
+        let message = "an attempt failed: a whole batch has failed, so any of its records may be the cause";
         let error = reason.redacted();
         log_failure!(
-            context.warnings.severity(Cause::of_consumer(what).because(&error)),
+            context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
             stream = %context.stream, consumer = %context.consumer, shards, records, shard = %self.id, %first, %last,
-            ?error, "{what}"
+            ?error, "{message}"
         );
     }
 
@@ -81,10 +81,10 @@ impl Shard {
         self.count(|counts| counts.overloaded += items as u64);
         let context = &self.context;
         let error = reason.redacted();
-        let what = "the sink is overloaded: refused items are tried again, and the consumer slows down";
+        let message = "the sink is overloaded: refused items are tried again, and the consumer slows down";
         log_failure!(
-            context.warnings.severity(Cause::of_consumer(what).because(&error)),
-            stream = %context.stream, consumer = %context.consumer, shard = %self.id, ?error, "{what}"
+            context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, ?error, "{message}"
         );
     }
 
@@ -131,15 +131,15 @@ impl Shard {
     /// Warns of a run of rejections, and ends the subscription if the user has asked for that (A13).
     pub(super) fn act_on_run(&self, run: &RejectionRun, may_be_overload: bool) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
-        let what = if may_be_overload {
+        let message = if may_be_overload {
             "nearly all records are given up: others succeed at a retry, so the sink may be at its limit. If the \
              error is no refusal, look for a bug or a new format of the records"
         } else {
             "nearly all records are given up: look for a mistake in the program or a changed schema"
         };
         log_failure!(
-            context.warnings.severity(Cause::of_consumer(what).because(&error)),
-            stream = %context.stream, consumer = %context.consumer, shard = %self.id, records, ?error, "{what}"
+            context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, records, ?error, "{message}"
         );
         if context.settings.retries.stop_after_rejections.is_some_and(|limit| records >= limit.into()) {
             let problem = format!(
@@ -214,50 +214,52 @@ impl Shard {
     }
 
     /// Raises the alarm of a judgement, for a shard that has so many `open` records and has reached this `bound`.
-    fn raise(&self, judgement: &Judgement, open: usize, bound: Option<&str>) {
+    fn raise(&self, judgement: &StallAssessment, open: usize, bound: Option<&str>) {
         let (context, shard) = (&self.context, &self.id);
-        let (sequence_number, age) = (&judgement.record.number, judgement.record.age.max(judgement.stalled_for));
-        let error = judgement.reason();
-        match judgement.alarm {
-            Alarm::None => {}
-            Alarm::WarnOfAge => {
-                let what = "a record is not settled for long";
-                let severity = context.warnings.severity(Cause::of_consumer(what));
-                log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{what}: {judgement}");
+        let (sequence_number, age) =
+            (&judgement.record.sequence_number, judgement.record.age.max(judgement.stalled_for));
+        let error = judgement.failure_reason();
+        match judgement.action {
+            StallAction::None => {}
+            StallAction::WarnOld => {
+                let message = "a record is not settled for long";
+                let severity = context.warnings.severity(WarningCause::for_consumer(message));
+                log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{message}: {judgement}");
             }
-            Alarm::WarnOfStall => {
+            StallAction::WarnStalled => {
                 tracing::warn!(%shard, %sequence_number, ?age, open, bound, error, "the shard is stalled: {judgement}");
             }
-            Alarm::EndSubscription => context.fail(judgement.error(shard)),
+            StallAction::EndSubscription => context.fail(judgement.error(shard)),
         }
     }
 
     /// The gravest judgement of the shard's unsettled records.
-    pub(super) fn judge(&self, inner: &ShardInner, now: Instant) -> Option<Judgement> {
+    pub(super) fn judge(&self, inner: &ShardInner, now: Instant) -> Option<StallAssessment> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
         let is_at_end = inner.has_delivered_to_the_end();
         let shard_calls_hang = inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed);
         // Only one call for a chunk runs at a time, so it always keeps the later records waiting.
         let calls_hang = shard_calls_hang || context.watchdog.does_chunk_call_hang.load(Ordering::Relaxed);
         let is_yielded_in_error = context.settings.is_reliable && !context.settings.retries.has_dead_letters();
-        let around = Circumstances {
+        let around = StallContext {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
-            is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
+            is_delivery_stopped: inner.watch.silence(now) >= SILENCE_LIMIT
+                && (is_at_end || self.reached_bound(inner).is_some()),
             outage: context.breaker.outage(),
-            in_program: if calls_hang { HeldBy::Call } else { HeldBy::Program },
-            given_up: if is_yielded_in_error { HeldBy::Error } else { HeldBy::DeadLetter },
+            user_code_holder: if calls_hang { HeldBy::HungCall } else { HeldBy::UserCode },
+            exhausted_holder: if is_yielded_in_error { HeldBy::Error } else { HeldBy::DeadLetter },
             batch_wait: intended.batches,
             fold_wait: intended.folds,
-            patience: context.settings.patience,
+            await_timeout: context.settings.patience,
         };
         let of_waits = inner.watch.judge(&inner.tracker, &around, context.last_stage(), now);
-        let of_overload = self.longest_refused(inner, now).map(|record| judge(record, &around));
-        let gravest = of_overload.into_iter().chain(of_waits).max_by_key(Judgement::gravity);
-        if gravest.as_ref().is_some_and(|judgement| judgement.alarm == Alarm::EndSubscription) {
+        let of_overload = self.longest_refused(inner, now).map(|record| assess(record, &around));
+        let gravest = of_overload.into_iter().chain(of_waits).max_by_key(StallAssessment::severity_key);
+        if gravest.as_ref().is_some_and(|judgement| judgement.action == StallAction::EndSubscription) {
             return gravest;
         }
         // An unresolved record never goes away, and other records may only wait because of it.
-        inner.oldest_unresolved(now).map(|record| judge(record, &around)).or(gravest)
+        inner.oldest_unresolved(now).map(|record| assess(record, &around)).or(gravest)
     }
 
     /// The record that an overloaded sink has refused for the longest time.
@@ -266,20 +268,20 @@ impl Shard {
         let refused = overloads.of_shard(self.serial, now).min_by_key(|record| record.since)?;
         let (_, delivered_at) = inner.tracker.unsettled(refused.ticket)?;
         Some(WatchedRecord {
-            number: inner.tracker.number_of(refused.ticket)?.clone(),
+            sequence_number: inner.tracker.number_of(refused.ticket)?.clone(),
             holder: HeldBy::Overload,
             age: now - delivered_at,
-            idle: overloads.stuck_for(refused.since, now),
-            awaited: Duration::ZERO,
-            failure: Some(LastFailure::once(refused.reason.clone())),
+            idle_for: overloads.stuck_for(refused.since, now),
+            awaited_for: Duration::ZERO,
+            failure: Some(LastFailure::single(refused.reason.clone())),
         })
     }
 
     /// Gives a record that waits for its dead letter the failure of the destination, which is what holds it up.
-    pub(super) fn with_letter_failure(&self, mut judgement: Judgement) -> Judgement {
+    pub(super) fn with_letter_failure(&self, mut judgement: StallAssessment) -> StallAssessment {
         if judgement.record.holder == HeldBy::DeadLetter {
             let failure = self.context.dead_letter_failure();
-            judgement.record.failure = failure.map(LastFailure::once);
+            judgement.record.failure = failure.map(LastFailure::single);
         }
         judgement
     }
@@ -325,11 +327,11 @@ impl ShardInner {
         let (_, delivered_at) = self.tracker.unsettled(ticket)?;
         let age = now - delivered_at;
         Some(WatchedRecord {
-            number: self.tracker.number_of(ticket)?.clone(),
+            sequence_number: self.tracker.number_of(ticket)?.clone(),
             holder: HeldBy::Error,
             age,
-            idle: age,
-            awaited: Duration::ZERO,
+            idle_for: age,
+            awaited_for: Duration::ZERO,
             failure: self.watch.failed.of(ticket, now),
         })
     }

@@ -308,14 +308,15 @@ impl FailedRecords {
     pub(super) fn carried(&self, given_up: HeldBy, now: Instant) -> Option<WatchedRecord> {
         let carried = self.carried.as_ref()?;
         let FailedAttempts { since, failed_at, is_given_up, letter_owed_since, .. } = carried.history;
-        let (holder, idle) = match (is_given_up, carried.is_of_sets) {
+        let (holder, idle_for) = match (is_given_up, carried.is_of_sets) {
             (true, _) => (given_up, now - letter_owed_since.unwrap_or(failed_at)),
             (false, false) => (HeldBy::NextLease, now - since),
             // The next set may stay open for long before it shows whether it fails, too.
             (false, true) => (HeldBy::NextLease, Duration::ZERO),
         };
-        let (number, failure, zero) = (carried.number.clone(), Some(carried.last_failure(now)), Duration::ZERO);
-        Some(WatchedRecord { number, holder, age: zero, idle, awaited: zero, failure })
+        let (sequence_number, failure, zero) =
+            (carried.number.clone(), Some(carried.last_failure(now)), Duration::ZERO);
+        Some(WatchedRecord { sequence_number, holder, age: zero, idle_for, awaited_for: zero, failure })
     }
 
     /// The last failure of the sets of the shard.

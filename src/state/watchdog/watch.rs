@@ -17,7 +17,7 @@ use crate::{
         stage::{SinkId, Stage},
         tracker::{Obstacle, Ticket, Tracker},
     },
-    status::stall::{Alarm, Circumstances, HeldBy, Judgement, WatchedRecord, judge},
+    status::stall::{HeldBy, StallAction, StallAssessment, StallContext, WatchedRecord, assess},
     types::id::SequenceNumber,
 };
 
@@ -45,7 +45,7 @@ pub(crate) struct ShardWatch {
 /// What a check has found that the log does not say yet.
 #[derive(Debug)]
 pub(crate) enum News {
-    Trouble(Judgement),
+    Trouble(StallAssessment),
     StallOver,
 }
 
@@ -138,10 +138,10 @@ impl ShardWatch {
     pub(crate) fn judge(
         &self,
         tracker: &Tracker,
-        around: &Circumstances,
+        around: &StallContext,
         last_stage: Stage,
         now: Instant,
-    ) -> Option<Judgement> {
+    ) -> Option<StallAssessment> {
         let awaited = self.awaited.filter(|awaited| awaited.is_current(now));
         let watched = |ticket| {
             let (record, delivered_at) = tracker.unsettled(ticket)?;
@@ -153,29 +153,29 @@ impl ShardWatch {
             let last_failure = self.failed.of_just_given_up(ticket, now);
             let holder = match record.stage {
                 _ if last_failure.is_some() => HeldBy::Retry,
-                _ if record.is_given_up => around.given_up,
+                _ if record.is_given_up => around.exhausted_holder,
                 _ if record.is_nacked || self.failed.awaits_retry(ticket, now) => HeldBy::Retry,
-                _ if awaited.is_some_and(|awaited| awaited.is_for_set) => HeldBy::Set,
+                _ if awaited.is_some_and(|awaited| awaited.is_for_set) => HeldBy::AckSet,
                 None if record.sink.is_some_and(|sink| sink != SinkId::default()) => HeldBy::Fold,
-                None => HeldBy::Set,
+                None => HeldBy::AckSet,
                 Some(stage) if stage < last_stage => HeldBy::Step,
                 // Behind a mere resequencer there may be more steps, of which no record has told yet.
                 Some(Stage::SINK) if around.is_exactly_once => HeldBy::Sink,
-                Some(_) => around.in_program,
+                Some(_) => around.user_code_holder,
             };
             let failure =
                 if record.stage.is_some() { last_failure.or_else(|| self.failed.of(ticket, now)) } else { None };
             Some(WatchedRecord {
-                number: tracker.number_of(ticket)?.clone(),
+                sequence_number: tracker.number_of(ticket)?.clone(),
                 holder,
                 age: now - delivered_at,
-                idle: self.failed.letter_owed_for(ticket, now).unwrap_or_else(|| first.idle(ticket, now)),
-                awaited: awaited.map_or(Duration::ZERO, |awaited| awaited.lasted),
+                idle_for: self.failed.letter_owed_for(ticket, now).unwrap_or_else(|| first.idle(ticket, now)),
+                awaited_for: awaited.map_or(Duration::ZERO, |awaited| awaited.lasted),
                 failure,
             })
         };
         // A fold that has long waited for a record in a step is not to blame, although its own records are older.
-        let is_in_step = |record: WatchedRecord| record.holder == HeldBy::Step && record.idle >= STALL_LIMIT / 2;
+        let is_in_step = |record: WatchedRecord| record.holder == HeldBy::Step && record.idle_for >= STALL_LIMIT / 2;
         let is_fold_held_up = awaited.and_then(|awaited| watched(awaited.ticket)).is_some_and(is_in_step);
         let tickets = [
             awaited.map(|awaited| awaited.ticket),
@@ -183,16 +183,16 @@ impl ShardWatch {
             self.first_open.ticket(),
             self.first_in_set.ticket(),
         ];
-        let records = self.failed.carried(around.given_up, now).into_iter();
+        let records = self.failed.carried(around.exhausted_holder, now).into_iter();
         let records = records.chain(tickets.into_iter().flatten().filter_map(watched));
         let records = records.filter(|record| !(is_fold_held_up && record.holder == HeldBy::Fold));
-        records.map(|record| judge(record, around)).max_by_key(Judgement::gravity)
+        records.map(|record| assess(record, around)).max_by_key(StallAssessment::severity_key)
     }
 
     /// What is new in a judgement. A stall is logged once for each explanation, and an old record once.
-    pub(crate) fn news(&mut self, judgement: Option<Judgement>, now: Instant) -> Option<News> {
-        let alarm = judgement.as_ref().map_or(Alarm::None, |judgement| judgement.alarm);
-        if alarm >= Alarm::WarnOfStall {
+    pub(crate) fn news(&mut self, judgement: Option<StallAssessment>, now: Instant) -> Option<News> {
+        let alarm = judgement.as_ref().map_or(StallAction::None, |judgement| judgement.action);
+        if alarm >= StallAction::WarnStalled {
             self.stalled_at = Some(now);
         } else if self.stalled_at.is_some() {
             self.stalled_at.take_if(|at| now - *at >= RECOVERY_LOG_DELAY)?;
@@ -200,17 +200,17 @@ impl ShardWatch {
             return Some(News::StallOver);
         }
         let judgement = judgement?;
-        let WatchedRecord { number, holder, .. } = &judgement.record;
+        let WatchedRecord { sequence_number, holder, .. } = &judgement.record;
         let is_new = match alarm {
-            Alarm::None => false,
-            Alarm::WarnOfAge => self.old_record.replace(number.clone()).as_ref() != Some(number),
-            Alarm::WarnOfStall => {
+            StallAction::None => false,
+            StallAction::WarnOld => self.old_record.replace(sequence_number.clone()).as_ref() != Some(sequence_number),
+            StallAction::WarnStalled => {
                 let explanation = Some(*holder).filter(|_| !judgement.keeps_failing());
                 let is_new = !self.explained.contains(&explanation);
                 self.explained.extend(is_new.then_some(explanation));
                 is_new
             }
-            Alarm::EndSubscription => true,
+            StallAction::EndSubscription => true,
         };
         is_new.then_some(News::Trouble(judgement))
     }

@@ -56,18 +56,18 @@ fn words(message: &str) -> String {
     first.strip_suffix(" and").unwrap_or(first).to_owned()
 }
 
-/// The lines that a file can log. `{what}` stands for the texts of the last `let what` in the same function.
+/// The lines that a file can log. `{message}` stands for the texts of the last `let message` in the same function.
 fn logged(code: &str) -> Vec<Line> {
     let mut lines = Vec::new();
     let once = ADVICE_CALLS.into_iter().filter(|_| code.contains("log_once!("));
     for (opening, level) in CALLS.into_iter().chain(once) {
         for (at, _) in code.match_indices(opening) {
             let message = literals(call(&code[at + opening.len()..])).pop().unwrap_or_default();
-            let texts = match message.strip_prefix("{what}") {
+            let texts = match message.strip_prefix("{message}") {
                 Some(_) => {
                     let function = code[..at].rsplit("fn ").next().unwrap();
                     let what =
-                        function.rsplit_once("let what = ").map_or("", |(_, rest)| rest.split(';').next().unwrap());
+                        function.rsplit_once("let message = ").map_or("", |(_, rest)| rest.split(';').next().unwrap());
                     literals(what)
                 }
                 None => vec![message],

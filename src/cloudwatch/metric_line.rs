@@ -13,7 +13,7 @@ const MAX_TEXT_BYTES: usize = 1_000;
 
 /// A builder for a line.
 #[derive(Default)]
-pub(super) struct Line {
+pub(super) struct MetricLine {
     members: Map<String, Value>,
     /// The names of the members that are dimensions.
     dimensions: Vec<&'static str>,
@@ -21,7 +21,7 @@ pub(super) struct Line {
     metrics: Vec<Value>,
 }
 
-impl Line {
+impl MetricLine {
     pub(super) fn dimension(mut self, name: &'static str, value: &str) -> Self {
         self.dimensions.push(name);
         self.text(name, value)
@@ -62,13 +62,13 @@ impl Line {
 
 /// Whether CloudWatch accepts this value for a dimension.
 pub(super) fn is_dimension_value(value: &str) -> bool {
-    let is_printable = |letter: char| letter.is_ascii_graphic() || letter == ' ';
+    let is_printable = |ch: char| ch.is_ascii_graphic() || ch == ' ';
     value.chars().all(is_printable) && !value.trim().is_empty()
 }
 
 /// Whether CloudWatch accepts this namespace for custom metrics.
 pub(super) fn is_namespace(name: &str) -> bool {
-    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || " .-_/#:".contains(letter);
+    let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || " .-_/#:".contains(ch);
     let is_reserved = name.starts_with(':') || name.starts_with("AWS/");
     name.len() <= 255 && !name.trim().is_empty() && !is_reserved && name.chars().all(is_allowed)
 }
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn texts_stay_strings_on_one_line_and_unknown_values_are_left_out() {
         let name = "a\",\"Losses\":1}\n\\\u{1b}";
-        let line = Line::default()
+        let line = MetricLine::default()
             .dimension("consumer", name)
             .count("Acked", 3)
             .seconds("Lag", None)

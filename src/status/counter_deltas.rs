@@ -8,12 +8,12 @@ use crate::types::id::ShardId;
 /// The growth of `N` counters over all shards. A shard that leaves the stream is forgotten with its counters, so an
 /// exporter adds a snapshot each second.
 #[derive(Default)]
-pub(crate) struct ShardGrowth<const N: usize> {
+pub(crate) struct ShardCounterDeltas<const N: usize> {
     previous: BTreeMap<ShardId, [u64; N]>,
     sums: Option<[u64; N]>,
 }
 
-impl<const N: usize> ShardGrowth<N> {
+impl<const N: usize> ShardCounterDeltas<N> {
     /// Adds what the shards have counted since the previous snapshot.
     pub(crate) fn add(&mut self, stats: &SubscriptionStats, read: impl Fn(&ShardStats) -> [u64; N]) {
         let current = stats.shards.iter().map(|shard| (shard.shard.clone(), read(shard))).collect();
@@ -46,7 +46,7 @@ mod tests {
     // L8, L11
     #[test]
     fn a_forgotten_shard_counts_from_zero() {
-        let mut growth = ShardGrowth::default();
+        let mut growth = ShardCounterDeltas::default();
         for (acked, expected) in [(Some(5), 5), (Some(8), 3), (Some(2), 2), (None, 0), (Some(9), 9)] {
             let mut stats = stats();
             stats.shards = acked.map(|acked| ShardStats { acked, ..shard("a") }).into_iter().collect();

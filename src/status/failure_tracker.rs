@@ -20,108 +20,109 @@ use crate::{
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Failures {
-    patience: Duration,
-    ongoing: BTreeMap<SubscriptionWork, Ongoing>,
-    errors: ErrorCounts,
+pub(crate) struct FailureTracker {
+    escalation_interval: Duration,
+    ongoing: BTreeMap<SubscriptionWork, FailingWork>,
+    error_counts: ErrorCounts,
     last_loss: Option<(KinesisError, Instant)>,
 }
 
 #[derive(Debug)]
-struct Ongoing {
+struct FailingWork {
     since: Instant,
     /// The first failure of these that only a person can end.
-    needs_person_since: Option<Instant>,
+    needs_operator_since: Option<Instant>,
     /// When the stream was told last that it lasts.
-    told_at: Option<Instant>,
-    last: KinesisError,
+    escalated_at: Option<Instant>,
+    last_error: KinesisError,
 }
 
-impl Failures {
-    pub(crate) fn new(patience: Duration) -> Self {
-        Self { patience, ongoing: BTreeMap::new(), errors: ErrorCounts::default(), last_loss: None }
+impl FailureTracker {
+    pub(crate) fn new(escalation_interval: Duration) -> Self {
+        Self { escalation_interval, ongoing: BTreeMap::new(), error_counts: ErrorCounts::default(), last_loss: None }
     }
 
     /// Notes an error. Returns the error to yield: a lasting one if it is time to say that.
-    pub(crate) fn failed(&mut self, error: KinesisError, now: Instant) -> KinesisError {
+    pub(crate) fn on_failure(&mut self, error: KinesisError, now: Instant) -> KinesisError {
         if error.class() == ErrorClass::Loss {
             self.last_loss = Some((error.clone(), now));
         }
         let error = match error.interrupted_work() {
             // Single reads fail while others succeed, so only a cause that concerns all of them counts.
             None | Some((SubscriptionWork::ReadShards, Recovery::Automatic)) => error,
-            Some((work, recovery)) => self.interrupted(work, recovery, error, now),
+            Some((work, recovery)) => self.on_work_failure(work, recovery, error, now),
         };
-        self.count(&error);
+        self.count_error(&error);
         error
     }
 
     /// Counts an error by its class.
-    pub(crate) fn count(&mut self, error: &KinesisError) {
+    pub(crate) fn count_error(&mut self, error: &KinesisError) {
         let count = match error.class() {
-            ErrorClass::Transient => &mut self.errors.transient,
-            ErrorClass::Loss => &mut self.errors.loss,
-            ErrorClass::Lasting => &mut self.errors.lasting,
-            ErrorClass::Record => &mut self.errors.record,
-            ErrorClass::Fatal => &mut self.errors.fatal,
+            ErrorClass::Transient => &mut self.error_counts.transient,
+            ErrorClass::Loss => &mut self.error_counts.loss,
+            ErrorClass::Lasting => &mut self.error_counts.lasting,
+            ErrorClass::Record => &mut self.error_counts.record,
+            ErrorClass::Fatal => &mut self.error_counts.fatal,
         };
         *count += 1;
     }
 
-    fn interrupted(
+    fn on_work_failure(
         &mut self,
         work: SubscriptionWork,
         recovery: Recovery,
         error: KinesisError,
         now: Instant,
     ) -> KinesisError {
-        let patience = self.patience;
-        let new = || Ongoing { since: now, needs_person_since: None, told_at: None, last: error.clone() };
+        let patience = self.escalation_interval;
+        let new =
+            || FailingWork { since: now, needs_operator_since: None, escalated_at: None, last_error: error.clone() };
         let ongoing = self.ongoing.entry(work).or_insert_with(new);
-        ongoing.last = error.clone();
+        ongoing.last_error = error.clone();
         if recovery == Recovery::Automatic {
             return error;
         }
-        let since = *ongoing.needs_person_since.get_or_insert(now);
-        if now < ongoing.told_at.unwrap_or(since) + patience {
+        let since = *ongoing.needs_operator_since.get_or_insert(now);
+        if now < ongoing.escalated_at.unwrap_or(since) + patience {
             return error;
         }
-        ongoing.told_at = Some(now);
-        error.lasting(now - since)
+        ongoing.escalated_at = Some(now);
+        error.into_lasting(now - since)
     }
 
     /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
-    pub(crate) fn held_back(&mut self, error: Option<KinesisError>, now: Instant) {
-        let Some(last) = error else { return self.succeeded(SubscriptionWork::ReadRows) };
+    pub(crate) fn set_row_error(&mut self, error: Option<KinesisError>, now: Instant) {
+        let Some(last_error) = error else { return self.on_success(SubscriptionWork::ReadRows) };
         let since = self.ongoing.get(&SubscriptionWork::ReadRows).map_or(now, |ongoing| ongoing.since);
-        let ongoing = Ongoing { since, needs_person_since: Some(since), told_at: None, last };
+        let ongoing = FailingWork { since, needs_operator_since: Some(since), escalated_at: None, last_error };
         self.ongoing.insert(SubscriptionWork::ReadRows, ongoing);
     }
 
     /// Notes that a call of this work succeeded.
-    pub(crate) fn succeeded(&mut self, work: SubscriptionWork) {
+    pub(crate) fn on_success(&mut self, work: SubscriptionWork) {
         self.ongoing.remove(&work);
     }
 
     /// The last error of this work, unless a call has succeeded since.
-    pub(crate) fn last(&self, work: SubscriptionWork) -> Option<&KinesisError> {
-        self.ongoing.get(&work).map(|ongoing| &ongoing.last)
+    pub(crate) fn last_error(&self, work: SubscriptionWork) -> Option<&KinesisError> {
+        self.ongoing.get(&work).map(|ongoing| &ongoing.last_error)
     }
 
     /// What fails now.
     pub(crate) fn ongoing(&self, now: Instant) -> Vec<OngoingFailure> {
         let ongoing = self.ongoing.values();
-        let failing = |ongoing: &Ongoing| OngoingFailure {
-            error: ongoing.last.clone(),
+        let failing = |ongoing: &FailingWork| OngoingFailure {
+            error: ongoing.last_error.clone(),
             lasted: now - ongoing.since,
-            needs_person: ongoing.needs_person_since.is_some(),
+            needs_person: ongoing.needs_operator_since.is_some(),
         };
         ongoing.map(failing).collect()
     }
 
     /// How many errors of each class there were.
-    pub(crate) fn errors(&self) -> ErrorCounts {
-        self.errors
+    pub(crate) fn error_counts(&self) -> ErrorCounts {
+        self.error_counts
     }
 
     /// The last loss, with its age.
@@ -131,7 +132,7 @@ impl Failures {
 }
 
 impl KinesisError {
-    fn lasting(self, lasted: Duration) -> Self {
+    fn into_lasting(self, duration: Duration) -> Self {
         let (Self::Store { stream, .. }
         | Self::List { stream, .. }
         | Self::Read { stream, .. }
@@ -139,7 +140,7 @@ impl KinesisError {
         else {
             return self;
         };
-        Self::Lasting { stream: Arc::clone(stream), lasted, source: Arc::new(self) }
+        Self::Lasting { stream: Arc::clone(stream), lasted: duration, source: Arc::new(self) }
     }
 }
 
@@ -174,16 +175,16 @@ mod tests {
             (619, Some(denied), None),
             (620, Some(denied), Some(120)),
         ];
-        let (mut failures, start) = (Failures::new(Duration::from_mins(2)), Instant::now());
+        let (mut failures, start) = (FailureTracker::new(Duration::from_mins(2)), Instant::now());
         for (second, event, expected) in table {
             let now = start + Duration::from_secs(second);
             let lasted = match event {
                 None => {
-                    failures.succeeded(SubscriptionWork::ListShards);
+                    failures.on_success(SubscriptionWork::ListShards);
                     assert!(failures.ongoing(now).is_empty());
                     None
                 }
-                Some(kind) => match failures.failed(list(kind), now) {
+                Some(kind) => match failures.on_failure(list(kind), now) {
                     KinesisError::Lasting { lasted, .. } => Some(lasted.as_secs()),
                     error => {
                         assert_eq!(error.class(), ErrorClass::Transient);
@@ -198,34 +199,36 @@ mod tests {
     // L8
     #[test]
     fn what_fails_is_listed_with_its_age_until_it_works_again() {
-        let (mut failures, start) = (Failures::new(Duration::from_mins(2)), Instant::now());
+        let (mut failures, start) = (FailureTracker::new(Duration::from_mins(2)), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        failures.failed(list(FailureKind::Unreachable), at(0));
-        failures.failed(list(FailureKind::Throttled), at(7));
+        failures.on_failure(list(FailureKind::Unreachable), at(0));
+        failures.on_failure(list(FailureKind::Throttled), at(7));
         let ongoing = failures.ongoing(at(10));
         assert_eq!((ongoing.len(), ongoing[0].lasted.as_secs()), (1, 10));
         assert!(
             matches!(&ongoing[0].error, KinesisError::List { source, .. } if source.kind() == FailureKind::Throttled)
         );
-        failures.succeeded(SubscriptionWork::ReadLeases);
+        failures.on_success(SubscriptionWork::ReadLeases);
         assert_eq!(failures.ongoing(at(10)).len(), 1);
-        failures.succeeded(SubscriptionWork::ListShards);
+        failures.on_success(SubscriptionWork::ListShards);
         assert!(failures.ongoing(at(11)).is_empty());
     }
 
     // X2
     #[test]
     fn losses_are_counted_and_dated() {
-        let (mut failures, start) = (Failures::new(Duration::from_mins(2)), Instant::now());
+        let (mut failures, start) = (FailureTracker::new(Duration::from_mins(2)), Instant::now());
         assert!(failures.last_loss(start).is_none());
-        failures.failed(KinesisError::StreamRecreated { stream: "s".into() }, start);
-        failures
-            .failed(KinesisError::ShardGone { stream: "s".into(), shard: "a".into() }, start + Duration::from_secs(1));
+        failures.on_failure(KinesisError::StreamRecreated { stream: "s".into() }, start);
+        failures.on_failure(
+            KinesisError::ShardGone { stream: "s".into(), shard: "a".into() },
+            start + Duration::from_secs(1),
+        );
         let (error, age) = failures.last_loss(start + Duration::from_secs(5)).unwrap();
         assert!(matches!(error, KinesisError::ShardGone { .. }));
         assert_eq!(age.as_secs(), 4);
-        failures.failed(list(FailureKind::Throttled), start);
-        failures.count(&KinesisError::NotConnected);
-        assert_eq!(failures.errors(), ErrorCounts { loss: 2, transient: 1, fatal: 1, ..ErrorCounts::default() });
+        failures.on_failure(list(FailureKind::Throttled), start);
+        failures.count_error(&KinesisError::NotConnected);
+        assert_eq!(failures.error_counts(), ErrorCounts { loss: 2, transient: 1, fatal: 1, ..ErrorCounts::default() });
     }
 }
