@@ -9,14 +9,14 @@ pub(crate) mod address;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod as_libpq;
+mod connection_limiter;
 pub(crate) mod connector;
 pub(crate) mod failure;
 pub(crate) mod name;
 mod options;
-mod places;
 pub(crate) mod pool;
 #[cfg(feature = "postgres-tls")]
-mod revoked;
+mod revocation_lists;
 mod session;
 mod ssl_options;
 pub(crate) mod table;

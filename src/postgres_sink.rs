@@ -11,16 +11,16 @@ use tokio_postgres::{
     tls::{MakeTlsConnect, TlsConnect},
 };
 
+mod faults;
 mod positions;
 mod transaction;
-mod verdict;
 
 use self::{positions::PositionTable, transaction::OpenTransaction};
 use crate::{
     database::sink::DatabaseSink,
     delivery::Delivery,
     error::KinesisError,
-    postgres::{address::Address, connector::Login},
+    postgres::{address::Address, connector::LoginConfig},
     subscription::descriptor::KinesisStream,
 };
 
@@ -86,7 +86,7 @@ impl PostgresSink {
     /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an option that is not
     /// supported, or a part of the table's name is not 1 to 63 bytes long.
     pub fn new(connection: &str, positions: &str) -> Result<Self, KinesisError> {
-        Self::at(Address::parse(connection)?, positions)
+        Self::from_address(Address::parse(connection)?, positions)
     }
 
     /// Makes a sink as [`new`](Self::new) does, with this configuration.
@@ -95,16 +95,17 @@ impl PostgresSink {
     ///
     /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
     pub fn from_config(config: Config, positions: &str) -> Result<Self, KinesisError> {
-        Self::at(config.into(), positions)
+        Self::from_address(config.into(), positions)
     }
 
-    fn at(address: Address, positions: &str) -> Result<Self, KinesisError> {
+    fn from_address(address: Address, positions: &str) -> Result<Self, KinesisError> {
         Ok(Self(
-            DatabaseSink::new(PositionTable::new(address, positions)?).with_survey_and_own_check(PositionTable::survey),
+            DatabaseSink::new(PositionTable::new(address, positions)?)
+                .with_survey_and_own_check(PositionTable::read_other_rows),
         ))
     }
 
-    fn with_login(mut self, change: impl FnOnce(Login) -> Login) -> Self {
+    fn with_login(mut self, change: impl FnOnce(LoginConfig) -> LoginConfig) -> Self {
         let table = &mut self.0.database_mut().table;
         table.pool = table.pool.with_login(change);
         self

@@ -213,7 +213,7 @@ impl PostgresLeaseStore {
     #[cfg(feature = "postgres-tls")]
     #[doc(hidden)]
     pub fn always_verify(mut self) -> Self {
-        self.table.0.pool = self.table.0.pool.with_login(crate::postgres::connector::Login::always_verifying);
+        self.table.0.pool = self.table.0.pool.with_login(crate::postgres::connector::LoginConfig::always_verifying);
         self
     }
 
@@ -293,7 +293,10 @@ impl PostgresLeaseStore {
             }
             return Ok(Write::Applied(()));
         }
-        Err(StoreError::new(format!("{}: it changed {TRIES} times during one write", self.table.0.name.row(&held.key))))
+        Err(StoreError::new(format!(
+            "{}: it changed {TRIES} times during one write",
+            self.table.0.name.row_label(&held.key)
+        )))
     }
 }
 

@@ -10,13 +10,13 @@ use std::{collections::BTreeMap, error::Error as StdError, fmt::Display};
 use tokio_postgres::{Config, Error};
 
 use super::{
-    options::{self, MALFORMED, Pair},
-    ssl_options::{Roots, SslMode, SslOptions},
+    options::{self, ConnectionOption, MALFORMED},
+    ssl_options::{RootCertSource, SslMode, SslOptions},
 };
 use crate::error::KinesisError;
 
 /// The options of libpq that are not supported. An error may name them wherever they stand.
-const UNSUPPORTED: &str = "client_encoding fallback_application_name gssdelegation gssencmode gsslib keepalives_count \
+const UNSUPPORTED_OPTIONS: &str = "client_encoding fallback_application_name gssdelegation gssencmode gsslib keepalives_count \
                            krbsrvname passfile replication require_auth requirepeer requiressl service \
                            ssl_max_protocol_version ssl_min_protocol_version sslcert sslcertmode sslcompression sslcrl \
                            sslcrldir sslkey sslpassword sslsni";
@@ -31,26 +31,26 @@ pub(crate) struct Address {
 
 impl From<Config> for Address {
     fn from(config: Config) -> Self {
-        Self { ssl: SslOptions::of(config.get_ssl_mode()), config, hides_database: false }
+        Self { ssl: SslOptions::from_driver_mode(config.get_ssl_mode()), config, hides_database: false }
     }
 }
 
 impl Address {
     pub(crate) fn parse(connection: &str) -> Result<Self, KinesisError> {
-        let pairs = options::split(connection).map_err(malformed)?;
-        check_names(&pairs, options::without_scheme(connection).is_some())?;
+        let pairs = options::split(connection).map_err(malformed_error)?;
+        check_option_names(&pairs, options::without_scheme(connection).is_some())?;
         let replaced = replaced_host(&pairs);
-        let mut last: BTreeMap<_, _> = pairs.into_iter().map(|Pair { key, value }| (key, value)).collect();
+        let mut last: BTreeMap<_, _> = pairs.into_iter().map(|ConnectionOption { key, value }| (key, value)).collect();
         // An empty value means the default.
         last.retain(|key, value| !value.is_empty() || key == "sslmode");
         let password = last.remove("password");
         let texts = last.iter().map(|(key, value)| Ok((key.as_str(), str::from_utf8(value)?)));
         let mut texts: BTreeMap<_, _> =
-            texts.collect::<Result<_, std::str::Utf8Error>>().map_err(|_| malformed(MALFORMED))?;
-        let ssl = ssl_options(texts.remove("sslmode"), texts.remove("sslrootcert"))?;
+            texts.collect::<Result<_, std::str::Utf8Error>>().map_err(|_| malformed_error(MALFORMED))?;
+        let ssl = parse_ssl_options(texts.remove("sslmode"), texts.remove("sslrootcert"))?;
         let quoted = |(key, value): (_, &str)| format!("{key}='{}'", value.replace('\\', r"\\").replace('\'', r"\'"));
         let rest: Vec<_> = texts.into_iter().map(quoted).collect();
-        let mut config: Config = rest.join(" ").parse().map_err(|error| refused(&error))?;
+        let mut config: Config = rest.join(" ").parse().map_err(|error| config_error(&error))?;
         if let Some(password) = password {
             config.password(password);
         }
@@ -66,7 +66,7 @@ impl Address {
 }
 
 /// The option that is repeated so that a server is left out. The same host with another port is another server.
-fn replaced_host(pairs: &[Pair]) -> Option<&'static str> {
+fn replaced_host(pairs: &[ConnectionOption]) -> Option<&'static str> {
     let values = |key: &'static str| {
         let all = pairs.iter().filter(move |pair| pair.key == key).map(|pair| &pair.value);
         // A list of empty names, as in `postgres://:1,:2`, names no server.
@@ -77,43 +77,47 @@ fn replaced_host(pairs: &[Pair]) -> Option<&'static str> {
 }
 
 /// Refuses an option that is not supported, and names it unless it may be a piece of a password.
-fn check_names(pairs: &[Pair], is_url: bool) -> Result<(), KinesisError> {
-    let is_unknown = |error: Error| cause(&error).starts_with("unknown option");
-    for (index, Pair { key, value }) in pairs.iter().enumerate() {
+fn check_option_names(pairs: &[ConnectionOption], is_url: bool) -> Result<(), KinesisError> {
+    let is_unknown = |error: Error| source_message(&error).starts_with("unknown option");
+    for (index, ConnectionOption { key, value }) in pairs.iter().enumerate() {
         if key.is_empty() || key.len() > 64 || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-            return Err(malformed(MALFORMED));
+            return Err(malformed_error(MALFORMED));
         }
         if key == "sslrootcert" || !format!("{key}=1").parse::<Config>().is_err_and(is_unknown) {
             continue;
         }
-        let has_at_sign = |pair: &Pair| pair.key.contains('@') || pair.value.contains(&b'@');
+        let has_at_sign = |pair: &ConnectionOption| pair.key.contains('@') || pair.value.contains(&b'@');
         let precedes_at_sign = value.contains(&b'@') || is_url && pairs[index..].iter().any(has_at_sign);
         let may_be_secret = index > 0 && pairs[index - 1].key == "password" || precedes_at_sign;
-        if may_be_secret && !UNSUPPORTED.split(' ').any(|known| known == key) {
-            return Err(malformed("malformed, or with an unknown option behind the password"));
+        if may_be_secret && !UNSUPPORTED_OPTIONS.split(' ').any(|known| known == key) {
+            return Err(malformed_error("malformed, or with an unknown option behind the password"));
         }
-        return Err(invalid(format_args!("the option `{key}` is not supported: correct its name, or remove it")));
+        return Err(invalid_connection_error(format_args!(
+            "the option `{key}` is not supported: correct its name, or remove it"
+        )));
     }
     Ok(())
 }
 
-fn ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptions, KinesisError> {
+fn parse_ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptions, KinesisError> {
     let roots = match roots {
-        None => Roots::Default,
-        Some("system") => Roots::System,
-        Some(file) => Roots::File(file.into()),
+        None => RootCertSource::Default,
+        Some("system") => RootCertSource::System,
+        Some(file) => RootCertSource::File(file.into()),
     };
     let mode = match mode {
-        None if roots == Roots::System => SslMode::VerifyFull,
+        None if roots == RootCertSource::System => SslMode::VerifyFull,
         Some("verify-full") => SslMode::VerifyFull,
-        Some(_) if roots == Roots::System => return Err(invalid("sslrootcert=system needs sslmode=verify-full")),
+        Some(_) if roots == RootCertSource::System => {
+            return Err(invalid_connection_error("sslrootcert=system needs sslmode=verify-full"));
+        }
         Some("disable") => SslMode::Disable,
         Some("allow") => SslMode::Allow,
         Some("prefer") | None => SslMode::Prefer,
         Some("require") => SslMode::Require,
         Some("verify-ca") => SslMode::VerifyCa,
         Some(_) => {
-            return Err(invalid(
+            return Err(invalid_connection_error(
                 "invalid value for option `sslmode`; expected disable, allow, prefer, require, verify-ca or \
                  verify-full",
             ));
@@ -122,26 +126,26 @@ fn ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptions, Ki
     Ok(SslOptions { mode, roots, always_verifies: false })
 }
 
-fn cause(error: &Error) -> String {
+fn source_message(error: &Error) -> String {
     error.source().map(ToString::to_string).unwrap_or_default()
 }
 
-fn refused(error: &Error) -> KinesisError {
+fn config_error(error: &Error) -> KinesisError {
     // This cause names a known option. The others quote the string.
-    let cause = cause(error);
+    let cause = source_message(error);
     if cause.contains("`port`") {
-        return malformed(&format!("{cause}, or a password with a `/`, which a URL needs as `%2F`"));
+        return malformed_error(&format!("{cause}, or a password with a `/`, which a URL needs as `%2F`"));
     }
-    malformed(if cause.starts_with("invalid value for option") { &cause } else { MALFORMED })
+    malformed_error(if cause.starts_with("invalid value for option") { &cause } else { MALFORMED })
 }
 
-fn malformed(cause: &str) -> KinesisError {
-    invalid(format_args!(
+fn malformed_error(cause: &str) -> KinesisError {
+    invalid_connection_error(format_args!(
         "{cause}; expected postgres://user:password@host:port/database, percent-encoded, or key=value pairs"
     ))
 }
 
-pub(super) fn invalid(problem: impl Display) -> KinesisError {
+pub(super) fn invalid_connection_error(problem: impl Display) -> KinesisError {
     KinesisError::invalid("PostgreSQL connection", problem.to_string())
 }
 
@@ -151,12 +155,16 @@ mod tests {
 
     #[test]
     fn the_options_of_tls_are_taken_out_of_both_forms() {
-        let file = |name: &str| Roots::File(name.into());
+        let file = |name: &str| RootCertSource::File(name.into());
         let table = [
-            ("postgres://u:p?w@h/d", SslMode::Prefer, Roots::Default),
+            ("postgres://u:p?w@h/d", SslMode::Prefer, RootCertSource::Default),
             ("postgres://u:p?w@h/d?sslmode=verify-full&sslrootcert=a%20b.pem", SslMode::VerifyFull, file("a b.pem")),
-            ("postgresql://u:p?w@h?sslrootcert=system&dbname=d&", SslMode::VerifyFull, Roots::System),
-            ("postgres://u:p?w@h/d?sslmode=disable&sslmode=allow&sslrootcert=", SslMode::Allow, Roots::Default),
+            ("postgresql://u:p?w@h?sslrootcert=system&dbname=d&", SslMode::VerifyFull, RootCertSource::System),
+            (
+                "postgres://u:p?w@h/d?sslmode=disable&sslmode=allow&sslrootcert=",
+                SslMode::Allow,
+                RootCertSource::Default,
+            ),
             (
                 r"user=u sslmode = verify-ca password='p?w' sslrootcert='\'a b'host=h dbname=d",
                 SslMode::VerifyCa,

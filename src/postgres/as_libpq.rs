@@ -9,7 +9,7 @@ use std::{
 use kinesis_stream_seeds::Rng;
 use tokio_postgres::config::Host;
 
-use super::{address::Address, connector::Login, ssl_options::SslMode};
+use super::{address::Address, connector::LoginConfig, ssl_options::SslMode};
 
 type Options = BTreeMap<String, String>;
 
@@ -135,7 +135,7 @@ fn a_connection_string_leads_where_it_leads_libpq_or_is_refused() {
     assert_eq!(answers.len(), connections.len());
     let (mut accepted, mut wrong) = (0, Vec::new());
     for (connection, options) in connections.iter().zip(answers) {
-        if Address::parse(connection).and_then(Login::new).is_err() {
+        if Address::parse(connection).and_then(LoginConfig::new).is_err() {
             continue;
         }
         let is_right = match options.get("error") {

@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     address::{self, Address},
-    failure::{self, Failure},
+    failure::{self, PostgresFailure},
     options::DEFAULT_PORT,
     session::Session,
     ssl_options::{self, SslOptions},
@@ -87,28 +87,28 @@ where
     }
 }
 
-type Password = dyn Fn() -> BoxFuture<'static, Result<Vec<u8>, Box<dyn StdError + Send + Sync>>> + Send + Sync;
+type PasswordProvider = dyn Fn() -> BoxFuture<'static, Result<Vec<u8>, Box<dyn StdError + Send + Sync>>> + Send + Sync;
 
 /// Where and how to log in.
 #[derive(Clone)]
-pub(crate) struct Login {
+pub(crate) struct LoginConfig {
     /// One configuration for each host.
     hosts: Arc<[Config]>,
     /// The host that accepted the last connection.
-    preferred: Arc<AtomicUsize>,
+    preferred_host: Arc<AtomicUsize>,
     ssl: SslOptions,
     /// The connector of the user, which replaces the built-in one.
     transport: Option<Arc<dyn Transport>>,
-    password: Option<Arc<Password>>,
+    password: Option<Arc<PasswordProvider>>,
 }
 
-impl Login {
+impl LoginConfig {
     pub(crate) fn new(Address { config, mut ssl, .. }: Address) -> Result<Self, KinesisError> {
-        let hosts = by_host(&config).map_err(address::invalid)?;
-        if hosts.iter().all(is_socket) {
+        let hosts = split_by_host(&config).map_err(address::invalid_connection_error)?;
+        if hosts.iter().all(is_unix_socket) {
             ssl.mode = ssl_options::SslMode::Disable;
         }
-        Ok(Self { hosts: hosts.into(), preferred: Arc::default(), ssl, transport: None, password: None })
+        Ok(Self { hosts: hosts.into(), preferred_host: Arc::default(), ssl, transport: None, password: None })
     }
 
     pub(crate) fn with_tls(self, connector: impl Transport + 'static) -> Self {
@@ -127,13 +127,13 @@ impl Login {
         P: AsRef<[u8]>,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let bytes = |answer: Result<P, E>| answer.map(|password| password.as_ref().to_vec()).map_err(Into::into);
+        let bytes = |result: Result<P, E>| result.map(|password| password.as_ref().to_vec()).map_err(Into::into);
         Self { password: Some(Arc::new(move || password().map(bytes).boxed())), ..self }
     }
 
     /// The hosts and their ports, as a log may show them.
     pub(super) fn endpoint(&self) -> String {
-        let shown = |config: &Config| {
+        let format_host = |config: &Config| {
             let host = match (config.get_hosts().first(), config.get_hostaddrs().first()) {
                 (_, Some(address)) => address.to_string(),
                 (Some(Host::Tcp(name)), None) => name.clone(),
@@ -141,44 +141,44 @@ impl Login {
             };
             format!("{host}:{}", config.get_ports().first().unwrap_or(&DEFAULT_PORT))
         };
-        self.hosts.iter().map(shown).collect::<Vec<_>>().join(",")
+        self.hosts.iter().map(format_host).collect::<Vec<_>>().join(",")
     }
 
-    async fn connect(self) -> Result<OpenClient, Failure> {
-        let (password, transport) = (self.password().await?, self.transport().await?);
+    async fn connect(self) -> Result<OpenClient, PostgresFailure> {
+        let (password, transport) = (self.fetch_password().await?, self.resolve_transport().await?);
         let first = match self.hosts[0].get_load_balance_hosts() {
             LoadBalanceHosts::Random => usize::from(RandomState::new().hash_one(()).to_ne_bytes()[0]),
-            _ => self.preferred.load(Ordering::Relaxed),
+            _ => self.preferred_host.load(Ordering::Relaxed),
         };
         let mut failures = Vec::new();
         for index in (first..first + self.hosts.len()).map(|index| index % self.hosts.len()) {
             match self.connect_to(self.hosts[index].clone(), password.as_deref(), &*transport).await {
                 Ok(connection) => {
-                    self.preferred.store(index, Ordering::Relaxed);
+                    self.preferred_host.store(index, Ordering::Relaxed);
                     return Ok(connection);
                 }
                 Err(failure) => failures.push(failure),
             }
         }
-        Err(failure::most_telling(failures))
+        Err(failure::most_informative(failures))
     }
 
-    async fn password(&self) -> Result<Option<Vec<u8>>, Failure> {
+    async fn fetch_password(&self) -> Result<Option<Vec<u8>>, PostgresFailure> {
         let Some(password) = &self.password else { return Ok(None) };
-        let late = |_| Err(format!("no answer within {LOGIN_TIMEOUT:?}").into());
-        timeout(LOGIN_TIMEOUT, password()).await.unwrap_or_else(late).map(Some).map_err(Failure::Password)
+        let timed_out = |_| Err(format!("no answer within {LOGIN_TIMEOUT:?}").into());
+        timeout(LOGIN_TIMEOUT, password()).await.unwrap_or_else(timed_out).map(Some).map_err(PostgresFailure::Password)
     }
 
-    async fn transport(&self) -> Result<Arc<dyn Transport>, Failure> {
+    async fn resolve_transport(&self) -> Result<Arc<dyn Transport>, PostgresFailure> {
         match &self.transport {
-            Some(_) if self.ssl.verifies() => Err(Failure::Roots(
+            Some(_) if self.ssl.requires_verification() => Err(PostgresFailure::TlsRoots(
                 "a connector in tls() decides alone which servers it trusts, so it would ignore sslrootcert, verify-ca \
                  and verify-full: remove tls(), or give the roots to the connector and set sslmode=require"
                     .into(),
             )),
-            Some(own) => Ok(Arc::clone(own)),
+            Some(custom) => Ok(Arc::clone(custom)),
             None if self.ssl.mode == ssl_options::SslMode::Disable => Ok(Arc::new(NoTls)),
-            None => built_in(self.ssl.clone()).await,
+            None => built_in_transport(self.ssl.clone()).await,
         }
     }
 
@@ -187,47 +187,53 @@ impl Login {
         mut host: Config,
         password: Option<&[u8]>,
         transport: &dyn Transport,
-    ) -> Result<OpenClient, Failure> {
+    ) -> Result<OpenClient, PostgresFailure> {
         if let Some(password) = password {
             host.password(password);
         }
         let limit = host.get_connect_timeout().copied().unwrap_or_default();
         let limit = if self.hosts.len() == 1 { limit.max(LOGIN_TIMEOUT) } else { limit };
         let is_built_in = cfg!(feature = "postgres-tls") && self.transport.is_none();
-        let (first, second) = if is_socket(&host) { (SslMode::Disable, None) } else { self.ssl.tries(is_built_in) };
+        let (first, fallback) =
+            if is_unix_socket(&host) { (SslMode::Disable, None) } else { self.ssl.modes_to_try(is_built_in) };
         let connect = |mode: SslMode| transport.connect(host.clone().ssl_mode(mode).to_owned());
-        let both = async {
-            match (connect(first).await, second) {
-                (Err(refusal), Some(second)) if failure::is_of_encryption(&refusal) => {
-                    let is_new = |error: &Error| first == SslMode::Disable || !failure::is_of_encryption(error);
-                    connect(second).await.map_err(|error| if is_new(&error) { error } else { refusal })
+        let connect_with_fallback = async {
+            match (connect(first).await, fallback) {
+                (Err(refusal), Some(fallback)) if failure::is_tls_negotiation_error(&refusal) => {
+                    let is_new = |error: &Error| first == SslMode::Disable || !failure::is_tls_negotiation_error(error);
+                    connect(fallback).await.map_err(|error| if is_new(&error) { error } else { refusal })
                 }
                 (connected, _) => connected,
             }
         };
-        timeout_with_pool_wait(limit, both).await.map_err(Failure::Timeout)?.map_err(Failure::Connect)
+        timeout_with_pool_wait(limit, connect_with_fallback)
+            .await
+            .map_err(PostgresFailure::Timeout)?
+            .map_err(PostgresFailure::Connect)
     }
 }
 
 #[cfg(feature = "postgres-tls")]
-async fn built_in(options: SslOptions) -> Result<Arc<dyn Transport>, Failure> {
+async fn built_in_transport(options: SslOptions) -> Result<Arc<dyn Transport>, PostgresFailure> {
     let connector = tokio::task::spawn_blocking(move || super::tls::connector(&options)).await;
-    Ok(Arc::new(connector.map_err(|ended| Failure::Pool(ended.into()))?.map_err(Failure::Roots)?))
+    Ok(Arc::new(
+        connector.map_err(|join_error| PostgresFailure::Pool(join_error.into()))?.map_err(PostgresFailure::TlsRoots)?,
+    ))
 }
 
 #[cfg(not(feature = "postgres-tls"))]
-fn built_in(_: SslOptions) -> std::future::Ready<Result<Arc<dyn Transport>, Failure>> {
+fn built_in_transport(_: SslOptions) -> std::future::Ready<Result<Arc<dyn Transport>, PostgresFailure>> {
     std::future::ready(Ok(Arc::new(NoTls)))
 }
 
 /// Whether the one host of this configuration is a Unix socket, for which libpq ignores `sslmode`.
-fn is_socket(host: &Config) -> bool {
+fn is_unix_socket(host: &Config) -> bool {
     host.get_hostaddrs().is_empty() && !matches!(host.get_hosts(), [Host::Tcp(_)])
 }
 
 /// A configuration for each host. Of several, only one that accepts writes is of use.
-fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
-    let (hosts, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
+fn split_by_host(config: &Config) -> Result<Vec<Config>, &'static str> {
+    let (hosts, addresses, ports) = (config.get_hosts(), config.get_hostaddrs(), config.get_ports());
     let count = hosts.len().max(addresses.len());
     if count == 0 || addresses.is_empty() && hosts.contains(&Host::Tcp(String::new())) {
         return Err("it names no host");
@@ -239,7 +245,7 @@ fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
         return Err("its lists of hosts, addresses and ports differ in length");
     }
     let one = |index: usize| {
-        let mut one = without_hosts(all);
+        let mut one = without_hosts(config);
         match hosts.get(index) {
             Some(Host::Tcp(name)) => _ = one.host(name),
             #[cfg(unix)]
@@ -248,7 +254,7 @@ fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
             None => _ = addresses.get(index).map(|address| one.host(address.to_string())),
         }
         addresses.get(index).map(|address| one.hostaddr(*address));
-        if count > 1 && all.get_target_session_attrs() == TargetSessionAttrs::Any {
+        if count > 1 && config.get_target_session_attrs() == TargetSessionAttrs::Any {
             one.target_session_attrs(TargetSessionAttrs::ReadWrite);
         }
         one.port(ports.get(index).or(ports.first()).copied().unwrap_or(DEFAULT_PORT));
@@ -258,66 +264,66 @@ fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
 }
 
 /// `Config` cannot remove a host, so all else is copied.
-fn without_hosts(all: &Config) -> Config {
+fn without_hosts(config: &Config) -> Config {
     let mut copy = Config::new();
-    all.get_user().map(|user| copy.user(user));
-    all.get_password().map(|password| copy.password(password));
-    all.get_dbname().map(|name| copy.dbname(name));
-    all.get_options().map(|options| copy.options(options));
-    all.get_application_name().map(|name| copy.application_name(name));
-    all.get_tcp_user_timeout().map(|limit| copy.tcp_user_timeout(*limit));
-    all.get_keepalives_interval().map(|interval| copy.keepalives_interval(interval));
-    all.get_keepalives_retries().map(|retries| copy.keepalives_retries(retries));
-    copy.connect_timeout(all.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT))
-        .ssl_negotiation(all.get_ssl_negotiation())
-        .channel_binding(all.get_channel_binding())
-        .keepalives(all.get_keepalives())
-        .keepalives_idle(all.get_keepalives_idle())
-        .target_session_attrs(all.get_target_session_attrs())
-        .load_balance_hosts(all.get_load_balance_hosts());
+    config.get_user().map(|user| copy.user(user));
+    config.get_password().map(|password| copy.password(password));
+    config.get_dbname().map(|name| copy.dbname(name));
+    config.get_options().map(|options| copy.options(options));
+    config.get_application_name().map(|name| copy.application_name(name));
+    config.get_tcp_user_timeout().map(|limit| copy.tcp_user_timeout(*limit));
+    config.get_keepalives_interval().map(|interval| copy.keepalives_interval(interval));
+    config.get_keepalives_retries().map(|retries| copy.keepalives_retries(retries));
+    copy.connect_timeout(config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT))
+        .ssl_negotiation(config.get_ssl_negotiation())
+        .channel_binding(config.get_channel_binding())
+        .keepalives(config.get_keepalives())
+        .keepalives_idle(config.get_keepalives_idle())
+        .target_session_attrs(config.get_target_session_attrs())
+        .load_balance_hosts(config.get_load_balance_hosts());
     copy
 }
 
-type AttemptTask = AbortOnDropHandle<Result<OpenClient, Failure>>;
+type ConnectTask = AbortOnDropHandle<Result<OpenClient, PostgresFailure>>;
 
 /// Opens the connections of a pool.
 pub(super) struct Connector {
-    pub(super) login: Login,
+    pub(super) login: LoginConfig,
     /// Attempts whose callers are gone: at most one for each place in the pool.
-    abandoned: Mutex<Vec<AttemptTask>>,
+    abandoned_attempts: Mutex<Vec<ConnectTask>>,
 }
 
 impl Connector {
-    pub(super) fn new(login: Login) -> Self {
-        Self { login, abandoned: Mutex::default() }
+    pub(super) fn new(login: LoginConfig) -> Self {
+        Self { login, abandoned_attempts: Mutex::default() }
     }
 }
 
 /// An attempt that is left to the next caller if it is dropped unfinished.
 struct PendingConnect<'a> {
-    task: Option<AttemptTask>,
+    task: Option<ConnectTask>,
     connector: &'a Connector,
 }
 
 impl Drop for PendingConnect<'_> {
     fn drop(&mut self) {
-        lock(&self.connector.abandoned).extend(self.task.take());
+        lock(&self.connector.abandoned_attempts).extend(self.task.take());
     }
 }
 
 impl Manager for Connector {
     type Type = OpenClient;
-    type Error = Failure;
+    type Error = PostgresFailure;
 
-    async fn create(&self) -> Result<OpenClient, Failure> {
-        let mut attempt = PendingConnect { task: lock(&self.abandoned).pop(), connector: self };
-        let begin = || AbortOnDropHandle::new(tokio::spawn(self.login.clone().connect()));
-        let connected = attempt.task.get_or_insert_with(begin).await;
+    async fn create(&self) -> Result<OpenClient, PostgresFailure> {
+        let mut attempt = PendingConnect { task: lock(&self.abandoned_attempts).pop(), connector: self };
+        let spawn_connect = || AbortOnDropHandle::new(tokio::spawn(self.login.clone().connect()));
+        let connected = attempt.task.get_or_insert_with(spawn_connect).await;
         attempt.task = None;
-        connected.unwrap_or_else(|ended| Err(Failure::Pool(ended.into())))
+        connected.unwrap_or_else(|join_error| Err(PostgresFailure::Pool(join_error.into())))
     }
 
-    async fn recycle(&self, connection: &mut OpenClient, _: &Metrics) -> RecycleResult<Failure> {
+    async fn recycle(&self, connection: &mut OpenClient, _: &Metrics) -> RecycleResult<PostgresFailure> {
         let is_open = connection.session.client().is_some_and(|client| !client.is_closed());
         if is_open { Ok(()) } else { Err(RecycleError::message("closed")) }
     }
@@ -329,7 +335,7 @@ pub(crate) fn fuzz(connection: &str) {
     for connection in [connection, &format!("postgres://{connection}")] {
         let Ok(address) = Address::parse(connection) else { continue };
         let has_host = !address.config.get_hosts().is_empty() || !address.config.get_hostaddrs().is_empty();
-        assert!(Login::new(address).is_err() || has_host);
+        assert!(LoginConfig::new(address).is_err() || has_host);
     }
 }
 
@@ -338,7 +344,7 @@ mod tests {
     use super::*;
 
     fn hosts(connection: &str) -> Result<Vec<Config>, &'static str> {
-        by_host(&Address::parse(connection).unwrap().config)
+        split_by_host(&Address::parse(connection).unwrap().config)
     }
 
     #[test]
@@ -388,13 +394,13 @@ mod tests {
     async fn an_abandoned_attempt_is_continued() {
         let calls = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&calls);
-        let login = Login::new(Address::parse("host=127.0.0.1").unwrap()).unwrap().with_password(move || {
+        let login = LoginConfig::new(Address::parse("host=127.0.0.1").unwrap()).unwrap().with_password(move || {
             counted.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(5)).map(|()| Err::<&str, _>("no token"))
         });
         let (connector, patience) = (Connector::new(login), Duration::from_secs(3));
         assert!(timeout(patience, connector.create()).await.is_err());
-        assert!(matches!(timeout(patience, connector.create()).await, Ok(Err(Failure::Password(_)))));
+        assert!(matches!(timeout(patience, connector.create()).await, Ok(Err(PostgresFailure::Password(_)))));
         assert_eq!(calls.load(Ordering::Relaxed), 1);
     }
 }

@@ -24,7 +24,7 @@ const NO_STANDBY: &str = "commits wait for a synchronous standby: restore the st
 const LOCKED: &str = "a row is locked, or the whole table: end the open transaction that holds the lock. If that is a \
                       commit that waits for a synchronous standby, restore the standby";
 const TOO_MANY_CLIENTS: &str = "PgBouncer has too many clients: raise max_client_conn";
-const TOO_MANY: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
+const TOO_MANY_CONNECTIONS: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
 const STATEMENT_MODE: &str = "PgBouncer is in statement mode, which refuses the transaction that each write needs: set \
                               its pool_mode to transaction or session";
 const AT_SIGN_IN_PATH: &str = "The database in the URL has an `@`, so it may be the end of a password, and no message \
@@ -34,23 +34,23 @@ const AT_SIGN_IN_PATH: &str = "The database in the URL has an `@`, so it may be 
 #[derive(Debug)]
 pub(crate) struct TableKind {
     /// The table in the words of an error, as in `lease table`.
-    pub(crate) what: &'static str,
+    pub(crate) label: &'static str,
     /// What follows `CREATE TABLE name`.
     pub(crate) definition: &'static str,
-    pub(crate) connections: usize,
-    pub(crate) if_missing: &'static str,
-    pub(crate) if_different: &'static str,
-    pub(crate) if_denied: &'static str,
+    pub(crate) default_pool_size: usize,
+    pub(crate) missing_advice: &'static str,
+    pub(crate) schema_mismatch_advice: &'static str,
+    pub(crate) denied_advice: &'static str,
 }
 
 /// The kind of a failure, and its cause with the remedy.
 type Diagnosis = (StoreErrorKind, &'static str);
 
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum PostgresFailure {
     Password(Box<dyn StdError + Send + Sync>),
     /// The roots of TLS cannot be used, for this reason.
-    Roots(String),
+    TlsRoots(String),
     Connect(Error),
     NoPrimary,
     NoStandby,
@@ -61,76 +61,80 @@ pub(crate) enum Failure {
     Column(Error),
 }
 
-impl Failure {
+impl PostgresFailure {
     /// Whether the server refused the statement with one of these codes.
-    pub(crate) fn is(&self, codes: &[SqlState]) -> bool {
+    pub(crate) fn has_sql_state(&self, codes: &[SqlState]) -> bool {
         matches!(self, Self::Statement(error) if error.code().is_some_and(|code| codes.contains(code)))
     }
 
     /// Whether the server has refused a connection because it, the role or the database has too many.
-    pub(super) fn is_one_too_many(&self) -> bool {
-        matches!(self.of_login(), Some((_, TOO_MANY | TOO_MANY_CLIENTS)))
+    pub(super) fn is_too_many_connections(&self) -> bool {
+        matches!(self.login_diagnosis(), Some((_, TOO_MANY_CONNECTIONS | TOO_MANY_CLIENTS)))
     }
 
-    fn of_login(&self) -> Option<Diagnosis> {
+    fn login_diagnosis(&self) -> Option<Diagnosis> {
         let Self::Connect(error) = self else { return None };
         diagnose_login(error.code().map_or("", SqlState::code), &ErrorChain(error).to_string())
     }
 
     /// The error of a call on this table.
-    pub(super) fn on(self, name: &TableName, table: &TableKind, hides_database: bool) -> StoreError {
-        let said = |(kind, what): (_, &str)| {
-            let error = StoreError::new(format!("PostgreSQL table {name}: {what}")).with_kind(kind);
-            error.with_may_persist([READ_ONLY, DISK_FULL].iter().any(|lasting| what.starts_with(lasting)))
+    pub(super) fn into_store_error(self, name: &TableName, table: &TableKind, hides_database: bool) -> StoreError {
+        let store_error = |(kind, message): (_, &str)| {
+            let error = StoreError::new(format!("PostgreSQL table {name}: {message}")).with_kind(kind);
+            error.with_may_persist([READ_ONLY, DISK_FULL].iter().any(|lasting| message.starts_with(lasting)))
         };
-        let refused = |(kind, what): Diagnosis, error: Error, may_show_password: bool| {
+        let refused = |(kind, message): Diagnosis, error: Error, may_show_password: bool| {
             if !may_show_password {
-                return said((kind, what)).caused_by(error);
+                return store_error((kind, message)).caused_by(error);
             }
-            let hinted = said((kind, &format!("{what}. {AT_SIGN_IN_PATH}")));
+            let hinted = store_error((kind, &format!("{message}. {AT_SIGN_IN_PATH}")));
             if error.as_db_error().is_some() { hinted } else { hinted.caused_by(error) }
         };
         let unreachable = "cannot connect: check that the server runs, the connection string, and the settings of TLS";
-        match (self.of_login(), self) {
-            (found, Self::Connect(error)) => refused(found.unwrap_or((Temporary, unreachable)), error, hides_database),
+        match (self.login_diagnosis(), self) {
+            (diagnosis, Self::Connect(error)) => {
+                refused(diagnosis.unwrap_or((Temporary, unreachable)), error, hides_database)
+            }
             (_, Self::Statement(error)) => {
-                let found =
-                    error.as_db_error().and_then(|of| diagnose_statement(of.code().code(), of.message(), table));
+                let diagnosis = error
+                    .as_db_error()
+                    .and_then(|db_error| diagnose_statement(db_error.code().code(), db_error.message(), table));
                 // Behind PgBouncer, a statement can get the refusal of a login.
-                let names_database = error.as_db_error().is_some_and(|of| of.message().contains("database"));
-                refused(found.unwrap_or((Temporary, "a statement failed")), error, hides_database && names_database)
+                let names_database =
+                    error.as_db_error().is_some_and(|db_error| db_error.message().contains("database"));
+                refused(diagnosis.unwrap_or((Temporary, "a statement failed")), error, hides_database && names_database)
             }
             (_, Self::Password(error)) => {
-                said((Credentials, "the password function failed")).caused_by(io::Error::other(error))
+                store_error((Credentials, "the password function failed")).caused_by(io::Error::other(error))
             }
             (_, Self::Pool(error)) => {
-                said((Temporary, "no connection is available")).caused_by(io::Error::other(error))
+                store_error((Temporary, "no connection is available")).caused_by(io::Error::other(error))
             }
-            (_, Self::Roots(problem)) => said((Unusable, &problem)),
-            (_, Self::NoPrimary) => said((Temporary, NO_PRIMARY)),
-            (_, Self::NoStandby) => said((Temporary, NO_STANDBY)),
-            (_, Self::Timeout(late)) => {
-                let advice = Some(late.advice()).filter(|advice| !advice.is_empty());
+            (_, Self::TlsRoots(problem)) => store_error((Unusable, &problem)),
+            (_, Self::NoPrimary) => store_error((Temporary, NO_PRIMARY)),
+            (_, Self::NoStandby) => store_error((Temporary, NO_STANDBY)),
+            (_, Self::Timeout(timed_out)) => {
+                let advice = Some(timed_out.advice()).filter(|advice| !advice.is_empty());
                 let advice = advice.unwrap_or(": check the network, the load, and locks on the table");
-                said((Temporary, &format!("no response in {:?}{advice}", late.limit)))
+                store_error((Temporary, &format!("no response in {:?}{advice}", timed_out.limit)))
             }
-            (_, Self::Column(error)) => said((Unusable, table.if_different)).caused_by(error),
+            (_, Self::Column(error)) => store_error((Unusable, table.schema_mismatch_advice)).caused_by(error),
         }
     }
 }
 
 /// Of the failures of all hosts, one that a person has to end, or else one that names its cause.
-pub(super) fn most_telling(failures: Vec<Failure>) -> Failure {
-    let rank = |failure: &Failure| failure.of_login().map(|(kind, _)| kind != Temporary);
-    let is_read_only = |failure: &Failure| failure.of_login() == Some((Temporary, READ_ONLY));
+pub(super) fn most_informative(failures: Vec<PostgresFailure>) -> PostgresFailure {
+    let rank = |failure: &PostgresFailure| failure.login_diagnosis().map(|(kind, _)| kind != Temporary);
+    let is_read_only = |failure: &PostgresFailure| failure.login_diagnosis() == Some((Temporary, READ_ONLY));
     let are_all_read_only = failures.iter().all(is_read_only);
     // A standby beside a primary that is down is an outage, which needs no person.
-    let telling = failures.into_iter().max_by_key(rank);
-    telling.filter(|failure| are_all_read_only || !is_read_only(failure)).unwrap_or(Failure::NoPrimary)
+    let best = failures.into_iter().max_by_key(rank);
+    best.filter(|failure| are_all_read_only || !is_read_only(failure)).unwrap_or(PostgresFailure::NoPrimary)
 }
 
 /// Whether a login may succeed with TLS if it had none, or the other way round.
-pub(super) fn is_of_encryption(error: &Error) -> bool {
+pub(super) fn is_tls_negotiation_error(error: &Error) -> bool {
     let text = ErrorChain(error).to_string();
     error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
         || ["TLS handshake", "SSL required"].iter().any(|phrase| text.contains(phrase))
@@ -138,47 +142,53 @@ pub(super) fn is_of_encryption(error: &Error) -> bool {
 
 /// What a refused login means. PgBouncer has one code for all refusals and the client has none, so the text counts too.
 fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
-    let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
     let needs_tls = "the server refuses a connection without TLS: set sslmode=require, and enable the cargo feature \
                      postgres-tls. If it is not meant to demand TLS, add this host to pg_hba.conf";
     let wrong_password = "the server refuses the login: check user, password and the password function, if any";
     Some(match code {
-        "28000" if says(&["no encryption", "SSL off", "insecure"]) => (Unusable, needs_tls),
+        "28000" if contains_any(&["no encryption", "SSL off", "insecure"]) => (Unusable, needs_tls),
         "28000" => (Credentials, "the server refuses the login: check user, password and pg_hba.conf"),
         "28P01" => (Credentials, wrong_password),
         "3D000" => (Unusable, NO_DATABASE),
         "42501" => (Unusable, "permission denied: the role needs CONNECT on the database"),
-        "53300" => (Temporary, TOO_MANY),
-        "08P01" if says(&["SSL required"]) => (Unusable, needs_tls),
-        "08P01" if says(&["authentication failed", "no such user", "login rejected"]) => (Credentials, wrong_password),
-        "08P01" if says(&["no such database"]) => (Unusable, NO_DATABASE),
-        "08P01" if says(&["unsupported startup parameter"]) => {
+        "53300" => (Temporary, TOO_MANY_CONNECTIONS),
+        "08P01" if contains_any(&["SSL required"]) => (Unusable, needs_tls),
+        "08P01" if contains_any(&["authentication failed", "no such user", "login rejected"]) => {
+            (Credentials, wrong_password)
+        }
+        "08P01" if contains_any(&["no such database"]) => (Unusable, NO_DATABASE),
+        "08P01" if contains_any(&["unsupported startup parameter"]) => {
             (Unusable, "PgBouncer refuses a parameter of the connection string: remove `options`")
         }
-        "08P01" if says(&["max_client_conn"]) => (Temporary, TOO_MANY_CLIENTS),
-        "" if says(&["password missing"]) => {
+        "08P01" if contains_any(&["max_client_conn"]) => (Temporary, TOO_MANY_CLIENTS),
+        "" if contains_any(&["password missing"]) => {
             (Credentials, "the server demands a password: put it into the connection string, or call password()")
         }
-        "" if says(&["no TLS implementation"]) => {
+        "" if contains_any(&["no TLS implementation"]) => {
             (Unusable, "TLS needs the cargo feature postgres-tls, or a connector in tls()")
         }
-        "" if says(&["does not support TLS"]) => (Unusable, "the server offers no TLS: enable it, or change sslmode"),
-        "" if says(&["did not use channel binding"]) => (
+        "" if contains_any(&["does not support TLS"]) => {
+            (Unusable, "the server offers no TLS: enable it, or change sslmode")
+        }
+        "" if contains_any(&["did not use channel binding"]) => (
             Unusable,
             "channel_binding=require needs TLS and a login with scram-sha-256: enable both, or remove the option",
         ),
-        "" if says(&["weak sslmode"]) => (Unusable, "sslnegotiation=direct needs sslmode=require or a stricter mode"),
-        "" if says(&["unsupported authentication method", "unsupported SASL mechanism"]) => {
+        "" if contains_any(&["weak sslmode"]) => {
+            (Unusable, "sslnegotiation=direct needs sslmode=require or a stricter mode")
+        }
+        "" if contains_any(&["unsupported authentication method", "unsupported SASL mechanism"]) => {
             (Unusable, "the server demands a kind of login that is not supported: allow scram-sha-256 in pg_hba.conf")
         }
-        "" if says(&["certificate", "invalid dns name"]) => (Unusable, why_not_accepted(text)),
-        "" if says(&["does not allow writes"]) => (Temporary, READ_ONLY),
+        "" if contains_any(&["certificate", "invalid dns name"]) => (Unusable, diagnose_certificate(text)),
+        "" if contains_any(&["does not allow writes"]) => (Temporary, READ_ONLY),
         _ => return None,
     })
 }
 
 /// Why a certificate is not accepted, by the words of rustls.
-fn why_not_accepted(text: &str) -> &'static str {
+fn diagnose_certificate(text: &str) -> &'static str {
     let reasons = [
         ("Revoked", "root.crl revokes the certificate of the server: give the server a new one"),
         ("UnsupportedCertVersion", "the certificate of the server has X.509 version 1: issue it again with version 3"),
@@ -195,7 +205,7 @@ fn why_not_accepted(text: &str) -> &'static str {
         ),
     ];
     let other = "a certificate is not accepted: check the host name, and set sslrootcert or the roots of tls()";
-    reasons.into_iter().find(|(words, _)| text.contains(words)).map_or(other, |(_, reason)| reason)
+    reasons.into_iter().find(|(phrase, _)| text.contains(phrase)).map_or(other, |(_, reason)| reason)
 }
 
 /// What a refused statement means, if a person has to act.
@@ -203,13 +213,13 @@ fn diagnose_statement(code: &str, text: &str, table: &TableKind) -> Option<Diagn
     Some(match code {
         "08P01" if text.contains("statement pooling mode") => (Unusable, STATEMENT_MODE),
         "3F000" => (Unusable, "there is no such schema: create it"),
-        "42P01" => (Unusable, table.if_missing),
-        "42501" => (Unusable, table.if_denied),
+        "42P01" => (Unusable, table.missing_advice),
+        "42501" => (Unusable, table.denied_advice),
         "22021" | "22P05" => (Unusable, "the name of a consumer, stream or owner has a character that it cannot store"),
         "25006" => (Temporary, READ_ONLY),
         "53100" => (Temporary, DISK_FULL),
         "55P03" => (Temporary, LOCKED),
-        code if code.starts_with("42") || code.starts_with("23") => (Unusable, table.if_different),
+        code if code.starts_with("42") || code.starts_with("23") => (Unusable, table.schema_mismatch_advice),
         // PgBouncer logs in to the server only when a statement needs it.
         code => return diagnose_login(code, ""),
     })
@@ -222,8 +232,14 @@ mod tests {
     // X2
     #[test]
     fn statement_mode_is_told_from_an_outage_behind_pgbouncer() {
-        let kind =
-            TableKind { what: "", definition: "", connections: 1, if_missing: "", if_different: "", if_denied: "" };
+        let kind = TableKind {
+            label: "",
+            definition: "",
+            default_pool_size: 1,
+            missing_advice: "",
+            schema_mismatch_advice: "",
+            denied_advice: "",
+        };
         let table = [
             ("transaction blocks not allowed in statement pooling mode", Some((Unusable, STATEMENT_MODE))),
             ("server conn crashed?", None),

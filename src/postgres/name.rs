@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use crate::error::KinesisError;
 
 /// The server cuts a longer identifier, so two names could mean one table.
-const MOST_BYTES: usize = 63;
+const MAX_IDENTIFIER_BYTES: usize = 63;
 
 /// Displays as SQL.
 #[derive(Clone, Debug)]
@@ -13,20 +13,21 @@ pub(crate) struct TableName(Arc<str>);
 
 impl TableName {
     /// `name` or `schema.name`.
-    pub(crate) fn parse(what: &'static str, name: &str) -> Result<Self, KinesisError> {
+    pub(crate) fn parse(setting: &'static str, name: &str) -> Result<Self, KinesisError> {
         let parts: Vec<_> = name.split('.').collect();
-        let fits = |part: &&str| (1..=MOST_BYTES).contains(&part.len()) && !part.contains('\0');
+        let fits = |part: &&str| (1..=MAX_IDENTIFIER_BYTES).contains(&part.len()) && !part.contains('\0');
         // The name is not shown: with the arguments swapped, it is the connection string.
         if parts.len() > 2 || !parts.iter().all(fits) || name.contains("://") {
-            let limit = format!("it must be `name` or `schema.name`, each part 1 to {MOST_BYTES} bytes without NUL");
-            return Err(KinesisError::invalid(what, limit));
+            let limit =
+                format!("it must be `name` or `schema.name`, each part 1 to {MAX_IDENTIFIER_BYTES} bytes without NUL");
+            return Err(KinesisError::invalid(setting, limit));
         }
         let quoted: Vec<_> = parts.iter().map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect();
         Ok(Self(quoted.join(".").into()))
     }
 
     /// Names a row in an error.
-    pub(crate) fn row(&self, key: impl fmt::Display) -> impl fmt::Display {
+    pub(crate) fn row_label(&self, key: impl fmt::Display) -> impl fmt::Display {
         fmt::from_fn(move |f| write!(f, "PostgreSQL table {self}, row {key}"))
     }
 }

@@ -7,20 +7,20 @@ use percent_encoding::percent_decode_str;
 
 /// One option of a connection string. A password need not be UTF-8.
 #[derive(Debug)]
-pub(super) struct Pair {
+pub(super) struct ConnectionOption {
     pub(super) key: String,
     pub(super) value: Vec<u8>,
 }
 
 /// What is wrong with a connection string. The text quotes no part of it.
-type Problem = &'static str;
+type SyntaxProblem = &'static str;
 
-pub(super) const MALFORMED: Problem = "malformed";
+pub(super) const MALFORMED: SyntaxProblem = "malformed";
 
 pub(super) const DEFAULT_PORT: u16 = 5432;
 
 /// The options in their order. Of several with one key, the last one counts.
-pub(super) fn split(connection: &str) -> Result<Vec<Pair>, Problem> {
+pub(super) fn split(connection: &str) -> Result<Vec<ConnectionOption>, SyntaxProblem> {
     let pairs = match without_scheme(connection) {
         Some(url) => split_url(url)?,
         None => split_pairs(connection).ok_or(MALFORMED)?,
@@ -55,17 +55,17 @@ fn has_slash_in_password(url: &str, login: &str) -> bool {
         return false;
     }
     let Some((_, ports, _)) = split_hosts(url) else { return true };
-    if are_ports(&percent_decode_str(&ports).collect::<Vec<_>>()) {
+    if is_valid_port_list(&percent_decode_str(&ports).collect::<Vec<_>>()) {
         // libpq still refuses an `@` in the name of an option.
         return login.split_once('?').is_some_and(|(_, query)| !query.contains('='));
     }
     // A `port` in the query replaces those of the hosts.
     let as_libpq = url_options("", url).unwrap_or_default();
-    as_libpq.iter().rfind(|pair| pair.key == "port").is_none_or(|port| !are_ports(&port.value))
+    as_libpq.iter().rfind(|pair| pair.key == "port").is_none_or(|port| !is_valid_port_list(&port.value))
 }
 
 /// Whether a connection can use this list of ports. An empty one is the default.
-fn are_ports(list: &[u8]) -> bool {
+fn is_valid_port_list(list: &[u8]) -> bool {
     let number = |port: &str| if port.is_empty() { Ok(DEFAULT_PORT) } else { port.trim_matches(is_space).parse() };
     let ports: Result<Vec<u16>, _> = String::from_utf8_lossy(list).split(',').map(number).collect();
     ports.is_ok_and(|ports| ports.iter().any(|port| *port > 0))
@@ -77,12 +77,12 @@ fn has_login_in_query(login: &str) -> bool {
 }
 
 /// The options of `user:password@host:port,host:port/database?key=value&key=value`.
-fn split_url(url: &str) -> Result<Vec<Pair>, Problem> {
+fn split_url(url: &str) -> Result<Vec<ConnectionOption>, SyntaxProblem> {
     let (login, rest) = split_login(url);
     url_options(login, rest)
 }
 
-fn url_options(login: &str, rest: &str) -> Result<Vec<Pair>, Problem> {
+fn url_options(login: &str, rest: &str) -> Result<Vec<ConnectionOption>, SyntaxProblem> {
     // libpq would take the end of such a password for the host.
     if has_login_in_query(login) {
         return Err("malformed: put a `/` before the `?`, or write the `@` in the query as `%40`");
@@ -94,12 +94,12 @@ fn url_options(login: &str, rest: &str) -> Result<Vec<Pair>, Problem> {
     let named = [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)];
     let mut pairs = Vec::new();
     for (key, value) in named.into_iter().filter(|(_, value)| !value.is_empty()) {
-        pairs.push(Pair { key: key.into(), value: percent_decode_str(value).collect() });
+        pairs.push(ConnectionOption { key: key.into(), value: percent_decode_str(value).collect() });
     }
     for option in query.split_terminator('&') {
         let (key, value) = option.split_once('=').ok_or(MALFORMED)?;
         let key = percent_decode_str(key).decode_utf8().map_err(|_| MALFORMED)?;
-        pairs.push(Pair { key: key.into(), value: percent_decode_str(value).collect() });
+        pairs.push(ConnectionOption { key: key.into(), value: percent_decode_str(value).collect() });
     }
     Ok(pairs)
 }
@@ -128,12 +128,12 @@ fn split_before<'a>(text: &'a str, ends: &[char]) -> (&'a str, &'a str) {
 }
 
 /// The options of `key=value key='a value'`.
-fn split_pairs(connection: &str) -> Option<Vec<Pair>> {
+fn split_pairs(connection: &str) -> Option<Vec<ConnectionOption>> {
     let (mut pairs, mut rest) = (Vec::new(), connection.trim_start_matches(is_space));
     while !rest.is_empty() {
         let (key, after) = rest.split_once('=')?;
         let (value, after) = split_value(after.trim_start_matches(is_space))?;
-        pairs.push(Pair { key: key.trim_end_matches(is_space).into(), value: value.into() });
+        pairs.push(ConnectionOption { key: key.trim_end_matches(is_space).into(), value: value.into() });
         rest = after.trim_start_matches(is_space);
     }
     Some(pairs)
@@ -142,20 +142,20 @@ fn split_pairs(connection: &str) -> Option<Vec<Pair>> {
 /// The value at the start of this text, without its quotes and backslashes, and what follows it.
 fn split_value(text: &str) -> Option<(String, &str)> {
     let is_quoted = text.starts_with('\'');
-    let (mut letters, mut value) = (text[usize::from(is_quoted)..].chars(), String::new());
+    let (mut chars, mut value) = (text[usize::from(is_quoted)..].chars(), String::new());
     loop {
-        match letters.next() {
+        match chars.next() {
             None if is_quoted => return None,
             None => return Some((value, "")),
-            Some('\'') if is_quoted => return Some((value, letters.as_str())),
-            Some(space) if is_space(space) && !is_quoted => return Some((value, letters.as_str())),
-            Some('\\') => value.extend(letters.next()),
-            Some(letter) => value.push(letter),
+            Some('\'') if is_quoted => return Some((value, chars.as_str())),
+            Some(space) if is_space(space) && !is_quoted => return Some((value, chars.as_str())),
+            Some('\\') => value.extend(chars.next()),
+            Some(character) => value.push(character),
         }
     }
 }
 
 /// As `isspace` of C.
-fn is_space(letter: char) -> bool {
-    matches!(letter, ' ' | '\t'..='\r')
+fn is_space(character: char) -> bool {
+    matches!(character, ' ' | '\t'..='\r')
 }

@@ -23,14 +23,14 @@ use tokio_postgres::{Client, Error, Transaction, types::Type};
 use uuid::Uuid;
 
 use super::{
-    connector::{Connector, Login},
-    failure::Failure,
-    places::{Place, Places},
+    connection_limiter::{ConnectionLimiter, ConnectionPermit},
+    connector::{Connector, LoginConfig},
+    failure::PostgresFailure,
     session::Session,
 };
 use crate::error::KinesisError;
 
-const LARGEST_SIZE: usize = 1_000;
+const MAX_POOL_SIZE: usize = 1_000;
 
 /// How long a connection keeps its place in the pool while its statement is cancelled.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 const CANCEL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Has a row if a commit with this text has waited for a standby for a second.
-const WAITING_COMMITS: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND query = $1 \
+const WAITING_COMMITS_QUERY: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND query = $1 \
                                AND query_start < now() - interval '1 s' LIMIT 1";
 
 /// Clones share the connections.
@@ -49,19 +49,24 @@ pub(crate) struct Pool(Arc<PoolState>);
 
 struct PoolState {
     connections: managed::Pool<Connector>,
-    places: Places,
+    limiter: ConnectionLimiter,
     /// `COMMIT`, with a comment that tells the commits of this pool from all others.
-    commit: Arc<str>,
+    commit_statement: Arc<str>,
     /// Work has failed or was abandoned, perhaps for a missing standby.
-    is_in_doubt: AtomicBool,
+    needs_standby_check: AtomicBool,
 }
 
 impl Pool {
-    pub(super) fn new(login: Login, size: usize) -> Self {
+    pub(super) fn new(login: LoginConfig, size: usize) -> Self {
         let builder = managed::Pool::builder(Connector::new(login)).max_size(size);
         let connections = builder.build().expect("only a pool with timeouts can fail to build");
-        let commit = format!("COMMIT /* {} */", Uuid::new_v4().simple()).into();
-        Self(Arc::new(PoolState { connections, commit, places: Places::new(size), is_in_doubt: false.into() }))
+        let commit_statement = format!("COMMIT /* {} */", Uuid::new_v4().simple()).into();
+        Self(Arc::new(PoolState {
+            connections,
+            commit_statement,
+            limiter: ConnectionLimiter::new(size),
+            needs_standby_check: false.into(),
+        }))
     }
 
     pub(crate) fn max_size(&self) -> usize {
@@ -73,73 +78,74 @@ impl Pool {
     }
 
     /// A new pool that logs in differently.
-    pub(crate) fn with_login(&self, change: impl FnOnce(Login) -> Login) -> Self {
+    pub(crate) fn with_login(&self, change: impl FnOnce(LoginConfig) -> LoginConfig) -> Self {
         Self::new(change(self.0.connections.manager().login.clone()), self.max_size())
     }
 
     pub(crate) fn with_size(&self, size: usize) -> Result<Self, KinesisError> {
-        if !(1..=LARGEST_SIZE).contains(&size) {
+        if !(1..=MAX_POOL_SIZE).contains(&size) {
             return Err(KinesisError::invalid(
                 "max_connections",
-                format!("expected 1 to {LARGEST_SIZE}; given: {size}"),
+                format!("expected 1 to {MAX_POOL_SIZE}; given: {size}"),
             ));
         }
         Ok(Self::new(self.0.connections.manager().login.clone(), size))
     }
 
     /// Waits for a connection, without a limit.
-    pub(crate) async fn acquire(&self) -> Result<Busy, Failure> {
-        let mut busy = self.connect().await?;
-        if self.0.is_in_doubt.load(Relaxed) {
+    pub(crate) async fn acquire(&self) -> Result<ConnectionGuard, PostgresFailure> {
+        let mut guard = self.connect().await?;
+        if self.0.needs_standby_check.load(Relaxed) {
             // A server that does not show its sessions shows no standby.
-            let waiting = busy.client().query_typed(WAITING_COMMITS, &[(&&*self.0.commit, Type::TEXT)]).await;
+            let waiting =
+                guard.client().query_typed(WAITING_COMMITS_QUERY, &[(&&*self.0.commit_statement, Type::TEXT)]).await;
             if waiting.is_ok_and(|waiting| !waiting.is_empty()) {
-                busy.end(true);
-                return Err(Failure::NoStandby);
+                guard.release(true);
+                return Err(PostgresFailure::NoStandby);
             }
-            self.0.is_in_doubt.store(false, Relaxed);
+            self.0.needs_standby_check.store(false, Relaxed);
         }
-        Ok(busy)
+        Ok(guard)
     }
 
-    async fn connect(&self) -> Result<Busy, Failure> {
+    async fn connect(&self) -> Result<ConnectionGuard, PostgresFailure> {
         loop {
-            let place = self.0.places.take().await;
+            let permit = self.0.limiter.acquire().await;
             match self.0.connections.get().await {
                 Ok(connection) => {
-                    return Ok(Busy {
+                    return Ok(ConnectionGuard {
                         pool: self.clone(),
-                        connection: Some((connection, place)),
+                        connection: Some((connection, permit)),
                         is_committing: false,
                     });
                 }
                 Err(PoolError::Backend(failure)) => {
-                    if !(failure.is_one_too_many() && self.0.places.close(place)) {
+                    if !(failure.is_too_many_connections() && self.0.limiter.suspend(permit)) {
                         return Err(failure);
                     }
                 }
-                Err(_) => return Err(Failure::Pool("the pool is closed".into())),
+                Err(_) => return Err(PostgresFailure::Pool("the pool is closed".into())),
             }
         }
     }
 
     /// Notes that work has failed or was abandoned, and closes the idle connections. After a failover they lead to a
     /// host that is gone or read-only, and each would cost another call.
-    fn doubt(&self) {
-        self.0.is_in_doubt.store(true, Relaxed);
+    fn on_work_failed(&self) {
+        self.0.needs_standby_check.store(true, Relaxed);
         drop(self.0.connections.retain(|_, _| false));
     }
 }
 
 /// A connection with work under way. Dropping it abandons that work.
-pub(crate) struct Busy {
+pub(crate) struct ConnectionGuard {
     pool: Pool,
     /// None once the work has ended.
-    connection: Option<(Object<Connector>, Place)>,
+    connection: Option<(Object<Connector>, ConnectionPermit)>,
     is_committing: bool,
 }
 
-impl Busy {
+impl ConnectionGuard {
     fn session(&mut self) -> &mut Session {
         &mut self.connection.as_mut().expect("only `end` and the drop take the connection").0.session
     }
@@ -157,26 +163,26 @@ impl Busy {
     /// Notes that a `COMMIT` is sent next, so that the work is no longer cancelled. Returns the statement to send.
     pub(crate) fn begin_commit(&mut self) -> Arc<str> {
         self.is_committing = true;
-        Arc::clone(&self.pool.0.commit)
+        Arc::clone(&self.pool.0.commit_statement)
     }
 
     /// The work has ended. Only a connection that is known to be sound goes back into the pool.
-    pub(crate) fn end(mut self, is_sound: bool) {
-        if let Some((failed, _place)) = self.connection.take().filter(|_| !is_sound) {
+    pub(crate) fn release(mut self, is_reusable: bool) {
+        if let Some((failed, _permit)) = self.connection.take().filter(|_| !is_reusable) {
             drop(Object::take(failed));
-            self.pool.doubt();
+            self.pool.on_work_failed();
         }
     }
 }
 
 /// A server that waits for a lock does not notice a closed connection, so without a cancellation each retry would leave
 /// one more of its processes waiting.
-impl Drop for Busy {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let Some((connection, place)) = self.connection.take() else { return };
-        self.pool.doubt();
+        let Some((connection, permit)) = self.connection.take() else { return };
+        self.pool.on_work_failed();
         let cancel = connection.cancel();
-        let connection = Doomed { connection: Some(connection), _place: place };
+        let connection = CloseConnectionOnDrop { connection: Some(connection), _permit: permit };
         if self.is_committing {
             return;
         }
@@ -196,18 +202,18 @@ impl Drop for Busy {
 }
 
 /// A connection that is closed when it is dropped, also if its task never ran.
-struct Doomed {
+struct CloseConnectionOnDrop {
     connection: Option<Object<Connector>>,
-    _place: Place,
+    _permit: ConnectionPermit,
 }
 
-impl Doomed {
+impl CloseConnectionOnDrop {
     fn client(&self) -> Option<&Client> {
         self.connection.as_ref()?.session.client()
     }
 }
 
-impl Drop for Doomed {
+impl Drop for CloseConnectionOnDrop {
     fn drop(&mut self) {
         drop(self.connection.take().map(Object::take));
     }

@@ -18,7 +18,7 @@ self_cell!(
     }
 );
 
-enum State {
+enum SessionState {
     Plain(Client),
     Transactional(ClientWithTransaction),
     /// Its first `BEGIN` has failed or was abandoned.
@@ -26,35 +26,35 @@ enum State {
 }
 
 /// See the module.
-pub(super) struct Session(State);
+pub(super) struct Session(SessionState);
 
 impl Session {
     pub(super) fn new(client: Client) -> Self {
-        Self(State::Plain(client))
+        Self(SessionState::Plain(client))
     }
 
     pub(super) fn client(&self) -> Option<&Client> {
         match &self.0 {
-            State::Plain(client) => Some(client),
-            State::Transactional(kept) => Some(kept.borrow_dependent().client()),
-            State::Lost => None,
+            SessionState::Plain(client) => Some(client),
+            SessionState::Transactional(cell) => Some(cell.borrow_dependent().client()),
+            SessionState::Lost => None,
         }
     }
 
     /// None before [`make_transactional`](Self::make_transactional) has succeeded.
     pub(super) fn transaction(&self) -> Option<&Transaction<'_>> {
-        if let State::Transactional(kept) = &self.0 { Some(kept.borrow_dependent()) } else { None }
+        if let SessionState::Transactional(cell) = &self.0 { Some(cell.borrow_dependent()) } else { None }
     }
 
     /// Makes the `Transaction`, unless it exists. True if that has begun a transaction on the server.
     pub(super) fn make_transactional(&mut self) -> BoxFuture<'_, Result<bool, Error>> {
         Box::pin(async {
-            match mem::replace(&mut self.0, State::Lost) {
-                State::Plain(client) => {
-                    let kept = ClientWithTransaction::try_new(MutBorrow::new(client), async |own| {
-                        own.borrow_mut().transaction().await
+            match mem::replace(&mut self.0, SessionState::Lost) {
+                SessionState::Plain(client) => {
+                    let cell = ClientWithTransaction::try_new(MutBorrow::new(client), async |owner| {
+                        owner.borrow_mut().transaction().await
                     });
-                    self.0 = State::Transactional(kept.await?);
+                    self.0 = SessionState::Transactional(cell.await?);
                     Ok(true)
                 }
                 other => {

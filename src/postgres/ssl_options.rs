@@ -16,7 +16,7 @@ pub(super) enum SslMode {
 
 /// The value of `sslrootcert`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Roots {
+pub(super) enum RootCertSource {
     /// The file `root.crt` in the user's folder for PostgreSQL, if it exists.
     Default,
     System,
@@ -26,30 +26,30 @@ pub(super) enum Roots {
 #[derive(Clone, Debug)]
 pub(super) struct SslOptions {
     pub(super) mode: SslMode,
-    pub(super) roots: Roots,
+    pub(super) roots: RootCertSource,
     /// The certificate is verified in every mode, as the command-line tool does.
     pub(super) always_verifies: bool,
 }
 
 impl SslOptions {
-    pub(super) fn of(mode: Wire) -> Self {
+    pub(super) fn from_driver_mode(mode: Wire) -> Self {
         let mode = match mode {
             Wire::Disable => SslMode::Disable,
             Wire::Prefer => SslMode::Prefer,
             _ => SslMode::Require,
         };
-        Self { mode, roots: Roots::Default, always_verifies: false }
+        Self { mode, roots: RootCertSource::Default, always_verifies: false }
     }
 
     /// Whether the options ask for a verification, which only the built-in connector can promise.
-    pub(super) fn verifies(&self) -> bool {
+    pub(super) fn requires_verification(&self) -> bool {
         matches!(self.mode, SslMode::VerifyCa | SslMode::VerifyFull)
-            || self.roots != Roots::Default && self.mode != SslMode::Disable
+            || self.roots != RootCertSource::Default && self.mode != SslMode::Disable
     }
 
     /// How to connect first, and how after the server has refused that or the handshake has failed. Only the built-in
     /// connector retreats to plain text: one of the user's may have refused the certificate on purpose.
-    pub(super) fn tries(&self, is_built_in: bool) -> (Wire, Option<Wire>) {
+    pub(super) fn modes_to_try(&self, is_built_in: bool) -> (Wire, Option<Wire>) {
         match self.mode {
             SslMode::Disable => (Wire::Disable, None),
             SslMode::Allow => (Wire::Disable, Some(Wire::Require)),
@@ -78,7 +78,7 @@ mod tests {
         ];
         for row @ (mode, always_verifies, is_built_in, tries) in table {
             assert_eq!(
-                SslOptions { mode, roots: Roots::Default, always_verifies }.tries(is_built_in),
+                SslOptions { mode, roots: RootCertSource::Default, always_verifies }.modes_to_try(is_built_in),
                 tries,
                 "{row:?}"
             );

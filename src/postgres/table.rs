@@ -20,10 +20,10 @@ use tokio_postgres::{
 
 use super::{
     address::Address,
-    connector::Login,
-    failure::{Failure, TableKind},
+    connector::LoginConfig,
+    failure::{PostgresFailure, TableKind},
     name::TableName,
-    pool::{Busy, Pool},
+    pool::{ConnectionGuard, Pool},
 };
 use crate::{
     error::{KinesisError, service::StoreError},
@@ -35,15 +35,15 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a statement is tried that conflicts with another one. That needs a default isolation level above
 /// `READ COMMITTED`.
-const TRIES: u32 = 10;
+const MAX_ATTEMPTS: u32 = 10;
 
 /// An expression that makes the commit of this transaction durable. Every other value of the setting is durable
 /// already, and `remote_apply` is stricter than `on`.
-pub(crate) const BE_DURABLE: &str =
+pub(crate) const ENSURE_DURABLE_SQL: &str =
     "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
 
 /// The limits of a write. The wait for a lock is below the default renewal interval, so an error names the cause.
-const LIMITS: &str = "set_config('lock_timeout', '2s', true), set_config('statement_timeout', '10s', true), \
+const SET_TIMEOUTS_SQL: &str = "set_config('lock_timeout', '2s', true), set_config('statement_timeout', '10s', true), \
                       set_config('idle_in_transaction_session_timeout', '2s', true)";
 
 /// What a statement does.
@@ -64,9 +64,9 @@ pub(crate) struct PooledTable {
     pub(crate) pool: Pool,
     pub(crate) create_if_missing: bool,
     /// A statement has succeeded, so the table exists. If it is missing later, someone dropped it on purpose.
-    existed: Arc<AtomicBool>,
+    has_existed: Arc<AtomicBool>,
     /// A transaction has been admitted, so no PgBouncer in statement mode is in the way.
-    admits_transactions: Arc<AtomicBool>,
+    supports_transactions: Arc<AtomicBool>,
     /// See [`Address::hides_database`].
     hides_database: bool,
 }
@@ -74,14 +74,14 @@ pub(crate) struct PooledTable {
 impl PooledTable {
     pub(crate) fn new(kind: &'static TableKind, address: Address, name: &str) -> Result<Self, KinesisError> {
         let hides_database = address.hides_database;
-        let (name, login) = (TableName::parse(kind.what, name)?, Login::new(address)?);
+        let (name, login) = (TableName::parse(kind.label, name)?, LoginConfig::new(address)?);
         Ok(Self {
             kind,
             name,
-            pool: Pool::new(login, kind.connections),
+            pool: Pool::new(login, kind.default_pool_size),
             create_if_missing: false,
-            existed: Arc::default(),
-            admits_transactions: Arc::default(),
+            has_existed: Arc::default(),
+            supports_transactions: Arc::default(),
             hides_database,
         })
     }
@@ -94,14 +94,14 @@ impl PooledTable {
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, StoreError> {
         // Read first: a concurrent statement may create the table and succeed meanwhile.
-        let may_create = self.create_if_missing && !self.existed.load(Ordering::Relaxed);
+        let may_create = self.create_if_missing && !self.has_existed.load(Ordering::Relaxed);
         let mut rows = self.run(kind, sql, parameters).await;
-        if may_create && rows.as_ref().is_err_and(|failure| failure.is(&[SqlState::UNDEFINED_TABLE])) {
-            self.create().await.map_err(|failure| self.error(failure))?;
+        if may_create && rows.as_ref().is_err_and(|failure| failure.has_sql_state(&[SqlState::UNDEFINED_TABLE])) {
+            self.create().await.map_err(|failure| self.store_error(failure))?;
             rows = self.run(kind, sql, parameters).await;
         }
-        let rows = rows.map_err(|failure| self.error(failure))?;
-        self.existed.store(true, Ordering::Relaxed);
+        let rows = rows.map_err(|failure| self.store_error(failure))?;
+        self.has_existed.store(true, Ordering::Relaxed);
         Ok(rows)
     }
 
@@ -112,12 +112,12 @@ impl PooledTable {
     }
 
     /// The error of a call on this table.
-    pub(crate) fn error(&self, failure: Failure) -> StoreError {
-        failure.on(&self.name, self.kind, self.hides_database)
+    pub(crate) fn store_error(&self, failure: PostgresFailure) -> StoreError {
+        failure.into_store_error(&self.name, self.kind, self.hides_database)
     }
 
-    async fn create(&self) -> Result<(), Failure> {
-        tracing::info!(table = %self.name, "creating the {}", self.kind.what);
+    async fn create(&self) -> Result<(), PostgresFailure> {
+        tracing::info!(table = %self.name, "creating the {}", self.kind.label);
         // `IF NOT EXISTS` does not cover a table that another instance creates at the same time.
         let exists = [SqlState::UNIQUE_VIOLATION, SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT];
         match self
@@ -128,48 +128,53 @@ impl PooledTable {
             )
             .await
         {
-            Err(failure) if !failure.is(&exists) => Err(failure),
+            Err(failure) if !failure.has_sql_state(&exists) => Err(failure),
             _ => Ok(()),
         }
     }
 
     /// Sends an empty transaction, until one has succeeded. PgBouncer in statement mode refuses a write only after it
     /// has forwarded the `COMMIT`, so a start that fails would leave leases that the next one has to wait for.
-    async fn try_transaction(&self, connection: &mut Busy) -> Result<(), Error> {
-        if !self.admits_transactions.load(Ordering::Relaxed) {
+    async fn check_transaction_support(&self, connection: &mut ConnectionGuard) -> Result<(), Error> {
+        if !self.supports_transactions.load(Ordering::Relaxed) {
             let client = connection.client();
             let (opened, ended) = join(client.batch_execute("BEGIN"), client.batch_execute("ROLLBACK")).await;
             opened.and(ended)?;
-            self.admits_transactions.store(true, Ordering::Relaxed);
+            self.supports_transactions.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    async fn run(&self, kind: StatementKind, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
+    async fn run(
+        &self,
+        kind: StatementKind,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, PostgresFailure> {
         let run = async {
             let mut connection = self.pool.acquire().await?;
             if kind == StatementKind::Write
-                && let Err(error) = self.try_transaction(&mut connection).await
+                && let Err(error) = self.check_transaction_support(&mut connection).await
             {
-                connection.end(false);
-                return Err(Failure::Statement(error));
+                connection.release(false);
+                return Err(PostgresFailure::Statement(error));
             }
             let mut rows = send(&mut connection, kind, sql, parameters).await;
-            for _ in 1..TRIES {
+            for _ in 1..MAX_ATTEMPTS {
                 if !rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
                     break;
                 }
                 rows = send(&mut connection, kind, sql, parameters).await;
             }
-            connection.end(rows.is_ok());
-            rows.map_err(Failure::Statement)
+            connection.release(rows.is_ok());
+            rows.map_err(PostgresFailure::Statement)
         };
-        timeout_with_pool_wait(STATEMENT_TIMEOUT, run).await.map_err(Failure::Timeout)?
+        timeout_with_pool_wait(STATEMENT_TIMEOUT, run).await.map_err(PostgresFailure::Timeout)?
     }
 }
 
 async fn send(
-    connection: &mut Busy,
+    connection: &mut ConnectionGuard,
     kind: StatementKind,
     sql: &str,
     parameters: &[Parameter<'_>],
@@ -180,7 +185,7 @@ async fn send(
     let commit = connection.begin_commit();
     let client = connection.client();
     let statement = client.query_typed(sql, parameters);
-    let begin = format!("BEGIN; SELECT {LIMITS}, {BE_DURABLE}");
+    let begin = format!("BEGIN; SELECT {SET_TIMEOUTS_SQL}, {ENSURE_DURABLE_SQL}");
     // After a failure, the `COMMIT` rolls back.
     let (opened, rows, committed) = join3(client.batch_execute(&begin), statement, client.batch_execute(&commit)).await;
     opened?;

@@ -32,46 +32,48 @@ use x509_cert::{
 };
 
 use super::{
-    revoked::Revoked,
-    ssl_options::{Roots, SslMode, SslOptions},
+    revocation_lists::RevocationLists,
+    ssl_options::{RootCertSource, SslMode, SslOptions},
 };
 
 /// How much of a certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Check {
+enum VerificationLevel {
     Nothing,
     Authority,
     AuthorityAndName,
 }
 
 /// None if the mode needs roots, and there are none.
-fn check(options: &SslOptions, has_roots: bool) -> Option<Check> {
+fn verification_level(options: &SslOptions, has_roots: bool) -> Option<VerificationLevel> {
     match options.mode {
-        SslMode::VerifyCa if !options.always_verifies || matches!(options.roots, Roots::File(_)) => {
-            has_roots.then_some(Check::Authority)
+        SslMode::VerifyCa if !options.always_verifies || matches!(options.roots, RootCertSource::File(_)) => {
+            has_roots.then_some(VerificationLevel::Authority)
         }
-        _ if options.always_verifies => Some(Check::AuthorityAndName),
-        SslMode::VerifyFull => has_roots.then_some(Check::AuthorityAndName),
-        _ => Some(if has_roots { Check::Authority } else { Check::Nothing }),
+        _ if options.always_verifies => Some(VerificationLevel::AuthorityAndName),
+        SslMode::VerifyFull => has_roots.then_some(VerificationLevel::AuthorityAndName),
+        _ => Some(if has_roots { VerificationLevel::Authority } else { VerificationLevel::Nothing }),
     }
 }
 
 /// The connector for these options. This blocks while it reads files. The error names cause and remedy.
 pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, String> {
-    let mut certificates = read_roots(options)?;
-    let check = check(options, !certificates.is_empty()).ok_or(
+    let mut root_certificates = read_roots(options)?;
+    let level = verification_level(options, !root_certificates.is_empty()).ok_or(
         "there are no roots to verify the certificate of the server: set sslrootcert to a file of them, or to `system`",
     )?;
     let revoked = match default_file("root.crl") {
-        Some(file) if check != Check::Nothing && options.roots != Roots::System => Revoked::read(&file)?,
-        _ => Revoked::default(),
+        Some(file) if level != VerificationLevel::Nothing && options.roots != RootCertSource::System => {
+            RevocationLists::read(&file)?
+        }
+        _ => RevocationLists::default(),
     };
-    certificates.retain(|root| !fields(root).is_ok_and(|root| revoked.contains(&root)));
+    root_certificates.retain(|root| !parse_tbs_certificate(root).is_ok_and(|root| revoked.contains(&root)));
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(certificates.iter().cloned());
+    roots.add_parsable_certificates(root_certificates.iter().cloned());
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier =
-        Verifier { check, roots, certificates, revoked, algorithms: provider.signature_verification_algorithms };
+        Verifier { level, roots, root_certificates, revoked, algorithms: provider.signature_verification_algorithms };
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| error.to_string())?.dangerous();
     let mut config = config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
@@ -81,14 +83,15 @@ pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, Strin
 }
 
 fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, String> {
-    let of_system = || rustls_native_certs::load_native_certs().certs;
+    let system_roots = || rustls_native_certs::load_native_certs().certs;
     match &options.roots {
-        Roots::System => Ok(of_system()),
-        Roots::File(file) => read_file(file, "the file of sslrootcert"),
-        Roots::Default => {
+        RootCertSource::System => Ok(system_roots()),
+        RootCertSource::File(file) => read_pem_certificates(file, "the file of sslrootcert"),
+        RootCertSource::Default => {
             let file = default_file("root.crt");
-            let mut roots = file.map_or(Ok(Vec::new()), |file| read_file(&file, &file.display().to_string()))?;
-            roots.extend(options.always_verifies.then(of_system).into_iter().flatten());
+            let mut roots =
+                file.map_or(Ok(Vec::new()), |file| read_pem_certificates(&file, &file.display().to_string()))?;
+            roots.extend(options.always_verifies.then(system_roots).into_iter().flatten());
             Ok(roots)
         }
     }
@@ -104,7 +107,7 @@ fn default_file(name: &str) -> Option<PathBuf> {
     Some(folder.join(name)).filter(|file| file.exists())
 }
 
-fn read_file(file: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+fn read_pem_certificates(file: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = fs::read(file).map_err(|error| {
         format!("{name} cannot be read: {error}. Correct the path; a relative one begins at the working directory")
     })?;
@@ -117,38 +120,40 @@ fn read_file(file: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, St
 
 #[derive(Debug)]
 struct Verifier {
-    check: Check,
+    level: VerificationLevel,
     roots: RootCertStore,
     /// The certificates of the roots.
-    certificates: Vec<CertificateDer<'static>>,
-    revoked: Revoked,
+    root_certificates: Vec<CertificateDer<'static>>,
+    revoked: RevocationLists,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.check == Check::Nothing {
+        if self.level == VerificationLevel::Nothing {
             return Ok(ServerCertVerified::assertion());
         }
         if !self.revoked.is_empty() {
-            for certificate in [own].into_iter().chain(intermediates) {
-                if self.revoked.contains(&fields(certificate)?) {
+            for certificate in [end_entity].into_iter().chain(intermediates) {
+                if self.revoked.contains(&parse_tbs_certificate(certificate)?) {
                     return Err(CertificateError::Revoked.into());
                 }
             }
         }
-        let parsed = ParsedCertificate::try_from(own)?;
-        if !(self.certificates.contains(own) && is_valid_at(&fields(own)?, now)) {
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        if !(self.root_certificates.contains(end_entity) && is_valid_at(&parse_tbs_certificate(end_entity)?, now)) {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
         }
-        if self.check == Check::AuthorityAndName && !fields(own).is_ok_and(|own| has_only_common_name(&own, host)) {
+        if self.level == VerificationLevel::AuthorityAndName
+            && !parse_tbs_certificate(end_entity).is_ok_and(|end_entity| matches_by_common_name_only(&end_entity, host))
+        {
             verify_server_name(&parsed, host)?;
         }
         Ok(ServerCertVerified::assertion())
@@ -157,21 +162,23 @@ impl ServerCertVerifier for Verifier {
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, own, signature, &self.algorithms)
+        verify_tls12_signature(message, end_entity, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let key = match ParsedCertificate::try_from(own) {
+        let key = match ParsedCertificate::try_from(end_entity) {
             Ok(parsed) => parsed.subject_public_key_info(),
-            Err(error) => fields(own)?.subject_public_key_info().to_der().map_err(|_| error)?.into(),
+            Err(error) => {
+                parse_tbs_certificate(end_entity)?.subject_public_key_info().to_der().map_err(|_| error)?.into()
+            }
         };
         verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }
@@ -181,7 +188,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-fn fields(certificate: &CertificateDer<'_>) -> Result<TbsCertificate, Error> {
+fn parse_tbs_certificate(certificate: &CertificateDer<'_>) -> Result<TbsCertificate, Error> {
     Ok(Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate().clone())
 }
 
@@ -192,11 +199,11 @@ fn is_valid_at(certificate: &TbsCertificate, now: UnixTime) -> bool {
 }
 
 /// Whether a certificate has no alternative names, and its common name is that of the host.
-fn has_only_common_name(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
-    let has_others =
+fn matches_by_common_name_only(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
+    let has_alt_names =
         certificate.extensions().into_iter().flatten().any(|field| field.extn_id == ID_CE_SUBJECT_ALT_NAME);
     let name = certificate.subject().iter().find(|field| field.oid == COMMON_NAME);
-    !has_others && name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()))
+    !has_alt_names && name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()))
 }
 
 #[cfg(test)]
@@ -205,7 +212,11 @@ mod tests {
 
     #[test]
     fn each_mode_verifies_what_it_does_in_libpq() {
-        let (nothing, authority, all) = (Some(Check::Nothing), Some(Check::Authority), Some(Check::AuthorityAndName));
+        let (nothing, authority, all) = (
+            Some(VerificationLevel::Nothing),
+            Some(VerificationLevel::Authority),
+            Some(VerificationLevel::AuthorityAndName),
+        );
         // Without roots; with a file; and both if it always verifies.
         let table = [
             (SslMode::Allow, [nothing, authority, all, all]),
@@ -216,8 +227,8 @@ mod tests {
         ];
         for (mode, checks) in table {
             let found = [(false, false), (true, false), (false, true), (true, true)].map(|(has_file, always)| {
-                let roots = if has_file { Roots::File("roots.pem".into()) } else { Roots::Default };
-                check(&SslOptions { mode, roots, always_verifies: always }, has_file)
+                let roots = if has_file { RootCertSource::File("roots.pem".into()) } else { RootCertSource::Default };
+                verification_level(&SslOptions { mode, roots, always_verifies: always }, has_file)
             });
             assert_eq!(found, checks, "{mode:?}");
         }

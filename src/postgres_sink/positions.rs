@@ -11,8 +11,8 @@ use futures::future::join;
 use tokio_postgres::{Row, Transaction, error::SqlState, types::Type};
 
 use super::{
-    transaction::{ENDED, IS_LOCKED, OpenTransaction, Stage, keeps_connection},
-    verdict,
+    faults,
+    transaction::{LOCKED_SETTING, OpenTransaction, TRANSACTION_ENDED_MESSAGE, TransactionStage, keeps_connection},
 };
 use crate::{
     database::{
@@ -29,8 +29,8 @@ use crate::{
     },
     postgres::{
         address::Address,
-        failure::{Failure, TableKind},
-        table::{BE_DURABLE, Parameter, PooledTable, StatementKind},
+        failure::{PostgresFailure, TableKind},
+        table::{ENSURE_DURABLE_SQL, Parameter, PooledTable, StatementKind},
     },
     types::sink_position::SinkPosition,
     util::truncate::truncate,
@@ -39,19 +39,19 @@ use crate::{
 /// The version in the column `format`.
 const FORMAT: i32 = 1;
 
-const KIND: TableKind = TableKind {
-    what: "table of positions",
+const TABLE_KIND: TableKind = TableKind {
+    label: "table of positions",
     definition: include_str!("columns.sql"),
-    connections: 8,
-    if_missing: "the table was dropped while the sink ran: restore it, or a restart writes every record again",
-    if_different: "the table has other columns or another key. If it holds the positions of a `resume_from` of your \
+    default_pool_size: 8,
+    missing_advice: "the table was dropped while the sink ran: restore it, or a restart writes every record again",
+    schema_mismatch_advice: "the table has other columns or another key. If it holds the positions of a `resume_from` of your \
                    own, migrate it as docs/formats.md shows",
-    if_denied: "permission denied: the role needs SELECT, INSERT and UPDATE on the table, and to create it, CREATE on \
+    denied_advice: "permission denied: the role needs SELECT, INSERT and UPDATE on the table, and to create it, CREATE on \
                 its schema",
 };
 
 /// The row of a key. [`KeyValues`] binds the parameters.
-const HAS_KEY: &str = "consumer = $1 AND stream = $2 AND shard = $3";
+const KEY_CONDITION: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
 #[derive(Clone)]
 pub(super) struct PositionTable {
@@ -60,7 +60,7 @@ pub(super) struct PositionTable {
 
 impl PositionTable {
     pub(super) fn new(address: Address, name: &str) -> Result<Self, KinesisError> {
-        let mut table = PooledTable::new(&KIND, address, name)?;
+        let mut table = PooledTable::new(&TABLE_KIND, address, name)?;
         table.create_if_missing = true;
         Ok(Self { table })
     }
@@ -74,46 +74,47 @@ impl PositionTable {
             self.table.name
         );
         // It is sent as a write, because PgBouncer in statement mode refuses only transactions.
-        self.table.query(StatementKind::Write, &check, &[]).await.map(drop).map_err(verdict::of_positions)
+        self.table.query(StatementKind::Write, &check, &[]).await.map(drop).map_err(faults::classify_store_error)
     }
 
     /// What the table holds besides the row of this key.
-    pub(super) fn survey<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
+    pub(super) fn read_other_rows<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         Box::pin(async move {
-            let others = format!(
+            let select = format!(
                 "(SELECT writer, NULL AS holder FROM {0} WHERE consumer = $1 AND stream = $2 AND shard <> $3 \
                  AND writer ~ 'began/1 [1-9]' ORDER BY shard LIMIT 1) UNION ALL \
                  (SELECT writer, concat('consumer ', consumer, ' of stream ', stream) FROM {0} WHERE shard = $3 \
                  AND position IS NOT NULL AND (consumer, stream) <> ($1, $2) ORDER BY writer NULLS FIRST LIMIT 5)",
                 self.table.name
             );
-            let mut elsewhere = OtherSinkRows::default();
-            for row in self.table.query(StatementKind::Read, &others, &KeyValues::of(key).parameters()).await? {
-                let writer = self.text(&row, "writer")?;
-                match self.text(&row, "holder")? {
-                    None => elsewhere.started_at = SinkProgress::parse(None, writer.unwrap_or_default()).started_at,
+            let mut other_rows = OtherSinkRows::default();
+            for row in self.table.query(StatementKind::Read, &select, &KeyValues::new(key).parameters()).await? {
+                let writer = self.text_column(&row, "writer")?;
+                match self.text_column(&row, "holder")? {
+                    None => other_rows.started_at = SinkProgress::parse(None, writer.unwrap_or_default()).started_at,
                     Some(holder) => {
-                        elsewhere.other_consumers.push(truncate(holder).to_string());
-                        elsewhere.has_migrated_position |= writer.is_none();
+                        other_rows.other_consumers.push(truncate(holder).to_string());
+                        other_rows.has_migrated_position |= writer.is_none();
                     }
                 }
             }
-            Ok(elsewhere)
+            Ok(other_rows)
         })
     }
 
-    fn text<'a>(&self, row: &'a Row, column: &str) -> Result<Option<&'a str>, StoreError> {
-        row.try_get(column).map_err(|error| self.table.error(Failure::Column(error)))
+    fn text_column<'a>(&self, row: &'a Row, column: &str) -> Result<Option<&'a str>, StoreError> {
+        row.try_get(column).map_err(|error| self.table.store_error(PostgresFailure::Column(error)))
     }
 
-    fn state(&self, key: &SinkKey, row: &Row) -> Result<RowState, Failed> {
-        let (column, text) = (|error| self.own(Failure::Column(error)), |name| self.text(row, name));
+    fn decode_state(&self, key: &SinkKey, row: &Row) -> Result<RowState, Failed> {
+        let (column, text) =
+            (|error| self.classify_failure(PostgresFailure::Column(error)), |name| self.text_column(row, name));
         if row.try_get::<_, i32>("format").map_err(column)? != FORMAT {
             let problem = format!("its format is not {FORMAT}: use the version of kinesis-stream that wrote the row");
             return Err(unreadable(key, &problem));
         }
         let [writer, arn, position] =
-            ["writer", "arn", "position"].map(|name| text(name).map_err(verdict::of_positions));
+            ["writer", "arn", "position"].map(|name| text(name).map_err(faults::classify_store_error));
         let (writer, position) = (writer?, position?.map(str::parse::<SinkPosition>).transpose());
         let position = position.map_err(|malformed| unreadable(key, &malformed.to_string()))?;
         Ok(RowState {
@@ -127,15 +128,19 @@ impl PositionTable {
 
     /// Stores the state. If this is no longer the transaction that has locked the row, the statement fails with a
     /// division by zero. So the `COMMIT` that is sent with it commits nothing.
-    async fn advance(&self, transaction: &Transaction<'_>, stage: &Stage) -> Result<(), tokio_postgres::Error> {
-        let Stage::Stored(key, stored) = stage else {
+    async fn write_state(
+        &self,
+        transaction: &Transaction<'_>,
+        stage: &TransactionStage,
+    ) -> Result<(), tokio_postgres::Error> {
+        let TransactionStage::Stored(key, stored) = stage else {
             // This still fails after an error that the user's function has ignored.
             return transaction.batch_execute("SELECT").await;
         };
         let RowState { epoch, writer, arn, progress, .. } = &**stored;
-        let advance = format!(
-            "WITH moved AS (UPDATE {} SET epoch = $4, writer = $5, arn = $6, position = $7 WHERE {HAS_KEY} \
-             AND current_setting('{IS_LOCKED}', true) = 'on' RETURNING 1) SELECT 1 / count(*) FROM moved",
+        let update = format!(
+            "WITH moved AS (UPDATE {} SET epoch = $4, writer = $5, arn = $6, position = $7 WHERE {KEY_CONDITION} \
+             AND current_setting('{LOCKED_SETTING}', true) = 'on' RETURNING 1) SELECT 1 / count(*) FROM moved",
             self.table.name
         );
         let (epoch, marks) = (i64::try_from(*epoch).unwrap_or(i64::MAX), progress.encode_marks());
@@ -144,15 +149,15 @@ impl PositionTable {
         } else {
             Some(format!("{}; {marks}", writer.as_deref().unwrap_or("")))
         };
-        let (key, position) = (KeyValues::of(key), progress.position.as_ref().map(ToString::to_string));
+        let (key, position) = (KeyValues::new(key), progress.position.as_ref().map(ToString::to_string));
         let columns: [Parameter<'_>; 4] =
             [(&epoch, Type::INT8), (&writer, Type::TEXT), (arn, Type::TEXT), (&position, Type::TEXT)];
-        transaction.execute_typed(&advance, &[&key.parameters()[..], &columns].concat()).await.map(drop)
+        transaction.execute_typed(&update, &[&key.parameters()[..], &columns].concat()).await.map(drop)
     }
 
-    fn not_advanced(&self, error: tokio_postgres::Error) -> Failed {
-        match verdict::of_rows(&error).fault {
-            _ if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => Fault::Broken.because(ENDED),
+    fn classify_write_error(&self, error: tokio_postgres::Error) -> Failed {
+        match faults::classify_row_error(&error).fault {
+            _ if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => Fault::Broken.because(TRANSACTION_ENDED_MESSAGE),
             Fault::Unknown => Fault::Unknown
                 .because("the function of the sink has ignored an error of the server, or has not finished a COPY"),
             Fault::Setup | Fault::RowOrSetup => Fault::Setup.because(format_args!(
@@ -160,15 +165,16 @@ impl PositionTable {
                  or name the schema of the table of positions: {}",
                 ErrorChain(&error)
             )),
-            _ => self.own(Failure::Statement(error)),
+            _ => self.classify_failure(PostgresFailure::Statement(error)),
         }
     }
 
     /// Judges a failure of the connection, or of a statement of the sink.
-    fn own(&self, failure: Failure) -> Failed {
+    fn classify_failure(&self, failure: PostgresFailure) -> Failed {
         // A position that is locked is that of a paused instance, which a narrower sink would not get past.
-        let is_conflict = failure.is(&[SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED]);
-        let failed = verdict::of_positions(self.table.error(failure));
+        let is_conflict =
+            failure.has_sql_state(&[SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED]);
+        let failed = faults::classify_store_error(self.table.store_error(failure));
         if is_conflict { Failed { fault: Fault::Conflict, ..failed } } else { failed }
     }
 }
@@ -184,39 +190,40 @@ impl SinkDatabase for PositionTable {
             self.table.name
         );
         self.table
-            .query(StatementKind::Write, &create, &KeyValues::of(key).parameters())
+            .query(StatementKind::Write, &create, &KeyValues::new(key).parameters())
             .await
             .map(drop)
-            .map_err(verdict::of_positions)
+            .map_err(faults::classify_store_error)
     }
 
     async fn begin(&self, timeout: Duration) -> Result<OpenTransaction, Failed> {
-        let connection = self.table.pool.acquire().await.map_err(|failure| self.own(failure))?;
-        Ok(OpenTransaction { connection, timeout, stage: Stage::New, is_sound: true })
+        let connection = self.table.pool.acquire().await.map_err(|failure| self.classify_failure(failure))?;
+        Ok(OpenTransaction { connection, timeout, stage: TransactionStage::New, is_reusable: true })
     }
 
     /// Also limits the transaction on the server. The limits are local, so that they work through PgBouncer. That for
     /// an idle transaction frees the row if this process is paused.
     async fn lock(&self, open: &mut OpenTransaction, key: &SinkKey) -> Result<Option<String>, Failed> {
-        let (millis, failed) = (open.timeout.as_millis(), |error| self.own(Failure::Statement(error)));
+        let (millis, failed) =
+            (open.timeout.as_millis(), |error| self.classify_failure(PostgresFailure::Statement(error)));
         let lock = format!(
-            "SELECT format, epoch, writer, arn, position FROM {} WHERE {HAS_KEY} AND concat(\
+            "SELECT format, epoch, writer, arn, position FROM {} WHERE {KEY_CONDITION} AND concat(\
              set_config('statement_timeout', '{millis}', true), set_config('lock_timeout', '{}', true), \
              set_config('idle_in_transaction_session_timeout', '{millis}', true), \
-             set_config('{IS_LOCKED}', 'on', true), {BE_DURABLE}) IS NOT NULL FOR UPDATE",
+             set_config('{LOCKED_SETTING}', 'on', true), {ENSURE_DURABLE_SQL}) IS NOT NULL FOR UPDATE",
             self.table.name,
             millis / 3,
         );
-        let ((transaction, begin), values) = (open.begun().await.map_err(failed)?, KeyValues::of(key));
+        let ((transaction, begin), values) = (open.ensure_begun().await.map_err(failed)?, KeyValues::new(key));
         let (opened, row) = join(begin, transaction.query_typed_opt(&lock, &values.parameters())).await;
         let row = opened.and(row).map_err(failed)?;
-        open.stage = Stage::Locked;
-        row.map(|row| Ok(self.state(key, &row)?.text())).transpose()
+        open.stage = TransactionStage::Locked;
+        row.map(|row| Ok(self.decode_state(key, &row)?.text())).transpose()
     }
 
     async fn store(&self, open: &mut OpenTransaction, key: &SinkKey, state: &str) -> Result<(), Failed> {
         let state = RowState::parse(state, key).map_err(|problem| unreadable(key, &problem))?;
-        open.stage = Stage::Stored(key.clone(), Box::new(state));
+        open.stage = TransactionStage::Stored(key.clone(), Box::new(state));
         Ok(())
     }
 
@@ -224,21 +231,22 @@ impl SinkDatabase for PositionTable {
     async fn commit(&self, open: OpenTransaction) -> Result<(), Failed> {
         let OpenTransaction { mut connection, stage, .. } = open;
         let commit = connection.begin_commit();
-        let (transaction, _) = connection.transaction().await.map_err(|error| self.own(Failure::Statement(error)))?;
-        let committed = match join(self.advance(transaction, &stage), transaction.batch_execute(&commit)).await {
-            (Ok(()), committed) => committed.map_err(|error| verdict::of_commit(&error)),
-            (Err(error), Ok(())) => Err(self.not_advanced(error)),
+        let (transaction, _) =
+            connection.transaction().await.map_err(|error| self.classify_failure(PostgresFailure::Statement(error)))?;
+        let committed = match join(self.write_state(transaction, &stage), transaction.batch_execute(&commit)).await {
+            (Ok(()), committed) => committed.map_err(|error| faults::classify_commit_error(&error)),
+            (Err(error), Ok(())) => Err(self.classify_write_error(error)),
             (Err(error), Err(_)) => {
-                let Failed { fault, error } = self.not_advanced(error);
+                let Failed { fault, error } = self.classify_write_error(error);
                 Err(Failed { fault: without_connection(fault), error })
             }
         };
-        connection.end(committed.as_ref().err().is_none_or(|failed| keeps_connection(failed.fault)));
+        connection.release(committed.as_ref().err().is_none_or(|failed| keeps_connection(failed.fault)));
         committed
     }
 
     async fn rollback(&self, open: OpenTransaction) -> Result<(), Failed> {
-        open.roll_back().await.map_err(|error| self.own(Failure::Statement(error)))
+        open.roll_back().await.map_err(|error| self.classify_failure(PostgresFailure::Statement(error)))
     }
 
     fn fault(&self, error: &Failed) -> DatabaseFault {
@@ -246,11 +254,11 @@ impl SinkDatabase for PositionTable {
     }
 }
 
-/// The values of [`HAS_KEY`].
+/// The values of [`KEY_CONDITION`].
 struct KeyValues<'a>([&'a str; 3]);
 
 impl<'a> KeyValues<'a> {
-    fn of(key: &'a SinkKey) -> Self {
+    fn new(key: &'a SinkKey) -> Self {
         Self([key.consumer(), key.stream(), key.shard()])
     }
 

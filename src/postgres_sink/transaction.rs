@@ -8,7 +8,7 @@ use std::{error::Error, time::Duration};
 use futures::future::join;
 use tokio_postgres::Transaction;
 
-use super::verdict;
+use super::faults;
 use crate::{
     database::{
         blame::{Failed, Fault},
@@ -16,17 +16,17 @@ use crate::{
     },
     delivery::Delivery,
     position::resume::SinkKey,
-    postgres::pool::Busy,
+    postgres::pool::ConnectionGuard,
 };
 
 /// A setting that lasts as long as the transaction that has locked a row.
-pub(super) const IS_LOCKED: &str = "kinesis_stream.locked";
+pub(super) const LOCKED_SETTING: &str = "kinesis_stream.locked";
 
-pub(super) const ENDED: &str = "its function has ended the transaction, so rows may be stored without their position; \
+pub(super) const TRANSACTION_ENDED_MESSAGE: &str = "its function has ended the transaction, so rows may be stored without their position; \
                                 remove COMMIT and ROLLBACK from it";
 
 /// How far a transaction has come.
-pub(super) enum Stage {
+pub(super) enum TransactionStage {
     /// `BEGIN` is not sent yet.
     New,
     Begun,
@@ -37,22 +37,22 @@ pub(super) enum Stage {
 
 /// Dropping it closes the connection, and cancels a statement that still runs.
 pub(super) struct OpenTransaction {
-    pub(super) connection: Busy,
+    pub(super) connection: ConnectionGuard,
     pub(super) timeout: Duration,
-    pub(super) stage: Stage,
+    pub(super) stage: TransactionStage,
     /// No failure has cast doubt on the connection.
-    pub(super) is_sound: bool,
+    pub(super) is_reusable: bool,
 }
 
 impl OpenTransaction {
     /// The transaction of the driver, and a future that begins it unless that is done. Poll the future first.
-    pub(super) async fn begun(
+    pub(super) async fn ensure_begun(
         &mut self,
     ) -> Result<(&Transaction<'_>, impl Future<Output = Result<(), tokio_postgres::Error>>), tokio_postgres::Error>
     {
-        let is_new = matches!(self.stage, Stage::New);
+        let is_new = matches!(self.stage, TransactionStage::New);
         if is_new {
-            self.stage = Stage::Begun;
+            self.stage = TransactionStage::Begun;
         }
         let (transaction, has_begun) = self.connection.transaction().await?;
         Ok((transaction, async move {
@@ -66,25 +66,29 @@ impl OpenTransaction {
         rows: &[Delivery<T>],
         insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
     ) -> Result<(), Failed> {
-        let is_locked = matches!(self.stage, Stage::Locked);
-        let (transaction, begin) = self.begun().await.map_err(|error| verdict::of_rows(&error))?;
-        begin.await.map_err(|error| verdict::of_rows(&error))?;
-        let judge = |error: X| verdict::of_rows(&*error.into());
-        let Err(failed) = insert(transaction, rows).await.map_err(judge) else { return Ok(()) };
-        let failed = if is_locked && is_unlocked(transaction).await { Fault::Broken.because(ENDED) } else { failed };
-        self.is_sound = keeps_connection(failed.fault);
+        let is_locked = matches!(self.stage, TransactionStage::Locked);
+        let (transaction, begin) = self.ensure_begun().await.map_err(|error| faults::classify_row_error(&error))?;
+        begin.await.map_err(|error| faults::classify_row_error(&error))?;
+        let classify = |error: X| faults::classify_row_error(&*error.into());
+        let Err(failed) = insert(transaction, rows).await.map_err(classify) else { return Ok(()) };
+        let failed = if is_locked && has_transaction_ended(transaction).await {
+            Fault::Broken.because(TRANSACTION_ENDED_MESSAGE)
+        } else {
+            failed
+        };
+        self.is_reusable = keeps_connection(failed.fault);
         Err(failed)
     }
 
     /// Ends the transaction without effect.
     pub(super) async fn roll_back(mut self) -> Result<(), tokio_postgres::Error> {
         let rolled_back = async {
-            let (transaction, begin) = self.begun().await?;
+            let (transaction, begin) = self.ensure_begun().await?;
             let (opened, rolled_back) = join(begin, transaction.batch_execute("ROLLBACK")).await;
             opened.and(rolled_back)
         };
         let rolled_back = rolled_back.await;
-        self.connection.end(self.is_sound && rolled_back.is_ok());
+        self.connection.release(self.is_reusable && rolled_back.is_ok());
         rolled_back
     }
 }
@@ -95,7 +99,7 @@ pub(super) fn keeps_connection(fault: Fault) -> bool {
 }
 
 /// Whether the transaction that has locked the row has ended. One that has failed has not.
-async fn is_unlocked(transaction: &Transaction<'_>) -> bool {
-    let is_open = format!("SELECT WHERE current_setting('{IS_LOCKED}', true) = 'on'");
+async fn has_transaction_ended(transaction: &Transaction<'_>) -> bool {
+    let is_open = format!("SELECT WHERE current_setting('{LOCKED_SETTING}', true) = 'on'");
     transaction.query_typed(&is_open, &[]).await.is_ok_and(|rows| rows.is_empty())
 }

@@ -30,10 +30,11 @@ pub(super) fn bigint(number: impl TryInto<i64>) -> i64 {
 /// The lease in a row. The error names the row and the column.
 pub(super) fn lease(table: &TableName, key: &LeaseKey, row: &Row) -> Result<Lease, StoreError> {
     let lease = decode(key, row).map_err(|why| {
-        StoreError::new(format!("{} cannot be read: {why}", table.row(key))).with_kind(StoreErrorKind::UnreadableRow)
+        StoreError::new(format!("{} cannot be read: {why}", table.row_label(key)))
+            .with_kind(StoreErrorKind::UnreadableRow)
     })?;
     match [("epoch", lease.epoch), ("counter", lease.counter)].into_iter().find(|(_, number)| *number == MOST) {
-        Some((column, number)) => Err(full(table.row(key), column, number)),
+        Some((column, number)) => Err(full(table.row_label(key), column, number)),
         None => Ok(lease),
     }
 }

@@ -11,21 +11,21 @@ use crate::{
     position::Checkpoint,
     postgres::{
         address::Address,
-        failure::{Failure, TableKind},
+        failure::{PostgresFailure, TableKind},
         table::{Parameter, PooledTable, StatementKind},
     },
     types::id::ShardId,
 };
 
 const KIND: TableKind = TableKind {
-    what: "lease table",
+    label: "lease table",
     definition: include_str!("columns.sql"),
-    connections: 4,
-    if_missing: "there is no such table: create it as the documentation of PostgresLeaseStore shows, or call \
+    default_pool_size: 4,
+    missing_advice: "there is no such table: create it as the documentation of PostgresLeaseStore shows, or call \
                  create_if_missing()",
-    if_different: "the table has other columns or another key: give the leases a table as the documentation of \
+    schema_mismatch_advice: "the table has other columns or another key: give the leases a table as the documentation of \
                    PostgresLeaseStore shows",
-    if_denied: "permission denied: the role needs SELECT, INSERT, UPDATE and DELETE on the table, and to create it, \
+    denied_advice: "permission denied: the role needs SELECT, INSERT, UPDATE and DELETE on the table, and to create it, \
                 CREATE on its schema",
 };
 
@@ -90,7 +90,7 @@ impl SqlTable {
     /// See [`LeaseStore::take`](crate::LeaseStore::take).
     pub(super) async fn take(&self, take: &Take) -> Result<Write<Lease>, StoreError> {
         let (table, key, seen) = (&self.0.name, &take.key, take.seen.unwrap_or(Seen::new(0, 0)));
-        let epoch = next_count(table.row(key), "epoch", take.epoch_before(seen.epoch), MOST - 1)?;
+        let epoch = next_count(table.row_label(key), "epoch", take.epoch_before(seen.epoch), MOST - 1)?;
         let statement = if take.seen.is_none() {
             format!(
                 "INSERT INTO {table} (consumer, stream, shard, format, counter, owner, epoch, checkpoint, parents, \
@@ -194,7 +194,7 @@ impl SqlTable {
 
     /// A column of the key.
     fn text<'a>(&self, row: &'a Row, column: &str) -> Result<&'a str, StoreError> {
-        row.try_get(column).map_err(|error| self.0.error(Failure::Column(error)))
+        row.try_get(column).map_err(|error| self.0.store_error(PostgresFailure::Column(error)))
     }
 }
 

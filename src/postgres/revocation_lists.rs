@@ -15,9 +15,9 @@ use x509_cert::{
 
 /// Each issuer, with the certificates that it has revoked.
 #[derive(Debug, Default)]
-pub(super) struct Revoked(Vec<(Name, Vec<RevokedCert>)>);
+pub(super) struct RevocationLists(Vec<(Name, Vec<RevokedCert>)>);
 
-impl Revoked {
+impl RevocationLists {
     /// This blocks while it reads the file. The error names cause and remedy.
     pub(super) fn read(file: &Path) -> Result<Self, String> {
         let name = file.display();
@@ -40,8 +40,10 @@ impl Revoked {
     }
 
     pub(super) fn contains(&self, certificate: &TbsCertificate) -> bool {
-        let of_issuer = self.0.iter().filter(|(issuer, _)| issuer == certificate.issuer());
-        of_issuer.flat_map(|(_, revoked)| revoked).any(|revoked| revoked.serial_number == *certificate.serial_number())
+        let issuer_lists = self.0.iter().filter(|(issuer, _)| issuer == certificate.issuer());
+        issuer_lists
+            .flat_map(|(_, revoked)| revoked)
+            .any(|revoked| revoked.serial_number == *certificate.serial_number())
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The fault in an error that the client has found itself. It shows the kind of such an error only in the text.
-fn of_client(error: &(dyn Error + 'static)) -> Option<Fault> {
+fn client_fault(error: &(dyn Error + 'static)) -> Option<Fault> {
     let text = error.to_string();
     if error.is::<WrongType>() || text.contains(" parameters but got ") || text.starts_with("invalid column `") {
         return Some(Fault::Setup);
@@ -25,32 +25,33 @@ fn of_client(error: &(dyn Error + 'static)) -> Option<Fault> {
 }
 
 /// Judges an error of the user's function or of the commit. Any error may wrap that of the server.
-pub(super) fn of_rows(error: &(dyn Error + 'static)) -> Failed {
+pub(super) fn classify_row_error(error: &(dyn Error + 'static)) -> Failed {
     let chain = || iter::successors(Some(error), |error| (*error).source());
-    let of_server = chain().find_map(|error| error.downcast_ref::<DbError>());
-    let of_server = of_server.map(|error| DatabaseFault::of_postgres(error.code().code(), error.routine()));
+    let server_fault = chain().find_map(|error| error.downcast_ref::<DbError>());
+    let server_fault = server_fault.map(|error| DatabaseFault::of_postgres(error.code().code(), error.routine()));
     let text = |error: &(dyn Error + 'static)| match error.downcast_ref::<DbError>() {
         // Its detail quotes the row (X3).
         Some(error) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
         None => error.to_string(),
     };
     let reason: Vec<_> = chain().map(text).filter(|text| text != "db error").collect();
-    let fault = of_server.unwrap_or_else(|| DatabaseFault::of(chain().find_map(of_client).unwrap_or(Fault::Unknown)));
+    let fault =
+        server_fault.unwrap_or_else(|| DatabaseFault::of(chain().find_map(client_fault).unwrap_or(Fault::Unknown)));
     // Here `SETUP` is no default for unknown errors, so no answer of the function overrides it.
     let fault = if fault == DatabaseFault::SETUP { fault } else { fault.unless_answered(error) };
     fault.fault.because(reason.join(": "))
 }
 
 /// Judges the error of a commit. Unless the server has refused it, it may have taken effect.
-pub(super) fn of_commit(error: &tokio_postgres::Error) -> Failed {
+pub(super) fn classify_commit_error(error: &tokio_postgres::Error) -> Failed {
     let is_refusal =
         |error: &DbError| error.parsed_severity() == Some(Severity::Error) && error.code().code() != "08P01";
-    let failed = of_rows(error);
+    let failed = classify_row_error(error);
     if error.as_db_error().is_some_and(is_refusal) { failed } else { Failed { fault: Fault::Outage, ..failed } }
 }
 
 /// Judges an error of a connection, or of a statement on the table of positions.
-pub(super) fn of_positions(error: StoreError) -> Failed {
+pub(super) fn classify_store_error(error: StoreError) -> Failed {
     let fault = match error.kind() {
         StoreErrorKind::Temporary if !error.may_need_operator() => Fault::Outage,
         StoreErrorKind::Temporary | StoreErrorKind::Credentials => Fault::Denied,

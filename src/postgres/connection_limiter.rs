@@ -1,0 +1,109 @@
+//! The places of a pool, which are fewer while the server refuses more connections.
+//!
+//! **A refused connection is no outage while another one works.** Its caller gives its place up for a while, and waits
+//! for another one. Only the caller with the last place gets the error.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::sleep,
+};
+
+use crate::util::pool_wait::track_pool_wait;
+
+/// Users filter logs by target, so the target does not follow the path of this module.
+const LOG_TARGET: &str = "kinesis_stream::postgres::places";
+
+/// How long a place stays closed.
+const SUSPEND_DURATION: Duration = Duration::from_secs(15);
+
+/// The right to one connection.
+pub(super) type ConnectionPermit = OwnedSemaphorePermit;
+
+#[derive(Debug)]
+pub(super) struct ConnectionLimiter {
+    max_permits: usize,
+    semaphore: Arc<Semaphore>,
+    /// The places that are not closed.
+    active_permits: Arc<AtomicUsize>,
+    has_warned: AtomicBool,
+}
+
+impl ConnectionLimiter {
+    pub(super) fn new(max_permits: usize) -> Self {
+        Self {
+            max_permits,
+            semaphore: Arc::new(Semaphore::new(max_permits)),
+            active_permits: Arc::new(max_permits.into()),
+            has_warned: false.into(),
+        }
+    }
+
+    /// Waits for a place, without a limit.
+    pub(super) async fn acquire(&self) -> ConnectionPermit {
+        let is_full = self.semaphore.available_permits() == 0;
+        let permit = Arc::clone(&self.semaphore).acquire_owned();
+        // A wait in the queue gets the advice to raise `max_connections`, which is wrong while places are closed.
+        let permit = if is_full && self.active_permits.load(Relaxed) == self.max_permits {
+            track_pool_wait(permit).await
+        } else {
+            permit.await
+        };
+        permit.expect("the semaphore is never closed")
+    }
+
+    /// Closes a place whose connection was refused. False if it is the last one, which stays open.
+    pub(super) fn suspend(&self, permit: ConnectionPermit) -> bool {
+        if self.active_permits.fetch_update(Relaxed, Relaxed, |active| (active > 1).then(|| active - 1)).is_err() {
+            return false;
+        }
+        if !self.has_warned.swap(true, Relaxed) {
+            tracing::warn!( target: LOG_TARGET,
+                "PostgreSQL refuses more connections, so calls share fewer: lower max_connections(), or raise the \
+                 limit of the server or the role"
+            );
+        }
+        let suspended = SuspendedPermit { active_permits: Arc::clone(&self.active_permits), _permit: permit };
+        tokio::spawn(async move {
+            sleep(SUSPEND_DURATION).await;
+            drop(suspended);
+        });
+        true
+    }
+}
+
+/// A place that opens when it is dropped, also if its runtime ends.
+struct SuspendedPermit {
+    active_permits: Arc<AtomicUsize>,
+    _permit: ConnectionPermit,
+}
+
+impl Drop for SuspendedPermit {
+    fn drop(&mut self) {
+        self.active_permits.fetch_add(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn all_places_but_the_last_close_for_a_while() {
+        let (places, start) = (ConnectionLimiter::new(3), Instant::now());
+        for expected in [true, true, false, false] {
+            assert_eq!(places.suspend(places.acquire().await), expected);
+        }
+        let _all = [places.acquire().await, places.acquire().await, places.acquire().await];
+        assert_eq!(start.elapsed(), SUSPEND_DURATION);
+    }
+}
