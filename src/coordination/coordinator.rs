@@ -315,7 +315,7 @@ impl Coordinator {
 
 async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) -> Result<Leases, StoreError> {
     context.warnings.log_repeats(Some(&context.stream));
-    let rows = endpoints(&context).during(context.leases(consistency)).await;
+    let rows = endpoints(&context).scope(context.leases(consistency)).await;
     match &rows {
         Ok(_) => context.succeeded(SubscriptionWork::ReadLeases),
         Err(error) => context.report_store("reading the leases", error.clone()),

@@ -35,7 +35,7 @@ impl FirstRead {
     }
 }
 
-/// The endpoints of a subscription. Its store adds its own [during](Endpoints::during) a read.
+/// The endpoints of a subscription. Its store adds its own [during](Endpoints::scope) a read.
 pub(crate) fn endpoints(context: &SubscriptionContext) -> Arc<Endpoints> {
     let endpoints = Arc::clone(&context.siblings().endpoints);
     if let Some(kinesis) = context.service.endpoint() {

@@ -29,7 +29,7 @@ pub async fn run(store: Arc<dyn LeaseStore>) {
     takes::a_take_stores_the_time_of_latest_in_a_row_without_a_checkpoint(&*store).await;
     takes::a_take_that_saw_another_state_is_refused_and_shows_the_row(&*store).await;
     takes::epochs_grow_with_takes_alone(&*store).await;
-    takes::of_a_hundred_concurrent_takes_one_is_applied(&store).await;
+    takes::one_of_a_hundred_concurrent_takes_is_applied(&store).await;
 
     writes::run(&*store).await;
 
@@ -63,7 +63,7 @@ pub async fn run(store: Arc<dyn LeaseStore>) {
 /// Panics if the store refuses, truncates or drops the mark.
 pub async fn run_long_mark(store: Arc<dyn LeaseStore>) {
     let row = row::TestRow::new(&*store, "a long mark");
-    let held = row.taken(row::ONE).await;
+    let held = row.acquire(row::OWNER_ONE).await;
     let mark = Some(QuietMark::from(&*format!("{:A<3400}", "acks/1 ")));
     let renewal = Renewal::default().with_checkpoint(Some(row::after("5"))).with_quiet(mark);
     _ = store.renew_with(&held, &renewal).await.expect("a store accepts a mark of 3,400 bytes");

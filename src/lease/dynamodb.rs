@@ -18,11 +18,11 @@ use aws_sdk_dynamodb::Client;
 mod attribute;
 mod checkpoint;
 mod client;
-mod counters;
+mod counter_cache;
+mod endpoint_mismatch;
 mod expression;
 mod kcl_stream;
-mod keys;
-mod mismatch;
+mod key_format;
 mod reading;
 mod row;
 mod table;
@@ -32,9 +32,9 @@ mod write;
 use self::{
     attribute::{OWNER, WANTED_BY, text},
     client::{ClientSource, StandardChain},
-    counters::Counters,
+    counter_cache::CounterCache,
     kcl_stream::KclStream,
-    keys::Keys,
+    key_format::KeyFormat,
     table::Table,
 };
 use crate::{
@@ -139,8 +139,8 @@ use crate::{
 #[must_use = "a store does nothing until a broker uses it"]
 pub struct DynamoDbLeaseStore {
     table: Table,
-    keys: Keys,
-    counters: Arc<Counters>,
+    keys: KeyFormat,
+    counters: Arc<CounterCache>,
 }
 
 impl DynamoDbLeaseStore {
@@ -159,7 +159,7 @@ impl DynamoDbLeaseStore {
     /// [`KinesisError::Invalid`]: the name is not 3 to 255 letters, digits, `_`, `.` and `-`, nor the ARN of a table.
     /// An ARN reaches a table of another account in the same region.
     pub fn new(table: impl Into<Arc<str>>) -> Result<Self, KinesisError> {
-        Self::with(table.into(), ClientSource::StandardChain(StandardChain::default()))
+        Self::from_source(table.into(), ClientSource::StandardChain(StandardChain::default()))
     }
 
     /// Leases in this table, with this configuration and its retries and timeouts. If it sets no timeout of an attempt,
@@ -174,7 +174,7 @@ impl DynamoDbLeaseStore {
     /// credentials or another part that every call needs.
     pub fn from_config(table: impl Into<Arc<str>>, config: SdkConfig) -> Result<Self, KinesisError> {
         config::check(&config, config::DYNAMODB)?;
-        Self::with(table.into(), ClientSource::of(config))
+        Self::from_source(table.into(), ClientSource::from_config(config))
     }
 
     /// Leases in this table, through this client. Set its timeout of one attempt to about 1 s: the library abandons a
@@ -188,11 +188,11 @@ impl DynamoDbLeaseStore {
     ///
     /// [`KinesisError::Invalid`]: the table's name, as for [`new`](Self::new).
     pub fn from_client(table: impl Into<Arc<str>>, client: Client) -> Result<Self, KinesisError> {
-        Self::with(table.into(), ClientSource::given(client::with_own_rate_limiter(client)))
+        Self::from_source(table.into(), ClientSource::from_client(client::with_own_rate_limiter(client)))
     }
 
-    fn with(table: Arc<str>, source: ClientSource) -> Result<Self, KinesisError> {
-        Ok(Self { table: Table::new(table, source)?, keys: Keys::Joined, counters: Arc::default() })
+    fn from_source(table: Arc<str>, source: ClientSource) -> Result<Self, KinesisError> {
+        Ok(Self { table: Table::new(table, source)?, keys: KeyFormat::Joined, counters: Arc::default() })
     }
 
     /// Creates the table at the first call if it is missing, billed on demand. Several instances may do so at once.
@@ -210,7 +210,7 @@ impl DynamoDbLeaseStore {
     /// A table with bare shard ids is for one consumer and one stream. The store refuses every consumer and stream
     /// other than the first that uses it. It cannot see other processes.
     pub fn bare_shard_ids(mut self) -> Self {
-        self.keys = Keys::bare();
+        self.keys = KeyFormat::bare();
         self
     }
 
@@ -236,27 +236,27 @@ impl DynamoDbLeaseStore {
     /// [`KinesisError::Invalid`]: a text has another form.
     pub fn kcl_streams<S: AsRef<str>>(mut self, streams: impl IntoIterator<Item = S>) -> Result<Self, KinesisError> {
         let streams = streams.into_iter().map(|stream| KclStream::parse(stream.as_ref()));
-        self.keys = Keys::kcl(streams.collect::<Result<Vec<_>, _>>()?);
+        self.keys = KeyFormat::kcl(streams.collect::<Result<Vec<_>, _>>()?);
         Ok(self)
     }
 
     /// The URL of a server other than AWS, for example `http://127.0.0.1:8000`. Not set by default.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
-        self.set(|access| access.endpoint = Some(url.into()))
+        self.update_access(|access| access.endpoint = Some(url.into()))
     }
 
     /// The region of the table. By default the one that the standard chain finds.
     pub fn region(self, region: impl Into<String>) -> Self {
-        self.set(|access| access.region = Some(region.into()))
+        self.update_access(|access| access.region = Some(region.into()))
     }
 
     /// Fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless one is set.
     pub fn test_credentials(self) -> Self {
-        self.set(|access| access.test_credentials = true)
+        self.update_access(|access| access.test_credentials = true)
     }
 
-    fn set(mut self, set: impl FnOnce(&mut AwsOverrides)) -> Self {
-        self.table.source = self.table.source.set(set);
+    fn update_access(mut self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
+        self.table.source = self.table.source.update_access(update);
         self
     }
 }
@@ -268,8 +268,8 @@ impl LeaseStore for DynamoDbLeaseStore {
 
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         Box::pin(async move {
-            let mut of_each = self.scan(consumer, &[stream.into()], Consistency::Strong).await?;
-            of_each.pop().unwrap_or_else(|| Ok(Leases::default()))
+            let mut per_stream = self.scan(consumer, &[stream.into()], Consistency::Strong).await?;
+            per_stream.pop().unwrap_or_else(|| Ok(Leases::default()))
         })
     }
 
@@ -294,7 +294,7 @@ impl LeaseStore for DynamoDbLeaseStore {
     }
 
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, |write| write))
+        Box::pin(self.write_as_holder(held, |write| write))
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
@@ -306,27 +306,27 @@ impl LeaseStore for DynamoDbLeaseStore {
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        Box::pin(async move { self.renew_lease(held, &Renewal::of(checkpoint)).await })
+        Box::pin(async move { self.renew_lease(held, &Renewal::from_checkpoint(checkpoint)).await })
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
         Box::pin(async move {
-            let written = self.write_as(held, |write| write.remove([OWNER])).await?;
-            self.counters.forget(held);
+            let written = self.write_as_holder(held, |write| write.remove([OWNER])).await?;
+            self.counters.remove(held);
             Ok(written)
         })
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_seen(key, seen, move |write| write.set(WANTED_BY, text(by))))
+        Box::pin(self.write_if_unchanged(key, seen, move |write| write.set(WANTED_BY, text(by))))
     }
 
     fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_seen(key, seen, |write| write.remove([WANTED_BY])))
+        Box::pin(self.write_if_unchanged(key, seen, |write| write.remove([WANTED_BY])))
     }
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        Box::pin(self.delete_seen(key, seen))
+        Box::pin(self.delete_if_unchanged(key, seen))
     }
 }
 
@@ -345,7 +345,7 @@ impl fmt::Debug for DynamoDbLeaseStore {
 pub(crate) fn fuzz_row(mut bytes: &[u8]) {
     use aws_sdk_dynamodb::types::AttributeValue;
 
-    use self::{attribute as name, row::Row};
+    use self::{attribute as name, row::LeaseItem};
 
     let names = [
         name::OWNER,
@@ -365,7 +365,7 @@ pub(crate) fn fuzz_row(mut bytes: &[u8]) {
         name::WEIGHT,
         name::WEIGHT_EPOCH,
     ];
-    let mut item = name::Item::new();
+    let mut item = name::AttributeMap::new();
     while let [name, kind, length, rest @ ..] = bytes {
         let (text, rest) = rest.split_at(usize::from(*length).min(rest.len()));
         let text = String::from_utf8_lossy(text).into_owned();
@@ -378,7 +378,7 @@ pub(crate) fn fuzz_row(mut bytes: &[u8]) {
         item.insert(names[usize::from(*name) % names.len()].to_owned(), value);
         bytes = rest;
     }
-    let row = Row { table: "leases", item: &item, has_kcl_key: true };
+    let row = LeaseItem { table: "leases", item: &item, has_kcl_key: true };
     let _ = (row.is_lease(), row.was_taken_by("take"));
-    let _ = row.lease(LeaseKey::new("consumer", "stream", "shard"));
+    let _ = row.decode(LeaseKey::new("consumer", "stream", "shard"));
 }

@@ -5,7 +5,7 @@
 
 use std::{fmt, path::Path, sync::Arc};
 
-use self::{file::LeaseFile, rows::SyncNeed, worker::Worker};
+use self::{file::LeaseFile, table_transaction::SyncNeed, worker::Worker};
 use crate::{
     error::service::StoreError,
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
@@ -16,7 +16,7 @@ mod call;
 mod failure;
 mod file;
 mod row;
-mod rows;
+mod table_transaction;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -109,22 +109,22 @@ impl EmbeddedLeaseStore {
     /// - it is not a file of leases, it is empty or damaged, or it is the database of another program;
     /// - a newer version of this crate wrote it.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
-        Self::over(LeaseFile::open(path.as_ref())?)
+        Self::from_file(LeaseFile::open(path.as_ref())?)
     }
 
-    fn over(file: LeaseFile) -> Result<Self, StoreError> {
+    fn from_file(file: LeaseFile) -> Result<Self, StoreError> {
         Ok(Self { worker: Arc::new(Worker::start(file)?) })
     }
 
     /// Changes a row for its holder.
-    fn write(
+    fn write_as_holder(
         &self,
         held: &Held,
-        need: SyncNeed,
+        sync_need: SyncNeed,
         change: impl FnOnce(&mut Lease) + Send + 'static,
     ) -> StoreFuture<'_, Write> {
         let held = held.clone();
-        Box::pin(self.worker.run(move |rows| rows.write(&held, need, change)))
+        Box::pin(self.worker.run(move |rows| rows.write_as_holder(&held, sync_need, change)))
     }
 }
 
@@ -150,23 +150,23 @@ impl LeaseStore for EmbeddedLeaseStore {
     }
 
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write(held, SyncNeed::Later, |_| ())
+        self.write_as_holder(held, SyncNeed::Later, |_| ())
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        let need = if renewal.checkpoint.is_some() { SyncNeed::Now } else { SyncNeed::Later };
+        let sync_need = if renewal.checkpoint.is_some() { SyncNeed::Now } else { SyncNeed::Later };
         // One host has no load to share, so the file keeps no weights.
         let renewal = renewal.clone().with_weight(None);
-        self.write(held, need, |row| renewal.apply_to(row))
+        self.write_as_holder(held, sync_need, |row| renewal.apply_to(row))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        let renewal = Renewal::of(checkpoint);
-        self.write(held, SyncNeed::Now, |row| renewal.apply_to(row))
+        let renewal = Renewal::from_checkpoint(checkpoint);
+        self.write_as_holder(held, SyncNeed::Now, |row| renewal.apply_to(row))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write(held, SyncNeed::Now, |row| row.owner = None)
+        self.write_as_holder(held, SyncNeed::Now, |row| row.owner = None)
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {

@@ -18,7 +18,7 @@ pub(crate) struct Endpoints {
 
 impl Endpoints {
     /// Makes these the current endpoints during a read of the leases.
-    pub(crate) fn during<F: Future>(self: Arc<Self>, read: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn scope<F: Future>(self: Arc<Self>, read: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, read)
     }
 

@@ -56,18 +56,23 @@ impl MemoryLeaseStore {
     }
 
     /// Runs one atomic step.
-    fn step<'a, T>(
+    fn with_rows<'a, T>(
         &'a self,
-        step: impl FnOnce(&mut LeaseMap) -> Result<T, StoreError> + Send + 'a,
+        operation: impl FnOnce(&mut LeaseMap) -> Result<T, StoreError> + Send + 'a,
     ) -> StoreFuture<'a, T> {
-        Box::pin(async move { step(&mut lock(&self.rows)) })
+        Box::pin(async move { operation(&mut lock(&self.rows)) })
     }
 
     /// Sets which instance wants the row and increases the counter, or refuses.
-    fn mark<'a>(&'a self, key: &'a LeaseKey, seen: Seen, wanted_by: Option<&'a str>) -> StoreFuture<'a, Write> {
-        self.step(move |rows| match rows.get_mut(key) {
+    fn set_wanted_by<'a>(
+        &'a self,
+        key: &'a LeaseKey,
+        seen: Seen,
+        wanted_by: Option<&'a str>,
+    ) -> StoreFuture<'a, Write> {
+        self.with_rows(move |rows| match rows.get_mut(key) {
             Some(row) if row.seen() == seen => {
-                row.counter = next(key, "counter", row.counter)?;
+                row.counter = next_count_for(key, "counter", row.counter)?;
                 row.wanted_by = wanted_by.map(Into::into);
                 Ok(Write::Applied(()))
             }
@@ -76,10 +81,14 @@ impl MemoryLeaseStore {
     }
 
     /// Changes a row for its holder and increases the counter, or refuses.
-    fn write<'a>(&'a self, held: &'a Held, change: impl FnOnce(&mut Lease) + Send + 'a) -> StoreFuture<'a, Write> {
-        self.step(move |rows| match rows.get_mut(&held.key) {
+    fn write_as_holder<'a>(
+        &'a self,
+        held: &'a Held,
+        change: impl FnOnce(&mut Lease) + Send + 'a,
+    ) -> StoreFuture<'a, Write> {
+        self.with_rows(move |rows| match rows.get_mut(&held.key) {
             Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => {
-                row.counter = next(&row.key, "counter", row.counter)?;
+                row.counter = next_count_for(&row.key, "counter", row.counter)?;
                 change(row);
                 Ok(Write::Applied(()))
             }
@@ -90,14 +99,14 @@ impl MemoryLeaseStore {
 
 impl LeaseStore for MemoryLeaseStore {
     fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.step(move |rows| {
+        self.with_rows(move |rows| {
             let belongs = |key: &LeaseKey| *key.consumer == *consumer && *key.stream == *stream;
             Ok(rows.values().filter(|row| belongs(&row.key)).cloned().collect())
         })
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
-        self.step(move |rows| {
+        self.with_rows(move |rows| {
             let row = rows.get(&take.key);
             if row.map(Lease::seen) != take.seen {
                 return Ok(Write::Refused(row.cloned()));
@@ -105,8 +114,8 @@ impl LeaseStore for MemoryLeaseStore {
             let taken = Lease {
                 key: take.key.clone(),
                 owner: Some(Arc::clone(&take.owner)),
-                epoch: next(&take.key, "epoch", take.epoch_before(row.map_or(0, |row| row.epoch)))?,
-                counter: next(&take.key, "counter", row.map_or(0, |row| row.counter))?,
+                epoch: next_count_for(&take.key, "epoch", take.epoch_before(row.map_or(0, |row| row.epoch)))?,
+                counter: next_count_for(&take.key, "counter", row.map_or(0, |row| row.counter))?,
                 checkpoint: take.checkpoint_after(row.and_then(|row| row.checkpoint.clone())),
                 parents: take.parents.clone(),
                 stream_created: take.stream_created,
@@ -123,11 +132,11 @@ impl LeaseStore for MemoryLeaseStore {
     }
 
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write(held, |_| ())
+        self.write_as_holder(held, |_| ())
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        self.write(held, |row| renewal.clone().apply_to(row))
+        self.write_as_holder(held, |row| renewal.clone().apply_to(row))
     }
 
     fn keeps_weights(&self) -> bool {
@@ -135,23 +144,23 @@ impl LeaseStore for MemoryLeaseStore {
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.write(held, |row| Renewal::of(checkpoint).apply_to(row))
+        self.write_as_holder(held, |row| Renewal::from_checkpoint(checkpoint).apply_to(row))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write(held, |row| row.owner = None)
+        self.write_as_holder(held, |row| row.owner = None)
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        self.mark(key, seen, Some(by))
+        self.set_wanted_by(key, seen, Some(by))
     }
 
     fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        self.mark(key, seen, None)
+        self.set_wanted_by(key, seen, None)
     }
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        self.step(move |rows| match rows.get(key) {
+        self.with_rows(move |rows| match rows.get(key) {
             Some(row) if row.seen() == seen => {
                 rows.remove(key);
                 Ok(Write::Applied(()))
@@ -161,7 +170,7 @@ impl LeaseStore for MemoryLeaseStore {
     }
 }
 
-fn next(key: &LeaseKey, column: &str, number: u64) -> Result<u64, StoreError> {
+fn next_count_for(key: &LeaseKey, column: &str, number: u64) -> Result<u64, StoreError> {
     next_count(format_args!("the row {key}"), column, number, u64::MAX)
 }
 

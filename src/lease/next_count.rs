@@ -5,17 +5,17 @@ use std::fmt::Display;
 use crate::error::service::{StoreError, StoreErrorKind};
 
 /// The number after this one, at most `most`. The error names the row and the column.
-pub(super) fn next_count(row: impl Display, column: &str, number: u64, most: u64) -> Result<u64, StoreError> {
-    match number.checked_add(1).filter(|next| *next <= most) {
+pub(super) fn next_count(row: impl Display, column: &str, number: u64, max: u64) -> Result<u64, StoreError> {
+    match number.checked_add(1).filter(|next| *next <= max) {
         Some(next) => Ok(next),
-        None => Err(full(row, column, number)),
+        None => Err(overflow_error(row, column, number)),
     }
 }
 
 /// The row cannot be written any more.
-pub(super) fn full(row: impl Display, column: &str, number: u64) -> StoreError {
-    let what = format!("{row}: {column} is {number}, the largest number, so the row cannot be written");
-    StoreError::new(format!("{what}; fix the row")).with_kind(StoreErrorKind::UnreadableRow)
+pub(super) fn overflow_error(row: impl Display, column: &str, number: u64) -> StoreError {
+    let message = format!("{row}: {column} is {number}, the largest number, so the row cannot be written");
+    StoreError::new(format!("{message}; fix the row")).with_kind(StoreErrorKind::UnreadableRow)
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ use crate::{
 
 /// How often a holder's write is tried on a row whose counter changes: another instance asks for the shard, or an
 /// abandoned write of this holder arrives.
-const TRIES: u32 = 5;
+const MAX_WRITE_ATTEMPTS: u32 = 5;
 
 /// Leases in a PostgreSQL table. They outlive the process, and the instances of a consumer share them.
 ///
@@ -98,7 +98,7 @@ const TRIES: u32 = 5;
 #[must_use = "a store does nothing until a broker uses it"]
 pub struct PostgresLeaseStore {
     table: SqlTable,
-    written: Arc<Mutex<WrittenRows>>,
+    last_written: Arc<Mutex<WrittenRows>>,
 }
 
 /// The owner and the state of each row that a take or a renewal has left behind.
@@ -168,7 +168,7 @@ impl PostgresLeaseStore {
     /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an option that is not
     /// supported, or a part of the table's name is not 1 to 63 bytes long.
     pub fn new(connection: &str, table: &str) -> Result<Self, KinesisError> {
-        Self::at(Address::parse(connection)?, table)
+        Self::from_address(Address::parse(connection)?, table)
     }
 
     /// Makes a store as [`new`](Self::new) does, with this configuration. If it sets no `connect_timeout`, that is 2 s
@@ -178,11 +178,11 @@ impl PostgresLeaseStore {
     ///
     /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
     pub fn from_config(config: Config, table: &str) -> Result<Self, KinesisError> {
-        Self::at(config.into(), table)
+        Self::from_address(config.into(), table)
     }
 
-    fn at(address: Address, table: &str) -> Result<Self, KinesisError> {
-        Ok(Self { table: SqlTable::new(address, table)?, written: Arc::default() })
+    fn from_address(address: Address, table: &str) -> Result<Self, KinesisError> {
+        Ok(Self { table: SqlTable::new(address, table)?, last_written: Arc::default() })
     }
 
     /// Creates the table at the first call if it is missing. Several instances may do so at once. The schema must
@@ -268,33 +268,34 @@ impl PostgresLeaseStore {
     }
 
     /// A write of the holder.
-    async fn write_as(&self, held: &Held, change: RowChange<'_>) -> Result<Write, StoreError> {
-        let held_in = |row: Option<Lease>| match row {
+    async fn write_as_holder(&self, held: &Held, change: RowChange<'_>) -> Result<Write, StoreError> {
+        let seen_if_held = |row: Option<Lease>| match row {
             Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => Ok(row.seen()),
             other => Err(Box::new(other)),
         };
-        let written = lock(&self.written).remove(&held.key);
+        let written = lock(&self.last_written).remove(&held.key);
         let mut known = match written.filter(|(owner, seen)| *owner == held.owner && seen.epoch == held.epoch) {
             Some((_, seen)) => Ok(seen),
-            None => held_in(self.table.find(&held.key).await?),
+            None => seen_if_held(self.table.get_lease(&held.key).await?),
         };
-        for _ in 0..TRIES {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let seen = match known {
                 Ok(seen) => seen,
                 Err(row) => return Ok(Write::Refused(*row)),
             };
-            if let Write::Refused(now) = self.table.write(&held.key, seen, change).await? {
-                known = held_in(now);
+            if let Write::Refused(current) = self.table.write(&held.key, seen, change).await? {
+                known = seen_if_held(current);
                 continue;
             }
             let next = Seen::new(seen.epoch, seen.counter + 1);
-            if matches!(change, RowChange::Renew(_, renewal) if !renewal.ends_shard()) && next.counter < row::MOST {
-                lock(&self.written).insert(held.key.clone(), (Arc::clone(&held.owner), next));
+            if matches!(change, RowChange::Renew(_, renewal) if !renewal.ends_shard()) && next.counter < row::MAX_BIGINT
+            {
+                lock(&self.last_written).insert(held.key.clone(), (Arc::clone(&held.owner), next));
             }
             return Ok(Write::Applied(()));
         }
         Err(StoreError::new(format!(
-            "{}: it changed {TRIES} times during one write",
+            "{}: it changed {MAX_WRITE_ATTEMPTS} times during one write",
             self.table.0.name.row_label(&held.key)
         )))
     }
@@ -321,7 +322,7 @@ impl LeaseStore for PostgresLeaseStore {
         Box::pin(async move {
             let taken = self.table.take(take).await?;
             if let Write::Applied(row) = &taken {
-                lock(&self.written).insert(take.key.clone(), (Arc::clone(&take.owner), row.seen()));
+                lock(&self.last_written).insert(take.key.clone(), (Arc::clone(&take.owner), row.seen()));
             }
             Ok(taken)
         })
@@ -332,7 +333,7 @@ impl LeaseStore for PostgresLeaseStore {
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, RowChange::Renew(&held.owner, renewal)))
+        Box::pin(self.write_as_holder(held, RowChange::Renew(&held.owner, renewal)))
     }
 
     fn keeps_weights(&self) -> bool {
@@ -340,11 +341,11 @@ impl LeaseStore for PostgresLeaseStore {
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        Box::pin(async move { self.renew_with(held, &Renewal::of(checkpoint)).await })
+        Box::pin(async move { self.renew_with(held, &Renewal::from_checkpoint(checkpoint)).await })
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, RowChange::Release(&held.owner)))
+        Box::pin(self.write_as_holder(held, RowChange::Release(&held.owner)))
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {

@@ -41,10 +41,10 @@ const TENTATIVE: &str = "tentative/1";
 const SEPARATOR: &str = "; ";
 
 /// A store may rely on a text having fewer bytes than this.
-const TEXT_LIMIT: usize = 256;
+const TEXT_BYTES_LIMIT: usize = 256;
 
 /// The text without parts. A renewal cannot remove a mark, only replace it.
-const NONE: &str = "none";
+const NO_MARKS: &str = "none";
 
 /// Says that no record followed the checkpoint of a row until some time, so that the next reader of an idle shard need
 /// not walk the empty stretch again. Under [`resume_from`](crate::KinesisStream::resume_from) it also records what the
@@ -68,28 +68,30 @@ pub struct QuietMark(Box<str>);
 impl QuietMark {
     /// The marks of a row with this epoch and this checkpoint.
     pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
-        let (quiet, front) = (marks.quiet_until.zip(checkpoint), marks.settled_stamp.zip(checkpoint));
-        let has_room = marks.reposition.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
-        let has_written = front.is_some_and(|(needs, _)| needs > PositionOrder::NONE);
+        let (quiet, settled) = (marks.quiet_until.zip(checkpoint), marks.settled_stamp.zip(checkpoint));
+        let allows_newer_parts = marks.reposition.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
+        let has_written = settled.is_some_and(|(stamp, _)| stamp > PositionOrder::NONE);
         let empty_front = marks.empty_sink_checkpoint.as_ref().filter(|_| has_written && marks.reposition.is_none());
         let mut parts = [
             marks.stopped_at.zip(checkpoint).map(|(time, checkpoint)| format!("{QUIET} 0 {time} {checkpoint}")),
             empty_front.map(|at| format!("{FRONT} {} {at}", PositionOrder::NONE)),
             quiet.map(|(until, checkpoint)| format!("{QUIET} {epoch} {until} {checkpoint}")),
-            quiet.and(marks.settled_stamp).map(|needs| format!("{SINK} {needs}")),
+            quiet.and(marks.settled_stamp).map(|stamp| format!("{SINK} {stamp}")),
             marks
                 .reposition
                 .as_ref()
                 .map(|RepositionMark { effective_from, target }| format!("{MOVE} {effective_from} {target}")),
-            front.filter(|_| has_room && quiet.is_none()).map(|(needs, at)| format!("{FRONT} {needs} {at}")),
-            marks.started_at.filter(|_| has_room).map(|millis| format!("{BEGAN} {millis}")),
-            checkpoint.filter(|_| has_room && marks.is_tentative).map(|at| format!("{TENTATIVE} {at}")),
+            settled
+                .filter(|_| allows_newer_parts && quiet.is_none())
+                .map(|(stamp, at)| format!("{FRONT} {stamp} {at}")),
+            marks.started_at.filter(|_| allows_newer_parts).map(|millis| format!("{BEGAN} {millis}")),
+            checkpoint.filter(|_| allows_newer_parts && marks.is_tentative).map(|at| format!("{TENTATIVE} {at}")),
         ];
-        if parts.iter().flatten().map(|part| part.len() + SEPARATOR.len()).sum::<usize>() >= TEXT_LIMIT {
+        if parts.iter().flatten().map(|part| part.len() + SEPARATOR.len()).sum::<usize>() >= TEXT_BYTES_LIMIT {
             parts[0] = None;
         }
         let text = parts.into_iter().flatten().collect::<Vec<_>>().join(SEPARATOR);
-        Self(if text.is_empty() { NONE.into() } else { text.into() })
+        Self(if text.is_empty() { NO_MARKS.into() } else { text.into() })
     }
 
     /// The text to store: a single line of less than 256 bytes for the sequence numbers of Kinesis. Under
@@ -122,18 +124,19 @@ pub(crate) fn marks(row: &Lease) -> Marks {
 /// None if a part is unknown, because it may qualify the others.
 fn parse(text: &str, row: &Lease) -> Option<Marks> {
     let mut marks = Marks::default();
-    let is_rows = |checkpoint: &str| row.checkpoint.as_ref().is_some_and(|own| own.to_string() == checkpoint);
+    let is_row_checkpoint = |checkpoint: &str| row.checkpoint.as_ref().is_some_and(|own| own.to_string() == checkpoint);
     for part in text.split(SEPARATOR) {
         match part.split_once(' ')? {
             (QUIET, rest) => {
                 let (epoch, rest) = rest.split_once(' ')?;
                 let (millis, checkpoint) = rest.split_once(' ')?;
                 if epoch == "0" {
-                    marks.stopped_at = is_rows(checkpoint).then_some(millis.parse().ok()?);
+                    marks.stopped_at = is_row_checkpoint(checkpoint).then_some(millis.parse().ok()?);
                     continue;
                 }
-                let counts = epoch.parse() == Ok(row.epoch) && Some(Checkpoint::parse(checkpoint)?) == row.checkpoint;
-                marks.quiet_until = counts.then_some(millis.parse().ok()?);
+                let is_current =
+                    epoch.parse() == Ok(row.epoch) && Some(Checkpoint::parse(checkpoint)?) == row.checkpoint;
+                marks.quiet_until = is_current.then_some(millis.parse().ok()?);
             }
             (SINK, order) => marks.settled_stamp = marks.quiet_until.and(Some(PositionOrder::parse(order)?)),
             (MOVE, rest) => {
@@ -144,15 +147,15 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
                 });
             }
             (FRONT, rest) => {
-                let (needs, checkpoint) = rest.split_once(' ')?;
-                let needs = PositionOrder::parse(needs)?;
-                marks.settled_stamp = is_rows(checkpoint).then_some(needs);
-                if needs == PositionOrder::NONE {
+                let (stamp, checkpoint) = rest.split_once(' ')?;
+                let stamp = PositionOrder::parse(stamp)?;
+                marks.settled_stamp = is_row_checkpoint(checkpoint).then_some(stamp);
+                if stamp == PositionOrder::NONE {
                     marks.empty_sink_checkpoint = Checkpoint::parse(checkpoint);
                 }
             }
             (BEGAN, millis) => marks.started_at = Some(millis.parse().ok()?),
-            (TENTATIVE, checkpoint) => marks.is_tentative = is_rows(checkpoint),
+            (TENTATIVE, checkpoint) => marks.is_tentative = is_row_checkpoint(checkpoint),
             _ => return None,
         }
     }

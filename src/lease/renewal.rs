@@ -66,7 +66,7 @@ impl Renewal {
     }
 
     /// The renewal that only stores this checkpoint.
-    pub(super) fn of(checkpoint: &Checkpoint) -> Self {
+    pub(super) fn from_checkpoint(checkpoint: &Checkpoint) -> Self {
         Self::default().with_checkpoint(Some(checkpoint.clone()))
     }
 

@@ -1,17 +1,17 @@
 //! Whether two creation times are those of one stream (H7).
 
 /// How far apart two creation times of one stream may be if one of them is in whole seconds, cut or rounded.
-const SECONDS_WITHIN_MILLIS: u64 = 2_000;
+const COARSE_TOLERANCE_MILLIS: u64 = 2_000;
 
 /// How far apart two creation times in milliseconds may be, which travel as floating-point numbers.
-const MILLIS_WITHIN: u64 = 1;
+const FINE_TOLERANCE_MILLIS: u64 = 1;
 
 /// Whether these are creation times of one stream: servers and their versions tell it in seconds or in milliseconds. An
 /// unknown one says nothing.
 pub(crate) fn is_same_stream(one: Option<i64>, other: Option<i64>) -> bool {
     let Some((one, other)) = one.zip(other) else { return true };
     let in_seconds = one % 1_000 == 0 || other % 1_000 == 0;
-    one.abs_diff(other) <= if in_seconds { SECONDS_WITHIN_MILLIS } else { MILLIS_WITHIN }
+    one.abs_diff(other) <= if in_seconds { COARSE_TOLERANCE_MILLIS } else { FINE_TOLERANCE_MILLIS }
 }
 
 #[cfg(test)]

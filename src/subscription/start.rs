@@ -175,7 +175,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
 /// consumer would start anew and skip what its checkpoints do not cover.
 async fn check_name_before(context: &SubscriptionContext, created: Option<i64>) -> Result<(), KinesisError> {
     let (Some(StreamArn { name, .. }), Some(_)) = (StreamArn::parse(&context.stream), created) else { return Ok(()) };
-    let by_arn = Box::pin(endpoints(context).during(leases_of(context, &context.stream)));
+    let by_arn = Box::pin(endpoints(context).scope(leases_of(context, &context.stream)));
     if !notify_if_slow(UNREAD_LIMIT, by_arn, || log_unread_table(context)).await?.rows.is_empty() {
         return Ok(());
     }

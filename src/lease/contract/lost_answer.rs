@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use super::row::{self, ONE, TWO, TestRow, after};
+use super::row::{self, OWNER_ONE, OWNER_TWO, TestRow, after};
 use crate::{
     error::service::StoreError,
     lease::{Held, Lease, LeaseKey, LeaseStore, Seen, StoreFuture, Take, Write},
@@ -18,19 +18,19 @@ use crate::{
 pub struct LostAnswer {
     store: Arc<dyn LeaseStore>,
     writes: AtomicUsize,
-    lost: usize,
+    lost_write_number: usize,
 }
 
 impl LostAnswer {
     /// Wraps this store, and loses the response of the `lost`-th write. The first write is 1.
     pub fn new(store: Arc<dyn LeaseStore>, lost: usize) -> Self {
-        Self { store, writes: AtomicUsize::new(0), lost }
+        Self { store, writes: AtomicUsize::new(0), lost_write_number: lost }
     }
 
-    fn pass<'a, T: Send + 'a>(&'a self, write: StoreFuture<'a, T>) -> StoreFuture<'a, T> {
+    fn forward_write<'a, T: Send + 'a>(&'a self, write: StoreFuture<'a, T>) -> StoreFuture<'a, T> {
         Box::pin(async move {
             let response = write.await?;
-            if self.writes.fetch_add(1, Ordering::Relaxed) + 1 == self.lost {
+            if self.writes.fetch_add(1, Ordering::Relaxed) + 1 == self.lost_write_number {
                 return Err(StoreError::new("the write was applied, but its response was lost"));
             }
             Ok(response)
@@ -44,27 +44,27 @@ impl LeaseStore for LostAnswer {
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
-        self.pass(self.store.take(take))
+        self.forward_write(self.store.take(take))
     }
 
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.pass(self.store.renew(held))
+        self.forward_write(self.store.renew(held))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.pass(self.store.checkpoint(held, checkpoint))
+        self.forward_write(self.store.checkpoint(held, checkpoint))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.pass(self.store.release(held))
+        self.forward_write(self.store.release(held))
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        self.pass(self.store.ask(key, seen, by))
+        self.forward_write(self.store.ask(key, seen, by))
     }
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        self.pass(self.store.delete(key, seen))
+        self.forward_write(self.store.delete(key, seen))
     }
 }
 
@@ -73,28 +73,32 @@ pub(super) async fn a_write_can_be_retried_after_its_response_was_lost(store: &A
     for lost in 1..=5 {
         let flaky = LostAnswer::new(Arc::clone(store), lost);
         let lease = TestRow::new(&flaky, &format!("lost answer {lost}"));
-        let take = row::take(&lease.key, ONE, None);
-        let held = match repeated(|| flaky.take(&take)).await {
-            Write::Applied(taken) | Write::Refused(Some(taken)) if taken.owner.as_deref() == Some(ONE) => {
-                lease.held(ONE, taken.epoch)
+        let take = row::take(&lease.key, OWNER_ONE, None);
+        let held = match retry_once(|| flaky.take(&take)).await {
+            Write::Applied(taken) | Write::Refused(Some(taken)) if taken.owner.as_deref() == Some(OWNER_ONE) => {
+                lease.held(OWNER_ONE, taken.epoch)
             }
             other => panic!("a repeated take is refused with the row that it made, not with {other:?}"),
         };
         let (begin, settled) = (Checkpoint::At("5".into()), after("5"));
-        assert_eq!(repeated(|| flaky.checkpoint(&held, &begin)).await, Write::Applied(()));
-        assert_eq!(repeated(|| flaky.renew(&held)).await, Write::Applied(()));
-        assert_eq!(repeated(|| flaky.checkpoint(&held, &settled)).await, Write::Applied(()));
-        repeated(|| flaky.release(&held)).await;
+        assert_eq!(retry_once(|| flaky.checkpoint(&held, &begin)).await, Write::Applied(()));
+        assert_eq!(retry_once(|| flaky.renew(&held)).await, Write::Applied(()));
+        assert_eq!(retry_once(|| flaky.checkpoint(&held, &settled)).await, Write::Applied(()));
+        retry_once(|| flaky.release(&held)).await;
 
         let end = lease.lease().await;
-        let expected =
-            Lease { owner: None, checkpoint: Some(settled), counter: end.counter, ..row::first(&lease.key, ONE) };
+        let expected = Lease {
+            owner: None,
+            checkpoint: Some(settled),
+            counter: end.counter,
+            ..row::first_lease(&lease.key, OWNER_ONE)
+        };
         assert_eq!(end, expected, "with the response of write {lost} lost");
-        assert_eq!(lease.taken(TWO).await.epoch, 2);
+        assert_eq!(lease.acquire(OWNER_TWO).await.epoch, 2);
     }
 }
 
-async fn repeated<'a, T>(call: impl Fn() -> StoreFuture<'a, T> + Send) -> T
+async fn retry_once<'a, T>(call: impl Fn() -> StoreFuture<'a, T> + Send) -> T
 where
     T: Send + 'a,
 {

@@ -9,8 +9,8 @@ use crate::{
 };
 
 /// The owners that meet on a row.
-pub(super) const ONE: &str = "instance-1";
-pub(super) const TWO: &str = "instance-2";
+pub(super) const OWNER_ONE: &str = "instance-1";
+pub(super) const OWNER_TWO: &str = "instance-2";
 
 const STREAM: &str = "orders";
 const SHARD: &str = "shardId-000000000002";
@@ -49,7 +49,7 @@ impl<'a> TestRow<'a> {
     }
 
     /// Makes this owner the holder, whatever the state of the row.
-    pub(super) async fn taken(&self, owner: &str) -> Held {
+    pub(super) async fn acquire(&self, owner: &str) -> Held {
         match self.take(owner, self.seen().await).await {
             Write::Applied(lease) => self.held(owner, lease.epoch),
             Write::Refused(row) => panic!("a take that saw the newest state is applied, not refused with {row:?}"),
@@ -85,7 +85,7 @@ impl<'a> TestRow<'a> {
     }
 
     /// A renewal, a checkpoint and a release under this owner and epoch are refused, show the row and do not change it.
-    pub(super) async fn refuses(&self, held: &Held) {
+    pub(super) async fn assert_writes_refused(&self, held: &Held) {
         let before = self.read().await;
         assert_eq!(self.renew(held).await, Write::Refused(before.clone()), "renew as {held:?}");
         assert_eq!(
@@ -114,7 +114,7 @@ pub(super) fn take(key: &LeaseKey, owner: &str, seen: Option<Seen>) -> Take {
 }
 
 /// The row after its first take.
-pub(super) fn first(key: &LeaseKey, owner: &str) -> Lease {
+pub(super) fn first_lease(key: &LeaseKey, owner: &str) -> Lease {
     Lease {
         key: key.clone(),
         owner: Some(Arc::from(owner)),

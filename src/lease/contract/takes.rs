@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
-use super::row::{ONE, TWO, TestRow, after, first, take};
+use super::row::{OWNER_ONE, OWNER_TWO, TestRow, after, first_lease, take};
 use crate::{
     lease::{Lease, LeaseStore, Seen, Take, Write},
     position::Checkpoint,
@@ -13,19 +13,19 @@ use crate::{
 pub(super) async fn the_first_take_makes_the_row(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "the first take");
     assert_eq!(row.read().await, None, "the table holds no rows of an earlier run");
-    let made = first(&row.key, ONE);
-    assert_eq!(row.take(ONE, None).await, Write::Applied(made.clone()));
+    let made = first_lease(&row.key, OWNER_ONE);
+    assert_eq!(row.take(OWNER_ONE, None).await, Write::Applied(made.clone()));
     assert_eq!(row.read().await, Some(made));
 }
 
 pub(super) async fn a_take_keeps_the_checkpoint_and_replaces_the_rest(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "the next take");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     row.checkpoint(&held, &after("7")).await;
     let before = row.lease().await;
-    let bare = Take { parents: Vec::new(), stream_created: None, ..take(&row.key, TWO, Some(before.seen())) };
+    let bare = Take { parents: Vec::new(), stream_created: None, ..take(&row.key, OWNER_TWO, Some(before.seen())) };
     let taken = Lease {
-        owner: Some(TWO.into()),
+        owner: Some(OWNER_TWO.into()),
         epoch: before.epoch + 1,
         counter: before.counter + 1,
         parents: Vec::new(),
@@ -38,10 +38,10 @@ pub(super) async fn a_take_keeps_the_checkpoint_and_replaces_the_rest(store: &dy
 
 pub(super) async fn a_take_forgets_the_checkpoint_if_it_says_so(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a take on another stream");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     row.checkpoint(&held, &after("7")).await;
     let before = row.lease().await;
-    let anew = Take { forget_checkpoint: true, ..take(&row.key, TWO, Some(before.seen())) };
+    let anew = Take { forget_checkpoint: true, ..take(&row.key, OWNER_TWO, Some(before.seen())) };
     assert!(matches!(store.take(&anew).await, Ok(Write::Applied(Lease { checkpoint: None, .. }))));
     assert_eq!(row.lease().await.checkpoint, None);
 }
@@ -49,23 +49,23 @@ pub(super) async fn a_take_forgets_the_checkpoint_if_it_says_so(store: &dyn Leas
 pub(super) async fn a_take_stores_the_time_of_latest_in_a_row_without_a_checkpoint(store: &dyn LeaseStore) {
     let since = |unix_millis| Some(Checkpoint::Since(unix_millis));
     let row = TestRow::new(store, "the time of latest");
-    let new = Take { since: Some(5), ..take(&row.key, ONE, None) };
+    let new = Take { since: Some(5), ..take(&row.key, OWNER_ONE, None) };
     assert!(matches!(store.take(&new).await, Ok(Write::Applied(Lease { checkpoint, .. })) if checkpoint == since(5)));
     assert_eq!(row.lease().await.checkpoint, since(5));
 
     // The next take keeps it.
-    row.taken(TWO).await;
+    row.acquire(OWNER_TWO).await;
     assert_eq!(row.lease().await.checkpoint, since(5));
 
     // A row of another stream gets the new time, and a row without a checkpoint gets its first.
     let before = row.lease().await;
-    let anew = Take { forget_checkpoint: true, since: Some(6), ..take(&row.key, ONE, Some(before.seen())) };
+    let anew = Take { forget_checkpoint: true, since: Some(6), ..take(&row.key, OWNER_ONE, Some(before.seen())) };
     assert!(matches!(store.take(&anew).await, Ok(Write::Applied(Lease { checkpoint, .. })) if checkpoint == since(6)));
     let row = TestRow::new(store, "the time of latest, later");
-    row.taken(ONE).await;
+    row.acquire(OWNER_ONE).await;
     let before = row.lease().await;
     assert_eq!(before.checkpoint, None);
-    let later = Take { since: Some(7), ..take(&row.key, TWO, Some(before.seen())) };
+    let later = Take { since: Some(7), ..take(&row.key, OWNER_TWO, Some(before.seen())) };
     assert!(matches!(store.take(&later).await, Ok(Write::Applied(Lease { checkpoint, .. })) if checkpoint == since(7)));
     assert_eq!(row.lease().await.checkpoint, since(7));
 }
@@ -73,10 +73,10 @@ pub(super) async fn a_take_stores_the_time_of_latest_in_a_row_without_a_checkpoi
 pub(super) async fn a_take_that_saw_another_state_is_refused_and_shows_the_row(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "an outdated take");
     let phantom = Seen { epoch: 1, counter: 1 };
-    assert_eq!(row.take(ONE, Some(phantom)).await, Write::Refused(None), "there is no row to see");
+    assert_eq!(row.take(OWNER_ONE, Some(phantom)).await, Write::Refused(None), "there is no row to see");
     assert_eq!(row.read().await, None, "a refused take makes no row");
 
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     row.renew(&held).await;
     let lease = row.lease().await;
     let Seen { epoch, counter } = lease.seen();
@@ -88,34 +88,34 @@ pub(super) async fn a_take_that_saw_another_state_is_refused_and_shows_the_row(s
         Some(Seen { epoch: epoch + 1, counter }),
     ];
     for seen in others {
-        assert_eq!(row.take(TWO, seen).await, Write::Refused(Some(lease.clone())), "a take that saw {seen:?}");
+        assert_eq!(row.take(OWNER_TWO, seen).await, Write::Refused(Some(lease.clone())), "a take that saw {seen:?}");
     }
     assert_eq!(row.read().await, Some(lease), "a refused take changes nothing");
 }
 
 pub(super) async fn epochs_grow_with_takes_alone(store: &dyn LeaseStore) {
-    by_one(store).await;
-    above_the_epoch_that_a_take_names(store).await;
+    each_take_adds_one_to_the_epoch(store).await;
+    a_take_exceeds_epoch_above(store).await;
 }
 
-async fn by_one(store: &dyn LeaseStore) {
+async fn each_take_adds_one_to_the_epoch(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "epochs");
-    for (epoch, owner) in [(1, ONE), (2, TWO), (3, TWO), (4, ONE)] {
-        let held = row.taken(owner).await;
+    for (epoch, owner) in [(1, OWNER_ONE), (2, OWNER_TWO), (3, OWNER_TWO), (4, OWNER_ONE)] {
+        let held = row.acquire(owner).await;
         assert_eq!(held.epoch, epoch, "also if a holder takes its row again, and after a release");
         row.renew(&held).await;
         row.checkpoint(&held, &after("1")).await;
-        row.ask(row.lease().await.seen(), ONE).await;
+        row.ask(row.lease().await.seen(), OWNER_ONE).await;
         row.release(&held).await;
         assert_eq!(row.lease().await.epoch, epoch);
     }
 }
 
-async fn above_the_epoch_that_a_take_names(store: &dyn LeaseStore) {
+async fn a_take_exceeds_epoch_above(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "an epoch above another");
     for (epoch_above, epoch) in [(6, 7), (3, 8), (20, 21), (21, 22)] {
         let before = row.read().await;
-        let take = Take { epoch_above, ..take(&row.key, ONE, before.as_ref().map(Lease::seen)) };
+        let take = Take { epoch_above, ..take(&row.key, OWNER_ONE, before.as_ref().map(Lease::seen)) };
         let Ok(Write::Applied(taken)) = store.take(&take).await else { panic!("the take is applied") };
         assert_eq!(
             (taken.epoch, row.lease().await.epoch),
@@ -126,19 +126,19 @@ async fn above_the_epoch_that_a_take_names(store: &dyn LeaseStore) {
 }
 
 /// On an absent row, on a held one (its owner seems dead), and on a free one.
-pub(super) async fn of_a_hundred_concurrent_takes_one_is_applied(store: &Arc<dyn LeaseStore>) {
+pub(super) async fn one_of_a_hundred_concurrent_takes_is_applied(store: &Arc<dyn LeaseStore>) {
     let row = TestRow::new(&**store, "the race");
-    let winner = race(store, &row).await;
+    let winner = race_takes(store, &row).await;
     let winner = row.held(winner.owner.as_deref().expect("a taken row has an owner"), winner.epoch);
-    race(store, &row).await;
-    row.refuses(&winner).await;
+    race_takes(store, &row).await;
+    row.assert_writes_refused(&winner).await;
 
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     row.release(&held).await;
-    race(store, &row).await;
+    race_takes(store, &row).await;
 }
 
-async fn race(store: &Arc<dyn LeaseStore>, row: &TestRow<'_>) -> Lease {
+async fn race_takes(store: &Arc<dyn LeaseStore>, row: &TestRow<'_>) -> Lease {
     let before = row.read().await;
     let seen = before.as_ref().map(Lease::seen);
     let mut takers = JoinSet::new();

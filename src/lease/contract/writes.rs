@@ -1,6 +1,6 @@
 //! Promises of the holder's writes: [`LeaseStore::renew`], [`LeaseStore::checkpoint`], [`LeaseStore::release`].
 
-use super::row::{ONE, TWO, TestRow, after, user_record};
+use super::row::{OWNER_ONE, OWNER_TWO, TestRow, after, user_record};
 use crate::{
     lease::{Lease, LeaseStore, QuietMark, Renewal, Take, Write},
     position::Checkpoint,
@@ -23,7 +23,7 @@ pub(super) async fn run(store: &dyn LeaseStore) {
 
 async fn every_applied_write_moves_the_counter_by_one(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "the counter");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     let mut expected = row.lease().await;
 
     assert_eq!(row.renew(&held).await, APPLIED);
@@ -38,8 +38,8 @@ async fn every_applied_write_moves_the_counter_by_one(store: &dyn LeaseStore) {
     expected.counter += 1;
     assert_eq!(row.lease().await, expected, "the same checkpoint once more counts as a renewal");
 
-    assert_eq!(row.ask(expected.seen(), TWO).await, APPLIED);
-    expected = Lease { counter: expected.counter + 1, wanted_by: Some(TWO.into()), ..expected };
+    assert_eq!(row.ask(expected.seen(), OWNER_TWO).await, APPLIED);
+    expected = Lease { counter: expected.counter + 1, wanted_by: Some(OWNER_TWO.into()), ..expected };
     assert_eq!(row.lease().await, expected, "an ask changes nothing else");
 
     assert_eq!(row.release(&held).await, APPLIED);
@@ -49,7 +49,7 @@ async fn every_applied_write_moves_the_counter_by_one(store: &dyn LeaseStore) {
 
 async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a quiet mark");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     let (before, mark) = (row.lease().await, QuietMark::from(&*format!("quiet/1 {} 7 after 5", held.epoch)));
     let renewal = Renewal::default().with_quiet(Some(mark.clone()));
     assert!(matches!(store.renew_with(&held, &renewal).await, Ok(APPLIED)));
@@ -63,7 +63,7 @@ async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseSt
 
 async fn a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a weight");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     let (before, checkpoint) = (row.lease().await, Some(after("5")));
     let renewal = Renewal::default().with_checkpoint(checkpoint.clone()).with_weight(Some(70_000));
     assert!(matches!(store.renew_with(&held, &renewal).await, Ok(APPLIED)));
@@ -77,7 +77,7 @@ async fn a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store: &dyn Leas
     assert_eq!(row.release(&held).await, APPLIED);
     assert_eq!(row.lease().await.weight, renewal.weight, "a release keeps the weight");
     for given in [Some(9), None] {
-        let take = Take::new(held.key.clone(), TWO).with_seen(Some(row.lease().await.seen())).with_weight(given);
+        let take = Take::new(held.key.clone(), OWNER_TWO).with_seen(Some(row.lease().await.seen())).with_weight(given);
         assert!(matches!(store.take(&take).await, Ok(Write::Applied(_))));
         assert_eq!(row.lease().await.weight, given, "a take replaces the weight");
     }
@@ -85,10 +85,13 @@ async fn a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store: &dyn Leas
 
 async fn a_checkpoint_survives_renewals_release_and_take(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a kept checkpoint");
-    let mut held = row.taken(ONE).await;
-    for checkpoint in
-        [Checkpoint::At(longest().into()), after(&longest()), user_record(&longest(), 1_234), Checkpoint::ShardEnd]
-    {
+    let mut held = row.acquire(OWNER_ONE).await;
+    for checkpoint in [
+        Checkpoint::At(longest_sequence_number().into()),
+        after(&longest_sequence_number()),
+        user_record(&longest_sequence_number(), 1_234),
+        Checkpoint::ShardEnd,
+    ] {
         row.checkpoint(&held, &checkpoint).await;
         for _ in 0..3 {
             row.renew(&held).await;
@@ -96,16 +99,16 @@ async fn a_checkpoint_survives_renewals_release_and_take(store: &dyn LeaseStore)
         assert_eq!(row.lease().await.checkpoint.as_ref(), Some(&checkpoint), "after three renewals");
         row.release(&held).await;
         assert_eq!(row.lease().await.checkpoint.as_ref(), Some(&checkpoint), "after a release");
-        held = row.taken(TWO).await;
+        held = row.acquire(OWNER_TWO).await;
         assert_eq!(row.lease().await.checkpoint, Some(checkpoint), "after a take");
-        held = row.taken(&held.owner).await;
+        held = row.acquire(&held.owner).await;
     }
 }
 
 /// Only the library knows the order of a shard; a seek moves the checkpoint back, also from the end of a shard.
 async fn a_checkpoint_is_replaced_whatever_it_was(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a replaced checkpoint");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     for checkpoint in [
         after("9"),
         after("10"),
@@ -125,9 +128,9 @@ async fn a_checkpoint_is_replaced_whatever_it_was(store: &dyn LeaseStore) {
 
 async fn a_release_frees_the_row_and_keeps_everything_else(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a release");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     row.checkpoint(&held, &after("5")).await;
-    row.ask(row.lease().await.seen(), TWO).await;
+    row.ask(row.lease().await.seen(), OWNER_TWO).await;
     let before = row.lease().await;
     assert_eq!(row.release(&held).await, APPLIED);
     assert_eq!(row.lease().await, Lease { owner: None, counter: before.counter + 1, ..before });
@@ -136,41 +139,41 @@ async fn a_release_frees_the_row_and_keeps_everything_else(store: &dyn LeaseStor
 /// The holder stalls, another one takes over and continues, and only then the writes of the old holder arrive.
 async fn a_fenced_owner_changes_nothing(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a fenced owner");
-    let fenced = row.taken(ONE).await;
-    let current = row.taken(TWO).await;
+    let fenced = row.acquire(OWNER_ONE).await;
+    let current = row.acquire(OWNER_TWO).await;
     row.checkpoint(&current, &after("9")).await;
-    row.refuses(&fenced).await;
+    row.assert_writes_refused(&fenced).await;
     row.release(&current).await;
-    row.refuses(&fenced).await;
+    row.assert_writes_refused(&fenced).await;
     assert_eq!(row.lease().await.checkpoint, Some(after("9")));
 }
 
 async fn a_write_of_another_owner_or_epoch_is_refused(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a stranger");
-    row.taken(TWO).await;
-    let held = row.taken(ONE).await;
-    row.refuses(&row.held(TWO, held.epoch)).await;
-    row.refuses(&row.held(ONE, held.epoch - 1)).await;
-    row.refuses(&row.held(ONE, held.epoch + 1)).await;
-    row.refuses(&row.held("", held.epoch)).await;
+    row.acquire(OWNER_TWO).await;
+    let held = row.acquire(OWNER_ONE).await;
+    row.assert_writes_refused(&row.held(OWNER_TWO, held.epoch)).await;
+    row.assert_writes_refused(&row.held(OWNER_ONE, held.epoch - 1)).await;
+    row.assert_writes_refused(&row.held(OWNER_ONE, held.epoch + 1)).await;
+    row.assert_writes_refused(&row.held("", held.epoch)).await;
 }
 
 async fn a_write_to_an_absent_row_is_refused_and_makes_none(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "an absent row");
-    row.refuses(&row.held(ONE, 0)).await;
-    row.refuses(&row.held(ONE, 1)).await;
+    row.assert_writes_refused(&row.held(OWNER_ONE, 0)).await;
+    row.assert_writes_refused(&row.held(OWNER_ONE, 1)).await;
 }
 
 /// Also the same write: a release that is retried after its response was lost finds the row free and keeps it free.
 async fn a_late_write_after_the_release_is_refused(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a late write");
-    let held = row.taken(ONE).await;
+    let held = row.acquire(OWNER_ONE).await;
     row.release(&held).await;
-    row.refuses(&held).await;
+    row.assert_writes_refused(&held).await;
     assert_eq!(row.lease().await.owner, None);
 }
 
 /// The longest sequence number that Kinesis allows, with zeros in front: it is text, not a number.
-fn longest() -> String {
+fn longest_sequence_number() -> String {
     format!("{:0>128}", "49590338271490256608559692538361571095921575989136588898")
 }

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use aws_sdk_dynamodb::types::AttributeValue;
 
 /// A row as DynamoDB stores it.
-pub(super) type Item = HashMap<String, AttributeValue>;
+pub(super) type AttributeMap = HashMap<String, AttributeValue>;
 
 /// The largest epoch and counter. The KCL reads them as 64-bit numbers with a sign, and every write adds one.
-pub(super) const MOST: u64 = i64::MAX as u64 - 1;
+pub(super) const MAX_COUNT: u64 = i64::MAX as u64 - 1;
 
 /// S, the hash key.
 pub(super) const KEY: &str = "leaseKey";
@@ -21,7 +21,7 @@ pub(super) const CHECKPOINT: &str = "checkpoint";
 /// N: the place inside an aggregated record.
 pub(super) const SUB_SEQUENCE: &str = "checkpointSubSequenceNumber";
 /// N
-pub(super) const SWITCHES: &str = "ownerSwitchesSinceCheckpoint";
+pub(super) const OWNER_SWITCHES: &str = "ownerSwitchesSinceCheckpoint";
 /// SS; absent if there are none.
 pub(super) const PARENTS: &str = "parentShardId";
 /// S: the worker that still reads while the KCL hands a lease over. A take ends the hand-over.
@@ -29,7 +29,7 @@ pub(super) const CHECKPOINT_OWNER: &str = "checkpointOwner";
 /// S: absent in rows that are leases, or [`LEASE`].
 pub(super) const ENTITY_TYPE: &str = "entityType";
 /// The pending half of a two-phase checkpoint. As in the KCL, every stored checkpoint ends it.
-pub(super) const PENDING: [&str; 3] =
+pub(super) const PENDING_CHECKPOINT: [&str; 3] =
     ["pendingCheckpoint", "pendingCheckpointSubSequenceNumber", "pendingCheckpointState"];
 
 /// S: the stream and the shard, in tables for several streams.

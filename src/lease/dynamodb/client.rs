@@ -37,10 +37,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a call waits for credentials that are being loaded. The library abandons a call after a renewal interval, 3
 /// s by default; before that, this returns an error that says what is missing.
-const CREDENTIALS_WAIT: Duration = Duration::from_secs(2);
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The SDK's first pause between attempts is a random part of this. DynamoDB recovers sooner than most services.
-const FIRST_BACKOFF: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Where the client comes from.
 #[derive(Clone)]
@@ -55,14 +55,14 @@ pub(super) enum ClientSource {
     Configured {
         config: Box<SdkConfig>,
         access: AwsOverrides,
-        connected: Result<Connected, StoreError>,
+        connected: Result<ConfiguredClient, StoreError>,
     },
     StandardChain(StandardChain),
 }
 
 /// A client, and its credentials if it was made here.
 #[derive(Clone)]
-pub(super) struct Connected {
+pub(super) struct ConfiguredClient {
     client: Client,
     credentials: Option<BackgroundCredentials>,
     /// None for the region's own endpoint.
@@ -74,39 +74,39 @@ pub(super) struct Connected {
 pub(super) struct StandardChain {
     access: AwsOverrides,
     /// An abandoned call leaves this, and the next call continues it.
-    loading: Arc<Mutex<Option<Loading>>>,
+    loading: Arc<Mutex<Option<LoadClientFuture>>>,
 }
 
-type Loading = Shared<BoxFuture<'static, Result<Connected, StoreError>>>;
+type LoadClientFuture = Shared<BoxFuture<'static, Result<ConfiguredClient, StoreError>>>;
 
 impl ClientSource {
     /// A client of this configuration, which the caller has checked.
-    pub(super) fn of(config: SdkConfig) -> Self {
-        let connected = Ok(Connected::new(config.clone()));
+    pub(super) fn from_config(config: SdkConfig) -> Self {
+        let connected = Ok(ConfiguredClient::new(config.clone()));
         Self::Configured { config: Box::new(config), access: AwsOverrides::default(), connected }
     }
 
     /// This client.
-    pub(super) fn given(client: Client) -> Self {
+    pub(super) fn from_client(client: Client) -> Self {
         Self::Given { given: client.clone(), access: AwsOverrides::default(), client: Ok(client) }
     }
 
     /// Changes the settings that take precedence.
-    pub(super) fn set(self, set: impl FnOnce(&mut AwsOverrides)) -> Self {
+    pub(super) fn update_access(self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
         match self {
             Self::StandardChain(mut chain) => {
-                set(&mut chain.access);
+                update(&mut chain.access);
                 Self::StandardChain(StandardChain { access: chain.access, loading: Arc::default() })
             }
             Self::Configured { config, mut access, .. } => {
-                set(&mut access);
+                update(&mut access);
                 let changed = config::with_overrides((*config).clone(), &access);
-                let connected = changed.map(Connected::new).map_err(unusable);
+                let connected = changed.map(ConfiguredClient::new).map_err(unusable_config_error);
                 Self::Configured { config, access, connected }
             }
             Self::Given { given, mut access, .. } => {
-                set(&mut access);
-                let client = changed(&given, &access).map_err(unusable);
+                update(&mut access);
+                let client = client_with_access(&given, &access).map_err(unusable_config_error);
                 Self::Given { given, access, client }
             }
         }
@@ -114,30 +114,30 @@ impl ClientSource {
 
     /// The endpoint, as errors show it. None for the region's own one, or if only the client knows it.
     pub(super) fn endpoint(&self) -> Option<String> {
-        let set = |access: &AwsOverrides| access.endpoint.clone();
+        let endpoint_override = |access: &AwsOverrides| access.endpoint.clone();
         let endpoint = match self {
-            Self::Given { access, .. } => set(access),
+            Self::Given { access, .. } => endpoint_override(access),
             Self::Configured { config, access, .. } => {
-                set(access).or_else(|| config::endpoint(config, config::DYNAMODB))
+                endpoint_override(access).or_else(|| config::endpoint(config, config::DYNAMODB))
             }
-            Self::StandardChain(chain) => set(&chain.access).or_else(|| chain.loaded()?.endpoint),
+            Self::StandardChain(chain) => endpoint_override(&chain.access).or_else(|| chain.loaded()?.endpoint),
         };
         endpoint.as_deref().map(config::redact_endpoint)
     }
 
     /// The proxy on the way to the table. None if there is none, or if the user brought the HTTP client.
     pub(super) fn proxy(&self) -> Option<String> {
-        let is_ours = match self {
+        let is_built_in_client = match self {
             Self::Given { .. } => false,
             Self::Configured { config, .. } => config.http_client().is_none(),
             Self::StandardChain(_) => true,
         };
-        let named = || proxy::describe_proxy(self.endpoint().as_deref(), |name| env::var(name).ok());
-        is_ours.then(named).flatten()
+        let proxy_from_env = || proxy::describe_proxy(self.endpoint().as_deref(), |name| env::var(name).ok());
+        is_built_in_client.then(proxy_from_env).flatten()
     }
 
     /// Notes that the table refused the credentials.
-    pub(super) fn refused_credentials(&self) {
+    pub(super) fn on_credentials_refused(&self) {
         let connected = match self {
             Self::Given { .. } => None,
             Self::Configured { connected, .. } => connected.as_ref().ok().cloned(),
@@ -155,12 +155,12 @@ impl ClientSource {
         match self {
             Self::Given { client, .. } => client.clone(),
             Self::Configured { connected, .. } => connected.clone()?.ready().await,
-            Self::StandardChain(chain) => chain.connected().await?.ready().await,
+            Self::StandardChain(chain) => chain.get_or_load().await?.ready().await,
         }
     }
 }
 
-impl Connected {
+impl ConfiguredClient {
     /// A client of this configuration, which loads its credentials in a task of their own.
     fn new(config: SdkConfig) -> Self {
         let endpoint = config::endpoint(&config, config::DYNAMODB);
@@ -178,11 +178,11 @@ impl Connected {
     /// The client, once there are credentials.
     async fn ready(&self) -> Result<Client, StoreError> {
         if let Some(credentials) = &self.credentials {
-            let unready = |error: LoadError| {
+            let credentials_error = |error: LoadError| {
                 let failed = StoreError::new("no credentials for DynamoDB").with_kind(StoreErrorKind::Credentials);
                 failed.caused_by(error.into_cause())
             };
-            credentials.ready(CREDENTIALS_WAIT).await.map_err(unready)?;
+            credentials.ready(CREDENTIALS_TIMEOUT).await.map_err(credentials_error)?;
         }
         Ok(self.client.clone())
     }
@@ -190,12 +190,13 @@ impl Connected {
 
 impl StandardChain {
     /// What was loaded, if that is done.
-    fn loaded(&self) -> Option<Connected> {
+    fn loaded(&self) -> Option<ConfiguredClient> {
         lock(&self.loading).as_ref()?.peek()?.as_ref().ok().cloned()
     }
 
-    async fn connected(&self) -> Result<Connected, StoreError> {
-        let loading = lock(&self.loading).get_or_insert_with(|| load(self.access.clone()).boxed().shared()).clone();
+    async fn get_or_load(&self) -> Result<ConfiguredClient, StoreError> {
+        let loading =
+            lock(&self.loading).get_or_insert_with(|| load_client(self.access.clone()).boxed().shared()).clone();
         let loaded = loading.clone().await;
         if loaded.is_err() {
             // The next call starts over, unless another one has already done so.
@@ -214,7 +215,7 @@ pub(super) fn with_own_rate_limiter(client: Client) -> Client {
 }
 
 /// A client like this one, with these settings.
-fn changed(client: &Client, access: &AwsOverrides) -> Result<Client, KinesisError> {
+fn client_with_access(client: &Client, access: &AwsOverrides) -> Result<Client, KinesisError> {
     let mut config = client.config().to_builder();
     if let Some(endpoint) = &access.endpoint {
         config::check_endpoint(endpoint)?;
@@ -231,17 +232,17 @@ fn changed(client: &Client, access: &AwsOverrides) -> Result<Client, KinesisErro
     Ok(Client::from_conf(config.build()))
 }
 
-fn unusable(error: KinesisError) -> StoreError {
+fn unusable_config_error(error: KinesisError) -> StoreError {
     let failed = StoreError::new("the configuration for DynamoDB cannot be used").with_kind(StoreErrorKind::Unusable);
     failed.caused_by(error)
 }
 
-async fn load(access: AwsOverrides) -> Result<Connected, StoreError> {
-    let loaded = config::load(&access, config::DYNAMODB).await.map_err(unusable)?;
+async fn load_client(access: AwsOverrides) -> Result<ConfiguredClient, StoreError> {
+    let loaded = config::load(&access, config::DYNAMODB).await.map_err(unusable_config_error)?;
     let retries = loaded.retry_config().cloned().unwrap_or_else(RetryConfig::standard);
-    let retries = retries.with_initial_backoff(FIRST_BACKOFF);
+    let retries = retries.with_initial_backoff(INITIAL_BACKOFF);
     let config = loaded.into_builder().retry_config(retries).build();
-    Ok(Connected::new(config))
+    Ok(ConfiguredClient::new(config))
 }
 
 impl fmt::Debug for ClientSource {

@@ -48,11 +48,11 @@ impl KclStream {
     /// The stream of this name or ARN.
     pub(super) fn find<'a>(streams: &'a [Self], stream: &str) -> Result<&'a Self, StoreError> {
         let arn = StreamArn::parse(stream);
-        let is_it = |known: &&Self| match arn {
+        let is_match = |known: &&Self| match arn {
             Some(arn) => (&*known.account, &*known.name) == (arn.account, arn.name),
             None => known.name == stream,
         };
-        let found: Vec<_> = streams.iter().filter(is_it).collect();
+        let found: Vec<_> = streams.iter().filter(is_match).collect();
         let problem = match found[..] {
             [found] => return Ok(found),
             [] => "has no stream".to_owned(),

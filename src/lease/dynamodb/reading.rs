@@ -7,9 +7,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
     DynamoDbLeaseStore,
-    attribute::{Item, KEY, text},
-    mismatch::note_endpoint,
-    row::Row,
+    attribute::{AttributeMap, KEY, text},
+    endpoint_mismatch::record_table_endpoint,
+    row::LeaseItem,
     table::CallLabel,
 };
 use crate::{
@@ -19,10 +19,10 @@ use crate::{
 };
 
 /// How long one page of a scan may take, repeats included. A scan as a whole takes as long as its pages do.
-const PAGE_LIMIT: Duration = Duration::from_secs(10);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before a page is repeated. The SDK has already repeated the call with its own pauses.
-const PAGE_PAUSE: Duration = Duration::from_secs(1);
+const PAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl DynamoDbLeaseStore {
     /// The rows of one consumer, for each of these streams. The row's key is the only key of the table, so this scans
@@ -37,25 +37,25 @@ impl DynamoDbLeaseStore {
         let mut leases: Vec<_> = prefixes.iter().map(|prefix| prefix.clone().map(|_| Leases::default())).collect();
         let usable = prefixes.iter().flatten().map(|prefix| prefix.as_deref().unwrap_or_default());
         let Some(prefix) = usable.reduce(common_prefix) else { return Ok(leases) };
-        let (prefix, mut from) = (Some(prefix).filter(|prefix| !prefix.is_empty()), None);
-        for number in 1_u64.. {
-            let (rows, next) = self.page_in_time(prefix, from.clone(), number, consistency).await?;
-            for row in rows.iter().map(|item| self.row(item)).filter(Row::is_lease) {
+        let (prefix, mut start_key) = (Some(prefix).filter(|prefix| !prefix.is_empty()), None);
+        for page_number in 1_u64.. {
+            let (rows, next) = self.scan_page_with_retries(prefix, start_key.clone(), page_number, consistency).await?;
+            for row in rows.iter().map(|item| self.lease_item(item)).filter(LeaseItem::is_lease) {
                 for (stream, leases) in streams.iter().zip(&mut leases) {
-                    if let (Ok(leases), Some(shard)) = (leases, self.keys.shard(consumer, stream, row.key())) {
+                    if let (Ok(leases), Some(shard)) = (leases, self.keys.parse_shard(consumer, stream, row.key())) {
                         let key = LeaseKey::new(consumer, Arc::clone(stream), shard);
-                        leases.push(key.clone(), row.lease(key));
+                        leases.push(key.clone(), row.decode(key));
                     }
                 }
             }
-            if next.is_some() && next == from {
+            if next.is_some() && next == start_key {
                 let table = &self.table.name;
                 return Err(StoreError::new(format!(
-                    "table {table:?}, Scan failed: it has no end, since page {number} ends where it began"
+                    "table {table:?}, Scan failed: it has no end, since page {page_number} ends where it began"
                 )));
             }
-            from = next;
-            if from.is_none() {
+            start_key = next;
+            if start_key.is_none() {
                 break;
             }
         }
@@ -64,22 +64,24 @@ impl DynamoDbLeaseStore {
 
     /// One page, within its limit. A page that fails is repeated, so that one throttled call does not cost the pages
     /// that came before.
-    async fn page_in_time(
+    async fn scan_page_with_retries(
         &self,
         prefix: Option<&str>,
-        from: Option<Item>,
-        number: u64,
+        start_key: Option<AttributeMap>,
+        page_number: u64,
         consistency: Consistency,
-    ) -> Result<(Vec<Item>, Option<Item>), StoreError> {
-        let until = Instant::now() + PAGE_LIMIT;
+    ) -> Result<(Vec<AttributeMap>, Option<AttributeMap>), StoreError> {
+        let deadline = Instant::now() + PAGE_TIMEOUT;
         loop {
-            match timeout_at(until, self.page(prefix, from.clone(), consistency)).await {
-                Ok(Err(_)) if number > 1 && Instant::now() + PAGE_PAUSE < until => sleep(PAGE_PAUSE).await,
+            match timeout_at(deadline, self.scan_page(prefix, start_key.clone(), consistency)).await {
+                Ok(Err(_)) if page_number > 1 && Instant::now() + PAGE_RETRY_DELAY < deadline => {
+                    sleep(PAGE_RETRY_DELAY).await
+                }
                 Ok(page) => return page,
                 Err(_) => {
                     let table = &self.table.name;
                     return Err(StoreError::new(format!(
-                        "table {table:?}, Scan failed: page {number} has no answer within {PAGE_LIMIT:?}"
+                        "table {table:?}, Scan failed: page {page_number} has no answer within {PAGE_TIMEOUT:?}"
                     )));
                 }
             }
@@ -87,18 +89,18 @@ impl DynamoDbLeaseStore {
     }
 
     /// One page of at most a megabyte before filtering, and the key at which the next page begins.
-    async fn page(
+    async fn scan_page(
         &self,
         prefix: Option<&str>,
-        from: Option<Item>,
+        start_key: Option<AttributeMap>,
         consistency: Consistency,
-    ) -> Result<(Vec<Item>, Option<Item>), StoreError> {
+    ) -> Result<(Vec<AttributeMap>, Option<AttributeMap>), StoreError> {
         let send = |client: Client| {
             let mut call = client
                 .scan()
                 .table_name(&*self.table.name)
                 .consistent_read(consistency == Consistency::Strong)
-                .set_exclusive_start_key(from.clone());
+                .set_exclusive_start_key(start_key.clone());
             if let Some(prefix) = prefix {
                 call = call
                     .filter_expression("begins_with(#key, :prefix)")
@@ -106,21 +108,23 @@ impl DynamoDbLeaseStore {
                     .expression_attribute_values(":prefix", text(prefix));
             }
             let table = Arc::clone(&self.table.name);
-            let is_named = self.table.source.endpoint().is_some();
-            call.customize().interceptor(OnDestination(move |url: String| note_endpoint(&table, &url, is_named))).send()
+            let is_explicit = self.table.source.endpoint().is_some();
+            call.customize()
+                .interceptor(OnDestination(move |url: String| record_table_endpoint(&table, &url, is_explicit)))
+                .send()
         };
         let page = self.table.call(CallLabel { operation: "Scan", row: None }, send).await?;
         Ok((page.items.unwrap_or_default(), page.last_evaluated_key.filter(|key| !key.is_empty())))
     }
 
     /// One row.
-    pub(super) async fn find(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
-        let row = self.keys.text(key)?;
+    pub(super) async fn get_lease(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
+        let row = self.keys.encode(key)?;
         let send = |client: Client| {
             client.get_item().table_name(&*self.table.name).key(KEY, text(&row)).consistent_read(true).send()
         };
         let found = self.table.call(CallLabel { operation: "GetItem", row: Some(&row) }, send).await?;
-        found.item.map(|item| self.row(&item).lease(key.clone())).transpose()
+        found.item.map(|item| self.lease_item(&item).decode(key.clone())).transpose()
     }
 }
 

@@ -7,11 +7,11 @@ use aws_sdk_dynamodb::types::AttributeValue;
 
 use super::{
     attribute::{
-        AT_TIMESTAMP, CHECKPOINT, COUNTER, ENTITY_TYPE, EPOCH, Item, KEY, LATEST, LEASE, MOST, OPEN_AT_INITIAL,
-        OPEN_AT_SEQUENCE, OPEN_AT_TIMESTAMP, OWNER, PARENTS, QUIET_MARK, SHARD_END, STREAM_CREATED, SUB_SEQUENCE,
-        TAKE_ID, TRIM_HORIZON, TTL_MILLIS, WANTED_BY, WEIGHT, WEIGHT_EPOCH,
+        AT_TIMESTAMP, AttributeMap, CHECKPOINT, COUNTER, ENTITY_TYPE, EPOCH, KEY, LATEST, LEASE, MAX_COUNT,
+        OPEN_AT_INITIAL, OPEN_AT_SEQUENCE, OPEN_AT_TIMESTAMP, OWNER, PARENTS, QUIET_MARK, SHARD_END, STREAM_CREATED,
+        SUB_SEQUENCE, TAKE_ID, TRIM_HORIZON, TTL_MILLIS, WANTED_BY, WEIGHT, WEIGHT_EPOCH,
     },
-    checkpoint::is_number,
+    checkpoint::is_sequence_number,
     take_id,
 };
 use crate::{
@@ -24,14 +24,14 @@ use crate::{
 
 /// A row as DynamoDB returned it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Row<'a> {
+pub(super) struct LeaseItem<'a> {
     pub(super) table: &'a str,
-    pub(super) item: &'a Item,
+    pub(super) item: &'a AttributeMap,
     /// Whether its key has a format of the KCL, so that a worker of the KCL may hold it.
     pub(super) has_kcl_key: bool,
 }
 
-impl<'a> Row<'a> {
+impl<'a> LeaseItem<'a> {
     /// Its key. Every row of a lease table has one; if it is absent, this is empty.
     pub(super) fn key(&self) -> &'a str {
         match self.item.get(KEY) {
@@ -54,26 +54,32 @@ impl<'a> Row<'a> {
     /// attributes of this library, so their presence says nothing: the take id names the owner that it made.
     ///
     /// The take ids of release 0.1.0 name no owner. They count only under keys that the KCL cannot use.
-    fn is_free_or_ours(&self) -> bool {
+    fn is_free_or_taken_by_library(&self) -> bool {
         let Some(AttributeValue::S(owner)) = self.item.get(OWNER) else { return true };
-        self.item.get(TAKE_ID).is_some_and(|id| id.as_s().is_ok_and(|id| !self.has_kcl_key || take_id::made(id, owner)))
+        self.item
+            .get(TAKE_ID)
+            .is_some_and(|id| id.as_s().is_ok_and(|id| !self.has_kcl_key || take_id::matches_owner(id, owner)))
     }
 
     /// The whole row as a lease.
-    pub(super) fn lease(&self, key: LeaseKey) -> Result<Lease, StoreError> {
+    pub(super) fn decode(&self, key: LeaseKey) -> Result<Lease, StoreError> {
         Ok(Lease {
             key,
-            owner: self.text(OWNER)?.map(Into::into),
-            epoch: self.count(EPOCH)?,
-            counter: self.count(COUNTER)?,
+            owner: self.get_string(OWNER)?.map(Into::into),
+            epoch: self.get_count(EPOCH)?,
+            counter: self.get_count(COUNTER)?,
             checkpoint: self.checkpoint()?,
             parents: self.parents()?,
-            stream_created: self.millis(STREAM_CREATED)?,
-            wanted_by: self.text(WANTED_BY)?.map(Into::into),
-            is_foreign: !self.is_free_or_ours(),
-            ttl: if self.has(TTL_MILLIS) { Some(Duration::from_millis(self.count(TTL_MILLIS)?)) } else { None },
+            stream_created: self.get_millis(STREAM_CREATED)?,
+            wanted_by: self.get_string(WANTED_BY)?.map(Into::into),
+            is_foreign: !self.is_free_or_taken_by_library(),
+            ttl: if self.has_attribute(TTL_MILLIS) {
+                Some(Duration::from_millis(self.get_count(TTL_MILLIS)?))
+            } else {
+                None
+            },
             // A mark only saves time, so a malformed one does not hold the shard back.
-            quiet: self.text(QUIET_MARK).ok().flatten().map(Into::into),
+            quiet: self.get_string(QUIET_MARK).ok().flatten().map(Into::into),
             weight: self.weight(),
             in_memory: InMemory(false),
         })
@@ -81,66 +87,67 @@ impl<'a> Row<'a> {
 
     /// The weight, if the last owner wrote it. A malformed one counts as none.
     fn weight(&self) -> Option<u64> {
-        let is_current = self.count(WEIGHT_EPOCH).ok()? == self.count(EPOCH).ok()? && self.is_free_or_ours();
-        self.count(WEIGHT).ok().filter(|_| self.has(WEIGHT) && is_current)
+        let is_current =
+            self.get_count(WEIGHT_EPOCH).ok()? == self.get_count(EPOCH).ok()? && self.is_free_or_taken_by_library();
+        self.get_count(WEIGHT).ok().filter(|_| self.has_attribute(WEIGHT) && is_current)
     }
 
     /// The checkpoint, in the format of this library or of the KCL.
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
-        match self.text(CHECKPOINT)? {
+        match self.get_string(CHECKPOINT)? {
             None | Some(LATEST | AT_TIMESTAMP) => Ok(None),
             Some(SHARD_END) => Ok(Some(Checkpoint::ShardEnd)),
-            Some(TRIM_HORIZON) => self.at_the_horizon(),
-            Some(digits) if is_number(digits) => {
-                Ok(Some(Checkpoint::After(ExtendedSequenceNumber::new(digits, self.count(SUB_SEQUENCE)?))))
+            Some(TRIM_HORIZON) => self.open_at_checkpoint(),
+            Some(digits) if is_sequence_number(digits) => {
+                Ok(Some(Checkpoint::After(ExtendedSequenceNumber::new(digits, self.get_count(SUB_SEQUENCE)?))))
             }
-            Some(_) => Err(self.malformed(CHECKPOINT, "a sequence number or one of the words of the KCL")),
+            Some(_) => Err(self.malformed_error(CHECKPOINT, "a sequence number or one of the words of the KCL")),
         }
     }
 
-    fn at_the_horizon(&self) -> Result<Option<Checkpoint>, StoreError> {
-        if let Some(number) = self.text(OPEN_AT_SEQUENCE)? {
+    fn open_at_checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
+        if let Some(number) = self.get_string(OPEN_AT_SEQUENCE)? {
             return Ok(Some(Checkpoint::At(number.into())));
         }
-        if let Some(millis) = self.millis(OPEN_AT_TIMESTAMP)? {
+        if let Some(millis) = self.get_millis(OPEN_AT_TIMESTAMP)? {
             return Ok(Some(Checkpoint::Since(millis)));
         }
-        Ok(if self.has(OPEN_AT_INITIAL) { None } else { Some(Checkpoint::Since(0)) })
+        Ok(if self.has_attribute(OPEN_AT_INITIAL) { None } else { Some(Checkpoint::Since(0)) })
     }
 
-    pub(super) fn has(&self, attribute: &str) -> bool {
+    pub(super) fn has_attribute(&self, attribute: &str) -> bool {
         self.item.contains_key(attribute)
     }
 
-    pub(super) fn text(&self, attribute: &str) -> Result<Option<&'a str>, StoreError> {
+    pub(super) fn get_string(&self, attribute: &str) -> Result<Option<&'a str>, StoreError> {
         match self.item.get(attribute) {
             None => Ok(None),
             Some(AttributeValue::S(text)) => Ok(Some(text)),
-            Some(_) => Err(self.malformed(attribute, "a string (S)")),
+            Some(_) => Err(self.malformed_error(attribute, "a string (S)")),
         }
     }
 
-    /// A count; 0 if it is absent. It is at most [`MOST`], because every write adds one.
-    pub(super) fn count(&self, attribute: &str) -> Result<u64, StoreError> {
-        let needed = "a whole number (N) from 0 to 2^63 - 2";
+    /// A count; 0 if it is absent. It is at most [`MAX_COUNT`], because every write adds one.
+    pub(super) fn get_count(&self, attribute: &str) -> Result<u64, StoreError> {
+        let expected = "a whole number (N) from 0 to 2^63 - 2";
         match self.item.get(attribute) {
             None => Ok(0),
             Some(AttributeValue::N(digits)) => {
-                let count = digits.parse().ok().filter(|count| *count <= MOST);
-                count.ok_or_else(|| self.malformed(attribute, needed))
+                let count = digits.parse().ok().filter(|count| *count <= MAX_COUNT);
+                count.ok_or_else(|| self.malformed_error(attribute, expected))
             }
-            Some(_) => Err(self.malformed(attribute, needed)),
+            Some(_) => Err(self.malformed_error(attribute, expected)),
         }
     }
 
-    pub(super) fn millis(&self, attribute: &str) -> Result<Option<i64>, StoreError> {
-        let needed = "Unix milliseconds (N)";
+    pub(super) fn get_millis(&self, attribute: &str) -> Result<Option<i64>, StoreError> {
+        let expected = "Unix milliseconds (N)";
         match self.item.get(attribute) {
             None => Ok(None),
             Some(AttributeValue::N(digits)) => {
-                digits.parse().map(Some).map_err(|error| self.malformed(attribute, needed).caused_by(error))
+                digits.parse().map(Some).map_err(|error| self.malformed_error(attribute, expected).caused_by(error))
             }
-            Some(_) => Err(self.malformed(attribute, needed)),
+            Some(_) => Err(self.malformed_error(attribute, expected)),
         }
     }
 
@@ -153,15 +160,15 @@ impl<'a> Row<'a> {
                 parents.sort();
                 Ok(parents)
             }
-            Some(_) => Err(self.malformed(PARENTS, "a set of strings (SS)")),
+            Some(_) => Err(self.malformed_error(PARENTS, "a set of strings (SS)")),
         }
     }
 
-    pub(super) fn malformed(&self, attribute: &str, needed: &str) -> StoreError {
+    pub(super) fn malformed_error(&self, attribute: &str, expected: &str) -> StoreError {
         let given = format!("{:?}", self.item.get(attribute));
         let given = truncate(&given);
         StoreError::new(format!(
-            "table {:?}, row {:?}: {attribute} is malformed: expected {needed}; given: {given}; fix the row, \
+            "table {:?}, row {:?}: {attribute} is malformed: expected {expected}; given: {given}; fix the row, \
              because deleting it can skip records",
             self.table,
             self.key()
@@ -183,10 +190,10 @@ mod tests {
     };
 
     fn read<const N: usize>(attributes: [(&str, AttributeValue); N]) -> Result<Lease, StoreError> {
-        let mut item: Item = attributes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        let mut item: AttributeMap = attributes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         item.insert(KEY.into(), text("c/s/x"));
         let key = LeaseKey { consumer: "c".into(), stream: "s".into(), shard: "x".into() };
-        Row { table: "leases", item: &item, has_kcl_key: true }.lease(key)
+        LeaseItem { table: "leases", item: &item, has_kcl_key: true }.decode(key)
     }
 
     #[test]
@@ -302,10 +309,13 @@ mod tests {
     #[test]
     fn only_rows_of_leases_are_leases() {
         let is_lease = |kind: AttributeValue| {
-            let item = Item::from([(ENTITY_TYPE.to_owned(), kind)]);
-            Row { table: "leases", item: &item, has_kcl_key: true }.is_lease()
+            let item = AttributeMap::from([(ENTITY_TYPE.to_owned(), kind)]);
+            LeaseItem { table: "leases", item: &item, has_kcl_key: true }.is_lease()
         };
-        assert!(is_lease(text("LEASE")) && Row { table: "leases", item: &Item::new(), has_kcl_key: true }.is_lease());
+        assert!(
+            is_lease(text("LEASE"))
+                && LeaseItem { table: "leases", item: &AttributeMap::new(), has_kcl_key: true }.is_lease()
+        );
         assert!(!is_lease(text("WORKER_METRIC_STATS")) && !is_lease(text("lease")) && !is_lease(number(1)));
     }
 }

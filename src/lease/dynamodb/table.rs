@@ -33,14 +33,14 @@ use crate::{
 
 /// How long one call waits for a table that is being created. The library abandons a call after a renewal interval, 3 s
 /// by default; before that, this returns an error that says what happens.
-const CREATION_WAIT: Duration = Duration::from_secs(2);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two looks at a table that is being created.
-const CREATION_POLL: Duration = Duration::from_millis(200);
+const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long after the first call a table that may be created counts as new. Each host of DynamoDB learns of a new table
 /// at its own time, so one may not know it although another has already answered for it.
-const NEW: Duration = Duration::from_mins(1);
+const NEW_TABLE_GRACE_PERIOD: Duration = Duration::from_mins(1);
 
 /// A table and the client for it.
 #[derive(Clone, Debug)]
@@ -49,9 +49,9 @@ pub(super) struct Table {
     pub(super) source: ClientSource,
     pub(super) create_if_missing: bool,
     /// A call has succeeded, so the table exists. If it is missing later, someone deleted it on purpose.
-    seen: Arc<AtomicBool>,
-    /// When the first call began: [`NEW`] counts from there.
-    first_call: Arc<OnceLock<Instant>>,
+    has_existed: Arc<AtomicBool>,
+    /// When the first call began: [`NEW_TABLE_GRACE_PERIOD`] counts from there.
+    first_call_at: Arc<OnceLock<Instant>>,
 }
 
 /// Names a call in the text of its error.
@@ -66,13 +66,13 @@ impl Table {
     /// A table by its name or its ARN, which is checked.
     pub(super) fn new(name: Arc<str>, source: ClientSource) -> Result<Self, KinesisError> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
-        let bare = region_and_name(&name).map_or(&*name, |(_, bare)| bare);
+        let bare = parse_table_arn(&name).map_or(&*name, |(_, bare)| bare);
         if !(3..=255).contains(&bare.len()) || !bare.chars().all(allowed) {
             let limit = "3 to 255 letters, digits, '_', '.' and '-', or \
                          arn:<partition>:dynamodb:<region>:<account>:table/<name>";
             return Err(KinesisError::invalid("lease table", format!("expected {limit}; given: {name:?}")));
         }
-        Ok(Self { name, source, create_if_missing: false, seen: Arc::default(), first_call: Arc::default() })
+        Ok(Self { name, source, create_if_missing: false, has_existed: Arc::default(), first_call_at: Arc::default() })
     }
 
     /// Makes a call. If the table is missing and `create_if_missing` is set, creates it and makes the call again.
@@ -86,30 +86,30 @@ impl Table {
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
         T: Send,
     {
-        self.first_call.get_or_init(Instant::now);
+        self.first_call_at.get_or_init(Instant::now);
         let client = self.source.client().await?;
         self.check_region(&client)?;
         let mut response = send(client.clone()).await;
         if let Err(error) = &response
             && classify::kind_and_detail(error).0 == FailureKind::NotFound
             && self.create_if_missing
-            && !self.seen.load(Ordering::Relaxed)
+            && !self.has_existed.load(Ordering::Relaxed)
         {
             self.create(&client).await?;
             response = send(client.clone()).await;
         }
         match response {
             Ok(response) => {
-                self.seen.store(true, Ordering::Relaxed);
+                self.has_existed.store(true, Ordering::Relaxed);
                 Ok(response)
             }
-            Err(error) => Err(self.failed(label, &client, error)),
+            Err(error) => Err(self.call_error(label, &client, error)),
         }
     }
 
     /// An ARN leads to another account, but not to another region.
     fn check_region(&self, client: &Client) -> Result<(), StoreError> {
-        match (region_and_name(&self.name), client.config().region()) {
+        match (parse_table_arn(&self.name), client.config().region()) {
             (Some((wanted, _)), Some(region)) if wanted != region.as_ref() => {
                 let text = format!("table {:?} is not in {region}: give the lease store region({wanted:?})", self.name);
                 Err(StoreError::new(text).with_kind(StoreErrorKind::Unusable))
@@ -121,19 +121,21 @@ impl Table {
     /// Creates the table, also if another instance does at the same time, and waits until it is active. Each step looks
     /// at the current state, so the next call continues an abandoned one.
     async fn create(&self, client: &Client) -> Result<(), StoreError> {
-        let until = Instant::now() + CREATION_WAIT;
-        match definition(client, &self.name).send().await {
+        let deadline = Instant::now() + CREATION_TIMEOUT;
+        match create_table_request(client, &self.name).send().await {
             Ok(_) => tracing::info!(table = %self.name, "creating the lease table"),
             Err(error) if error.as_service_error().is_some_and(CreateTableError::is_resource_in_use_exception) => {}
-            Err(error) => return Err(self.failed(CallLabel { operation: "CreateTable", row: None }, client, error)),
+            Err(error) => {
+                return Err(self.call_error(CallLabel { operation: "CreateTable", row: None }, client, error));
+            }
         }
         while !self.is_active(client).await? {
-            if Instant::now() + CREATION_POLL > until {
+            if Instant::now() + CREATION_POLL_INTERVAL > deadline {
                 let table = &self.name;
                 let words = "is being created and not active yet, which takes some seconds; the library retries";
                 return Err(StoreError::new(format!("table {table:?} {words}")));
             }
-            sleep(CREATION_POLL).await;
+            sleep(CREATION_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -145,31 +147,31 @@ impl Table {
             Err(error) if error.as_service_error().is_some_and(DescribeTableError::is_resource_not_found_exception) => {
                 Ok(false)
             }
-            Err(error) => Err(self.failed(CallLabel { operation: "DescribeTable", row: None }, client, error)),
+            Err(error) => Err(self.call_error(CallLabel { operation: "DescribeTable", row: None }, client, error)),
         }
     }
 
     /// Whether another instance, or this one, may just have created the table.
     fn may_be_new(&self) -> bool {
-        self.create_if_missing && self.first_call.get().is_some_and(|at| at.elapsed() < NEW)
+        self.create_if_missing && self.first_call_at.get().is_some_and(|at| at.elapsed() < NEW_TABLE_GRACE_PERIOD)
     }
 
     /// The error of a failed call: the table, the operation, the reason, and what to do.
-    fn failed<E>(&self, label: CallLabel<'_>, client: &Client, error: SdkError<E, HttpResponse>) -> StoreError
+    fn call_error<E>(&self, label: CallLabel<'_>, client: &Client, error: SdkError<E, HttpResponse>) -> StoreError
     where
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
     {
         let (kind, detail) = classify::kind_and_detail(&error);
         let may_be_new = kind == FailureKind::NotFound && self.may_be_new();
         let region = client.config().region().map_or("none", AsRef::as_ref);
-        let flaw = Flaw::of(error.code(), error.message());
+        let defect = TableDefect::from_error(error.code(), error.message());
         let remedy = match kind {
-            _ if flaw == Some(Flaw::KmsKey) => {
+            _ if defect == Some(TableDefect::KmsKey) => {
                 "; the table's KMS key is unusable: enable it, or cancel its deletion. Keep the table, since it holds \
                  the checkpoints"
                     .to_owned()
             }
-            _ if flaw == Some(Flaw::PrimaryKey) => format!(
+            _ if defect == Some(TableDefect::PrimaryKey) => format!(
                 "; the table has another key: give the leases a table whose only key is {KEY:?}, a string (HASH), as the \
                  documentation of DynamoDbLeaseStore shows"
             ),
@@ -181,7 +183,7 @@ impl Table {
                 "; there is no such table in region {region:?}: look at the region, create the table as the \
                  documentation of DynamoDbLeaseStore shows, or call create_if_missing()"
             ),
-            FailureKind::Denied if is_about_encryption(error.message()) => {
+            FailureKind::Denied if is_kms_denial(error.message()) => {
                 "; it needs credentials that allow kms:Decrypt on the key with which this table is encrypted".to_owned()
             }
             FailureKind::Denied => {
@@ -200,14 +202,14 @@ impl Table {
         let table = &self.name;
         let is_denied = matches!(error.code(), Some("AccessDeniedException" | "AccessDenied" | "NotAuthorized"));
         let store_kind = match kind {
-            _ if flaw.is_some() || is_denied => StoreErrorKind::Unusable,
+            _ if defect.is_some() || is_denied => StoreErrorKind::Unusable,
             FailureKind::NotFound if !may_be_new => StoreErrorKind::Unusable,
             // A key that does not exist, or a wrong signature: new credentials may come.
             FailureKind::Denied | FailureKind::Credentials => StoreErrorKind::Credentials,
             _ => StoreErrorKind::Temporary,
         };
         if store_kind == StoreErrorKind::Credentials {
-            self.source.refused_credentials();
+            self.source.on_credentials_refused();
         }
         let failure =
             StoreError::new(format!("table {table:?}, {label} failed: {detail}{remedy}")).with_kind(store_kind);
@@ -216,7 +218,7 @@ impl Table {
 }
 
 /// The region and the name in the ARN of a table. None if the text is no such ARN.
-fn region_and_name(table: &str) -> Option<(&str, &str)> {
+fn parse_table_arn(table: &str) -> Option<(&str, &str)> {
     let (partition, rest) = table.strip_prefix("arn:")?.split_once(':')?;
     let (region, rest) = rest.strip_prefix("dynamodb:")?.split_once(':')?;
     let (account, name) = rest.split_once(":table/")?;
@@ -225,36 +227,36 @@ fn region_and_name(table: &str) -> Option<(&str, &str)> {
 }
 
 /// Whether KMS denied the call. DynamoDB passes that on under the code of its own denials.
-fn is_about_encryption(message: Option<&str>) -> bool {
+fn is_kms_denial(message: Option<&str>) -> bool {
     message.is_some_and(|message| message.contains("KMS key") || message.contains("kms:Decrypt"))
 }
 
 /// What is wrong with a table whose calls are refused as invalid.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Flaw {
+enum TableDefect {
     /// The key with which it is encrypted is disabled, or is being deleted.
     KmsKey,
     /// Every call names the key of a row in the same form, so the table has another one.
     PrimaryKey,
 }
 
-impl Flaw {
-    fn of(code: Option<&str>, message: Option<&str>) -> Option<Self> {
+impl TableDefect {
+    fn from_error(code: Option<&str>, message: Option<&str>) -> Option<Self> {
         let message = message.filter(|_| code == Some("ValidationException"))?.to_lowercase();
-        let says = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
+        let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
         // Only these phrases: the advice for another primary key abandons the checkpoints.
         let mismatches =
             ["key element does not match", "conditions on the keys", "missing the key", "type mismatch for key"];
-        if says(&["kms ", ".kms.", ":kms:"]) {
+        if contains_any(&["kms ", ".kms.", ":kms:"]) {
             Some(Self::KmsKey)
         } else {
-            says(&mismatches).then_some(Self::PrimaryKey)
+            contains_any(&mismatches).then_some(Self::PrimaryKey)
         }
     }
 }
 
 /// The definition of a table as the KCL makes it: the key of the lease and nothing else.
-fn definition(client: &Client, name: &str) -> CreateTableFluentBuilder {
+fn create_table_request(client: &Client, name: &str) -> CreateTableFluentBuilder {
     let key = KeySchemaElement::builder().attribute_name(KEY).key_type(KeyType::Hash).build();
     let attribute = AttributeDefinition::builder().attribute_name(KEY).attribute_type(ScalarAttributeType::S).build();
     client
@@ -320,12 +322,12 @@ mod tests {
         ];
         for (code, message, is_about_the_key) in table {
             assert_eq!(
-                super::Flaw::of(Some(code), Some(message)) == Some(super::Flaw::PrimaryKey),
+                super::TableDefect::from_error(Some(code), Some(message)) == Some(super::TableDefect::PrimaryKey),
                 is_about_the_key,
                 "{message}"
             );
         }
-        assert!(super::Flaw::of(Some("ValidationException"), None).is_none());
+        assert!(super::TableDefect::from_error(Some("ValidationException"), None).is_none());
     }
 
     #[test]

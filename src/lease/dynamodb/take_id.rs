@@ -7,25 +7,25 @@
 use uuid::Uuid;
 
 /// The first bytes are random; the rest is the mark.
-const MARK_FROM: usize = 10;
+const OWNER_HASH_OFFSET: usize = 10;
 
 /// A new id for a take that makes this owner.
 pub(super) fn new(owner: &str) -> String {
     let mut bytes = *Uuid::new_v4().as_bytes();
-    bytes[MARK_FROM..].copy_from_slice(&mark(owner));
+    bytes[OWNER_HASH_OFFSET..].copy_from_slice(&owner_hash(owner));
     Uuid::from_bytes(bytes).to_string()
 }
 
 /// Whether a take with this id made this owner.
-pub(super) fn made(id: &str, owner: &str) -> bool {
-    Uuid::parse_str(id).is_ok_and(|id| id.as_bytes()[MARK_FROM..] == mark(owner))
+pub(super) fn matches_owner(id: &str, owner: &str) -> bool {
+    Uuid::parse_str(id).is_ok_and(|id| id.as_bytes()[OWNER_HASH_OFFSET..] == owner_hash(owner))
 }
 
 /// FNV-1a, a hash that is the same on every host and in every version.
-fn mark(owner: &str) -> [u8; 16 - MARK_FROM] {
+fn owner_hash(owner: &str) -> [u8; 16 - OWNER_HASH_OFFSET] {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    let [_, _, mark @ ..] = owner.bytes().fold(0xcbf2_9ce4_8422_2325, step).to_be_bytes();
-    mark
+    let [_, _, hash_bytes @ ..] = owner.bytes().fold(0xcbf2_9ce4_8422_2325, step).to_be_bytes();
+    hash_bytes
 }
 
 #[cfg(test)]
@@ -40,11 +40,13 @@ mod tests {
             let id = new(owner);
             assert_ne!(id, new(owner));
             for other in owners {
-                assert_eq!(made(&id, other), owner == other, "{id} {owner} {other}");
+                assert_eq!(matches_owner(&id, other), owner == other, "{id} {owner} {other}");
             }
         }
-        assert!(!made(&Uuid::new_v4().to_string(), "a") && !made("", "a") && !made("a", "a"));
+        assert!(
+            !matches_owner(&Uuid::new_v4().to_string(), "a") && !matches_owner("", "a") && !matches_owner("a", "a")
+        );
         // Rows live longer than a version of this crate.
-        assert!(made("00000000-0000-0000-0000-dc4c8601ec8c", "a"));
+        assert!(matches_owner("00000000-0000-0000-0000-dc4c8601ec8c", "a"));
     }
 }

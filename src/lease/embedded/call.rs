@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::rows::{Rows, StepError};
+use super::table_transaction::{OperationError, TableTransaction};
 use crate::error::service::StoreError;
 
 /// One call, with any type of response.
@@ -11,28 +11,28 @@ pub(super) trait Call: Send {
     fn is_abandoned(&self) -> bool;
 
     /// Runs the call and keeps its response. An error is a failure of the file and ends the transaction.
-    fn run(&mut self, rows: &mut Rows<'_>) -> Result<(), redb::StorageError>;
+    fn run(&mut self, rows: &mut TableTransaction<'_>) -> Result<(), redb::StorageError>;
 
     /// Responds to the caller, once the outcome of the transaction is known.
     fn respond(self: Box<Self>, outcome: Result<(), StoreError>);
 }
 
 /// Where the caller waits for the response.
-pub(super) type Response<T> = oneshot::Receiver<Result<T, StoreError>>;
+pub(super) type ResponseReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 
 /// Makes a call of a step, and the receiver of its response.
-pub(super) fn call<T, S>(step: S) -> (Box<dyn Call>, Response<T>)
+pub(super) fn new_call<T, S>(operation: S) -> (Box<dyn Call>, ResponseReceiver<T>)
 where
     T: Send + 'static,
-    S: FnOnce(&mut Rows<'_>) -> Result<T, StepError> + Send + 'static,
+    S: FnOnce(&mut TableTransaction<'_>) -> Result<T, OperationError> + Send + 'static,
 {
-    let (caller, response) = oneshot::channel();
-    (Box::new(QueuedCall { state: CallState::Queued(step), caller }), response)
+    let (response_sender, response) = oneshot::channel();
+    (Box::new(QueuedCall { state: CallState::Queued(operation), response_sender }), response)
 }
 
 struct QueuedCall<T, S> {
     state: CallState<T, S>,
-    caller: oneshot::Sender<Result<T, StoreError>>,
+    response_sender: oneshot::Sender<Result<T, StoreError>>,
 }
 
 enum CallState<T, S> {
@@ -44,18 +44,18 @@ enum CallState<T, S> {
 impl<T, S> Call for QueuedCall<T, S>
 where
     T: Send,
-    S: FnOnce(&mut Rows<'_>) -> Result<T, StepError> + Send,
+    S: FnOnce(&mut TableTransaction<'_>) -> Result<T, OperationError> + Send,
 {
     fn is_abandoned(&self) -> bool {
-        self.caller.is_closed()
+        self.response_sender.is_closed()
     }
 
-    fn run(&mut self, rows: &mut Rows<'_>) -> Result<(), redb::StorageError> {
-        if let CallState::Queued(step) = std::mem::replace(&mut self.state, CallState::Running) {
-            self.state = CallState::Done(match step(rows) {
+    fn run(&mut self, rows: &mut TableTransaction<'_>) -> Result<(), redb::StorageError> {
+        if let CallState::Queued(operation) = std::mem::replace(&mut self.state, CallState::Running) {
+            self.state = CallState::Done(match operation(rows) {
                 Ok(response) => Ok(response),
-                Err(StepError::Row(error)) => Err(error),
-                Err(StepError::File(error)) => return Err(error),
+                Err(OperationError::Row(error)) => Err(error),
+                Err(OperationError::File(error)) => return Err(error),
             });
         }
         Ok(())
@@ -68,6 +68,6 @@ where
             (Ok(()), _) => Err(StoreError::new("the call did not run")),
         };
         // The caller may have dropped its future.
-        let _ = self.caller.send(response);
+        let _ = self.response_sender.send(response);
     }
 }

@@ -4,15 +4,15 @@ use std::{io::ErrorKind, path::Path};
 
 use redb::Error;
 
-use super::row::Unreadable;
+use super::row::RowDecodeError;
 use crate::{
     error::service::{StoreError, StoreErrorKind},
     lease::LeaseKey,
 };
 
 /// The database returned an error.
-pub(super) fn failed(path: &Path, error: Error) -> StoreError {
-    let what = match &error {
+pub(super) fn database_error(path: &Path, error: Error) -> StoreError {
+    let message = match &error {
         Error::DatabaseAlreadyOpen | Error::LockProtocolMismatch => {
             "it is open already. One process at a time can have it open: end the other one, or give each a separate file. \
              Within one process, clone the store that has it open"
@@ -37,25 +37,28 @@ pub(super) fn failed(path: &Path, error: Error) -> StoreError {
         Error::UpgradeRequired(_) => "a version of the database that is too old wrote it",
         _ => "the database failed",
     };
-    StoreError::new(format!("the lease file {}: {what}", path.display())).caused_by(error)
+    StoreError::new(format!("the lease file {}: {message}", path.display())).caused_by(error)
 }
 
 /// The database panicked.
-pub(super) fn panicked(path: &Path, said: &str) -> StoreError {
-    StoreError::new(format!("the lease file {}: the database panicked, so it may be damaged ({said})", path.display()))
+pub(super) fn panic_error(path: &Path, panic_message: &str) -> StoreError {
+    StoreError::new(format!(
+        "the lease file {}: the database panicked, so it may be damaged ({panic_message})",
+        path.display()
+    ))
 }
 
 /// A newer version of this library wrote the file.
-pub(super) fn newer(path: &Path, version: u64, known: u64) -> StoreError {
+pub(super) fn newer_format_error(path: &Path, version: u64, supported: u64) -> StoreError {
     StoreError::new(format!(
-        "the lease file {}: its format is {version}, and this program knows {known}: use the newer version of \
+        "the lease file {}: its format is {version}, and this program knows {supported}: use the newer version of \
          kinesis-stream that wrote it",
         path.display()
     ))
 }
 
 /// Another program wrote the database.
-pub(super) fn foreign(path: &Path) -> StoreError {
+pub(super) fn foreign_database_error(path: &Path) -> StoreError {
     StoreError::new(format!(
         "the lease file {}: that is the database of another program: name another file",
         path.display()
@@ -63,18 +66,18 @@ pub(super) fn foreign(path: &Path) -> StoreError {
 }
 
 /// Names a row.
-pub(super) fn row(path: &Path, key: &LeaseKey) -> String {
+pub(super) fn row_label(path: &Path, key: &LeaseKey) -> String {
     format!("the lease file {}: the row {key}", path.display())
 }
 
 /// A row is malformed.
-pub(super) fn unreadable(path: &Path, key: &LeaseKey, reason: Unreadable) -> StoreError {
-    let what = format!("{} cannot be read: {reason}", row(path, key));
-    StoreError::new(what).with_kind(StoreErrorKind::UnreadableRow)
+pub(super) fn unreadable_row_error(path: &Path, key: &LeaseKey, reason: RowDecodeError) -> StoreError {
+    let message = format!("{} cannot be read: {reason}", row_label(path, key));
+    StoreError::new(message).with_kind(StoreErrorKind::UnreadableRow)
 }
 
 /// The thread that writes the file has ended.
-pub(super) fn ended(path: &Path) -> StoreError {
+pub(super) fn worker_ended_error(path: &Path) -> StoreError {
     StoreError::new(format!(
         "the lease file {}: the thread that writes it ended, which is a bug in this library: open the file again",
         path.display()
@@ -82,7 +85,7 @@ pub(super) fn ended(path: &Path) -> StoreError {
 }
 
 /// The system cannot start a thread.
-pub(super) fn no_thread(path: &Path, error: std::io::Error) -> StoreError {
+pub(super) fn spawn_error(path: &Path, error: std::io::Error) -> StoreError {
     StoreError::new(format!("the lease file {}: the writer thread could not be started", path.display()))
         .caused_by(error)
 }

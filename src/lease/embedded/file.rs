@@ -24,21 +24,21 @@ use uuid::Uuid;
 use super::{
     call::Call,
     failure,
-    rows::{LEASES, Rows, SyncNeed},
+    table_transaction::{LEASES_TABLE, SyncNeed, TableTransaction},
 };
 use crate::error::service::StoreError;
 
 /// The table that holds the version of the file's format.
-const ABOUT: TableDefinition<&str, u64> = TableDefinition::new("kinesis-stream");
-const FORMAT: &str = "format";
-const VERSION: u64 = 1;
+const METADATA_TABLE: TableDefinition<&str, u64> = TableDefinition::new("kinesis-stream");
+const FORMAT_KEY: &str = "format";
+const FORMAT_VERSION: u64 = 1;
 
 /// Four times what a thousand rows take.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// How many transactions in a row may stay unsynced. The file keeps the pages that they replaced until the next synced
 /// one, and would grow by a megabyte a day for each idle shard.
-const MOST_UNSYNCED: u32 = 1_000;
+const MAX_UNSYNCED_TRANSACTIONS: u32 = 1_000;
 
 /// Whether a missing file may be created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(super) struct LeaseFile {
     /// None after a failure: a database that failed once fails every call, so the next call reopens it.
     database: Option<Database>,
     /// Transactions since the last synced one.
-    unsynced: u32,
+    unsynced_transactions: u32,
 }
 
 impl LeaseFile {
@@ -68,13 +68,13 @@ impl LeaseFile {
         // The file may have to be opened again after the program has changed its folder.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let target = path.clone();
-        Self::over(path, Box::new(move |mode| database(&target, mode)))
+        Self::open_with(path, Box::new(move |mode| open_database_at(&target, mode)))
     }
 
     /// Opens the file through this function.
-    pub(super) fn over(path: PathBuf, open_database: OpenDatabase) -> Result<Self, StoreError> {
-        let mut file = Self { path, open_database, database: None, unsynced: 0 };
-        file.database = Some(file.opened(OpenMode::Create)?);
+    pub(super) fn open_with(path: PathBuf, open_database: OpenDatabase) -> Result<Self, StoreError> {
+        let mut file = Self { path, open_database, database: None, unsynced_transactions: 0 };
+        file.database = Some(file.open_and_check(OpenMode::Create)?);
         Ok(file)
     }
 
@@ -90,35 +90,40 @@ impl LeaseFile {
 
     /// Runs these calls in one transaction. When this returns, the transaction is on the disk, unless it wrote renewals
     /// only. After an error, no call has changed anything.
-    pub(super) fn run(&mut self, calls: &mut [Box<dyn Call>]) -> Result<(), StoreError> {
+    pub(super) fn run_calls(&mut self, calls: &mut [Box<dyn Call>]) -> Result<(), StoreError> {
         let database = match self.database.take() {
             Some(database) => database,
-            None => self.opened(OpenMode::Existing)?,
+            None => self.open_and_check(OpenMode::Existing)?,
         };
-        let (path, may_wait) = (&self.path, self.unsynced < MOST_UNSYNCED);
-        let (database, synced) =
-            self.catching(move || transaction(path, &database, calls, may_wait).map(|synced| (database, synced)))?;
+        let (path, may_defer_sync) = (&self.path, self.unsynced_transactions < MAX_UNSYNCED_TRANSACTIONS);
+        let (database, synced) = self.catch_failures(move || {
+            run_transaction(path, &database, calls, may_defer_sync).map(|synced| (database, synced))
+        })?;
         self.database = Some(database);
-        self.unsynced = if synced { 0 } else { self.unsynced.saturating_add(1) };
+        self.unsynced_transactions = if synced { 0 } else { self.unsynced_transactions.saturating_add(1) };
         Ok(())
     }
 
     /// Opens the database and checks that it is one of this library.
-    fn opened(&self, mode: OpenMode) -> Result<Database, StoreError> {
-        let database = self.catching(|| (self.open_database)(mode))?;
-        let (database, found) = self.catching(|| prepare(&database).map(|found| (database, found)))?;
-        match found {
-            Found::Ours => Ok(database),
-            Found::Newer(version) => Err(failure::newer(&self.path, version, VERSION)),
-            Found::Foreign => Err(failure::foreign(&self.path)),
+    fn open_and_check(&self, mode: OpenMode) -> Result<Database, StoreError> {
+        let database = self.catch_failures(|| (self.open_database)(mode))?;
+        let (database, file_format) =
+            self.catch_failures(|| check_or_init_format(&database).map(|file_format| (database, file_format)))?;
+        match file_format {
+            FileFormat::Supported => Ok(database),
+            FileFormat::Newer(version) => Err(failure::newer_format_error(&self.path, version, FORMAT_VERSION)),
+            FileFormat::Foreign => Err(failure::foreign_database_error(&self.path)),
         }
     }
 
     /// Runs a step, and turns its error or panic into a [`StoreError`]: a damaged file can make the database panic.
-    fn catching<T, E: Into<redb::Error>>(&self, step: impl FnOnce() -> Result<T, E>) -> Result<T, StoreError> {
-        match catch_unwind(AssertUnwindSafe(step)) {
-            Ok(done) => done.map_err(|error| failure::failed(&self.path, error.into())),
-            Err(panic) => Err(failure::panicked(&self.path, panic_text(&*panic))),
+    fn catch_failures<T, E: Into<redb::Error>>(
+        &self,
+        operation: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, StoreError> {
+        match catch_unwind(AssertUnwindSafe(operation)) {
+            Ok(done) => done.map_err(|error| failure::database_error(&self.path, error.into())),
+            Err(panic) => Err(failure::panic_error(&self.path, panic_text(&*panic))),
         }
     }
 }
@@ -130,11 +135,11 @@ fn panic_text(panic: &(dyn Any + Send)) -> &str {
 }
 
 /// Opens the database at a path.
-fn database(path: &Path, mode: OpenMode) -> Result<Database, DatabaseError> {
-    let file = match existing(path) {
+fn open_database_at(path: &Path, mode: OpenMode) -> Result<Database, DatabaseError> {
+    let file = match open_existing(path) {
         Err(error) if error.kind() == ErrorKind::NotFound && mode == OpenMode::Create => {
             create_empty(path)?;
-            existing(path)?
+            open_existing(path)?
         }
         file => file?,
     };
@@ -148,32 +153,32 @@ fn database(path: &Path, mode: OpenMode) -> Result<Database, DatabaseError> {
 
 /// Opens a file that is there. A symbolic link is refused: whoever may write to the folder could lead this process,
 /// which may be allowed more, to another file. So is an empty file, which another program may have made.
-fn existing(path: &Path) -> io::Result<fs::File> {
-    let named = fs::symlink_metadata(path)?;
-    if !named.is_file() && !named.is_dir() {
+fn open_existing(path: &Path) -> io::Result<fs::File> {
+    let path_metadata = fs::symlink_metadata(path)?;
+    if !path_metadata.is_file() && !path_metadata.is_dir() {
         return Err(ErrorKind::InvalidInput.into());
     }
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let opened = file.metadata()?;
+    let file_metadata = file.metadata()?;
     // A link that replaced the file before it was opened.
-    if !is_same_file(&opened, &fs::symlink_metadata(path)?) {
+    if !is_same_file(&file_metadata, &fs::symlink_metadata(path)?) {
         return Err(ErrorKind::InvalidInput.into());
     }
-    if opened.len() == 0 {
+    if file_metadata.len() == 0 {
         return Err(ErrorKind::UnexpectedEof.into());
     }
     Ok(file)
 }
 
 #[cfg(unix)]
-fn is_same_file(opened: &fs::Metadata, named: &fs::Metadata) -> bool {
+fn is_same_file(file_metadata: &fs::Metadata, path_metadata: &fs::Metadata) -> bool {
     use std::os::unix::fs::MetadataExt;
-    (opened.dev(), opened.ino()) == (named.dev(), named.ino())
+    (file_metadata.dev(), file_metadata.ino()) == (path_metadata.dev(), path_metadata.ino())
 }
 
 #[cfg(not(unix))]
-fn is_same_file(_opened: &fs::Metadata, named: &fs::Metadata) -> bool {
-    named.is_file()
+fn is_same_file(_opened: &fs::Metadata, path_metadata: &fs::Metadata) -> bool {
+    path_metadata.is_file()
 }
 
 /// Puts an empty database there in one step, so that a process that is killed meanwhile leaves no half-made file. Where
@@ -211,54 +216,54 @@ pub(super) fn builder() -> Builder {
     builder
 }
 
-enum Found {
-    Ours,
+enum FileFormat {
+    Supported,
     Newer(u64),
     Foreign,
 }
 
 /// Finds out which program wrote the database, and initializes an empty one.
-fn prepare(database: &Database) -> Result<Found, redb::Error> {
+fn check_or_init_format(database: &Database) -> Result<FileFormat, redb::Error> {
     let transaction = database.begin_write()?;
     let tables: Vec<_> = transaction.list_tables()?.map(|table| table.name().to_owned()).collect();
-    if !tables.is_empty() && !tables.iter().any(|table| table == ABOUT.name()) {
-        return Ok(Found::Foreign);
+    if !tables.is_empty() && !tables.iter().any(|table| table == METADATA_TABLE.name()) {
+        return Ok(FileFormat::Foreign);
     }
-    let format = transaction.open_table(ABOUT)?.get(FORMAT)?.map(|version| version.value());
+    let format = transaction.open_table(METADATA_TABLE)?.get(FORMAT_KEY)?.map(|version| version.value());
     match format {
-        Some(VERSION) => return Ok(Found::Ours),
-        Some(version) => return Ok(Found::Newer(version)),
+        Some(FORMAT_VERSION) => return Ok(FileFormat::Supported),
+        Some(version) => return Ok(FileFormat::Newer(version)),
         None => {}
     }
-    transaction.open_table(ABOUT)?.insert(FORMAT, VERSION)?;
-    transaction.open_table(LEASES)?;
+    transaction.open_table(METADATA_TABLE)?.insert(FORMAT_KEY, FORMAT_VERSION)?;
+    transaction.open_table(LEASES_TABLE)?;
     transaction.commit()?;
-    Ok(Found::Ours)
+    Ok(FileFormat::Supported)
 }
 
 /// Runs these calls and commits their changes.
 ///
 /// Renewals alone need not be on the disk, if they `may_wait`. A crash takes back the counters of rows; every observer
 /// of those was in this process, the only one that has the file open, and ended with it. Returns whether it was synced.
-fn transaction(
+fn run_transaction(
     path: &Path,
     database: &Database,
     calls: &mut [Box<dyn Call>],
-    may_wait: bool,
+    may_defer_sync: bool,
 ) -> Result<bool, redb::Error> {
     let mut transaction = database.begin_write()?;
-    let mut rows = Rows::new(path, transaction.open_table(LEASES)?);
+    let mut rows = TableTransaction::new(path, transaction.open_table(LEASES_TABLE)?);
     for call in calls {
         call.run(&mut rows)?;
     }
-    let need = rows.sync_need();
+    let sync_need = rows.sync_need();
     drop(rows);
-    let is_synced = match need {
+    let is_synced = match sync_need {
         SyncNeed::None => {
             transaction.abort()?;
             return Ok(false);
         }
-        SyncNeed::Later => !may_wait,
+        SyncNeed::Later => !may_defer_sync,
         SyncNeed::Now => true,
     };
     transaction.set_durability(if is_synced { Durability::Immediate } else { Durability::None })?;

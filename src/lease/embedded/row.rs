@@ -38,15 +38,15 @@ const QUIET_MARK: u8 = 13;
 
 /// Why a row cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unreadable {
+pub(super) enum RowDecodeError {
     #[error(
         "it is in version {0}, and this program knows version {VERSION}: use the newer version of kinesis-stream that wrote it"
     )]
-    Newer(u8),
+    NewerVersion(u8),
     #[error(
         "it has a field {0} that this program does not know: use the newer version of kinesis-stream that wrote it"
     )]
-    Unknown(u8),
+    UnknownField(u8),
     #[error("it is damaged")]
     Damaged,
 }
@@ -54,58 +54,58 @@ pub(super) enum Unreadable {
 /// Writes a row as bytes.
 pub(super) fn encode(lease: &Lease) -> Vec<u8> {
     let mut row = vec![VERSION];
-    text(&mut row, OWNER, lease.owner.as_deref());
-    field(&mut row, EPOCH, &lease.epoch.to_be_bytes());
-    field(&mut row, COUNTER, &lease.counter.to_be_bytes());
+    put_text(&mut row, OWNER, lease.owner.as_deref());
+    put_field(&mut row, EPOCH, &lease.epoch.to_be_bytes());
+    put_field(&mut row, COUNTER, &lease.counter.to_be_bytes());
     match &lease.checkpoint {
         None => {}
-        Some(Checkpoint::Since(unix_millis)) => field(&mut row, SINCE, &unix_millis.to_be_bytes()),
-        Some(Checkpoint::At(number)) => field(&mut row, AT, number.as_str().as_bytes()),
+        Some(Checkpoint::Since(unix_millis)) => put_field(&mut row, SINCE, &unix_millis.to_be_bytes()),
+        Some(Checkpoint::At(number)) => put_field(&mut row, AT, number.as_str().as_bytes()),
         Some(Checkpoint::After(settled)) => {
-            field(&mut row, AFTER, settled.sequence_number().as_str().as_bytes());
+            put_field(&mut row, AFTER, settled.sequence_number().as_str().as_bytes());
             if settled.sub_sequence_number() > 0 {
-                field(&mut row, SUB_SEQUENCE, &settled.sub_sequence_number().to_be_bytes());
+                put_field(&mut row, SUB_SEQUENCE, &settled.sub_sequence_number().to_be_bytes());
             }
         }
-        Some(Checkpoint::ShardEnd) => field(&mut row, SHARD_END, &[]),
+        Some(Checkpoint::ShardEnd) => put_field(&mut row, SHARD_END, &[]),
     }
     for parent in &lease.parents {
-        field(&mut row, PARENT, parent.as_str().as_bytes());
+        put_field(&mut row, PARENT, parent.as_str().as_bytes());
     }
     if let Some(created) = lease.stream_created {
-        field(&mut row, STREAM_CREATED, &created.to_be_bytes());
+        put_field(&mut row, STREAM_CREATED, &created.to_be_bytes());
     }
-    text(&mut row, WANTED_BY, lease.wanted_by.as_deref());
+    put_text(&mut row, WANTED_BY, lease.wanted_by.as_deref());
     if let Some(ttl) = lease.ttl {
-        field(&mut row, TTL_MILLIS, &u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).to_be_bytes());
+        put_field(&mut row, TTL_MILLIS, &u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).to_be_bytes());
     }
-    text(&mut row, QUIET_MARK, lease.quiet.as_ref().map(QuietMark::as_str));
+    put_text(&mut row, QUIET_MARK, lease.quiet.as_ref().map(QuietMark::as_str));
     row
 }
 
-fn text(row: &mut Vec<u8>, tag: u8, text: Option<&str>) {
+fn put_text(row: &mut Vec<u8>, tag: u8, text: Option<&str>) {
     if let Some(text) = text {
-        field(row, tag, text.as_bytes());
+        put_field(row, tag, text.as_bytes());
     }
 }
 
 /// No field is longer than 4 GiB: the database takes values of up to 3 GiB.
-fn field(row: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
+fn put_field(row: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     row.put_u8(tag);
     row.put_u32(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
     row.put_slice(bytes);
 }
 
 /// Reads a row from these bytes.
-pub(super) fn decode(key: &LeaseKey, mut row: &[u8]) -> Result<Lease, Unreadable> {
+pub(super) fn decode(key: &LeaseKey, mut row: &[u8]) -> Result<Lease, RowDecodeError> {
     match row.try_get_u8() {
         Ok(VERSION) => {}
-        Ok(version) if version > VERSION => return Err(Unreadable::Newer(version)),
-        _ => return Err(Unreadable::Damaged),
+        Ok(version) if version > VERSION => return Err(RowDecodeError::NewerVersion(version)),
+        _ => return Err(RowDecodeError::Damaged),
     }
     let mut lease = Lease::new(key.clone(), Seen::new(0, 0));
     while !row.is_empty() {
-        let (tag, bytes) = next_field(&mut row).ok_or(Unreadable::Damaged)?;
+        let (tag, bytes) = next_field(&mut row).ok_or(RowDecodeError::Damaged)?;
         set_field(&mut lease, tag, bytes)?;
     }
     Ok(lease)
@@ -119,9 +119,9 @@ fn next_field<'a>(row: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     Some((tag, bytes))
 }
 
-fn set_field(lease: &mut Lease, tag: u8, bytes: &[u8]) -> Result<(), Unreadable> {
-    let text = || str::from_utf8(bytes).map_err(|_| Unreadable::Damaged);
-    let number = || bytes.try_into().map_err(|_| Unreadable::Damaged);
+fn set_field(lease: &mut Lease, tag: u8, bytes: &[u8]) -> Result<(), RowDecodeError> {
+    let text = || str::from_utf8(bytes).map_err(|_| RowDecodeError::Damaged);
+    let number = || bytes.try_into().map_err(|_| RowDecodeError::Damaged);
     match tag {
         OWNER => lease.owner = Some(text()?.into()),
         EPOCH => lease.epoch = u64::from_be_bytes(number()?),
@@ -130,7 +130,7 @@ fn set_field(lease: &mut Lease, tag: u8, bytes: &[u8]) -> Result<(), Unreadable>
         AT => lease.checkpoint = Some(Checkpoint::At(text()?.into())),
         AFTER => lease.checkpoint = Some(Checkpoint::After(ExtendedSequenceNumber::new(text()?, 0))),
         SUB_SEQUENCE => {
-            let Some(Checkpoint::After(settled)) = &mut lease.checkpoint else { return Err(Unreadable::Damaged) };
+            let Some(Checkpoint::After(settled)) = &mut lease.checkpoint else { return Err(RowDecodeError::Damaged) };
             *settled = ExtendedSequenceNumber::new(settled.sequence_number().clone(), u64::from_be_bytes(number()?));
         }
         SHARD_END => lease.checkpoint = Some(Checkpoint::ShardEnd),
@@ -139,7 +139,7 @@ fn set_field(lease: &mut Lease, tag: u8, bytes: &[u8]) -> Result<(), Unreadable>
         WANTED_BY => lease.wanted_by = Some(text()?.into()),
         TTL_MILLIS => lease.ttl = Some(Duration::from_millis(u64::from_be_bytes(number()?))),
         QUIET_MARK => lease.quiet = Some(text()?.into()),
-        unknown => return Err(Unreadable::Unknown(unknown)),
+        unknown => return Err(RowDecodeError::UnknownField(unknown)),
     }
     Ok(())
 }
@@ -244,10 +244,13 @@ mod tests {
     #[test]
     fn a_row_of_a_newer_version_is_refused_and_not_misread() {
         let row = encode(&bare());
-        assert_eq!(decode(&key(), &[&[2], &row[1..]].concat()), Err(Unreadable::Newer(2)));
-        assert_eq!(decode(&key(), &[row.as_slice(), &[14, 0, 0, 0, 0]].concat()), Err(Unreadable::Unknown(14)));
+        assert_eq!(decode(&key(), &[&[2], &row[1..]].concat()), Err(RowDecodeError::NewerVersion(2)));
+        assert_eq!(
+            decode(&key(), &[row.as_slice(), &[14, 0, 0, 0, 0]].concat()),
+            Err(RowDecodeError::UnknownField(14))
+        );
         for damaged in [&row[..row.len() - 1], &[], &[0], &[1, 1, 0, 0, 0, 1, 0xff], &[1, 2, 0, 0, 0, 1, 0]] {
-            assert_eq!(decode(&key(), damaged), Err(Unreadable::Damaged), "{damaged:?}");
+            assert_eq!(decode(&key(), damaged), Err(RowDecodeError::Damaged), "{damaged:?}");
         }
     }
 }

@@ -18,16 +18,16 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    call::{Call, call},
+    call::{Call, new_call},
     failure,
     file::LeaseFile,
-    rows::{Rows, StepError},
+    table_transaction::{OperationError, TableTransaction},
 };
 use crate::error::service::StoreError;
 
 /// The length of the queue, and so the largest group. While the queue is full, further callers wait outside of it; a
 /// future that is dropped there leaves no call behind.
-const QUEUE: usize = 1_024;
+const QUEUE_CAPACITY: usize = 1_024;
 
 /// The queue and its thread. The thread ends when this is dropped, and closes the file.
 pub(super) struct Worker {
@@ -39,17 +39,17 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn start(file: LeaseFile) -> Result<Self, StoreError> {
-        let (queue, calls) = mpsc::channel(QUEUE);
+        let (queue, calls) = mpsc::channel(QUEUE_CAPACITY);
         let path = file.path().to_owned();
-        let thread = thread::Builder::new().name("lease file".to_owned()).spawn(move || work(file, calls));
-        let thread = thread.map_err(|error| failure::no_thread(&path, error))?;
+        let thread = thread::Builder::new().name("lease file".to_owned()).spawn(move || run_worker(file, calls));
+        let thread = thread.map_err(|error| failure::spawn_error(&path, error))?;
         Ok(Self { path, queue: Some(queue), thread: Some(thread) })
     }
 
     /// A worker whose thread has ended.
     #[cfg(test)]
     pub(super) fn ended(path: PathBuf) -> Self {
-        Self { path, queue: Some(mpsc::channel(QUEUE).0), thread: None }
+        Self { path, queue: Some(mpsc::channel(QUEUE_CAPACITY).0), thread: None }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -59,10 +59,10 @@ impl Worker {
     /// Makes the thread run a step, and waits until its changes are on the disk.
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        step: impl FnOnce(&mut Rows<'_>) -> Result<T, StepError> + Send + 'static,
+        operation: impl FnOnce(&mut TableTransaction<'_>) -> Result<T, OperationError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let ended = || failure::ended(&self.path);
-        let (call, response) = call(step);
+        let ended = || failure::worker_ended_error(&self.path);
+        let (call, response) = new_call(operation);
         self.queue.as_ref().ok_or_else(ended)?.send(call).await.map_err(|_| ended())?;
         response.await.map_err(|_| ended())?
     }
@@ -79,15 +79,15 @@ impl Drop for Worker {
 }
 
 /// Runs all queued calls as one group, again and again until the queue is closed.
-fn work(mut file: LeaseFile, mut calls: mpsc::Receiver<Box<dyn Call>>) {
+fn run_worker(mut file: LeaseFile, mut calls: mpsc::Receiver<Box<dyn Call>>) {
     let mut group = Vec::new();
-    while calls.blocking_recv_many(&mut group, QUEUE) > 0 {
+    while calls.blocking_recv_many(&mut group, QUEUE_CAPACITY) > 0 {
         // An abandoned call need not run. After a disk that hung, there are many.
         group.retain(|call| !call.is_abandoned());
         if group.is_empty() {
             continue;
         }
-        let outcome = file.run(&mut group);
+        let outcome = file.run_calls(&mut group);
         for call in group.drain(..) {
             call.respond(outcome.clone());
         }

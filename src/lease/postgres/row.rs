@@ -6,7 +6,7 @@ use tokio_postgres::{Row, types::FromSql};
 
 use crate::{
     error::service::{StoreError, StoreErrorKind},
-    lease::{Lease, LeaseKey, QuietMark, Seen, next_count::full},
+    lease::{Lease, LeaseKey, QuietMark, Seen, next_count::overflow_error},
     position::Checkpoint,
     postgres::name::TableName,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
@@ -20,7 +20,7 @@ pub(super) const COLUMNS: &str = "stream, shard, format, owner, epoch, counter, 
                                   wanted_by, ttl_millis, quiet, weight";
 
 /// The largest `bigint`. A row whose epoch or counter has reached it is unreadable.
-pub(super) const MOST: u64 = i64::MAX.unsigned_abs();
+pub(super) const MAX_BIGINT: u64 = i64::MAX.unsigned_abs();
 
 /// A number as a `bigint`, or the largest one.
 pub(super) fn bigint(number: impl TryInto<i64>) -> i64 {
@@ -28,47 +28,48 @@ pub(super) fn bigint(number: impl TryInto<i64>) -> i64 {
 }
 
 /// The lease in a row. The error names the row and the column.
-pub(super) fn lease(table: &TableName, key: &LeaseKey, row: &Row) -> Result<Lease, StoreError> {
-    let lease = decode(key, row).map_err(|why| {
-        StoreError::new(format!("{} cannot be read: {why}", table.row_label(key)))
+pub(super) fn decode_lease(table: &TableName, key: &LeaseKey, row: &Row) -> Result<Lease, StoreError> {
+    let lease = decode_columns(key, row).map_err(|reason| {
+        StoreError::new(format!("{} cannot be read: {reason}", table.row_label(key)))
             .with_kind(StoreErrorKind::UnreadableRow)
     })?;
-    match [("epoch", lease.epoch), ("counter", lease.counter)].into_iter().find(|(_, number)| *number == MOST) {
-        Some((column, number)) => Err(full(table.row_label(key), column, number)),
+    match [("epoch", lease.epoch), ("counter", lease.counter)].into_iter().find(|(_, number)| *number == MAX_BIGINT) {
+        Some((column, number)) => Err(overflow_error(table.row_label(key), column, number)),
         None => Ok(lease),
     }
 }
 
-fn decode(key: &LeaseKey, row: &Row) -> Result<Lease, String> {
-    let format: i32 = get(row, "format")?;
+fn decode_columns(key: &LeaseKey, row: &Row) -> Result<Lease, String> {
+    let format: i32 = get_column(row, "format")?;
     if format != FORMAT {
         return Err(format!(
             "its format is {format}, and this program knows {FORMAT}: use the version of kinesis-stream that wrote it"
         ));
     }
-    let text = |column| get::<Option<&str>>(row, column);
+    let text = |column| get_column::<Option<&str>>(row, column);
     let count = |column| {
-        let number = get::<Option<i64>>(row, column)?;
-        number.map(u64::try_from).transpose().map_err(|_| malformed(column))
+        let number = get_column::<Option<i64>>(row, column)?;
+        number.map(u64::try_from).transpose().map_err(|_| malformed_column(column))
     };
-    let required = |column| count(column)?.ok_or_else(|| malformed(column));
-    let checkpoint = text("checkpoint")?.map(|text| parse_checkpoint(text).ok_or_else(|| malformed("checkpoint")));
+    let required = |column| count(column)?.ok_or_else(|| malformed_column(column));
+    let checkpoint =
+        text("checkpoint")?.map(|text| parse_checkpoint(text).ok_or_else(|| malformed_column("checkpoint")));
     Ok(Lease::new(key.clone(), Seen::new(required("epoch")?, required("counter")?))
         .with_owner(text("owner")?.map(Into::into))
         .with_checkpoint(checkpoint.transpose()?)
-        .with_parents(get::<Vec<&str>>(row, "parents")?.into_iter().map(ShardId::from).collect())
-        .with_stream_created(get(row, "stream_created")?)
+        .with_parents(get_column::<Vec<&str>>(row, "parents")?.into_iter().map(ShardId::from).collect())
+        .with_stream_created(get_column(row, "stream_created")?)
         .with_wanted_by(text("wanted_by")?.map(Into::into))
         .with_ttl(count("ttl_millis")?.map(Duration::from_millis))
         .with_quiet(text("quiet")?.map(QuietMark::from))
         .with_weight(count("weight")?))
 }
 
-fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, String> {
-    row.try_get(column).map_err(|_| malformed(column))
+fn get_column<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, String> {
+    row.try_get(column).map_err(|_| malformed_column(column))
 }
 
-fn malformed(column: &str) -> String {
+fn malformed_column(column: &str) -> String {
     format!("the column {column} is malformed or has another type; correct it, or delete the row")
 }
 

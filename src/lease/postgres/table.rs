@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio_postgres::{Row, types::Type};
 
-use super::row::{self, COLUMNS, FORMAT, MOST, bigint, checkpoint_text};
+use super::row::{self, COLUMNS, FORMAT, MAX_BIGINT, bigint, checkpoint_text};
 use crate::{
     error::{KinesisError, service::StoreError},
     lease::{Endpoints, Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
@@ -17,7 +17,7 @@ use crate::{
     types::id::ShardId,
 };
 
-const KIND: TableKind = TableKind {
+const TABLE_KIND: TableKind = TableKind {
     label: "lease table",
     definition: include_str!("columns.sql"),
     default_pool_size: 4,
@@ -29,8 +29,8 @@ const KIND: TableKind = TableKind {
                 CREATE on its schema",
 };
 
-/// The row of a key. [`SqlTable::on_row`] binds these parameters.
-const IS_ROW: &str = "consumer = $1 AND stream = $2 AND shard = $3";
+/// The row of a key. [`SqlTable::query_row`] binds these parameters.
+const KEY_CONDITION: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
 /// A write other than a take. Those of a holder name it.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +46,7 @@ pub(super) struct SqlTable(pub(super) PooledTable);
 
 impl SqlTable {
     pub(super) fn new(address: Address, name: &str) -> Result<Self, KinesisError> {
-        PooledTable::new(&KIND, address, name).map(Self)
+        PooledTable::new(&TABLE_KIND, address, name).map(Self)
     }
 
     /// The rows of each of these streams, in their order.
@@ -60,9 +60,9 @@ impl SqlTable {
             self.0.query(StatementKind::Read, &select, &[(&consumer, Type::TEXT), (&names, Type::TEXT_ARRAY)]).await?;
         let (consumer, mut by_stream) = (Arc::<str>::from(consumer), BTreeMap::<&str, Leases>::new());
         for row in &rows {
-            let stream = self.text(row, "stream")?;
-            let key = LeaseKey::new(Arc::clone(&consumer), stream, self.text(row, "shard")?);
-            let lease = row::lease(&self.0.name, &key, row);
+            let stream = self.key_column(row, "stream")?;
+            let key = LeaseKey::new(Arc::clone(&consumer), stream, self.key_column(row, "shard")?);
+            let lease = row::decode_lease(&self.0.name, &key, row);
             by_stream.entry(stream).or_default().push(key, lease);
         }
         Ok(names.iter().map(|stream| by_stream.get(stream).cloned().unwrap_or_default()).collect())
@@ -77,20 +77,27 @@ impl SqlTable {
                 &[],
             )
             .await?;
-        rows.iter().map(|row| Ok((self.text(row, "consumer")?.into(), self.text(row, "stream")?.into()))).collect()
+        rows.iter()
+            .map(|row| Ok((self.key_column(row, "consumer")?.into(), self.key_column(row, "stream")?.into())))
+            .collect()
     }
 
-    pub(super) async fn find(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
+    pub(super) async fn get_lease(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
         let row = self
-            .on_row(StatementKind::Read, &format!("SELECT {COLUMNS} FROM {} WHERE {IS_ROW}", self.0.name), key, &[])
+            .query_row(
+                StatementKind::Read,
+                &format!("SELECT {COLUMNS} FROM {} WHERE {KEY_CONDITION}", self.0.name),
+                key,
+                &[],
+            )
             .await?;
-        row.map(|row| row::lease(&self.0.name, key, &row)).transpose()
+        row.map(|row| row::decode_lease(&self.0.name, key, &row)).transpose()
     }
 
     /// See [`LeaseStore::take`](crate::LeaseStore::take).
     pub(super) async fn take(&self, take: &Take) -> Result<Write<Lease>, StoreError> {
         let (table, key, seen) = (&self.0.name, &take.key, take.seen.unwrap_or(Seen::new(0, 0)));
-        let epoch = next_count(table.row_label(key), "epoch", take.epoch_before(seen.epoch), MOST - 1)?;
+        let epoch = next_count(table.row_label(key), "epoch", take.epoch_before(seen.epoch), MAX_BIGINT - 1)?;
         let statement = if take.seen.is_none() {
             format!(
                 "INSERT INTO {table} (consumer, stream, shard, format, counter, owner, epoch, checkpoint, parents, \
@@ -98,7 +105,7 @@ impl SqlTable {
                  ON CONFLICT (consumer, stream, shard) DO NOTHING RETURNING {COLUMNS}"
             )
         } else {
-            self.update(
+            self.update_statement(
                 "owner = $6, epoch = $7, checkpoint = CASE WHEN $13 THEN $8 ELSE coalesce(checkpoint, $8) END, \
                  parents = $9, stream_created = $10, ttl_millis = $11, weight = $12, wanted_by = NULL, \
                  quiet = CASE WHEN $13 THEN NULL ELSE quiet END",
@@ -117,8 +124,8 @@ impl SqlTable {
             (&take.weight.map(bigint), Type::INT8),
             (&take.forget_checkpoint, Type::BOOL),
         ];
-        Ok(match self.if_seen(&statement, key, seen, &values).await? {
-            Write::Applied(row) => Write::Applied(row::lease(table, key, &row)?),
+        Ok(match self.write_if_unchanged(&statement, key, seen, &values).await? {
+            Write::Applied(row) => Write::Applied(row::decode_lease(table, key, &row)?),
             Write::Refused(row) => Write::Refused(row),
         })
     }
@@ -127,7 +134,7 @@ impl SqlTable {
     pub(super) async fn write(&self, key: &LeaseKey, seen: Seen, change: RowChange<'_>) -> Result<Write, StoreError> {
         let written = match change {
             RowChange::Renew(owner, renewal) => {
-                let statement = self.update(
+                let statement = self.update_statement(
                     "checkpoint = coalesce($6, checkpoint), quiet = coalesce($7, quiet), \
                      weight = coalesce($8, weight), wanted_by = CASE WHEN $9 THEN NULL ELSE wanted_by END",
                     "owner = $10",
@@ -139,16 +146,34 @@ impl SqlTable {
                     (&renewal.ends_shard(), Type::BOOL),
                     (&owner, Type::TEXT),
                 ];
-                self.if_seen(&statement, key, seen, &values).await
+                self.write_if_unchanged(&statement, key, seen, &values).await
             }
             RowChange::Release(owner) => {
-                self.if_seen(&self.update("owner = NULL", "owner = $6"), key, seen, &[(&owner, Type::TEXT)]).await
+                self.write_if_unchanged(
+                    &self.update_statement("owner = NULL", "owner = $6"),
+                    key,
+                    seen,
+                    &[(&owner, Type::TEXT)],
+                )
+                .await
             }
             RowChange::WantedBy(by) => {
-                self.if_seen(&self.update("wanted_by = $6", "true"), key, seen, &[(&by, Type::TEXT)]).await
+                self.write_if_unchanged(
+                    &self.update_statement("wanted_by = $6", "true"),
+                    key,
+                    seen,
+                    &[(&by, Type::TEXT)],
+                )
+                .await
             }
             RowChange::Delete => {
-                self.if_seen(&as_seen(&format!("DELETE FROM {}", self.0.name), "true"), key, seen, &[]).await
+                self.write_if_unchanged(
+                    &conditional_statement(&format!("DELETE FROM {}", self.0.name), "true"),
+                    key,
+                    seen,
+                    &[],
+                )
+                .await
             }
         };
         Ok(match written? {
@@ -159,12 +184,12 @@ impl SqlTable {
 
     /// The statement that makes these assignments in a row that is as seen and meets the condition, and increases its
     /// counter.
-    fn update(&self, assignments: &str, condition: &str) -> String {
-        as_seen(&format!("UPDATE {} SET counter = counter + 1, {assignments}", self.0.name), condition)
+    fn update_statement(&self, assignments: &str, condition: &str) -> String {
+        conditional_statement(&format!("UPDATE {} SET counter = counter + 1, {assignments}", self.0.name), condition)
     }
 
     /// Runs a write that returns its row if it was applied. `$4` and `$5` are epoch and counter, and the values follow.
-    async fn if_seen(
+    async fn write_if_unchanged(
         &self,
         statement: &str,
         key: &LeaseKey,
@@ -172,34 +197,34 @@ impl SqlTable {
         values: &[Parameter<'_>],
     ) -> Result<Write<Row>, StoreError> {
         let seen: [Parameter<'_>; 2] = [(&bigint(seen.epoch), Type::INT8), (&bigint(seen.counter), Type::INT8)];
-        Ok(match self.on_row(StatementKind::Write, statement, key, &[&seen, values].concat()).await? {
+        Ok(match self.query_row(StatementKind::Write, statement, key, &[&seen, values].concat()).await? {
             Some(row) => Write::Applied(row),
             // A second statement: the snapshot of the write lacks the concurrent write that it waited for.
-            None => Write::Refused(self.find(key).await?),
+            None => Write::Refused(self.get_lease(key).await?),
         })
     }
 
     /// Runs a statement whose first three parameters are the key.
-    async fn on_row(
+    async fn query_row(
         &self,
         kind: StatementKind,
         sql: &str,
         key: &LeaseKey,
-        more: &[Parameter<'_>],
+        extra_parameters: &[Parameter<'_>],
     ) -> Result<Option<Row>, StoreError> {
         let key: [Parameter<'_>; 3] =
             [(&&*key.consumer, Type::TEXT), (&&*key.stream, Type::TEXT), (&key.shard.as_str(), Type::TEXT)];
-        Ok(self.0.query(kind, sql, &[&key, more].concat()).await?.pop())
+        Ok(self.0.query(kind, sql, &[&key, extra_parameters].concat()).await?.pop())
     }
 
     /// A column of the key.
-    fn text<'a>(&self, row: &'a Row, column: &str) -> Result<&'a str, StoreError> {
+    fn key_column<'a>(&self, row: &'a Row, column: &str) -> Result<&'a str, StoreError> {
         row.try_get(column).map_err(|error| self.0.store_error(PostgresFailure::Column(error)))
     }
 }
 
 /// Makes a write conditional on the row being as seen, and of this format.
-fn as_seen(write: &str, condition: &str) -> String {
+fn conditional_statement(write: &str, condition: &str) -> String {
     let is_as_seen = format!("epoch = $4 AND counter = $5 AND format = {FORMAT} AND {condition}");
-    format!("{write} WHERE {IS_ROW} AND {is_as_seen} RETURNING {COLUMNS}")
+    format!("{write} WHERE {KEY_CONDITION} AND {is_as_seen} RETURNING {COLUMNS}")
 }

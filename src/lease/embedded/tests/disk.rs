@@ -118,5 +118,5 @@ pub(super) fn on(disk: &Arc<Disk>, folder: &Folder) -> EmbeddedLeaseStore {
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
         file::builder().create_with_backend(TestFile(FileBackend::new(file), Arc::clone(&disk)))
     });
-    EmbeddedLeaseStore::over(LeaseFile::over(folder.file(), open).unwrap()).unwrap()
+    EmbeddedLeaseStore::from_file(LeaseFile::open_with(folder.file(), open).unwrap()).unwrap()
 }

@@ -5,7 +5,7 @@ use std::{fs, sync::Arc};
 use redb::{Database, TableDefinition};
 
 use super::{
-    super::{EmbeddedLeaseStore, failure, file::LeaseFile, row::encode, rows},
+    super::{EmbeddedLeaseStore, failure, file::LeaseFile, row::encode, table_transaction},
     after,
     disk::{Disk, Folder, SyncBehavior, on},
     held, leases, take_of, taken,
@@ -44,7 +44,7 @@ async fn a_file_that_was_removed_after_a_failure_is_not_replaced_by_an_empty_one
     let mut file = LeaseFile::open(&path).unwrap();
     file.fail();
     fs::remove_file(&path).unwrap();
-    let store = EmbeddedLeaseStore::over(file).unwrap();
+    let store = EmbeddedLeaseStore::from_file(file).unwrap();
     let error = store.leases("c", "s").await.unwrap_err().to_string();
     assert!(error.contains("there is no such file"), "{error}");
     assert!(!path.exists());
@@ -80,7 +80,7 @@ fn errors_of_the_system_say_what_to_do() {
         (ErrorKind::StorageFull, "the disk is full: make room"),
         (ErrorKind::Other, "the disk failed"),
     ] {
-        let error = failure::failed("/srv/leases.redb".as_ref(), redb::Error::Io(kind.into()));
+        let error = failure::database_error("/srv/leases.redb".as_ref(), redb::Error::Io(kind.into()));
         assert!(error.to_string().starts_with(&format!("the lease file /srv/leases.redb: {text}")), "{error}");
         assert!(std::error::Error::source(&error).is_some());
     }
@@ -94,7 +94,11 @@ async fn an_unreadable_row_fails_only_its_own_calls() {
     drop(store);
     let database = Database::open(folder.file()).unwrap();
     let transaction = database.begin_write().unwrap();
-    transaction.open_table(rows::LEASES).unwrap().insert(("c", "s", "shard-0"), [9].as_slice()).unwrap();
+    transaction
+        .open_table(table_transaction::LEASES_TABLE)
+        .unwrap()
+        .insert(("c", "s", "shard-0"), [9].as_slice())
+        .unwrap();
     transaction.commit().unwrap();
     drop(database);
     let store = EmbeddedLeaseStore::open(folder.file()).unwrap();
@@ -129,7 +133,7 @@ async fn a_row_at_the_largest_number_is_unreadable_and_no_write_makes_one() {
     for row in &rows {
         let bytes = encode(row);
         let columns = ("c", "s", row.key.shard.as_str());
-        transaction.open_table(rows::LEASES).unwrap().insert(columns, bytes.as_slice()).unwrap();
+        transaction.open_table(table_transaction::LEASES_TABLE).unwrap().insert(columns, bytes.as_slice()).unwrap();
     }
     transaction.commit().unwrap();
     drop(database);

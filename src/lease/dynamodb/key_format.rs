@@ -17,7 +17,7 @@ const SEPARATOR: char = '/';
 
 /// The formats of keys.
 #[derive(Clone, Debug)]
-pub(super) enum Keys {
+pub(super) enum KeyFormat {
     /// `consumer/stream/shard`. Stream and shard contain no separator, so the key is parsed from the right. In the ARN
     /// of a stream, a colon stands in place of the separator.
     Joined,
@@ -29,7 +29,7 @@ pub(super) enum Keys {
     Kcl { streams: Arc<[KclStream]>, consumer: Arc<OnceLock<Arc<str>>> },
 }
 
-impl Keys {
+impl KeyFormat {
     /// The shard alone.
     pub(super) fn bare() -> Self {
         Self::Bare(Arc::default())
@@ -41,14 +41,14 @@ impl Keys {
     }
 
     /// Whether the KCL can read a shard by such a key. It would take a joined key for the id of a shard.
-    pub(super) fn suit_the_kcl(&self) -> bool {
+    pub(super) fn is_kcl_compatible(&self) -> bool {
         !matches!(self, Self::Joined)
     }
 
     /// The key of a row.
-    pub(super) fn text(&self, key: &LeaseKey) -> Result<String, StoreError> {
-        self.check(&key.consumer, &key.stream)?;
-        let stream = in_key(&key.stream);
+    pub(super) fn encode(&self, key: &LeaseKey) -> Result<String, StoreError> {
+        self.check_exclusive_use(&key.consumer, &key.stream)?;
+        let stream = escape_stream(&key.stream);
         if stream.contains(SEPARATOR) || key.shard.as_str().contains(SEPARATOR) {
             return Err(StoreError::new(format!("a stream or shard has no {SEPARATOR:?} in its name: {key}")));
         }
@@ -69,32 +69,33 @@ impl Keys {
 
     /// The prefix of the keys of a consumer's rows of a stream; none if all rows are theirs.
     pub(super) fn prefix(&self, consumer: &str, stream: &str) -> Result<Option<String>, StoreError> {
-        self.check(consumer, stream)?;
+        self.check_exclusive_use(consumer, stream)?;
         Ok(match self {
-            Self::Joined => Some(format!("{consumer}{SEPARATOR}{}{SEPARATOR}", in_key(stream))),
+            Self::Joined => Some(format!("{consumer}{SEPARATOR}{}{SEPARATOR}", escape_stream(stream))),
             Self::Bare(_) => None,
             Self::Kcl { streams, .. } => Some(format!("{}:", KclStream::find(streams, stream)?)),
         })
     }
 
     /// The shard of a row, if it is a row of this consumer and stream.
-    pub(super) fn shard(&self, consumer: &str, stream: &str, text: &str) -> Option<ShardId> {
+    pub(super) fn parse_shard(&self, consumer: &str, stream: &str, text: &str) -> Option<ShardId> {
         let shard = match self {
             Self::Joined => {
                 let (rest, shard) = text.rsplit_once(SEPARATOR)?;
-                (!shard.is_empty() && rest.rsplit_once(SEPARATOR)? == (consumer, &*in_key(stream))).then_some(shard)
+                (!shard.is_empty() && rest.rsplit_once(SEPARATOR)? == (consumer, &*escape_stream(stream)))
+                    .then_some(shard)
             }
             Self::Bare(_) => is_shard_id(text).then_some(text),
             Self::Kcl { streams, .. } => {
-                let (of, shard) = text.rsplit_once(':')?;
-                (KclStream::find(streams, stream).ok()?.as_str() == of && is_shard_id(shard)).then_some(shard)
+                let (stream_id, shard) = text.rsplit_once(':')?;
+                (KclStream::find(streams, stream).ok()?.as_str() == stream_id && is_shard_id(shard)).then_some(shard)
             }
         };
         shard.map(ShardId::from)
     }
 
     /// A table of bare shard ids cannot tell two streams apart, and no table of the KCL two consumers.
-    fn check(&self, consumer: &str, stream: &str) -> Result<(), StoreError> {
+    fn check_exclusive_use(&self, consumer: &str, stream: &str) -> Result<(), StoreError> {
         let owner = match self {
             Self::Joined => return Ok(()),
             Self::Bare(owner) => owner,
@@ -121,7 +122,7 @@ impl Keys {
 }
 
 /// The stream as a part of a key.
-fn in_key(stream: &str) -> Cow<'_, str> {
+fn escape_stream(stream: &str) -> Cow<'_, str> {
     if is_arn(stream) { stream.replace(SEPARATOR, ":").into() } else { stream.into() }
 }
 
@@ -142,15 +143,15 @@ mod tests {
     #[test]
     fn a_key_is_read_as_it_was_written_for_any_name_of_a_consumer() {
         for consumer in ["default", "", "a/b", "a/", "/", "ä \"'#:", "a/s/x"] {
-            let text = Keys::Joined.text(&key(consumer, "s", "shardId-0")).unwrap();
-            assert!(text.starts_with(&Keys::Joined.prefix(consumer, "s").unwrap().unwrap()));
-            assert_eq!(Keys::Joined.shard(consumer, "s", &text), Some("shardId-0".into()), "{text}");
-            assert_eq!(Keys::Joined.shard("a", "b", &text), None, "{text}");
+            let text = KeyFormat::Joined.encode(&key(consumer, "s", "shardId-0")).unwrap();
+            assert!(text.starts_with(&KeyFormat::Joined.prefix(consumer, "s").unwrap().unwrap()));
+            assert_eq!(KeyFormat::Joined.parse_shard(consumer, "s", &text), Some("shardId-0".into()), "{text}");
+            assert_eq!(KeyFormat::Joined.parse_shard("a", "b", &text), None, "{text}");
         }
         // The key of one consumer may begin with the prefix of another.
-        assert_eq!(Keys::Joined.shard("a", "s", "a/s/t/shardId-0"), None);
-        assert_eq!(Keys::Joined.shard("a", "s", "a/s/"), None);
-        assert!(Keys::Joined.text(&key("a", "b/c", "x")).is_err());
+        assert_eq!(KeyFormat::Joined.parse_shard("a", "s", "a/s/t/shardId-0"), None);
+        assert_eq!(KeyFormat::Joined.parse_shard("a", "s", "a/s/"), None);
+        assert!(KeyFormat::Joined.encode(&key("a", "b/c", "x")).is_err());
     }
 
     // S2, S4
@@ -164,10 +165,14 @@ mod tests {
             (theirs, "app/arn:aws:kinesis:us-east-1:210987654321:stream:orders/shardId-0"),
         ];
         for (stream, text) in table {
-            assert_eq!(Keys::Joined.text(&key("app", stream, "shardId-0")).unwrap(), text);
-            assert!(text.starts_with(&Keys::Joined.prefix("app", stream).unwrap().unwrap()));
+            assert_eq!(KeyFormat::Joined.encode(&key("app", stream, "shardId-0")).unwrap(), text);
+            assert!(text.starts_with(&KeyFormat::Joined.prefix("app", stream).unwrap().unwrap()));
             for (other, _) in table {
-                assert_eq!(Keys::Joined.shard("app", other, text).is_some(), other == stream, "{other} {text}");
+                assert_eq!(
+                    KeyFormat::Joined.parse_shard("app", other, text).is_some(),
+                    other == stream,
+                    "{other} {text}"
+                );
             }
         }
     }
@@ -175,15 +180,15 @@ mod tests {
     #[test]
     fn a_key_of_the_kcl_for_several_streams_has_account_name_and_time() {
         let ids = ["123456789012:orders:1700000000", "210987654321:orders:1700000001", "123456789012:returns:1"];
-        let keys = Keys::kcl(ids.map(|id| KclStream::parse(id).unwrap()));
+        let keys = KeyFormat::kcl(ids.map(|id| KclStream::parse(id).unwrap()));
         let theirs = "arn:aws:kinesis:us-east-1:210987654321:stream/orders";
-        assert_eq!(keys.text(&key("app", "returns", "shardId-0")).unwrap(), "123456789012:returns:1:shardId-0");
+        assert_eq!(keys.encode(&key("app", "returns", "shardId-0")).unwrap(), "123456789012:returns:1:shardId-0");
         let row = "210987654321:orders:1700000001:shardId-0";
-        assert_eq!(keys.text(&key("app", theirs, "shardId-0")).unwrap(), row);
+        assert_eq!(keys.encode(&key("app", theirs, "shardId-0")).unwrap(), row);
         assert!(row.starts_with(&keys.prefix("app", theirs).unwrap().unwrap()));
-        assert_eq!(keys.shard("app", theirs, row), Some("shardId-0".into()));
+        assert_eq!(keys.parse_shard("app", theirs, row), Some("shardId-0".into()));
         for other in ["shardId-0", "123456789012:orders:1700000000:shardId-0", "210987654321:orders:1700000001:"] {
-            assert_eq!(keys.shard("app", theirs, other), None, "{other}");
+            assert_eq!(keys.parse_shard("app", theirs, other), None, "{other}");
         }
         for (consumer, stream, problem) in [
             ("app", "orders", "2 streams of this name"),
@@ -197,21 +202,21 @@ mod tests {
 
     #[test]
     fn a_bare_key_is_the_shard_alone() {
-        let keys = Keys::bare();
-        assert_eq!(keys.text(&key("app", "orders", "shardId-0")).unwrap(), "shardId-0");
+        let keys = KeyFormat::bare();
+        assert_eq!(keys.encode(&key("app", "orders", "shardId-0")).unwrap(), "shardId-0");
         assert_eq!(keys.prefix("app", "orders").unwrap(), None);
-        assert_eq!(keys.shard("app", "orders", "shardId-0"), Some("shardId-0".into()));
+        assert_eq!(keys.parse_shard("app", "orders", "shardId-0"), Some("shardId-0".into()));
         for other in ["", "app/orders/shardId-0", "123456789012:orders:1700000000:shardId-0"] {
-            assert_eq!(keys.shard("app", "orders", other), None, "{other}");
+            assert_eq!(keys.parse_shard("app", "orders", other), None, "{other}");
         }
     }
 
     #[test]
     fn bare_keys_belong_to_the_first_consumer_and_stream() {
-        let keys = Keys::bare();
+        let keys = KeyFormat::bare();
         keys.prefix("app", "orders").unwrap();
-        let error = keys.text(&key("app", "returns", "shardId-0")).unwrap_err().to_string();
+        let error = keys.encode(&key("app", "returns", "shardId-0")).unwrap_err().to_string();
         assert!(error.contains(r#"consumer "app" needs another table for stream "returns""#), "{error}");
-        keys.text(&key("app", "orders", "shardId-0")).unwrap();
+        keys.encode(&key("app", "orders", "shardId-0")).unwrap();
     }
 }

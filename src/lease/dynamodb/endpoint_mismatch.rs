@@ -7,13 +7,16 @@ use http::Uri;
 
 use crate::lease::Endpoints;
 
+/// Users filter logs by target, so the target does not follow the path of this module.
+const LOG_TARGET: &str = "kinesis_stream::lease::dynamodb::mismatch";
+
 /// Notes where a scan goes. `is_named`: the user has set the store's endpoint, and so means that table.
-pub(super) fn note_endpoint(table: &str, table_endpoint: &str, is_named: bool) {
+pub(super) fn record_table_endpoint(table: &str, table_endpoint: &str, is_explicit: bool) {
     let Some(endpoints) = Endpoints::current() else { return };
     let is_first = endpoints.store.set(table_endpoint.to_owned()).is_ok();
     let Some(kinesis_endpoint) = endpoints.kinesis.get() else { return };
-    if is_first && !is_named && is_on_aws(table_endpoint) && !is_on_aws(kinesis_endpoint) {
-        tracing::warn!(
+    if is_first && !is_explicit && is_on_aws(table_endpoint) && !is_on_aws(kinesis_endpoint) {
+        tracing::warn!( target: LOG_TARGET,
             table,
             table_endpoint,
             kinesis_endpoint,

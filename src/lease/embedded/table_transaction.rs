@@ -9,14 +9,14 @@ use crate::{
     error::service::StoreError,
     lease::{
         Held, InMemory, Lease, LeaseKey, Leases, Seen, Take, Write,
-        next_count::{full, next_count},
+        next_count::{next_count, overflow_error},
     },
 };
 
 /// Consumer, stream and shard, so the rows of one consumer and stream are adjacent.
 type Key = (&'static str, &'static str, &'static str);
 
-pub(super) const LEASES: TableDefinition<Key, &[u8]> = TableDefinition::new("leases");
+pub(super) const LEASES_TABLE: TableDefinition<Key, &[u8]> = TableDefinition::new("leases");
 
 /// When the changes have to be on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,27 +31,27 @@ pub(super) enum SyncNeed {
 
 /// Why a step failed.
 #[derive(Debug)]
-pub(super) enum StepError {
+pub(super) enum OperationError {
     /// Its row cannot be read. Other steps of the transaction can continue.
     Row(StoreError),
     /// The file failed, and the transaction with it.
     File(StorageError),
 }
 
-impl From<StorageError> for StepError {
+impl From<StorageError> for OperationError {
     fn from(error: StorageError) -> Self {
         Self::File(error)
     }
 }
 
 /// The table in a transaction.
-pub(super) struct Rows<'txn> {
+pub(super) struct TableTransaction<'txn> {
     path: &'txn Path,
     table: Table<'txn, Key, &'static [u8]>,
     sync_need: SyncNeed,
 }
 
-impl<'txn> Rows<'txn> {
+impl<'txn> TableTransaction<'txn> {
     pub(super) fn new(path: &'txn Path, table: Table<'txn, Key, &'static [u8]>) -> Self {
         Self { path, table, sync_need: SyncNeed::None }
     }
@@ -62,30 +62,30 @@ impl<'txn> Rows<'txn> {
     }
 
     /// See [`LeaseStore::leases`](crate::LeaseStore::leases).
-    pub(super) fn leases(&self, consumer: &str, stream: &str) -> Result<Leases, StepError> {
+    pub(super) fn leases(&self, consumer: &str, stream: &str) -> Result<Leases, OperationError> {
         let mut leases = Leases::default();
         for entry in self.table.range((consumer, stream, "")..)? {
             let (key, row) = entry?;
-            let (of_consumer, of_stream, shard) = key.value();
-            if (of_consumer, of_stream) != (consumer, stream) {
+            let (row_consumer, row_stream, shard) = key.value();
+            if (row_consumer, row_stream) != (consumer, stream) {
                 break;
             }
             let key = LeaseKey { consumer: consumer.into(), stream: stream.into(), shard: shard.into() };
-            let row = self.read(&key, row.value());
+            let row = self.decode_row(&key, row.value());
             leases.push(key, row);
         }
         Ok(leases)
     }
 
     /// See [`LeaseStore::take`](crate::LeaseStore::take).
-    pub(super) fn take(&mut self, take: &Take) -> Result<Write<Lease>, StepError> {
+    pub(super) fn take(&mut self, take: &Take) -> Result<Write<Lease>, OperationError> {
         let row = self.get(&take.key)?;
         if row.as_ref().map(Lease::seen) != take.seen {
             return Ok(Write::Refused(row));
         }
         let (epoch, counter) = row.as_ref().map_or((0, 0), |row| (row.epoch, row.counter));
-        let epoch = self.next(&take.key, "epoch", take.epoch_before(epoch))?;
-        let counter = self.next(&take.key, "counter", counter)?;
+        let epoch = self.next_count_for(&take.key, "epoch", take.epoch_before(epoch))?;
+        let counter = self.next_count_for(&take.key, "counter", counter)?;
         let quiet = row.as_ref().and_then(|row| row.quiet.clone()).filter(|_| !take.forget_checkpoint);
         let taken = Lease {
             key: take.key.clone(),
@@ -107,49 +107,49 @@ impl<'txn> Rows<'txn> {
     }
 
     /// Changes a row for its holder.
-    pub(super) fn write(
+    pub(super) fn write_as_holder(
         &mut self,
         held: &Held,
         need: SyncNeed,
         change: impl FnOnce(&mut Lease),
-    ) -> Result<Write, StepError> {
-        let holds = |row: &Lease| row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch;
-        self.update(&held.key, holds, need, change)
+    ) -> Result<Write, OperationError> {
+        let is_held = |row: &Lease| row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch;
+        self.update_if(&held.key, is_held, need, change)
     }
 
     /// See [`LeaseStore::ask`](crate::LeaseStore::ask).
-    pub(super) fn ask(&mut self, key: &LeaseKey, seen: Seen, by: Arc<str>) -> Result<Write, StepError> {
-        self.update(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = Some(by))
+    pub(super) fn ask(&mut self, key: &LeaseKey, seen: Seen, by: Arc<str>) -> Result<Write, OperationError> {
+        self.update_if(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = Some(by))
     }
 
     /// See [`LeaseStore::withdraw_ask`](crate::LeaseStore::withdraw_ask).
-    pub(super) fn withdraw_ask(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, StepError> {
-        self.update(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = None)
+    pub(super) fn withdraw_ask(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, OperationError> {
+        self.update_if(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = None)
     }
 
     /// See [`LeaseStore::delete`](crate::LeaseStore::delete).
-    pub(super) fn delete(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, StepError> {
+    pub(super) fn delete(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, OperationError> {
         match self.get(key)? {
             Some(row) if row.seen() == seen => {
                 self.sync_need = SyncNeed::Now;
-                self.table.remove(columns(key))?;
+                self.table.remove(table_key(key))?;
                 Ok(Write::Applied(()))
             }
             row => Ok(Write::Refused(row)),
         }
     }
 
-    fn update(
+    fn update_if(
         &mut self,
         key: &LeaseKey,
         condition: impl FnOnce(&Lease) -> bool,
         need: SyncNeed,
         change: impl FnOnce(&mut Lease),
-    ) -> Result<Write, StepError> {
+    ) -> Result<Write, OperationError> {
         match self.get(key)? {
             Some(mut row) if condition(&row) => {
                 change(&mut row);
-                row.counter = self.next(key, "counter", row.counter)?;
+                row.counter = self.next_count_for(key, "counter", row.counter)?;
                 self.put(&row, need)?;
                 Ok(Write::Applied(()))
             }
@@ -157,33 +157,34 @@ impl<'txn> Rows<'txn> {
         }
     }
 
-    fn get(&self, key: &LeaseKey) -> Result<Option<Lease>, StepError> {
-        let row = self.table.get(columns(key))?;
-        row.map(|row| self.read(key, row.value())).transpose().map_err(StepError::Row)
+    fn get(&self, key: &LeaseKey) -> Result<Option<Lease>, OperationError> {
+        let row = self.table.get(table_key(key))?;
+        row.map(|row| self.decode_row(key, row.value())).transpose().map_err(OperationError::Row)
     }
 
-    fn read(&self, key: &LeaseKey, bytes: &[u8]) -> Result<Lease, StoreError> {
-        let row = row::decode(key, bytes).map_err(|unreadable| failure::unreadable(self.path, key, unreadable))?;
+    fn decode_row(&self, key: &LeaseKey, bytes: &[u8]) -> Result<Lease, StoreError> {
+        let row =
+            row::decode(key, bytes).map_err(|unreadable| failure::unreadable_row_error(self.path, key, unreadable))?;
         for (column, number) in [("epoch", row.epoch), ("counter", row.counter)] {
             if number == u64::MAX {
-                return Err(full(failure::row(self.path, key), column, number));
+                return Err(overflow_error(failure::row_label(self.path, key), column, number));
             }
         }
         Ok(row)
     }
 
     /// The next epoch or counter. The largest number stays free: a row that holds it is unreadable.
-    fn next(&self, key: &LeaseKey, column: &str, number: u64) -> Result<u64, StepError> {
-        next_count(failure::row(self.path, key), column, number, u64::MAX - 1).map_err(StepError::Row)
+    fn next_count_for(&self, key: &LeaseKey, column: &str, number: u64) -> Result<u64, OperationError> {
+        next_count(failure::row_label(self.path, key), column, number, u64::MAX - 1).map_err(OperationError::Row)
     }
 
-    fn put(&mut self, lease: &Lease, need: SyncNeed) -> Result<(), StepError> {
+    fn put(&mut self, lease: &Lease, need: SyncNeed) -> Result<(), OperationError> {
         self.sync_need = self.sync_need.max(need);
-        self.table.insert(columns(&lease.key), row::encode(lease).as_slice())?;
+        self.table.insert(table_key(&lease.key), row::encode(lease).as_slice())?;
         Ok(())
     }
 }
 
-fn columns(key: &LeaseKey) -> (&str, &str, &str) {
+fn table_key(key: &LeaseKey) -> (&str, &str, &str) {
     (&key.consumer, &key.stream, key.shard.as_str())
 }

@@ -1,0 +1,94 @@
+//! The counter of each row that is held through this store, as the last response showed it.
+//!
+//! Each write of a holder is conditional on it, so an abandoned write that arrives late is refused.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+};
+
+use crate::{
+    lease::{Held, LeaseKey},
+    util::mutex::lock,
+};
+
+/// The known counters: at most one for each row.
+#[derive(Debug, Default)]
+pub(super) struct CounterCache(Mutex<HashMap<LeaseKey, CachedCounter>>);
+
+#[derive(Debug)]
+struct CachedCounter {
+    owner: Arc<str>,
+    epoch: u64,
+    counter: u64,
+}
+
+impl CachedCounter {
+    fn belongs_to(&self, held: &Held) -> bool {
+        self.owner == held.owner && self.epoch == held.epoch
+    }
+}
+
+impl CounterCache {
+    /// The counter, if it is known for this holder and epoch.
+    pub(super) fn get(&self, held: &Held) -> Option<u64> {
+        lock(&self.0).get(&held.key).filter(|cached| cached.belongs_to(held)).map(|cached| cached.counter)
+    }
+
+    /// A lease was taken. This replaces any older entry.
+    pub(super) fn insert(&self, held: &Held, counter: u64) {
+        let cached = CachedCounter { owner: Arc::clone(&held.owner), epoch: held.epoch, counter };
+        lock(&self.0).insert(held.key.clone(), cached);
+    }
+
+    /// The row showed this counter. An entry of a later epoch stays.
+    pub(super) fn update(&self, held: &Held, counter: u64) {
+        if lock(&self.0).get(&held.key).is_none_or(|cached| cached.belongs_to(held) || cached.epoch < held.epoch) {
+            self.insert(held, counter);
+        }
+    }
+
+    /// The lease is no longer held.
+    pub(super) fn remove(&self, held: &Held) {
+        let mut entries = lock(&self.0);
+        if entries.get(&held.key).is_some_and(|cached| cached.belongs_to(held)) {
+            entries.remove(&held.key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn held(owner: &str, epoch: u64) -> Held {
+        let key = LeaseKey { consumer: "c".into(), stream: "s".into(), shard: "x".into() };
+        Held { key, owner: owner.into(), epoch }
+    }
+
+    #[test]
+    fn the_counter_is_that_of_the_last_epoch() {
+        let counters = CounterCache::default();
+        let (first, second) = (held("a", 1), held("b", 2));
+        assert_eq!(counters.get(&first), None);
+        counters.insert(&first, 5);
+        counters.update(&first, 6);
+        assert_eq!((counters.get(&first), counters.get(&second)), (Some(6), None));
+        counters.insert(&second, 7);
+        counters.update(&first, 9);
+        counters.remove(&first);
+        assert_eq!((counters.get(&first), counters.get(&second)), (None, Some(7)));
+        counters.remove(&second);
+        assert_eq!(counters.get(&second), None);
+        counters.update(&second, 8);
+        assert_eq!(counters.get(&second), Some(8));
+    }
+
+    #[test]
+    fn a_row_that_was_deleted_and_made_again_starts_over() {
+        let counters = CounterCache::default();
+        counters.insert(&held("a", 4), 50);
+        counters.insert(&held("a", 1), 1);
+        assert_eq!(counters.get(&held("a", 1)), Some(1));
+    }
+}
