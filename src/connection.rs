@@ -20,7 +20,7 @@ use self::{settings::ConnectionSettings, sinks::Sinks};
 use crate::{
     config::stream_arn::check_region,
     error::KinesisError,
-    kinesis::{Service, describes::Describes, full_shards::FullShards, put_outages::PutOutages},
+    kinesis::{Service, describe_limiter::DescribeLimiter, full_shards::FullShardLog, put_outages::PutOutages},
     state::context::SubscriptionContext,
     types::close_report::CloseReport,
     util::mutex::lock,
@@ -37,9 +37,9 @@ pub(crate) struct Connection {
     is_closed: AtomicBool,
     /// `Publisher` is `UnwindSafe`, which tokio's mutexes are not. These guard a turn and whole answers, so a panic
     /// leaves nothing half written.
-    pub(crate) describes: AssertUnwindSafe<Describes>,
+    pub(crate) describes: AssertUnwindSafe<DescribeLimiter>,
     pub(crate) put_outages: PutOutages,
-    pub(crate) full_shards: FullShards,
+    pub(crate) full_shards: FullShardLog,
     pub(crate) sinks: Sinks,
     /// The metrics of the publishers, from the first broker that has any.
     #[cfg(feature = "cloudwatch-metrics")]

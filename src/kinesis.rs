@@ -25,11 +25,10 @@
 //! Tests put a scripted service here and run all time-driven logic under a paused clock. Tests of the wire format run
 //! against an emulator behind a layer of injected faults.
 
-mod answers;
 pub(crate) mod body;
 mod cbor;
 mod date_header;
-pub(crate) mod describes;
+pub(crate) mod describe_limiter;
 mod fan_out;
 mod frames;
 pub(crate) mod full_shards;
@@ -39,6 +38,7 @@ mod malformed;
 pub(crate) mod put_outages;
 mod put_result;
 mod records;
+mod responses;
 mod sdk;
 mod service;
 mod spare_buffers;
@@ -46,16 +46,21 @@ mod spare_buffers;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::fan_out::FanOutService;
 pub(crate) use self::{
-    answers::{Call, Described, Fetched, ListedPage, ListedShard, Placed, Put, ServiceTime, StreamStatus},
     cbor::{BatchWriter, PutBatch},
-    fan_out::{ConsumerRef, ConsumerStatus, Incoming, Pushed, PushedEvents, RegisteredConsumer, Subscribed},
-    put_result::{PutResults, Stored},
-    records::{RawRecord, RecordView, Records},
+    fan_out::{
+        ConsumerRef, ConsumerStatus, FanOutEvent, FanOutItem, FanOutStream, RegisteredConsumer, SubscribeResponse,
+    },
+    put_result::{PutReceiptRef, PutResults},
+    records::{PageRecords, RawRecord, RecordView},
+    responses::{
+        FetchedPage, ListedPage, ListedShard, PutReceipt, ServiceFuture, ServiceTime, ShardIteratorResponse,
+        StreamStatus, StreamSummary,
+    },
     sdk::SdkService,
-    service::{Listing, PutEntry, Service, StreamSize},
+    service::{ListingCursor, PutEntry, Service, StreamSize},
 };
 #[cfg(fuzzing)]
 pub(crate) use self::{
     cbor::{fuzz_get_records, fuzz_put_records},
-    sdk::agreement::compare as compare_json_parsers,
+    sdk::differential::compare as compare_json_parsers,
 };

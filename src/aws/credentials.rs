@@ -355,7 +355,7 @@ mod tests {
         aws::canned::Canned,
         config::wire_format::WireFormat,
         error::{chain::ErrorChain, service::FailureKind},
-        kinesis::{Listing, SdkService, Service},
+        kinesis::{ListingCursor, SdkService, Service},
     };
 
     fn seconds(seconds: f64) -> Duration {
@@ -409,11 +409,11 @@ mod tests {
         let config =
             Canned::new(answers).config().credentials_provider(SharedCredentialsProvider::new(provider.clone()));
         let service = SdkService::new(&config.retry_config(RetryConfig::disabled()).build(), WireFormat::Json);
-        let refused = service.list(Listing::Stream("s")).await.unwrap_err();
+        let refused = service.list(ListingCursor::Stream("s")).await.unwrap_err();
         assert_eq!((refused.kind(), provider.loads()), (FailureKind::Credentials, 1));
         sleep(seconds(10.0)).await;
         for _ in 0..2 {
-            service.list(Listing::Stream("s")).await.unwrap();
+            service.list(ListingCursor::Stream("s")).await.unwrap();
             sleep(seconds(1.0)).await;
         }
         assert_eq!(provider.loads(), 2);
@@ -425,9 +425,9 @@ mod tests {
         for takes in [1.1, 3.5] {
             let provider = ScriptedCredentials::new().delay(seconds(takes));
             let (service, start) = (service(&provider, 2), Instant::now());
-            service.list(Listing::Stream("s")).await.unwrap();
+            service.list(ListingCursor::Stream("s")).await.unwrap();
             assert_eq!(start.elapsed().as_millis(), seconds(takes).as_millis());
-            service.list(Listing::Stream("s")).await.unwrap();
+            service.list(ListingCursor::Stream("s")).await.unwrap();
             assert_eq!(provider.loads(), 1);
         }
     }
@@ -438,9 +438,9 @@ mod tests {
         let provider = ScriptedCredentials::new().delay(seconds(3.5));
         let (service, start) = (service(&provider, 4), Instant::now());
         for _ in 0..3 {
-            timeout(seconds(1.0), service.list(Listing::Stream("s"))).await.unwrap_err();
+            timeout(seconds(1.0), service.list(ListingCursor::Stream("s"))).await.unwrap_err();
         }
-        service.list(Listing::Stream("s")).await.unwrap();
+        service.list(ListingCursor::Stream("s")).await.unwrap();
         assert_eq!((start.elapsed().as_millis(), provider.loads()), (3_500, 1));
     }
 
@@ -450,15 +450,15 @@ mod tests {
         let provider = ScriptedCredentials::new().delay(seconds(1.5)).fail_first(2);
         let service = service(&provider, 1);
         for _ in 0..2 {
-            let failed = service.list(Listing::Stream("s")).await.unwrap_err();
+            let failed = service.list(ListingCursor::Stream("s")).await.unwrap_err();
             assert_eq!(failed.kind(), FailureKind::Credentials);
             let text = ErrorChain(&failed).to_string();
             assert!(text.starts_with("kinesis:ListShards failed in us-east-1: no credentials: "), "{text}");
             assert!(text.ends_with("the login has expired"), "{text}");
-            service.list(Listing::Stream("s")).await.unwrap_err();
+            service.list(ListingCursor::Stream("s")).await.unwrap_err();
             sleep(FAILURE_CACHE_TTL).await;
         }
-        service.list(Listing::Stream("s")).await.unwrap();
+        service.list(ListingCursor::Stream("s")).await.unwrap();
         assert_eq!(provider.loads(), 3);
     }
 
@@ -515,7 +515,7 @@ mod tests {
         let provider = ScriptedCredentials::new().expire_after(seconds(60.0)).statically_stable().fail_after(1);
         let (service, start) = (service(&provider, 360), Instant::now());
         for _ in 0..360 {
-            service.list(Listing::Stream("s")).await.unwrap();
+            service.list(ListingCursor::Stream("s")).await.unwrap();
             sleep(seconds(10.0)).await;
         }
         assert_eq!(start.elapsed().as_secs(), 3_600);
@@ -548,11 +548,11 @@ mod tests {
     async fn a_refresh_keeps_no_call_waiting() {
         let provider = ScriptedCredentials::new().delay(seconds(1.5)).expire_after(seconds(3_600.0));
         let service = service(&provider, 100);
-        service.list(Listing::Stream("s")).await.unwrap();
+        service.list(ListingCursor::Stream("s")).await.unwrap();
         sleep(seconds(3_400.0)).await;
         for second in 0..4 {
             let start = Instant::now();
-            service.list(Listing::Stream("s")).await.unwrap();
+            service.list(ListingCursor::Stream("s")).await.unwrap();
             assert_eq!(start.elapsed(), Duration::ZERO, "after {second} s");
             sleep(seconds(1.0)).await;
         }
@@ -564,7 +564,7 @@ mod tests {
     async fn calls_at_the_same_time_share_one_load() {
         let provider = ScriptedCredentials::new().delay(seconds(2.0));
         let service = service(&provider, 10);
-        let calls = (0..10).map(|_| service.list(Listing::Stream("s")));
+        let calls = (0..10).map(|_| service.list(ListingCursor::Stream("s")));
         futures::future::try_join_all(calls).await.unwrap();
         assert_eq!(provider.loads(), 1);
     }
@@ -575,7 +575,7 @@ mod tests {
         let provider = ScriptedCredentials::new().panic_at(2);
         let service = service(&provider, 10);
         for _ in 0..3 {
-            service.list(Listing::Stream("s")).await.unwrap();
+            service.list(ListingCursor::Stream("s")).await.unwrap();
             sleep(NO_EXPIRY_REFRESH_INTERVAL).await;
         }
         assert_eq!(provider.loads(), 3);

@@ -105,7 +105,7 @@ mod tests {
                 config::{AwsOverrides, KINESIS, load},
             },
             config::wire_format::WireFormat,
-            kinesis::{Listing, SdkService, Service},
+            kinesis::{ListingCursor, SdkService, Service},
         };
 
         // L3
@@ -142,7 +142,7 @@ mod tests {
             runtime.block_on(async {
                 let access = AwsOverrides { endpoint, region: None, test_credentials: true };
                 let config = load(&access, KINESIS).await.unwrap();
-                SdkService::new(&config, WireFormat::Json).list(Listing::Stream("s")).await.unwrap();
+                SdkService::new(&config, WireFormat::Json).list(ListingCursor::Stream("s")).await.unwrap();
             });
         }
 

@@ -18,17 +18,17 @@
 //! ([`SdkCborGenerator`](https://github.com/aws/aws-sdk-java-v2/blob/master/core/protocols/aws-cbor-protocol/src/main/java/software/amazon/awssdk/protocols/cbor/internal/SdkCborGenerator.java)).
 
 mod exchange;
+mod fast_path;
 mod format;
 mod get_records;
 mod items;
-mod ordinary;
 mod put_batch;
 mod put_records;
 
 pub(crate) use self::put_batch::{BatchWriter, PutBatch};
 pub(super) use self::{
-    exchange::{Exchange, Operation},
-    format::{Format, Refusal, refusal},
+    exchange::{CborOperation, Exchange},
+    format::{CborRefusal, FormatNegotiator, classify_refusal},
     get_records::GetRecords,
     put_records::{PutRecord, PutRecords},
 };

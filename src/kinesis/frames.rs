@@ -9,10 +9,10 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 
 /// The most memory that is reserved for the length that a frame claims.
-const LARGEST_RESERVE: usize = 32 << 20;
+const MAX_PREALLOCATED_BYTES: usize = 32 << 20;
 
 /// The body of a response, frame by frame.
-pub(super) struct Frames {
+pub(super) struct FrameReader {
     body: SdkBody,
     /// The next frame so far. Each part is copied here and dropped, so that the HTTP client reuses its memory.
     frame: Vec<u8>,
@@ -20,27 +20,27 @@ pub(super) struct Frames {
     rest: Bytes,
 }
 
-impl Frames {
+impl FrameReader {
     pub(super) fn new(body: SdkBody) -> Self {
         Self { body, frame: Vec::new(), rest: Bytes::new() }
     }
 
     /// The bytes of the next frame, with which a frame begins. None at the end of the stream.
-    pub(super) async fn length(&mut self) -> Result<Option<usize>, BoxError> {
-        self.receive(size_of::<u32>()).await?;
+    pub(super) async fn peek_length(&mut self) -> Result<Option<usize>, BoxError> {
+        self.fill_to(size_of::<u32>()).await?;
         Ok(self.frame.first_chunk().map(|length| u32::from_be_bytes(*length) as usize))
     }
 
     /// The next frame. None at the end of the stream.
     pub(super) async fn next(&mut self) -> Result<Option<Message>, BoxError> {
-        let Some(length) = self.length().await? else { return Ok(None) };
-        self.frame.reserve_exact(length.min(LARGEST_RESERVE));
-        self.receive(length).await?;
+        let Some(length) = self.peek_length().await? else { return Ok(None) };
+        self.frame.reserve_exact(length.min(MAX_PREALLOCATED_BYTES));
+        self.fill_to(length).await?;
         Ok(Some(read_message_from(&mem::take(&mut self.frame)[..])?))
     }
 
     /// Waits until the frame has so many bytes, or the stream ends before it.
-    async fn receive(&mut self, bytes: usize) -> Result<(), BoxError> {
+    async fn fill_to(&mut self, bytes: usize) -> Result<(), BoxError> {
         while self.frame.len() < bytes {
             if self.rest.is_empty() {
                 match self.body.frame().await.transpose()? {
@@ -76,9 +76,9 @@ mod tests {
         for size in 1..=sent.len() {
             let parts = sent.chunks(size).map(|part| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(part))));
             let mut frames =
-                Frames::new(SdkBody::from_body_1_x(StreamBody::new(stream::iter(parts.collect::<Vec<_>>()))));
+                FrameReader::new(SdkBody::from_body_1_x(StreamBody::new(stream::iter(parts.collect::<Vec<_>>()))));
             for payload in payloads {
-                assert_eq!(frames.length().await.unwrap(), Some(16 + payload.len()));
+                assert_eq!(frames.peek_length().await.unwrap(), Some(16 + payload.len()));
                 assert_eq!(frames.next().await.unwrap().unwrap().payload(), payload);
             }
             assert!(frames.next().await.unwrap().is_none());

@@ -11,15 +11,15 @@ use tokio::time::{Duration, Instant};
 
 use crate::{kinesis::PutResults, types::id::ShardId, util::mutex::lock};
 
-/// A shard is full if it has throttled for this long, and at least one entry in `ONE_IN`.
+/// A shard is full if it has throttled for this long, and at least one entry in `FULL_IF_THROTTLED_ONE_IN`.
 const FULL_AFTER: Duration = Duration::from_secs(8);
-const ONE_IN: u64 = 10;
+const FULL_IF_THROTTLED_ONE_IN: u64 = 10;
 
 /// A shard that stores an entry has recovered if it has throttled none for this long.
 const RECOVERED_AFTER: Duration = Duration::from_secs(3);
 
 /// A shard that stores nothing has recovered after this time, which is longer than any backoff.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
+const RESET_AFTER_IDLE: Duration = Duration::from_secs(15);
 
 /// The least time between two warnings for a stream.
 const WARNING_INTERVAL: Duration = Duration::from_mins(5);
@@ -29,7 +29,7 @@ pub(crate) type ShardThrottles = BTreeMap<Option<ShardId>, u64>;
 
 /// The streams that have throttled lately.
 #[derive(Debug, Default)]
-pub(crate) struct FullShards(Mutex<HashMap<String, ThrottlingStream>>);
+pub(crate) struct FullShardLog(Mutex<HashMap<String, ThrottlingStream>>);
 
 #[derive(Debug, Default)]
 struct ThrottlingStream {
@@ -39,7 +39,7 @@ struct ThrottlingStream {
     silent_until: Option<Instant>,
 }
 
-const UNKNOWN: &[u8] = b"unknown";
+const UNKNOWN_SHARD: &[u8] = b"unknown";
 
 /// The entries of one shard since it began to throttle.
 #[derive(Clone, Copy, Debug)]
@@ -53,13 +53,13 @@ struct ThrottleRun {
 
 impl ThrottleRun {
     fn is_over(&self, now: Instant) -> bool {
-        now >= self.last_throttle + if self.has_stored_since { RECOVERED_AFTER } else { FORGOTTEN_AFTER }
+        now >= self.last_throttle + if self.has_stored_since { RECOVERED_AFTER } else { RESET_AFTER_IDLE }
     }
 }
 
 impl ThrottlingStream {
     /// Counts a response. Returns a shard that is full.
-    fn note<'a>(
+    fn record_response<'a>(
         &mut self,
         throttles: &ShardThrottles,
         stored_in: impl Iterator<Item = &'a [u8]>,
@@ -71,15 +71,15 @@ impl ThrottlingStream {
         }
         self.runs.retain(|_, run| !run.is_over(now));
         for (shard, entries) in throttles {
-            let name = shard.as_ref().map_or(UNKNOWN, |shard| shard.as_str().as_bytes());
-            let begun =
+            let name = shard.as_ref().map_or(UNKNOWN_SHARD, |shard| shard.as_str().as_bytes());
+            let new_run =
                 ThrottleRun { since: now, last_throttle: now, has_stored_since: false, throttled: 0, stored: 0 };
-            let run = self.runs.entry(name.to_vec()).or_insert(begun);
+            let run = self.runs.entry(name.to_vec()).or_insert(new_run);
             run.last_throttle = now;
             run.has_stored_since = false;
             run.throttled += entries;
         }
-        for name in stored_in.flat_map(|shard| [shard, UNKNOWN]) {
+        for name in stored_in.flat_map(|shard| [shard, UNKNOWN_SHARD]) {
             if let Some(run) = self.runs.get_mut(name) {
                 run.has_stored_since = true;
                 run.stored += 1;
@@ -88,23 +88,25 @@ impl ThrottlingStream {
         let (name, run) = self
             .runs
             .extract_if(.., |_, run| run.last_throttle >= run.since + FULL_AFTER)
-            .find(|(_, run)| run.throttled * ONE_IN >= run.throttled + run.stored)?;
+            .find(|(_, run)| run.throttled * FULL_IF_THROTTLED_ONE_IN >= run.throttled + run.stored)?;
         self.silent_until = Some(now + WARNING_INTERVAL);
         Some((String::from_utf8_lossy(&name).into_owned(), run))
     }
 }
 
-impl FullShards {
+impl FullShardLog {
     /// Notes the throttles of a request, and its results if it has any.
-    pub(crate) fn note(&self, stream: &str, throttles: &ShardThrottles, results: Option<&PutResults>) {
+    pub(crate) fn record_response(&self, stream: &str, throttles: &ShardThrottles, results: Option<&PutResults>) {
         let mut streams = lock(&self.0);
         if throttles.is_empty() && !streams.contains_key(stream) {
             return;
         }
         let known = streams.entry(stream.to_owned()).or_default();
         let stored_in = results.into_iter().flat_map(PutResults::iter).flatten().map(|stored| stored.shard);
-        if let Some((shard, ThrottleRun { throttled, stored, .. })) = known.note(throttles, stored_in, Instant::now()) {
-            let other_shards = known.runs.keys().filter(|name| *name != UNKNOWN).count();
+        if let Some((shard, ThrottleRun { throttled, stored, .. })) =
+            known.record_response(throttles, stored_in, Instant::now())
+        {
+            let other_shards = known.runs.keys().filter(|name| *name != UNKNOWN_SHARD).count();
             tracing::warn!(
                 shard,
                 throttled,
@@ -134,7 +136,8 @@ mod tests {
         let begun = Instant::now();
         for (second, is_reported) in [(0, false), (7, false), (17, true), (27, false), (320, false), (330, true)] {
             let others = std::iter::repeat_n(&b"shardId-000000000001"[..], 499);
-            let full = stream.note(&throttles, others, begun + Duration::from_secs(second)).map(|(name, _)| name);
+            let full =
+                stream.record_response(&throttles, others, begun + Duration::from_secs(second)).map(|(name, _)| name);
             assert_eq!(full.as_deref(), is_reported.then_some("shardId-000000000002"), "{second}");
         }
     }

@@ -14,5 +14,5 @@ mod page;
 mod response;
 
 #[cfg(any(test, fuzzing))]
-pub(super) use self::page::fetched;
-pub(super) use self::{page::pushed, response::ResponseReader};
+pub(super) use self::page::parse_page;
+pub(super) use self::{page::parse_event, response::ResponseReader};

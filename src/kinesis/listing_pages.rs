@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{ListedPage, ListedShard, Listing},
+    kinesis::{ListedPage, ListedShard, ListingCursor},
     types::id::ShardId,
 };
 
 /// How many pages in a row may show no new shard. A page has up to 1,000 shards.
-const MOST_IDLE_PAGES: u32 = 100;
+const MAX_IDLE_PAGES: u32 = 100;
 
 /// A shard, and when the page that shows it came.
 pub(crate) type ListedAt = (ListedShard, Instant);
@@ -26,13 +26,13 @@ pub(crate) struct ListingPages {
     seen: BTreeSet<ShardId>,
     token: Option<String>,
     /// Pages in a row that showed no new shard.
-    idle: u32,
+    idle_pages: u32,
 }
 
 impl ListingPages {
     /// Which page to ask for.
-    pub(crate) fn next<'a>(&'a self, stream: &'a str) -> Listing<'a> {
-        self.token.as_deref().map_or(Listing::Stream(stream), Listing::Token)
+    pub(crate) fn next_request<'a>(&'a self, stream: &'a str) -> ListingCursor<'a> {
+        self.token.as_deref().map_or(ListingCursor::Stream(stream), ListingCursor::Token)
     }
 
     /// Adds a page that came at this time. Returns whether it is the last one. A shard counts once.
@@ -40,20 +40,20 @@ impl ListingPages {
         let before = self.listed.len();
         let new = page.shards.into_iter().filter(|shard| self.seen.insert(shard.id.clone()));
         self.listed.extend(new.map(|shard| (shard, now)));
-        self.idle = if self.listed.len() > before { 0 } else { self.idle + 1 };
-        if page.next.is_some() && page.next == self.token {
-            return Err(endless("it returned the same token twice in a row"));
+        self.idle_pages = if self.listed.len() > before { 0 } else { self.idle_pages + 1 };
+        if page.next_token.is_some() && page.next_token == self.token {
+            return Err(endless_listing_failure("it returned the same token twice in a row"));
         }
-        if page.next.is_some() && self.idle >= MOST_IDLE_PAGES {
-            return Err(endless("it returned 100 pages without a new shard"));
+        if page.next_token.is_some() && self.idle_pages >= MAX_IDLE_PAGES {
+            return Err(endless_listing_failure("it returned 100 pages without a new shard"));
         }
-        self.token = page.next;
+        self.token = page.next_token;
         Ok(self.token.is_none())
     }
 }
 
-fn endless(what: &str) -> ServiceFailure {
-    ServiceFailure::new(Action::ListShards, FailureKind::Other, format!("the listing has no end: {what}"))
+fn endless_listing_failure(reason: &str) -> ServiceFailure {
+    ServiceFailure::new(Action::ListShards, FailureKind::Other, format!("the listing has no end: {reason}"))
 }
 
 #[cfg(test)]
@@ -68,8 +68,8 @@ mod tests {
             let (shards, token) = page.split_once('>').unwrap();
             let shard = |id: &str| ListedShard { id: id.into(), parents: Vec::new(), closed: false, hash_keys: None };
             let shards = shards.split_terminator(',').map(shard).collect();
-            let next = (!token.is_empty()).then(|| token.to_owned());
-            match listing.add(ListedPage { shards, now: None, next }, Instant::now()) {
+            let next_token = (!token.is_empty()).then(|| token.to_owned());
+            match listing.add(ListedPage { shards, service_time: None, next_token }, Instant::now()) {
                 Ok(false) => {}
                 Ok(true) => return listing.listed.iter().map(|(shard, _)| shard.id.as_str()).collect(),
                 Err(failure) => return failure.to_string(),

@@ -14,14 +14,14 @@ use serde_json::Value;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    kinesis::{Fetched, ListedShard, Pushed, RawRecord, Records},
+    kinesis::{FanOutEvent, FetchedPage, ListedShard, PageRecords, RawRecord},
     types::id::ShardId,
     util::{mutex::lock, surrogates::replace_lone_surrogates},
     wire::hash_keys::ShardHashRange,
 };
 
 /// The least time between two warnings.
-const INTERVAL: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Warns of malformed records. Clones share the time of the last warning.
 #[derive(Clone, Debug, Default)]
@@ -29,9 +29,9 @@ pub(super) struct MalformedLog(Arc<Mutex<Option<Instant>>>);
 
 impl MalformedLog {
     /// Notes that at least one of these records is malformed.
-    pub(super) fn note(&self, records: &Records) {
+    pub(super) fn warn(&self, records: &PageRecords) {
         let mut warned_at = lock(&self.0);
-        if warned_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(Instant::now());
             tracing::warn!(
                 from = records.sequence_number(0),
@@ -45,7 +45,7 @@ impl MalformedLog {
 
 /// Text with one replacement character for each run of bytes that are not UTF-8, so that a key does not grow beyond its
 /// limit: half a surrogate pair has three such bytes.
-pub(super) fn lossy(bytes: &[u8]) -> String {
+pub(super) fn decode_utf8_lossy(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         let continues_a_run = chunk.valid().is_empty() && !text.is_empty();
@@ -58,36 +58,37 @@ pub(super) fn lossy(bytes: &[u8]) -> String {
 }
 
 /// A response of GetRecords in JSON. None if it has no records, or if more is wrong with it than their fields.
-pub(super) fn fetched(body: &[u8]) -> Option<Fetched> {
-    page(body, "NextShardIterator")
+pub(super) fn recover_page(body: &[u8]) -> Option<FetchedPage> {
+    parse_lenient(body, "NextShardIterator")
 }
 
 /// An event of a subscription, as [`fetched`].
-pub(super) fn pushed(payload: &[u8]) -> Option<Pushed> {
-    let Fetched { records, next, behind, children } = page(payload, "ContinuationSequenceNumber")?;
-    let continuation = next.filter(|number| !number.is_empty()).map(Into::into);
-    Some(Pushed { records, continuation, behind: behind.unwrap_or_default(), children })
+pub(super) fn recover_event(payload: &[u8]) -> Option<FanOutEvent> {
+    let FetchedPage { records, next_iterator, millis_behind, children } =
+        parse_lenient(payload, "ContinuationSequenceNumber")?;
+    let continuation = next_iterator.filter(|number| !number.is_empty()).map(Into::into);
+    Some(FanOutEvent { records, continuation, millis_behind: millis_behind.unwrap_or_default(), children })
 }
 
 /// Records, and where to continue by the member of this name.
-fn page(json: &[u8], next: &str) -> Option<Fetched> {
-    let json = lossy(json).into_bytes();
+fn parse_lenient(json: &[u8], next: &str) -> Option<FetchedPage> {
+    let json = decode_utf8_lossy(json).into_bytes();
     let page: Value = serde_json::from_slice(&replace_lone_surrogates(&json).unwrap_or(json)).ok()?;
-    let records = list(&page["Records"], record).filter(|records| !records.is_empty())?;
-    Some(Fetched {
-        records: Records::copied(&records).ok()?,
-        next: if page[next].is_null() { None } else { Some(page[next].as_str()?.to_owned()) },
-        behind: page["MillisBehindLatest"].as_i64().map(|behind| behind.max(0)),
-        children: list(&page["ChildShards"], child)?,
+    let records = parse_list(&page["Records"], parse_record).filter(|records| !records.is_empty())?;
+    Some(FetchedPage {
+        records: PageRecords::copy_from(&records).ok()?,
+        next_iterator: if page[next].is_null() { None } else { Some(page[next].as_str()?.to_owned()) },
+        millis_behind: page["MillisBehindLatest"].as_i64().map(|behind| behind.max(0)),
+        children: parse_list(&page["ChildShards"], parse_child_shard)?,
     })
 }
 
 /// The items of a list that may be absent. None if one of them cannot be read.
-fn list<T>(value: &Value, item: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
+fn parse_list<T>(value: &Value, item: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
     if value.is_null() { Some(Vec::new()) } else { value.as_array()?.iter().map(item).collect() }
 }
 
-fn record(record: &Value) -> Option<RawRecord> {
+fn parse_record(record: &Value) -> Option<RawRecord> {
     let data = match &record["Data"] {
         Value::Null => Vec::new(),
         Value::String(text) => base64::decode(text).unwrap_or_else(|_| text.clone().into()),
@@ -103,12 +104,12 @@ fn record(record: &Value) -> Option<RawRecord> {
     })
 }
 
-fn child(shard: &Value) -> Option<ListedShard> {
+fn parse_child_shard(shard: &Value) -> Option<ListedShard> {
     let id = |id: &Value| id.as_str().map(ShardId::from);
     let range = shard["HashKeyRange"]["StartingHashKey"].as_str().zip(shard["HashKeyRange"]["EndingHashKey"].as_str());
     Some(ListedShard {
         id: id(&shard["ShardId"])?,
-        parents: list(&shard["ParentShards"], id)?,
+        parents: parse_list(&shard["ParentShards"], id)?,
         closed: false,
         hash_keys: range.and_then(|(first, last)| ShardHashRange::parse(first, last)),
     })
@@ -123,7 +124,7 @@ mod tests {
     // R1
     #[test]
     fn a_run_of_bytes_that_are_no_text_is_one_replacement_character() {
-        assert_eq!(lossy(b"\xed\xa0\xbda\xff\xc3\xa4\xed\xa0\xbd"), "\u{fffd}a\u{fffd}\u{e4}\u{fffd}");
+        assert_eq!(decode_utf8_lossy(b"\xed\xa0\xbda\xff\xc3\xa4\xed\xa0\xbd"), "\u{fffd}a\u{fffd}\u{e4}\u{fffd}");
     }
 
     // R1, H4
@@ -132,10 +133,10 @@ mod tests {
         let event =
             br#"{"Records":[{"SequenceNumber":"1","PartitionKey":"\ud83d"}],"MillisBehindLatest":7,"ChildShards":[
             {"ShardId":"c","ParentShards":["a"],"HashKeyRange":{"StartingHashKey":"0","EndingHashKey":"9"}}]}"#;
-        let Pushed { records, continuation, behind, children } = pushed(event).unwrap();
+        let FanOutEvent { records, continuation, millis_behind, children } = recover_event(event).unwrap();
         let hash_keys = ShardHashRange::parse("0", "9");
         let child = ListedShard { id: "c".into(), parents: vec!["a".into()], closed: false, hash_keys };
-        assert_eq!((records.len(), continuation, behind, children), (1, None, 7, vec![child]));
+        assert_eq!((records.len(), continuation, millis_behind, children), (1, None, 7, vec![child]));
     }
 
     // R1
@@ -151,7 +152,7 @@ mod tests {
             r#"{"Records":[{"SequenceNumber":"1"}"#,
         ];
         for body in bodies {
-            assert!(fetched(body.as_bytes()).is_none(), "{body}");
+            assert!(recover_page(body.as_bytes()).is_none(), "{body}");
         }
     }
 
@@ -163,7 +164,7 @@ mod tests {
         ) {
             let key = units.iter().map(|unit| format!("\\u{unit:04x}")).collect::<Vec<_>>().concat();
             let body = format!(r#"{{"Records":[{{"SequenceNumber":"1","PartitionKey":"{key}"}}]}}"#);
-            let records = fetched(body.as_bytes()).unwrap().records;
+            let records = recover_page(body.as_bytes()).unwrap().records;
             let record = records.get(0).unwrap();
             prop_assert_eq!(record.key().unwrap(), String::from_utf16_lossy(&units));
         }

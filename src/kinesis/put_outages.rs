@@ -31,9 +31,14 @@ struct Outage {
 
 impl PutOutages {
     /// Notes the answer to a request that took this long.
-    pub(crate) fn note(&self, stream: &str, answer: &Result<PutResults, ServiceFailure>, took: Duration) {
+    pub(crate) fn record_response(
+        &self,
+        stream: &str,
+        response: &Result<PutResults, ServiceFailure>,
+        elapsed: Duration,
+    ) {
         let now = Instant::now();
-        let failure = match answer {
+        let failure = match response {
             Ok(results) if results.iter().any(|result| result.is_ok()) => None,
             Ok(results) => results.iter().find_map(Result::err),
             Err(failure) => Some(failure),
@@ -50,7 +55,7 @@ impl PutOutages {
         if is_denial || matches!(failure.kind(), FailureKind::Rejected | FailureKind::NotFound) {
             return;
         }
-        let since = now.checked_sub(took).unwrap_or(now);
+        let since = now.checked_sub(elapsed).unwrap_or(now);
         let outage = outages.entry(stream.to_owned()).or_insert(Outage { since, logged: Vec::new() });
         if now - outage.since >= WARN_AFTER && !outage.logged.contains(&failure.kind()) {
             outage.logged.push(failure.kind());

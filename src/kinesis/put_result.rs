@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     aws::classify::{kind_from_code_and_message, missing_field_failure},
     error::service::{Action, CallTarget, FailureKind, ServiceFailure},
-    kinesis::Put,
+    kinesis::PutReceipt,
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -23,7 +23,7 @@ pub(super) struct PutResult<'a> {
 
 /// Where a record is stored. Both are valid text.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stored<'a> {
+pub(crate) struct PutReceiptRef<'a> {
     pub(crate) shard: &'a [u8],
     sequence_number: &'a [u8],
 }
@@ -32,29 +32,29 @@ pub(crate) struct Stored<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct PutResults {
     response: Bytes,
-    rows: Vec<Row>,
+    entries: Vec<PutResultEntry>,
     /// The buffer of the request, for the next one. It may be empty.
-    pub(crate) spare: Vec<u8>,
+    pub(crate) spare_buffer: Vec<u8>,
 }
 
 #[derive(Debug)]
-enum Row {
+enum PutResultEntry {
     /// Where the shard and the sequence number are in the response.
     InResponse([Range<usize>; 2]),
-    Other(Box<Result<Put, ServiceFailure>>),
+    Other(Box<Result<PutReceipt, ServiceFailure>>),
 }
 
 impl PutResult<'_> {
     /// Where the record is stored. None if the response does not say.
-    pub(super) fn stored(&self) -> Option<Put> {
+    pub(super) fn receipt(&self) -> Option<PutReceipt> {
         let (shard, number) = (self.shard.as_deref()?, self.sequence_number.as_deref()?);
-        Some(Put { shard: ShardId::from(shard), sequence_number: SequenceNumber::from(number) })
+        Some(PutReceipt { shard: ShardId::from(shard), sequence_number: SequenceNumber::from(number) })
     }
 
     /// The result of an entry of PutRecords.
-    pub(super) fn of_entry(&self) -> Result<Put, ServiceFailure> {
+    pub(super) fn to_entry_result(&self) -> Result<PutReceipt, ServiceFailure> {
         let Some(code) = self.code.as_deref() else {
-            return self.stored().ok_or_else(|| missing_field_failure(Action::PutRecords, "sequence number"));
+            return self.receipt().ok_or_else(|| missing_field_failure(Action::PutRecords, "sequence number"));
         };
         let message = self.message.as_deref();
         let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
@@ -63,60 +63,64 @@ impl PutResult<'_> {
     }
 }
 
-impl From<Stored<'_>> for Put {
-    fn from(stored: Stored<'_>) -> Self {
+impl From<PutReceiptRef<'_>> for PutReceipt {
+    fn from(stored: PutReceiptRef<'_>) -> Self {
         let [shard, number] =
             [stored.shard, stored.sequence_number].map(|text| str::from_utf8(text).expect("it was checked"));
         Self { shard: ShardId::from(shard), sequence_number: SequenceNumber::from(number) }
     }
 }
 
-impl Put {
-    pub(crate) fn as_stored(&self) -> Stored<'_> {
-        Stored { shard: self.shard.as_str().as_bytes(), sequence_number: self.sequence_number.as_str().as_bytes() }
+impl PutReceipt {
+    pub(crate) fn as_receipt_ref(&self) -> PutReceiptRef<'_> {
+        PutReceiptRef {
+            shard: self.shard.as_str().as_bytes(),
+            sequence_number: self.sequence_number.as_str().as_bytes(),
+        }
     }
 }
 
 impl PutResults {
     /// No results yet, of those in this response.
-    pub(super) fn of(response: Bytes) -> Self {
-        Self { rows: Vec::with_capacity(response.len() / 100), response, spare: Vec::new() }
+    pub(super) fn for_response(response: Bytes) -> Self {
+        Self { entries: Vec::with_capacity(response.len() / 100), response, spare_buffer: Vec::new() }
     }
 
     /// Adds a stored entry by the places of its shard and its sequence number in the response.
-    pub(super) fn push_stored(&mut self, places: [Range<usize>; 2]) {
-        self.rows.push(Row::InResponse(places));
+    pub(super) fn push_stored(&mut self, ranges: [Range<usize>; 2]) {
+        self.entries.push(PutResultEntry::InResponse(ranges));
     }
 
-    pub(super) fn push(&mut self, result: Result<Put, ServiceFailure>) {
-        self.rows.push(Row::Other(Box::new(result)));
+    pub(super) fn push(&mut self, result: Result<PutReceipt, ServiceFailure>) {
+        self.entries.push(PutResultEntry::Other(Box::new(result)));
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.rows.len()
+        self.entries.len()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Result<Stored<'_>, &ServiceFailure>> {
-        self.rows.iter().map(|row| match row {
-            Row::InResponse([shard, number]) => {
-                Ok(Stored { shard: &self.response[shard.clone()], sequence_number: &self.response[number.clone()] })
-            }
-            Row::Other(result) => (**result).as_ref().map(Put::as_stored),
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Result<PutReceiptRef<'_>, &ServiceFailure>> {
+        self.entries.iter().map(|entry| match entry {
+            PutResultEntry::InResponse([shard, number]) => Ok(PutReceiptRef {
+                shard: &self.response[shard.clone()],
+                sequence_number: &self.response[number.clone()],
+            }),
+            PutResultEntry::Other(result) => (**result).as_ref().map(PutReceipt::as_receipt_ref),
         })
     }
 
     /// The entries that have failed, each with its index.
     pub(crate) fn failures(&self) -> impl Iterator<Item = (usize, &ServiceFailure)> {
-        self.rows.iter().enumerate().filter_map(|(at, row)| match row {
-            Row::InResponse(_) => None,
-            Row::Other(result) => Some((at, (**result).as_ref().err()?)),
+        self.entries.iter().enumerate().filter_map(|(index, entry)| match entry {
+            PutResultEntry::InResponse(_) => None,
+            PutResultEntry::Other(result) => Some((index, (**result).as_ref().err()?)),
         })
     }
 
     /// Names the region and the endpoint in each failure.
-    pub(super) fn at(mut self, target: &Arc<CallTarget>) -> Self {
-        for row in &mut self.rows {
-            if let Row::Other(result) = row
+    pub(super) fn with_target(mut self, target: &Arc<CallTarget>) -> Self {
+        for entry in &mut self.entries {
+            if let PutResultEntry::Other(result) = entry
                 && let Err(failure) = &mut **result
             {
                 *failure = failure.clone().with_target(target);
@@ -126,8 +130,11 @@ impl PutResults {
     }
 }
 
-impl FromIterator<Result<Put, ServiceFailure>> for PutResults {
-    fn from_iter<I: IntoIterator<Item = Result<Put, ServiceFailure>>>(all: I) -> Self {
-        Self { rows: all.into_iter().map(|result| Row::Other(Box::new(result))).collect(), ..Self::default() }
+impl FromIterator<Result<PutReceipt, ServiceFailure>> for PutResults {
+    fn from_iter<I: IntoIterator<Item = Result<PutReceipt, ServiceFailure>>>(all: I) -> Self {
+        Self {
+            entries: all.into_iter().map(|result| PutResultEntry::Other(Box::new(result))).collect(),
+            ..Self::default()
+        }
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 /// The records of one response, in order.
 #[derive(Clone, Default)]
-pub(crate) struct Records {
+pub(crate) struct PageRecords {
     buffer: Bytes,
     entries: Vec<RecordSpans>,
 }
@@ -49,7 +49,7 @@ impl Span {
 #[error("the response is larger than 4 GiB")]
 pub(crate) struct TooLarge;
 
-/// One of the [`Records`], without its sequence number.
+/// One of the [`PageRecords`], without its sequence number.
 #[derive(Debug)]
 pub(crate) struct RecordView {
     /// A slice of the buffer.
@@ -78,9 +78,9 @@ pub(crate) struct RawRecord {
     pub(crate) arrived_at: Option<i64>,
 }
 
-impl Records {
+impl PageRecords {
     /// Copies records into one buffer.
-    pub(crate) fn copied(records: &[RawRecord]) -> Result<Self, TooLarge> {
+    pub(crate) fn copy_from(records: &[RawRecord]) -> Result<Self, TooLarge> {
         let key = |record: &RawRecord| record.partition_key.as_ref().map_or(0, String::len);
         let bytes = records.iter().map(|record| record.data.len() + key(record) + record.sequence_number.len());
         let mut builder = RecordsBuilder::with_capacity(records.len(), bytes.sum());
@@ -196,7 +196,7 @@ impl Records {
 }
 
 /// Shows no payload.
-impl fmt::Debug for Records {
+impl fmt::Debug for PageRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Records")
             .field("records", &self.len())
@@ -216,7 +216,7 @@ impl<T> AsRef<[u8]> for OwningBuffer<T> {
     }
 }
 
-/// Collects [`Records`] whose bytes lie in a response, or are copied behind it.
+/// Collects [`PageRecords`] whose bytes lie in a response, or are copied behind it.
 #[derive(Debug)]
 pub(super) struct RecordsBuilder {
     response: Bytes,
@@ -237,7 +237,7 @@ impl RecordsBuilder {
 
     /// The last `len` bytes of the response before this position.
     #[inline]
-    pub(super) fn before(position: usize, len: usize) -> Result<Span, TooLarge> {
+    pub(super) fn span_ending_at(position: usize, len: usize) -> Result<Span, TooLarge> {
         let end = u32::try_from(position).map_err(|_| TooLarge)?;
         Ok(Span { start: end.saturating_sub(u32::try_from(len).map_err(|_| TooLarge)?), end })
     }
@@ -245,14 +245,14 @@ impl RecordsBuilder {
     /// Copies bytes that do not lie in the response as they are.
     pub(super) fn copy(&mut self, bytes: &[u8]) -> Result<Span, TooLarge> {
         self.copied.extend_from_slice(bytes);
-        Self::before(self.response.len() + self.copied.len(), bytes.len())
+        Self::span_ending_at(self.response.len() + self.copied.len(), bytes.len())
     }
 
     /// Copies the bytes that this Base64 stands for. None if it is malformed, or too large.
-    pub(super) fn decode(&mut self, base64: &[u8]) -> Option<Span> {
+    pub(super) fn decode_base64(&mut self, base64: &[u8]) -> Option<Span> {
         let start = self.copied.len();
         base64_simd::STANDARD.decode_append(base64, &mut self.copied).ok()?;
-        Self::before(self.response.len() + self.copied.len(), self.copied.len() - start).ok()
+        Self::span_ending_at(self.response.len() + self.copied.len(), self.copied.len() - start).ok()
     }
 
     #[inline]
@@ -268,14 +268,14 @@ impl RecordsBuilder {
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Records {
+    pub(super) fn finish(self) -> PageRecords {
         let Self { response, copied, entries } = self;
         let buffer = match (response.is_empty(), copied.is_empty()) {
             (_, true) => response,
             (true, false) => copied.into(),
             (false, false) => [&response[..], &copied[..]].concat().into(),
         };
-        Records { buffer, entries }
+        PageRecords { buffer, entries }
     }
 }
 
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn copied_records_have_the_same_content() {
-        let records = Records::copied(&[raw("abc", Some("k"), "1"), raw("", None, "2")]).unwrap();
+        let records = PageRecords::copy_from(&[raw("abc", Some("k"), "1"), raw("", None, "2")]).unwrap();
         assert_eq!((records.len(), records.bytes(), records.last_sequence_number()), (2, 4, Some("2")));
         let first = records.get(0).unwrap();
         assert_eq!((&first.data[..], first.key(), records.sequence_number(0)), (&b"abc"[..], Some("k"), Some("1")));
@@ -308,14 +308,14 @@ mod tests {
         let mut cut = records.clone();
         cut.truncate(1);
         assert_eq!((cut.len(), cut.last_sequence_number()), (1, Some("1")));
-        assert_eq!(Records::default().last_sequence_number(), None);
+        assert_eq!(PageRecords::default().last_sequence_number(), None);
     }
 
     // A5
     #[test]
     fn a_value_that_the_buffer_owns_lives_as_long_as_its_last_slice() {
         let owned = Arc::new(());
-        let records = Records::copied(&[raw("abc", None, "1"), raw("def", None, "2")]).unwrap();
+        let records = PageRecords::copy_from(&[raw("abc", None, "1"), raw("def", None, "2")]).unwrap();
         let records = records.with_owned(Arc::clone(&owned));
         let kept = records.get(1).unwrap().data;
         drop(records);

@@ -36,9 +36,9 @@ use crate::{
     config::{stream_arn::is_arn, wire_format::WireFormat},
     error::service::{Action, CallTarget, FailureKind, NO_CREDENTIALS, ServiceFailure},
     kinesis::{
-        Call, Described, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch, PutEntry, PutResults,
-        Service, StreamSize, StreamStatus, cbor::Format, date_header::ResponseTime, malformed::MalformedLog,
-        spare_buffers::SpareBuffers,
+        FetchedPage, ListedPage, ListedShard, ListingCursor, PutBatch, PutEntry, PutReceipt, PutResults, Service,
+        ServiceFuture, ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, cbor::FormatNegotiator,
+        date_header::ResponseTime, malformed::MalformedLog, spare_buffers::SpareBuffers,
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
@@ -47,7 +47,7 @@ use crate::{
 };
 
 #[cfg(any(test, fuzzing))]
-pub(super) mod agreement;
+pub(super) mod differential;
 mod events;
 mod fan_out;
 mod records;
@@ -61,7 +61,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 const CREDENTIALS_WAIT: Duration = Duration::from_secs(30);
 
 /// When a describe without a response is warned of. It is the first call of a start, and takes 90 s to fail (L4).
-const DESCRIBE_SILENCE: Duration = Duration::from_secs(10);
+const DESCRIBE_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// The most shards that `ListShards` puts on a page.
 const LIST_LIMIT: i32 = 1_000;
@@ -71,17 +71,17 @@ const LIST_LIMIT: i32 = 1_000;
 pub(crate) struct SdkService {
     client: Client,
     /// The same without retries, for the calls that carry records. An override would be resolved for each call.
-    once: Client,
+    no_retry_client: Client,
     /// HTTP clients for subscriptions to shards.
-    own_clients: DefaultClientFactory,
+    http_clients: DefaultClientFactory,
     /// Loaded in a task of their own; none if the configuration has no provider.
     credentials: Option<BackgroundCredentials>,
     /// The proxy on the way to the service.
     proxy: Option<String>,
     target: Arc<CallTarget>,
     /// The format of the calls that carry records.
-    format: Format,
-    malformed: MalformedLog,
+    format: FormatNegotiator,
+    malformed_log: MalformedLog,
     /// For the responses of GetRecords.
     buffers: SpareBuffers,
 }
@@ -91,39 +91,40 @@ impl SdkService {
     /// that this does not panic.
     pub(crate) fn new(config: &SdkConfig, format: WireFormat) -> Self {
         let endpoint = config::endpoint(config, config::KINESIS);
-        let is_ours = config.http_client().is_none();
-        let proxy = proxy::describe_proxy(endpoint.as_deref(), |name| env::var(name).ok()).filter(|_| is_ours);
+        let uses_default_http_client = config.http_client().is_none();
+        let proxy =
+            proxy::describe_proxy(endpoint.as_deref(), |name| env::var(name).ok()).filter(|_| uses_default_http_client);
         let target = Arc::new(CallTarget {
             region: config.region().map(ToString::to_string).unwrap_or_default(),
             endpoint: endpoint.as_deref().map(config::redact_endpoint),
         });
         let config = proxy::bypass_for_loopback(config.clone(), endpoint.as_deref());
-        let own_clients = DefaultClientFactory::new(&config);
+        let http_clients = DefaultClientFactory::new(&config);
         let (config, credentials) = credentials::with_background_loading(&config);
         let timeouts = timeouts(&config, ATTEMPT_TIMEOUT);
         let mut builder = Builder::from(&config).timeout_config(timeouts);
         builder.push_interceptor(SharedInterceptor::permanent(DeadConnections));
-        if let Some(pool) = own_clients.new_pool(CALL_SILENCE_THRESHOLD) {
+        if let Some(pool) = http_clients.new_pool(CALL_SILENCE_THRESHOLD) {
             builder = builder.http_client(pool);
         }
         let client = Client::from_conf(builder.clone().build());
-        let once = Client::from_conf(builder.retry_config(RetryConfig::disabled()).build());
-        let (format, malformed) = (Format::new(format), MalformedLog::default());
+        let no_retry_client = Client::from_conf(builder.retry_config(RetryConfig::disabled()).build());
+        let (format, malformed_log) = (FormatNegotiator::new(format), MalformedLog::default());
         Self {
             client,
-            once,
-            own_clients,
+            no_retry_client,
+            http_clients,
             credentials,
             proxy,
             target,
             format,
-            malformed,
+            malformed_log,
             buffers: SpareBuffers::default(),
         }
     }
 
     /// A failed call. It names the region and the endpoint, and if no response came, the proxy.
-    fn failed<E>(&self, action: Action, error: SdkError<E, HttpResponse>) -> ServiceFailure
+    fn classify_error<E>(&self, action: Action, error: SdkError<E, HttpResponse>) -> ServiceFailure
     where
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
     {
@@ -138,25 +139,25 @@ impl SdkService {
     }
 
     /// The response reports success but lacks the requested value.
-    fn incomplete(&self, action: Action, missing: &str) -> ServiceFailure {
+    fn incomplete_response(&self, action: Action, missing: &str) -> ServiceFailure {
         missing_field_failure(action, missing).with_target(&self.target)
     }
 
-    fn warn_of_silence(&self, stream: &str, endpoint: Option<&str>) {
+    fn warn_no_response(&self, stream: &str, endpoint: Option<&str>) {
         tracing::warn!(
-            stream, endpoint, proxy = self.proxy.as_deref(), waited = ?DESCRIBE_SILENCE,
+            stream, endpoint, proxy = self.proxy.as_deref(), waited = ?DESCRIBE_WARNING_DELAY,
             "Kinesis has not answered: check the endpoint, and that no firewall or proxy drops the calls to it"
         );
     }
 
     /// Waits for credentials, outside of the timeouts of the call.
-    async fn ready(&self, action: Action) -> Result<(), ServiceFailure> {
+    async fn wait_for_credentials(&self, action: Action) -> Result<(), ServiceFailure> {
         let Some(credentials) = &self.credentials else { return Ok(()) };
-        let unready = |error: LoadError| {
+        let to_failure = |error: LoadError| {
             let failure = ServiceFailure::new(action, FailureKind::Credentials, NO_CREDENTIALS);
             failure.with_target(&self.target).caused_by(error.into_cause())
         };
-        credentials.ready(CREDENTIALS_WAIT).await.map_err(unready)
+        credentials.ready(CREDENTIALS_WAIT).await.map_err(to_failure)
     }
 }
 
@@ -169,101 +170,120 @@ impl Service for SdkService {
         self.target.endpoint.as_deref()
     }
 
-    fn describe<'a>(&'a self, stream: &'a str) -> Call<'a, Described> {
+    fn describe<'a>(&'a self, stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         Box::pin(async move {
-            self.ready(Action::DescribeStreamSummary).await?;
-            let (time, Named { name, arn }) = (ResponseTime::default(), Named::new(stream));
+            self.wait_for_credentials(Action::DescribeStreamSummary).await?;
+            let (time, StreamParams { name, arn }) = (ResponseTime::default(), StreamParams::new(stream));
             let call = self.client.describe_stream_summary().set_stream_name(name).set_stream_arn(arn);
             let endpoint = Arc::new(OnceLock::<String>::new());
-            let noted = Arc::clone(&endpoint);
-            let destination = OnDestination(move |url: String| _ = noted.set(url));
+            let endpoint_cell = Arc::clone(&endpoint);
+            let destination = OnDestination(move |url: String| _ = endpoint_cell.set(url));
             let call = call.customize().interceptor(time.clone()).interceptor(destination);
-            let warn = || self.warn_of_silence(stream, endpoint.get().map(String::as_str));
-            let output = notify_if_slow(DESCRIBE_SILENCE, Box::pin(call.send()), warn).await;
-            let output = output.map_err(|error| self.failed(Action::DescribeStreamSummary, error))?;
+            let warn = || self.warn_no_response(stream, endpoint.get().map(String::as_str));
+            let output = notify_if_slow(DESCRIBE_WARNING_DELAY, Box::pin(call.send()), warn).await;
+            let output = output.map_err(|error| self.classify_error(Action::DescribeStreamSummary, error))?;
             let Some(summary) = output.stream_description_summary else {
-                return Err(self.incomplete(Action::DescribeStreamSummary, "stream description"));
+                return Err(self.incomplete_response(Action::DescribeStreamSummary, "stream description"));
             };
             // The SDK reports a missing time as zero.
-            let created = millis(&summary.stream_creation_timestamp).filter(|created| *created > 0);
+            let created_at = unix_millis(&summary.stream_creation_timestamp).filter(|created_at| *created_at > 0);
             let hours = u64::try_from(summary.retention_period_hours).ok().filter(|hours| *hours > 0);
-            let (status, retention) = (status(&summary.stream_status), hours.map(Duration::from_hours));
+            let (status, retention) = (convert_stream_status(&summary.stream_status), hours.map(Duration::from_hours));
             // A strategy that this version does not know may ignore keys, too.
             let strategy = summary.record_distribution_strategy;
             let ignores_keys = strategy.is_some_and(|it| it != RecordDistributionStrategy::UserPartitionKey);
             let (arn, max_record_kib) = (summary.stream_arn.into(), summary.max_record_size_in_kib);
-            Ok(Described { status, arn, created, retention, ignores_keys, max_record_kib, now: time.get() })
+            Ok(StreamSummary {
+                status,
+                arn,
+                created_at,
+                retention,
+                ignores_keys,
+                max_record_kib,
+                service_time: time.get(),
+            })
         })
     }
 
-    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> Call<'a, ()> {
+    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> ServiceFuture<'a, ()> {
         Box::pin(async move {
-            self.ready(Action::CreateStream).await?;
-            let call = self.client.create_stream().stream_name(stream).shard_count(saturated(size.shards));
+            self.wait_for_credentials(Action::CreateStream).await?;
+            let call = self.client.create_stream().stream_name(stream).shard_count(saturating_i32(size.shards));
             let call = call.set_max_record_size_in_kib(size.max_record_kib);
-            call.send().await.map_err(|error| self.failed(Action::CreateStream, error))?;
+            call.send().await.map_err(|error| self.classify_error(Action::CreateStream, error))?;
             Ok(())
         })
     }
 
-    fn list<'a>(&'a self, from: Listing<'a>) -> Call<'a, ListedPage> {
+    fn list<'a>(&'a self, from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage> {
         Box::pin(async move {
-            self.ready(Action::ListShards).await?;
+            self.wait_for_credentials(Action::ListShards).await?;
             let call = self.client.list_shards().max_results(LIST_LIMIT);
             let call = match from {
-                Listing::Stream(stream) => {
-                    let Named { name, arn } = Named::new(stream);
+                ListingCursor::Stream(stream) => {
+                    let StreamParams { name, arn } = StreamParams::new(stream);
                     call.set_stream_name(name).set_stream_arn(arn)
                 }
                 // The service takes neither a name nor an ARN next to a token.
-                Listing::Token(token) => call.next_token(token),
+                ListingCursor::Token(token) => call.next_token(token),
             };
             let time = ResponseTime::default();
             let call = call.customize().interceptor(time.clone());
-            let output = call.send().await.map_err(|error| self.failed(Action::ListShards, error))?;
-            let shards = output.shards.unwrap_or_default().into_iter().map(listed).collect();
-            Ok(ListedPage { shards, now: time.get(), next: output.next_token })
+            let output = call.send().await.map_err(|error| self.classify_error(Action::ListShards, error))?;
+            let shards = output.shards.unwrap_or_default().into_iter().map(convert_shard).collect();
+            Ok(ListedPage { shards, service_time: time.get(), next_token: output.next_token })
         })
     }
 
-    fn place<'a>(&'a self, stream: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Placed> {
+    fn get_shard_iterator<'a>(
+        &'a self,
+        stream: &'a str,
+        shard: &'a ShardId,
+        origin: &'a Origin,
+    ) -> ServiceFuture<'a, ShardIteratorResponse> {
         Box::pin(async move {
-            self.ready(Action::GetShardIterator).await?;
-            let (time, Named { name, arn }) = (ResponseTime::default(), Named::new(stream));
+            self.wait_for_credentials(Action::GetShardIterator).await?;
+            let (time, StreamParams { name, arn }) = (ResponseTime::default(), StreamParams::new(stream));
             let call = self.client.get_shard_iterator().set_stream_name(name).set_stream_arn(arn);
-            let call = at(call.shard_id(shard.as_str()), origin).customize().interceptor(time.clone());
-            let output = call.send().await.map_err(|error| self.failed(Action::GetShardIterator, error))?;
+            let call =
+                with_starting_position(call.shard_id(shard.as_str()), origin).customize().interceptor(time.clone());
+            let output = call.send().await.map_err(|error| self.classify_error(Action::GetShardIterator, error))?;
             let Some(iterator) = output.shard_iterator else {
-                return Err(self.incomplete(Action::GetShardIterator, "shard iterator"));
+                return Err(self.incomplete_response(Action::GetShardIterator, "shard iterator"));
             };
-            Ok(Placed { iterator, now: time.get() })
+            Ok(ShardIteratorResponse { iterator, service_time: time.get() })
         })
     }
 
-    fn read<'a>(&'a self, stream: &'a str, iterator: &'a str, limit: u32) -> Call<'a, Fetched> {
+    fn read<'a>(&'a self, stream: &'a str, iterator: &'a str, limit: u32) -> ServiceFuture<'a, FetchedPage> {
         Box::pin(self.get_records(stream, iterator, limit))
     }
 
-    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> Call<'a, Put> {
+    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt> {
         Box::pin(self.put_record(stream, entry, None))
     }
 
-    fn put_after<'a>(&'a self, stream: &'a str, entry: PutEntry, previous: &'a SequenceNumber) -> Call<'a, Put> {
+    fn put_after<'a>(
+        &'a self,
+        stream: &'a str,
+        entry: PutEntry,
+        previous: &'a SequenceNumber,
+    ) -> ServiceFuture<'a, PutReceipt> {
         Box::pin(self.put_record(stream, entry, Some(previous)))
     }
 
-    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> Call<'a, PutResults> {
+    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> ServiceFuture<'a, PutResults> {
         Box::pin(self.put_records(stream, batch))
     }
 }
 
 /// What the parameters `StreamName` and `StreamARN` say. Exactly one of them is set.
-struct Named {
+struct StreamParams {
     name: Option<String>,
     arn: Option<String>,
 }
 
-impl Named {
+impl StreamParams {
     fn new(stream: &str) -> Self {
         let (name, arn) =
             if is_arn(stream) { (None, Some(stream.to_owned())) } else { (Some(stream.to_owned()), None) };
@@ -271,7 +291,7 @@ impl Named {
     }
 }
 
-fn status(status: &types::StreamStatus) -> StreamStatus {
+fn convert_stream_status(status: &types::StreamStatus) -> StreamStatus {
     match status {
         types::StreamStatus::Creating => StreamStatus::Creating,
         types::StreamStatus::Deleting => StreamStatus::Deleting,
@@ -279,27 +299,27 @@ fn status(status: &types::StreamStatus) -> StreamStatus {
     }
 }
 
-fn listed(shard: types::Shard) -> ListedShard {
+fn convert_shard(shard: types::Shard) -> ListedShard {
     ListedShard {
         id: shard.shard_id.into(),
         parents: shard.parent_shard_id.into_iter().chain(shard.adjacent_parent_shard_id).map(ShardId::from).collect(),
         closed: shard.sequence_number_range.is_some_and(|range| range.ending_sequence_number.is_some()),
-        hash_keys: shard.hash_key_range.as_ref().and_then(hash_keys),
+        hash_keys: shard.hash_key_range.as_ref().and_then(convert_hash_keys),
     }
 }
 
-fn hash_keys(range: &types::HashKeyRange) -> Option<ShardHashRange> {
+fn convert_hash_keys(range: &types::HashKeyRange) -> Option<ShardHashRange> {
     ShardHashRange::parse(&range.starting_hash_key, &range.ending_hash_key)
 }
 
 /// A shard that its parent's last page names is new, so it is open.
-fn child(shard: types::ChildShard) -> ListedShard {
+fn convert_child_shard(shard: types::ChildShard) -> ListedShard {
     let parents = shard.parent_shards.into_iter().map(ShardId::from).collect();
-    let hash_keys = shard.hash_key_range.as_ref().and_then(hash_keys);
+    let hash_keys = shard.hash_key_range.as_ref().and_then(convert_hash_keys);
     ListedShard { id: shard.shard_id.into(), parents, closed: false, hash_keys }
 }
 
-fn at(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorFluentBuilder {
+fn with_starting_position(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorFluentBuilder {
     match origin {
         Origin::Horizon => call.shard_iterator_type(ShardIteratorType::TrimHorizon),
         Origin::Latest => call.shard_iterator_type(ShardIteratorType::Latest),
@@ -317,14 +337,14 @@ fn at(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorF
 }
 
 /// Rounds, because the SDK reads `1700000000.123` as the floating-point number just below it.
-pub(super) fn millis(time: &DateTime) -> Option<i64> {
+pub(super) fn unix_millis(time: &DateTime) -> Option<i64> {
     let millis = (i64::from(time.subsec_nanos()) + 500_000) / 1_000_000;
     time.secs().checked_mul(1_000)?.checked_add(millis)
 }
 
 /// A number too large for the wire becomes the largest one. The service refuses it, like other numbers that are too
 /// large.
-fn saturated(count: u32) -> i32 {
+fn saturating_i32(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
@@ -365,7 +385,8 @@ mod tests {
         let page = r#"{"NextShardIterator":"next","Records":[]}"#;
         let service = service(&Canned::new([(200, page); 2]));
         for (room, expected) in [(page.len() - 1, Err(page.len())), (page.len(), Ok(true))] {
-            let read = crate::kinesis::body::if_admitted(move |bytes| bytes <= room, service.read("s", "iterator", 1));
+            let read =
+                crate::kinesis::body::with_body_admission(move |bytes| bytes <= room, service.read("s", "iterator", 1));
             assert_eq!(read.await.map(|fetched| fetched.is_ok()), expected);
         }
     }
@@ -389,7 +410,7 @@ mod tests {
         for (fields, status, created) in table {
             let canned = Canned::new([(200, summary(fields).as_str())]);
             let described = service(&canned).describe("orders").await.unwrap();
-            assert_eq!((described.status, described.created, described.now), (status, created, NOW));
+            assert_eq!((described.status, described.created_at, described.service_time), (status, created, NOW));
             assert_eq!(canned.requests(), [r#"DescribeStreamSummary {"StreamName":"orders"}"#]);
         }
     }
@@ -422,16 +443,16 @@ mod tests {
         let canned = Canned::new([(200, shards), (200, "{}")]);
         let service = service(&canned);
 
-        let first = service.list(Listing::Stream("orders")).await.unwrap();
+        let first = service.list(ListingCursor::Stream("orders")).await.unwrap();
         let shard = |id: &str, parents: &[&str], closed| {
             let parents = parents.iter().map(|parent| ShardId::from(*parent)).collect();
             ListedShard { id: id.into(), parents, closed, hash_keys: ShardHashRange::parse("0", "9") }
         };
         assert_eq!(first.shards, [shard("a", &[], false), shard("b", &["x"], true), shard("c", &["x", "y"], false)]);
-        assert_eq!(first.next.as_deref(), Some("more"));
+        assert_eq!(first.next_token.as_deref(), Some("more"));
 
-        let last = service.list(Listing::Token("more")).await.unwrap();
-        assert_eq!((last.shards, last.next), (Vec::new(), None));
+        let last = service.list(ListingCursor::Token("more")).await.unwrap();
+        assert_eq!((last.shards, last.next_token), (Vec::new(), None));
         let asked = [
             r#"ListShards {"StreamName":"orders","MaxResults":1000}"#,
             r#"ListShards {"NextToken":"more","MaxResults":1000}"#,
@@ -454,8 +475,8 @@ mod tests {
         ];
         for (origin, asked) in table {
             let canned = Canned::new([(200, r#"{"ShardIterator":"i"}"#)]);
-            let placed = service(&canned).place("orders", &"shard".into(), &origin).await.unwrap();
-            assert_eq!((placed.iterator.as_str(), placed.now), ("i", NOW));
+            let placed = service(&canned).get_shard_iterator("orders", &"shard".into(), &origin).await.unwrap();
+            assert_eq!((placed.iterator.as_str(), placed.service_time), ("i", NOW));
             let asked = format!(r#"GetShardIterator {{"StreamName":"orders","ShardId":"shard",{asked}}}"#);
             assert_eq!(canned.requests(), [asked]);
         }
@@ -464,7 +485,7 @@ mod tests {
     #[tokio::test]
     async fn a_response_without_the_requested_value_is_a_failure() {
         let canned = Canned::new([(200, "{}")]);
-        let failed = service(&canned).place("orders", &"shard".into(), &Origin::Latest).await.unwrap_err();
+        let failed = service(&canned).get_shard_iterator("orders", &"shard".into(), &Origin::Latest).await.unwrap_err();
         assert_eq!(failed.kind(), FailureKind::Unreadable);
         assert_eq!(
             failed.to_string(),
@@ -476,10 +497,10 @@ mod tests {
     #[tokio::test]
     async fn a_failed_call_names_the_region_and_the_endpoint_without_its_password() {
         let canned = Canned::new([(400, "{}"), (400, "{}")]);
-        let failed = service(&canned).list(Listing::Stream("s")).await.unwrap_err();
+        let failed = service(&canned).list(ListingCursor::Stream("s")).await.unwrap_err();
         assert_eq!((failed.region(), failed.endpoint()), (Some("us-east-1"), None));
         let config = canned.config().endpoint_url("https://user:secret@kinesis.test/path?token=secret").build();
-        let failed = SdkService::new(&config, WireFormat::Json).list(Listing::Stream("s")).await.unwrap_err();
+        let failed = SdkService::new(&config, WireFormat::Json).list(ListingCursor::Stream("s")).await.unwrap_err();
         assert_eq!(failed.endpoint(), Some("https://kinesis.test/path"));
         let text = failed.to_string();
         assert!(
@@ -498,7 +519,7 @@ mod tests {
         );
         assert_eq!(service.read("s", "i", 1).await.unwrap_err().kind(), FailureKind::Throttled);
         assert_eq!(canned.requests().len(), 1);
-        service.list(Listing::Stream("orders")).await.unwrap_err();
+        service.list(ListingCursor::Stream("orders")).await.unwrap_err();
         assert_eq!(canned.requests().len(), 1 + 5);
     }
 

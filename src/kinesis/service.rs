@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use crate::{
     kinesis::{
-        answers::{Call, Described, Fetched, ListedPage, Placed, Put},
         cbor::PutBatch,
         fan_out::FanOutService,
         put_result::PutResults,
+        responses::{FetchedPage, ListedPage, PutReceipt, ServiceFuture, ShardIteratorResponse, StreamSummary},
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
@@ -17,7 +17,7 @@ use crate::{
 
 /// Which page of a listing to ask for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Listing<'a> {
+pub(crate) enum ListingCursor<'a> {
     /// The first page of this stream.
     Stream(&'a str),
     /// The page that this token names. The request then names no stream.
@@ -61,29 +61,39 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
     }
 
     /// DescribeStreamSummary.
-    fn describe<'a>(&'a self, stream: &'a str) -> Call<'a, Described>;
+    fn describe<'a>(&'a self, stream: &'a str) -> ServiceFuture<'a, StreamSummary>;
 
     /// CreateStream.
-    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> Call<'a, ()>;
+    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> ServiceFuture<'a, ()>;
 
     /// ListShards, one page.
-    fn list<'a>(&'a self, from: Listing<'a>) -> Call<'a, ListedPage>;
+    fn list<'a>(&'a self, from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage>;
 
     /// GetShardIterator.
-    fn place<'a>(&'a self, stream: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Placed>;
+    fn get_shard_iterator<'a>(
+        &'a self,
+        stream: &'a str,
+        shard: &'a ShardId,
+        origin: &'a Origin,
+    ) -> ServiceFuture<'a, ShardIteratorResponse>;
 
     /// GetRecords, one attempt: no implementation retries a throttled or failed call. The iterator is one of this
     /// stream.
-    fn read<'a>(&'a self, stream: &'a str, iterator: &'a str, limit: u32) -> Call<'a, Fetched>;
+    fn read<'a>(&'a self, stream: &'a str, iterator: &'a str, limit: u32) -> ServiceFuture<'a, FetchedPage>;
 
     /// PutRecord.
-    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> Call<'a, Put>;
+    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt>;
 
     /// PutRecord with `SequenceNumberForOrdering`. A service that numbers records strictly by arrival ignores it.
-    fn put_after<'a>(&'a self, stream: &'a str, entry: PutEntry, _previous: &'a SequenceNumber) -> Call<'a, Put> {
+    fn put_after<'a>(
+        &'a self,
+        stream: &'a str,
+        entry: PutEntry,
+        _previous: &'a SequenceNumber,
+    ) -> ServiceFuture<'a, PutReceipt> {
         self.put(stream, entry)
     }
 
     /// PutRecords, one attempt as for [`read`](Self::read). The batch was written for this stream.
-    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> Call<'a, PutResults>;
+    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> ServiceFuture<'a, PutResults>;
 }

@@ -14,23 +14,24 @@ use bytes::Bytes;
 use crate::util::mutex::lock;
 
 /// The allocator keeps smaller blocks itself.
-const SMALLEST: usize = 128 << 10;
+const MIN_POOLED_CAPACITY: usize = 128 << 10;
 
 /// The most bytes that are kept.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_POOLED_BYTES: usize = 8 << 20;
 
 /// The oldest buffer comes first.
-type Spares = Mutex<VecDeque<Vec<u8>>>;
+type SpareBufferQueue = Mutex<VecDeque<Vec<u8>>>;
 
 /// The spare buffers of one connection. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct SpareBuffers(Arc<Spares>);
+pub(super) struct SpareBuffers(Arc<SpareBufferQueue>);
 
 impl SpareBuffers {
     /// An empty buffer for this many bytes, and at most an eighth more. If no spare one fits, the oldest one is freed,
     /// so that a reader that has caught up keeps none.
     pub(super) fn take(&self, bytes: usize) -> Vec<u8> {
-        let capacity = if bytes < SMALLEST { bytes } else { bytes.next_multiple_of(bytes.next_power_of_two() / 16) };
+        let capacity =
+            if bytes < MIN_POOLED_CAPACITY { bytes } else { bytes.next_multiple_of(bytes.next_power_of_two() / 16) };
         let fits = |buffer: &Vec<u8>| buffer.capacity() == capacity;
         let spare = {
             let mut spares = lock(&self.0);
@@ -42,10 +43,10 @@ impl SpareBuffers {
 
     /// The bytes of a buffer, which comes back here with their last slice.
     pub(super) fn lend(&self, buffer: Vec<u8>) -> Bytes {
-        if buffer.capacity() < SMALLEST {
+        if buffer.capacity() < MIN_POOLED_CAPACITY {
             return buffer.into();
         }
-        Bytes::from_owner(Lent { buffer, spares: Arc::downgrade(&self.0) })
+        Bytes::from_owner(PooledBuffer { buffer, spares: Arc::downgrade(&self.0) })
     }
 }
 
@@ -55,22 +56,22 @@ impl fmt::Debug for SpareBuffers {
     }
 }
 
-struct Lent {
+struct PooledBuffer {
     buffer: Vec<u8>,
-    spares: Weak<Spares>,
+    spares: Weak<SpareBufferQueue>,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let Some(spares) = self.spares.upgrade() else { return };
         let mut spares = lock(&spares);
-        if spares.iter().map(Vec::capacity).sum::<usize>() + self.buffer.capacity() <= MOST_BYTES {
+        if spares.iter().map(Vec::capacity).sum::<usize>() + self.buffer.capacity() <= MAX_POOLED_BYTES {
             self.buffer.clear();
             spares.push_back(mem::take(&mut self.buffer));
         }
@@ -106,8 +107,8 @@ mod tests {
     fn few_bytes_are_kept_and_small_responses_free_them() {
         let buffers = SpareBuffers::default();
         drop([MIB; 20].map(|bytes| buffers.lend(buffers.take(bytes))));
-        assert_eq!(kept(&buffers), MOST_BYTES / MIB);
-        for _ in 0..MOST_BYTES / MIB {
+        assert_eq!(kept(&buffers), MAX_POOLED_BYTES / MIB);
+        for _ in 0..MAX_POOLED_BYTES / MIB {
             drop(buffers.lend(buffers.take(100)));
         }
         assert_eq!(kept(&buffers), 0);
@@ -116,7 +117,7 @@ mod tests {
     // A5
     #[test]
     fn a_buffer_is_at_most_an_eighth_too_large() {
-        for bytes in [0, 100, SMALLEST, SMALLEST + 1, MIB - 1, MIB + 1, 10 * MIB] {
+        for bytes in [0, 100, MIN_POOLED_CAPACITY, MIN_POOLED_CAPACITY + 1, MIB - 1, MIB + 1, 10 * MIB] {
             let capacity = SpareBuffers::default().take(bytes).capacity();
             assert!((bytes..=bytes + bytes / 8).contains(&capacity), "{bytes}: {capacity}");
         }

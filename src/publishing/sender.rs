@@ -85,7 +85,7 @@ impl Sender {
                 biased;
                 Some((flight, answer, took)) = calls.next() => {
                     meter.call("PutRecords", took, answer.is_ok());
-                    shared.connection.put_outages.note(&shared.stream, &answer, took);
+                    shared.connection.put_outages.record_response(&shared.stream, &answer, took);
                     shared.answered(flight, answer);
                 }
                 Some(answer) = listings.next() => shared.listed(answer),
@@ -124,7 +124,7 @@ fn call(
 /// Lists the shards. The description is optional: responses also show that a stream ignores keys, only later.
 async fn list(service: Arc<dyn Service>, shared: &SinkShared, ListRequest { describes }: ListRequest) -> ListAnswer {
     let ignores_keys = async {
-        let describe = describes.then(|| shared.connection.describes.shared(&*service, &shared.stream))?;
+        let describe = describes.then(|| shared.connection.describes.describe_cached(&*service, &shared.stream))?;
         Some(timeout(LONGEST_WAIT / 2, describe).await.ok()?.result.ok()?.ignores_keys)
     };
     // A stream that ignores keys needs no map, and that news must not wait for a slow listing.
@@ -138,7 +138,7 @@ async fn list(service: Arc<dyn Service>, shared: &SinkShared, ListRequest { desc
 async fn all_shards(service: &dyn Service, stream: &str) -> Result<Vec<ListedShard>, ServiceFailure> {
     let mut pages = ListingPages::default();
     loop {
-        let page = service.list(pages.next(stream)).await?;
+        let page = service.list(pages.next_request(stream)).await?;
         if pages.add(page, Instant::now())? {
             return Ok(pages.listed.into_iter().map(|(shard, _)| shard).collect());
         }

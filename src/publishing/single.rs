@@ -91,9 +91,9 @@ impl SingleRecord {
                 };
                 let answer = call.await.map(|put| [Ok(put)].into_iter().collect());
                 self.meter.call("PutRecord", now.elapsed(), answer.is_ok());
-                connection.put_outages.note(stream, &answer, now.elapsed());
+                connection.put_outages.record_response(stream, &answer, now.elapsed());
                 let throttles = self.accumulator.throttles_in(flight, &answer);
-                connection.full_shards.note(stream, &throttles, answer.as_ref().ok());
+                connection.full_shards.record_response(stream, &throttles, answer.as_ref().ok());
                 self.accumulator.answer(flight, answer, Instant::now());
             }
             if let Some(outcome) = self.accumulator.settled().pop().and_then(|settled| settled.outcome.transpose()) {

@@ -14,7 +14,7 @@
 //! All times are Unix milliseconds of the service.
 
 use crate::{
-    kinesis::Records,
+    kinesis::PageRecords,
     position::{Origin, stop::StopPoint},
     types::id::SequenceNumber,
 };
@@ -31,7 +31,7 @@ const EDGE: i64 = 600_000;
 /// What matters of a page.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageTimes<'a> {
-    pub(crate) records: &'a Records,
+    pub(crate) records: &'a PageRecords,
     pub(crate) is_at_tip: bool,
     pub(crate) now: i64,
 }
@@ -188,14 +188,14 @@ mod tests {
     const HOUR: i64 = 3_600_000;
 
     /// The records from "7" on, with these times of arrival.
-    fn records(times: impl Iterator<Item = i64>) -> Records {
+    fn records(times: impl Iterator<Item = i64>) -> PageRecords {
         let record = |(number, time): (i32, i64)| RawRecord {
             data: "x".into(),
             partition_key: None,
             sequence_number: number.to_string(),
             arrived_at: Some(time),
         };
-        Records::sharing_data(&(7..).zip(times).map(record).collect::<Vec<_>>()).unwrap()
+        PageRecords::sharing_data(&(7..).zip(times).map(record).collect::<Vec<_>>()).unwrap()
     }
 
     // H7

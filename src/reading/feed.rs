@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::read_size::held_bytes;
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{Incoming, Pushed, PushedEvents},
+    kinesis::{FanOutEvent, FanOutItem, FanOutStream},
 };
 
 /// How long an event waits for the reader before the subscription is dropped.
@@ -41,7 +41,7 @@ enum Handed {
         bytes: usize,
         accept: oneshot::Sender<()>,
     },
-    Event(Result<Pushed, ServiceFailure>),
+    Event(Result<FanOutEvent, ServiceFailure>),
 }
 
 /// A live subscription to one shard. Dropping it ends the subscription.
@@ -57,7 +57,7 @@ pub(crate) struct Feed {
 
 impl Feed {
     /// Begins to receive. The subscription may be silent for `patience`.
-    pub(crate) fn new(events: PushedEvents, patience: Duration) -> Self {
+    pub(crate) fn new(events: FanOutStream, patience: Duration) -> Self {
         let (buffer, received) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(tokio::spawn(receive(events, buffer, patience)));
         Self { events: received, peeked: None, began: Instant::now(), had_events: false, _task: task }
@@ -96,7 +96,7 @@ impl Feed {
     /// # Cancel safety
     ///
     /// Cancel safe. An announced event for which `reserve` was called then arrives without an announcement.
-    pub(crate) async fn next_if(&mut self, mut reserve: impl FnMut(usize) -> bool) -> Option<Pushed> {
+    pub(crate) async fn next_if(&mut self, mut reserve: impl FnMut(usize) -> bool) -> Option<FanOutEvent> {
         let announced = self.announced().await;
         if let Some(bytes) = announced {
             if self.has_stalled() || !reserve(bytes) {
@@ -130,7 +130,7 @@ impl Feed {
     /// # Cancel safety
     ///
     /// Cancel safe: an event leaves the buffer only when this returns it.
-    pub(crate) async fn next(&mut self) -> Option<Result<Pushed, ServiceFailure>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<FanOutEvent, ServiceFailure>> {
         loop {
             self.announced().await;
             match self.peeked.take()? {
@@ -145,17 +145,17 @@ impl Feed {
 }
 
 /// Moves events into the buffer until the subscription ends, fails, is silent or is not drained.
-async fn receive(mut events: PushedEvents, buffer: mpsc::Sender<Handed>, patience: Duration) {
+async fn receive(mut events: FanOutStream, buffer: mpsc::Sender<Handed>, patience: Duration) {
     let mut had_events = false;
     while let Ok(Ok(room)) = timeout(STALLED, buffer.reserve()).await {
         let event = match timeout(patience, events.next()).await {
-            Ok(Some(Ok(Incoming::Announced(bytes)))) => {
+            Ok(Some(Ok(FanOutItem::Announced(bytes)))) => {
                 let (accept, accepted) = oneshot::channel();
                 room.send(Handed::Announced { bytes, accept });
                 let Ok(Ok(())) = timeout(STALLED, accepted).await else { return };
                 continue;
             }
-            Ok(Some(Ok(Incoming::Event(event)))) => Ok(event),
+            Ok(Some(Ok(FanOutItem::Event(event)))) => Ok(event),
             Ok(Some(Err(failure))) => Err(failure),
             Ok(None) if had_events => return,
             Ok(None) => Err(lost("the subscription ended before its first event".to_owned())),
@@ -180,11 +180,16 @@ mod tests {
     use futures::stream;
 
     use super::*;
-    use crate::kinesis::Records;
+    use crate::kinesis::PageRecords;
 
-    fn event(number: usize) -> Incoming {
+    fn event(number: usize) -> FanOutItem {
         let continuation = Some(number.to_string().as_str().into());
-        Incoming::Event(Pushed { records: Records::default(), continuation, behind: 0, children: Vec::new() })
+        FanOutItem::Event(FanOutEvent {
+            records: PageRecords::default(),
+            continuation,
+            millis_behind: 0,
+            children: Vec::new(),
+        })
     }
 
     async fn next(feed: &mut Feed) -> String {
@@ -209,7 +214,7 @@ mod tests {
     // R11
     #[tokio::test(start_paused = true)]
     async fn an_announced_event_is_received_when_it_is_asked_for_unless_it_has_waited_too_long() {
-        let events = (0..).flat_map(|number| [Incoming::Announced(7), event(number)]);
+        let events = (0..).flat_map(|number| [FanOutItem::Announced(7), event(number)]);
         let mut feed = Feed::new(stream::iter(events.map(Ok)).boxed(), SILENT);
         assert_eq!((feed.announced().await, feed.has_stalled()), (Some(7), false));
         assert_eq!(next(&mut feed).await, "0");

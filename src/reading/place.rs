@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::{
     error::service::ServiceFailure,
-    kinesis::{Placed, ServiceTime, Subscribed},
+    kinesis::{ServiceTime, ShardIteratorResponse, SubscribeResponse},
     position::Origin,
     reading::feed::Feed,
     state::context::SubscriptionContext,
@@ -51,9 +51,11 @@ pub(crate) async fn open(
     patience: Duration,
 ) -> Result<Opened, ServiceFailure> {
     let Some(consumer) = context.push_consumer.get() else {
-        let Placed { iterator, now } = context.service.place(&context.stream, shard, origin).await?;
+        let ShardIteratorResponse { iterator, service_time: now } =
+            context.service.get_shard_iterator(&context.stream, shard, origin).await?;
         return Ok(Opened { place: Place::Iterator(iterator), now });
     };
-    let Subscribed { events, now } = context.service.subscribe(&consumer.arn, shard, origin).await?;
+    let SubscribeResponse { events, service_time: now } =
+        context.service.subscribe(&consumer.arn, shard, origin).await?;
     Ok(Opened { place: Place::Feed(Feed::new(events, patience)), now })
 }

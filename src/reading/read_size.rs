@@ -19,7 +19,7 @@ use std::time::Duration;
 use crate::{
     budget::{Forecast, MAX_RESPONSE_BYTES, RECORD_OVERHEAD},
     config::limits::{DEFAULT_READ_RECORDS, MAX_READ_RECORDS},
-    kinesis::Records,
+    kinesis::PageRecords,
 };
 
 /// The bytes of a page while its shard lags. Two such reads a second reach the quota, also with a long round trip.
@@ -105,7 +105,7 @@ impl ReadSize {
 }
 
 /// The bytes that these records take while they are held.
-pub(super) fn held_bytes(records: &Records) -> usize {
+pub(super) fn held_bytes(records: &PageRecords) -> usize {
     records.bytes() + records.len() * RECORD_OVERHEAD
 }
 

@@ -16,7 +16,7 @@ use tokio::{
 use super::{feed::Feed, read_size::held_bytes};
 use crate::{
     budget::{AdmissionPosition, Forecast, ReadGrant},
-    kinesis::{Pushed, Records},
+    kinesis::{FanOutEvent, PageRecords},
     state::context::SubscriptionContext,
 };
 
@@ -46,7 +46,7 @@ pub(super) async fn admit(
 }
 
 /// Appends to a small event those that have queued up behind it, as far as its grant can grow. Returns their number.
-pub(super) async fn join_queued(first: &mut Pushed, feed: &mut Feed, grant: &mut ReadGrant) -> usize {
+pub(super) async fn join_queued(first: &mut FanOutEvent, feed: &mut Feed, grant: &mut ReadGrant) -> usize {
     let mut bytes = held_bytes(&first.records);
     if bytes > SMALL_EVENT || first.continuation.is_none() {
         return 0;
@@ -59,7 +59,7 @@ pub(super) async fn join_queued(first: &mut Pushed, feed: &mut Feed, grant: &mut
     let take_all = async {
         while let Some(event) = feed.next_if(&mut reserve).await {
             first.continuation = event.continuation;
-            first.behind = event.behind;
+            first.millis_behind = event.millis_behind;
             later.push(event.records);
         }
     };
@@ -67,7 +67,7 @@ pub(super) async fn join_queued(first: &mut Pushed, feed: &mut Feed, grant: &mut
     let joined = later.len();
     if joined > 0 {
         later.insert(0, mem::take(&mut first.records));
-        first.records = Records::concat(&later).expect("small events are far from 4 GiB");
+        first.records = PageRecords::concat(&later).expect("small events are far from 4 GiB");
     }
     joined
 }

@@ -14,7 +14,7 @@ use std::{
 
 use crate::{
     budget::ReadGrant,
-    kinesis::Records,
+    kinesis::PageRecords,
     state::page::{open_aggregate::OpenAggregate, page_entry::PageEntry},
     types::extended_sequence_number::ExtendedSequenceNumber,
     wire::{
@@ -68,7 +68,7 @@ impl Drop for HeldBytes {
 #[derive(Debug)]
 pub(crate) struct Page {
     generation: u64,
-    records: Records,
+    records: PageRecords,
     /// The index of the next record.
     next: usize,
     /// The aggregated ones among the records, in order.
@@ -81,7 +81,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    pub(crate) fn new(generation: u64, records: Records, grant: ReadGrant, held: HeldBytes) -> Self {
+    pub(crate) fn new(generation: u64, records: PageRecords, grant: ReadGrant, held: HeldBytes) -> Self {
         let aggregate = |index| Some(Aggregate { index, contents: aggregate::contents(records.data(index)?)? });
         let aggregates: Vec<_> = (0..records.len()).filter_map(aggregate).collect();
         let (aggregates, deaggregation) = (aggregates.into_iter(), Deaggregation::default());

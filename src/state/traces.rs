@@ -11,7 +11,7 @@
 
 use tracing::{Level, Span, field::Empty, span};
 
-use crate::{kinesis::Fetched, state::shard::Shard, types::id::SequenceNumber};
+use crate::{kinesis::FetchedPage, state::shard::Shard, types::id::SequenceNumber};
 
 /// The target of the spans that this module makes.
 const TARGET: &str = "kinesis_stream::trace";
@@ -55,7 +55,7 @@ pub(crate) fn process(shard: &Shard, epoch: u64, record: &SequenceNumber, attemp
 }
 
 /// Notes the response of a read in its span.
-pub(crate) fn received<E>(span: &Span, response: &Result<Fetched, E>) {
+pub(crate) fn received<E>(span: &Span, response: &Result<FetchedPage, E>) {
     match response {
         Ok(fetched) => span.record("messaging.batch.message_count", fetched.records.len()),
         Err(_) => span.record("otel.status_code", "ERROR"),

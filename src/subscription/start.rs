@@ -26,8 +26,8 @@ use crate::{
         work::Recovery,
     },
     kinesis::{
-        Described, StreamSize, StreamStatus,
-        describes::{DescribeOutcome, Describes, LONGEST_PAUSE, pauses},
+        StreamSize, StreamStatus, StreamSummary,
+        describe_limiter::{DescribeLimiter, DescribeOutcome, MAX_RETRY_DELAY, retry_delays},
     },
     lease::{Lease, Leases},
     position::{StartSettings, service_now::ServiceNow, stop::StopPoint},
@@ -65,7 +65,7 @@ impl Drop for Unstarted<'_> {
 /// Starts a subscription that shares no connection with others.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscription, KinesisError> {
-    start_with(context, &Describes::default(), |_| {}).await
+    start_with(context, &DescribeLimiter::default(), |_| {}).await
 }
 
 /// Starts a subscription that its connection has registered. If it is closed meanwhile, this returns it at once, and
@@ -76,7 +76,7 @@ pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscript
 /// A future that is dropped stops what it started and releases the leases that it took.
 pub(crate) async fn start_with(
     context: Arc<SubscriptionContext>,
-    quota: &Describes,
+    quota: &DescribeLimiter,
     watch: impl FnOnce(&Subscription) + Send,
 ) -> Result<Subscription, KinesisError> {
     let mut unstarted = Unstarted(Some(&context));
@@ -118,7 +118,7 @@ pub(crate) async fn start_with(
 /// Checks the streams, and decides where reading begins and stops.
 async fn plan_start(
     context: &SubscriptionContext,
-    quota: &Describes,
+    quota: &DescribeLimiter,
 ) -> Result<(Beginning, StartSettings), KinesisError> {
     let beginning = checked_streams(context, quota).await?;
     let present = beginning.present();
@@ -135,21 +135,21 @@ async fn plan_start(
 
 /// Waits until the stream can be read, its dead-letter stream exists, and its consumer of enhanced fan-out is active.
 /// Creates those that may be created (L4).
-async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Result<Beginning, KinesisError> {
+async fn checked_streams(context: &SubscriptionContext, quota: &DescribeLimiter) -> Result<Beginning, KinesisError> {
     let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
-    let first = quota.in_turn(&*context.service, &context.stream).await;
+    let first = quota.describe_queued(&*context.service, &context.stream).await;
     let described = usable(context, quota, &context.stream, create, first).await;
     let described = described.map_err(|failure| KinesisError::from_stream_call(&context.stream, failure))?;
     context.distribution.note(&context.stream, &described);
-    let Described { arn, created, now, max_record_kib, retention, .. } = described;
+    let StreamSummary { arn, created_at, service_time, max_record_kib, retention, .. } = described;
     context.arn.get_or_init(|| Arc::clone(&arn));
     context.retention.at_start.get_or_init(|| retention);
-    let present = ServiceNow::new(now.map(|now| now.0), clock::unix_millis());
+    let present = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
     context.service_clock.note(present.at_least, Instant::now());
     // The initial position of a service grows old while its checkpoints advance.
     let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
     if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
-        && let Some(expired) = present.expired_duration(start.clone(), created.unwrap_or(0), retention)
+        && let Some(expired) = present.expired_duration(start.clone(), created_at.unwrap_or(0), retention)
     {
         tracing::warn!(
             stream = %context.stream, ?retention, ?expired,
@@ -166,9 +166,9 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
             "the dead-letter stream takes smaller records than its source: raise its maximum record size"
         );
     }
-    check_name_before(context, created).await?;
+    check_name_before(context, created_at).await?;
     consumer::begin(context, &arn).await?;
-    Ok(Beginning::new(present, created))
+    Ok(Beginning::new(present, created_at))
 }
 
 /// Refuses the ARN of a stream that this consumer has read under its name: leases belong to what the user gave, so the
@@ -200,7 +200,7 @@ async fn check_name_before(context: &SubscriptionContext, created: Option<i64>) 
 
 /// The leases that this consumer has of a stream. Repeats a read that fails, as all calls of the start.
 async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases, KinesisError> {
-    let (begun, mut pauses) = (Instant::now(), pauses());
+    let (begun, mut pauses) = (Instant::now(), retry_delays());
     loop {
         let asked_at = Instant::now();
         let source = match context.leases_of(stream).await {
@@ -214,7 +214,7 @@ async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases
             return Err(KinesisError::Store { stream, shard: None, action: "reading the leases", source });
         }
         context.log_start_without_leases(&source);
-        sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
+        sleep(pauses.next().unwrap_or(MAX_RETRY_DELAY)).await;
     }
 }
 
@@ -222,16 +222,16 @@ async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases
 /// passes before it is needed, so only a stream that is missing or cannot be created is an error.
 async fn check_dead_letter(
     context: &SubscriptionContext,
-    quota: &Describes,
+    quota: &DescribeLimiter,
     dead_letter: &Arc<str>,
     source_record_kib: Option<i32>,
-) -> Result<Option<Described>, KinesisError> {
+) -> Result<Option<StreamSummary>, KinesisError> {
     let max_record_kib = source_record_kib.filter(|kib| *kib > DEFAULT_RECORD_KIB);
     let create = context.settings.retries.create_dead_letter.map(|shards| StreamSize { shards, max_record_kib });
-    let mut first = quota.shared(&*context.service, dead_letter).await;
+    let mut first = quota.describe_cached(&*context.service, dead_letter).await;
     // A mere check is not worth the quota. A stream that may have to be created is.
     if first.is_throttled() && create.is_some() {
-        first = quota.in_turn(&*context.service, dead_letter).await;
+        first = quota.describe_queued(&*context.service, dead_letter).await;
     }
     let source = match usable(context, quota, dead_letter, create, first).await {
         Ok(described) => return Ok(Some(described)),
@@ -258,24 +258,24 @@ async fn check_dead_letter(
 /// The minute counts from the first describe: the wait for its turn has a limit of its own.
 async fn usable(
     context: &SubscriptionContext,
-    quota: &Describes,
+    quota: &DescribeLimiter,
     stream: &str,
     create: Option<StreamSize>,
     first: DescribeOutcome,
-) -> Result<Described, ServiceFailure> {
+) -> Result<StreamSummary, ServiceFailure> {
     let (deadline, mut described) = (first.sent_at + START_LIMIT, first.result);
     let mut create = create;
     let mut may_appear = create.is_some();
-    let mut pauses = pauses();
+    let mut pauses = retry_delays();
     loop {
         let pause = match described {
-            Ok(described @ Described { status: StreamStatus::Usable, .. }) => return Ok(described),
-            Ok(Described { status: StreamStatus::Creating, .. }) => {
+            Ok(described @ StreamSummary { status: StreamStatus::Usable, .. }) => return Ok(described),
+            Ok(StreamSummary { status: StreamStatus::Creating, .. }) => {
                 may_appear = true;
                 CREATION_POLL
             }
-            Ok(Described { status: StreamStatus::Deleting, .. }) if may_appear => CREATION_POLL,
-            Ok(Described { status: StreamStatus::Deleting, .. }) => {
+            Ok(StreamSummary { status: StreamStatus::Deleting, .. }) if may_appear => CREATION_POLL,
+            Ok(StreamSummary { status: StreamStatus::Deleting, .. }) => {
                 return Err(not_ready("it is being deleted"));
             }
             Err(failure) if may_appear && failure.kind() == FailureKind::NotFound => {
@@ -294,7 +294,7 @@ async fn usable(
             return Err(not_ready("it did not become active within a minute"));
         }
         sleep(pause).await;
-        described = quota.in_turn(&*context.service, stream).await.result;
+        described = quota.describe_queued(&*context.service, stream).await.result;
     }
 }
 
@@ -328,7 +328,7 @@ fn pause_after(
     log_failure!(severity, stream, error = %ErrorChain(&failure), "{message}");
     context.warnings.log_repeats(Some(stream));
     let left = deadline.saturating_duration_since(Instant::now());
-    Ok(pauses.next().unwrap_or(LONGEST_PAUSE).min(left))
+    Ok(pauses.next().unwrap_or(MAX_RETRY_DELAY).min(left))
 }
 
 /// Whether a failed call of the start may succeed within a minute. An endpoint that cannot be reached is more often

@@ -24,9 +24,9 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure},
     },
     kinesis::{
-        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch,
-        PutEntry, PutResults, RawRecord, Records, RegisteredConsumer, Service, ServiceTime, StreamSize, StreamStatus,
-        Subscribed,
+        ConsumerRef, FanOutService, FetchedPage, ListedPage, ListedShard, ListingCursor, PageRecords, PutBatch,
+        PutEntry, PutReceipt, PutResults, RawRecord, RegisteredConsumer, Service, ServiceFuture, ServiceTime,
+        ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, SubscribeResponse,
     },
     position::Origin,
     state::{context::SubscriptionContext, verdicts::RecordPlace},
@@ -139,7 +139,7 @@ impl ScriptedKinesis {
         index
     }
 
-    async fn fetch(&self, iterator: &str, limit: u32) -> Result<Fetched, ServiceFailure> {
+    async fn fetch(&self, iterator: &str, limit: u32) -> Result<FetchedPage, ServiceFailure> {
         let place = iterator.split_once(' ').and_then(|(index, shard)| Some((index.parse().ok()?, shard.into())));
         let found =
             place.and_then(|(index, shard): (usize, ShardId)| Some((index, self.shards.get_key_value(&shard)?)));
@@ -151,20 +151,20 @@ impl ScriptedKinesis {
         let records: Vec<_> = rest.iter().map_while(Entry::record).take(limit as usize).cloned().collect();
         let next = first + records.len();
         let is_last = next >= entries.len();
-        Ok(Fetched {
-            records: Records::copied(&records).expect("the records of a test have less than 4 GiB"),
-            next: (!is_last).then(|| iterator_at(next, shard)),
-            behind: Some(i64::from(!is_last)),
+        Ok(FetchedPage {
+            records: PageRecords::copy_from(&records).expect("the records of a test have less than 4 GiB"),
+            next_iterator: (!is_last).then(|| iterator_at(next, shard)),
+            millis_behind: Some(i64::from(!is_last)),
             children: Vec::new(),
         })
     }
 
     /// Takes a record into another stream.
-    fn write(&self, stream: &str, entry: PutEntry) -> Put {
+    fn write(&self, stream: &str, entry: PutEntry) -> PutReceipt {
         let mut written = lock(&self.written);
         written.push((stream.to_owned(), entry));
         let number = format!("49{:054}", written.len());
-        Put { shard: "shardId-000000000000".into(), sequence_number: number.into() }
+        PutReceipt { shard: "shardId-000000000000".into(), sequence_number: number.into() }
     }
 }
 
@@ -197,28 +197,33 @@ fn iterator_at(index: usize, shard: &ShardId) -> String {
 }
 
 /// A test hands its records out by polling, which costs it no time.
-fn no_fan_out<'a, T: Send + 'a>(action: Action) -> Call<'a, T> {
+fn no_fan_out<'a, T: Send + 'a>(action: Action) -> ServiceFuture<'a, T> {
     async move { Err(ServiceFailure::new(action, FailureKind::Rejected, "a test has no enhanced fan-out")) }.boxed()
 }
 
 impl FanOutService for ScriptedKinesis {
-    fn describe_consumer<'a>(&'a self, _consumer: ConsumerRef<'a>) -> Call<'a, RegisteredConsumer> {
+    fn describe_consumer<'a>(&'a self, _consumer: ConsumerRef<'a>) -> ServiceFuture<'a, RegisteredConsumer> {
         no_fan_out(Action::DescribeStreamConsumer)
     }
 
-    fn register_consumer<'a>(&'a self, _stream_arn: &'a str, _name: &'a str) -> Call<'a, RegisteredConsumer> {
+    fn register_consumer<'a>(&'a self, _stream_arn: &'a str, _name: &'a str) -> ServiceFuture<'a, RegisteredConsumer> {
         no_fan_out(Action::RegisterStreamConsumer)
     }
 
-    fn deregister_consumer<'a>(&'a self, _consumer_arn: &'a str) -> Call<'a, ()> {
+    fn deregister_consumer<'a>(&'a self, _consumer_arn: &'a str) -> ServiceFuture<'a, ()> {
         no_fan_out(Action::DeregisterStreamConsumer)
     }
 
-    fn subscribe<'a>(&'a self, _arn: &'a str, _shard: &'a ShardId, _origin: &'a Origin) -> Call<'a, Subscribed> {
+    fn subscribe<'a>(
+        &'a self,
+        _arn: &'a str,
+        _shard: &'a ShardId,
+        _origin: &'a Origin,
+    ) -> ServiceFuture<'a, SubscribeResponse> {
         no_fan_out(Action::SubscribeToShard)
     }
 
-    fn may_subscribe<'a>(&'a self, _consumer_arn: &'a str, _shard: &'a ShardId) -> Call<'a, ()> {
+    fn subscribe_dry_run<'a>(&'a self, _consumer_arn: &'a str, _shard: &'a ShardId) -> ServiceFuture<'a, ()> {
         no_fan_out(Action::SubscribeToShard)
     }
 }
@@ -228,47 +233,54 @@ impl Service for ScriptedKinesis {
         true
     }
 
-    fn describe<'a>(&'a self, _stream: &'a str) -> Call<'a, Described> {
-        let (created, retention) = (Some(self.started_millis), None);
+    fn describe<'a>(&'a self, _stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
+        let (created_at, retention) = (Some(self.started_millis), None);
         let arn = "arn:aws:kinesis:us-east-1:000000000000:stream/test".into();
-        let described = Described {
+        let described = StreamSummary {
             status: StreamStatus::Usable,
             arn,
-            created,
+            created_at,
             retention,
             ignores_keys: false,
             max_record_kib: None,
-            now: Some(self.now()),
+            service_time: Some(self.now()),
         };
         async { Ok(described) }.boxed()
     }
 
-    fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> Call<'a, ()> {
+    fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> ServiceFuture<'a, ()> {
         async { Ok(()) }.boxed()
     }
 
-    fn list<'a>(&'a self, _from: Listing<'a>) -> Call<'a, ListedPage> {
+    fn list<'a>(&'a self, _from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage> {
         let listed = |id: &ShardId| ListedShard { id: id.clone(), parents: Vec::new(), closed: true, hash_keys: None };
-        let page = ListedPage { shards: self.shards.keys().map(listed).collect(), now: None, next: None };
+        let page =
+            ListedPage { shards: self.shards.keys().map(listed).collect(), service_time: None, next_token: None };
         async { Ok(page) }.boxed()
     }
 
-    fn place<'a>(&'a self, _stream: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Placed> {
+    fn get_shard_iterator<'a>(
+        &'a self,
+        _stream: &'a str,
+        shard: &'a ShardId,
+        origin: &'a Origin,
+    ) -> ServiceFuture<'a, ShardIteratorResponse> {
         let placed = self.find(shard, origin);
-        let placed = placed.map(|index| Placed { iterator: iterator_at(index, shard), now: Some(self.now()) });
+        let placed = placed
+            .map(|index| ShardIteratorResponse { iterator: iterator_at(index, shard), service_time: Some(self.now()) });
         async { placed }.boxed()
     }
 
-    fn read<'a>(&'a self, _stream: &'a str, iterator: &'a str, limit: u32) -> Call<'a, Fetched> {
+    fn read<'a>(&'a self, _stream: &'a str, iterator: &'a str, limit: u32) -> ServiceFuture<'a, FetchedPage> {
         self.fetch(iterator, limit).boxed()
     }
 
-    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> Call<'a, Put> {
+    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt> {
         let put = self.write(stream, entry);
         async { Ok(put) }.boxed()
     }
 
-    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> Call<'a, PutResults> {
+    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> ServiceFuture<'a, PutResults> {
         let put = batch.entries().into_iter().map(|entry| Ok(self.write(stream, entry))).collect();
         async { Ok(put) }.boxed()
     }

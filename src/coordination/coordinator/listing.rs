@@ -36,7 +36,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// the next pass asks again.
 pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, Lookup)> {
     let look_up = |shard: ShardId| async move {
-        let Err(failure) = context.service.place(&context.stream, &shard, &Origin::Latest).await else {
+        let Err(failure) = context.service.get_shard_iterator(&context.stream, &shard, &Origin::Latest).await else {
             return Some((shard, Lookup::Found));
         };
         tracing::debug!(%shard, error = %ErrorChain(&failure), "the lookup of an unlisted shard has failed");
@@ -71,7 +71,7 @@ async fn created(context: &SubscriptionContext) -> Option<i64> {
     if described.is_err() {
         context.wakeups.check_stream();
     }
-    described.ok()?.created
+    described.ok()?.created_at
 }
 
 async fn shards(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, KinesisError> {
@@ -97,9 +97,9 @@ pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
 async fn list_all(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, ServiceFailure> {
     let mut pages = ListingPages::default();
     loop {
-        let page = context.service.list(pages.next(&context.stream)).await?;
+        let page = context.service.list(pages.next_request(&context.stream)).await?;
         let now = Instant::now();
-        context.service_clock.saw(page.now);
+        context.service_clock.saw(page.service_time);
         lock(sightings).extend(page.shards.iter().map(|shard| (shard.id.clone(), now)));
         if pages.add(page, now)? {
             return Ok(pages.listed);

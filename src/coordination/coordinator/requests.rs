@@ -85,7 +85,7 @@ async fn withdraw_ask(context: &SubscriptionContext, mut row: Lease) {
 /// After a failure, the next start reports the shard again.
 pub(super) async fn end(context: &SubscriptionContext, rows: Vec<Lease>) {
     let end = |row: Lease| async move {
-        let place = context.service.place(&context.stream, &row.key.shard, &Origin::Latest);
+        let place = context.service.get_shard_iterator(&context.stream, &row.key.shard, &Origin::Latest);
         let take = Take::new(row.key.clone(), &*context.owner).with_seen(Some(row.seen()));
         let take = take.with_parents(row.parents).with_stream_created(row.stream_created);
         if let Ok(Err(failure)) = timeout(context.settings.renew_interval, place).await

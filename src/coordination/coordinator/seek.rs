@@ -67,7 +67,8 @@ impl Beginning {
             RequestedPosition::Ago(_) | RequestedPosition::Fixed(Position::Latest) => true,
             RequestedPosition::Fixed(position) => !self.present().time_until(position).is_zero(),
         };
-        let described = async || timeout(CLOCK_LIMIT, context.service.describe(&context.stream)).await.ok()?.ok()?.now;
+        let described =
+            async || timeout(CLOCK_LIMIT, context.service.describe(&context.stream)).await.ok()?.ok()?.service_time;
         let told = if needs_present { described().await } else { None };
         context.service_clock.saw(told);
         let present = told.map_or_else(|| self.present(), |told| ServiceNow::new(Some(told.0), clock::unix_millis()));

@@ -56,7 +56,7 @@ pub(super) async fn try_read(context: Arc<SubscriptionContext>, shard: ShardId) 
 /// enhanced fan-out this only asks.
 async fn trial(context: &SubscriptionContext, shard: &ShardId) -> Result<Trial, ServiceFailure> {
     if let Some(used) = context.push_consumer.get() {
-        let mut asked = context.service.may_subscribe(&used.arn, shard).await;
+        let mut asked = context.service.subscribe_dry_run(&used.arn, shard).await;
         let is_missing = asked
             .as_ref()
             .is_err_and(|failure| matches!(failure.kind(), FailureKind::NotFound | FailureKind::ConsumerNotFound));
@@ -65,7 +65,7 @@ async fn trial(context: &SubscriptionContext, shard: &ShardId) -> Result<Trial, 
             match consumer::replaced(context, &used).await {
                 Ok(true) => {
                     if let Some(new) = context.push_consumer.get() {
-                        asked = context.service.may_subscribe(&new.arn, shard).await;
+                        asked = context.service.subscribe_dry_run(&new.arn, shard).await;
                     }
                 }
                 Ok(false) => {}
@@ -77,7 +77,7 @@ async fn trial(context: &SubscriptionContext, shard: &ShardId) -> Result<Trial, 
             return asked.map(|()| Trial::Accepted);
         }
     }
-    let placed = context.service.place(&context.stream, shard, &Origin::Latest).await?;
+    let placed = context.service.get_shard_iterator(&context.stream, shard, &Origin::Latest).await?;
     context.service.read(&context.stream, &placed.iterator, 1).await?;
     // Readers still try enhanced fan-out first.
     Ok(if context.push_consumer.get().is_some() { Trial::Accepted } else { Trial::Read })

@@ -35,12 +35,12 @@ use crate::{
 };
 
 /// An operation whose requests and responses this library writes and reads itself.
-pub(in crate::kinesis) trait Operation: Send + Sync + 'static {
+pub(in crate::kinesis) trait CborOperation: Send + Sync + 'static {
     /// What a response holds.
-    type Answer: Send + 'static;
+    type Response: Send + 'static;
 
     /// Writes the request, whose JSON form the SDK has written.
-    fn write(&self, json: &[u8]) -> Result<Bytes, BoxError> {
+    fn encode_request(&self, json: &[u8]) -> Result<Bytes, BoxError> {
         let request = serde_json::from_slice(json)?;
         let mut e = Encoder::new(Vec::with_capacity(json.len()));
         items::write_json(&mut e, &request)?;
@@ -48,38 +48,42 @@ pub(in crate::kinesis) trait Operation: Send + Sync + 'static {
     }
 
     /// Reads the response to a successful call.
-    fn read(body: &Bytes) -> Result<Self::Answer, decode::Error>;
+    fn decode_response(body: &Bytes) -> Result<Self::Response, decode::Error>;
 
     /// An empty output of this operation: the SDK wants one.
-    fn output() -> Output;
+    fn empty_output() -> Output;
 
     /// An error of this operation.
     fn error(meta: ErrorMetadata) -> OperationError;
 }
 
 /// One call. Clones share the answer.
-pub(in crate::kinesis) struct Exchange<O: Operation> {
+pub(in crate::kinesis) struct Exchange<O: CborOperation> {
     operation: Arc<O>,
-    answer: Arc<Mutex<Option<O::Answer>>>,
+    response: Arc<Mutex<Option<O::Response>>>,
     buffers: SpareBuffers,
 }
 
-impl<O: Operation> Clone for Exchange<O> {
+impl<O: CborOperation> Clone for Exchange<O> {
     fn clone(&self) -> Self {
-        Self { operation: Arc::clone(&self.operation), answer: Arc::clone(&self.answer), buffers: self.buffers.clone() }
+        Self {
+            operation: Arc::clone(&self.operation),
+            response: Arc::clone(&self.response),
+            buffers: self.buffers.clone(),
+        }
     }
 }
 
 /// Shows no payload.
-impl<O: Operation> fmt::Debug for Exchange<O> {
+impl<O: CborOperation> fmt::Debug for Exchange<O> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Exchange").finish_non_exhaustive()
     }
 }
 
-impl<O: Operation> Exchange<O> {
+impl<O: CborOperation> Exchange<O> {
     pub(in crate::kinesis) fn new(operation: O) -> Self {
-        Self { operation: Arc::new(operation), answer: Arc::default(), buffers: SpareBuffers::default() }
+        Self { operation: Arc::new(operation), response: Arc::default(), buffers: SpareBuffers::default() }
     }
 
     /// Collects the response in one of these buffers.
@@ -88,12 +92,12 @@ impl<O: Operation> Exchange<O> {
     }
 
     /// The answer. None if the call failed, or was answered in JSON.
-    pub(in crate::kinesis) fn answer(&self) -> Option<O::Answer> {
-        lock(&self.answer).take()
+    pub(in crate::kinesis) fn take_response(&self) -> Option<O::Response> {
+        lock(&self.response).take()
     }
 }
 
-impl<O: Operation> Intercept for Exchange<O> {
+impl<O: CborOperation> Intercept for Exchange<O> {
     fn name(&self) -> &'static str {
         "Cbor"
     }
@@ -105,7 +109,7 @@ impl<O: Operation> Intercept for Exchange<O> {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         let request = context.request_mut();
-        let body = self.operation.write(request.body().bytes().unwrap_or_default())?;
+        let body = self.operation.encode_request(request.body().bytes().unwrap_or_default())?;
         request.headers_mut().insert("content-type", CONTENT_TYPE);
         request.headers_mut().insert("content-length", body.len().to_string());
         *request.body_mut() = SdkBody::from(body);
@@ -132,13 +136,13 @@ impl<O: Operation> Intercept for Exchange<O> {
     }
 }
 
-impl<O: Operation> DeserializeResponse for Exchange<O> {
+impl<O: CborOperation> DeserializeResponse for Exchange<O> {
     fn deserialize_nonstreaming_with_config(&self, response: &HttpResponse, _: &ConfigBag) -> OutputOrError {
         let body = response.body().try_clone().and_then(|body| body.collect().now_or_never()?.ok());
-        match O::read(&body.unwrap_or_default().to_bytes()) {
-            Ok(answer) => {
-                *lock(&self.answer) = Some(answer);
-                Ok(O::output())
+        match O::decode_response(&body.unwrap_or_default().to_bytes()) {
+            Ok(decoded) => {
+                *lock(&self.response) = Some(decoded);
+                Ok(O::empty_output())
             }
             // Without a code, this is a success that cannot be read.
             Err(error) => {

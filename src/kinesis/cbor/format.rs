@@ -15,22 +15,22 @@ use crate::{
 };
 
 /// How long CBOR is not tried after the second doubtful refusal, and at most.
-const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_mins(5)];
+const CBOR_RETRY_DELAY_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_mins(5)];
 
 /// How a server refused a call in CBOR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::kinesis) enum Refusal {
+pub(in crate::kinesis) enum CborRefusal {
     /// It does not understand CBOR.
-    Plain,
+    Definite,
     /// It may have failed for another reason.
-    Doubtful,
+    Ambiguous,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum CborSupport {
     Decided(WireFormat),
     /// After so many doubtful refusals, calls are in JSON until this time.
-    Open {
+    Undecided {
         refusals: u32,
         json_until: Option<Instant>,
     },
@@ -38,71 +38,72 @@ enum CborSupport {
 
 /// The format of one connection.
 #[derive(Debug)]
-pub(in crate::kinesis) struct Format {
-    knowledge: Mutex<CborSupport>,
+pub(in crate::kinesis) struct FormatNegotiator {
+    support: Mutex<CborSupport>,
     /// Logs once that times are in seconds.
-    has_seconds: Once,
+    seconds_warning: Once,
 }
 
 impl CborSupport {
     fn is_cbor(self, now: Instant) -> bool {
         match self {
             Self::Decided(format) => format == WireFormat::Cbor,
-            Self::Open { json_until, .. } => json_until.is_none_or(|until| until <= now),
+            Self::Undecided { json_until, .. } => json_until.is_none_or(|until| until <= now),
         }
     }
 
     /// After a call that was refused in CBOR, and succeeded in JSON.
-    fn refused(self, refusal: Refusal, now: Instant) -> Self {
+    fn after_refusal(self, refusal: CborRefusal, now: Instant) -> Self {
         match (self, refusal) {
-            (Self::Open { .. }, Refusal::Plain) => Self::Decided(WireFormat::Json),
+            (Self::Undecided { .. }, CborRefusal::Definite) => Self::Decided(WireFormat::Json),
             // Calls that fail together count as one, or two.
-            (Self::Open { refusals, .. }, Refusal::Doubtful) if self.is_cbor(now) => {
-                let json_until = (refusals > 0).then(|| now + exponential_backoff(PAUSES[0], PAUSES[1], refusals));
-                Self::Open { refusals: refusals.saturating_add(1), json_until }
+            (Self::Undecided { refusals, .. }, CborRefusal::Ambiguous) if self.is_cbor(now) => {
+                let json_until = (refusals > 0)
+                    .then(|| now + exponential_backoff(CBOR_RETRY_DELAY_RANGE[0], CBOR_RETRY_DELAY_RANGE[1], refusals));
+                Self::Undecided { refusals: refusals.saturating_add(1), json_until }
             }
             _ => self,
         }
     }
 }
 
-impl Format {
+impl FormatNegotiator {
     pub(in crate::kinesis) fn new(wanted: WireFormat) -> Self {
-        let open = CborSupport::Open { refusals: 0, json_until: None };
-        let knowledge = if wanted == WireFormat::Json { CborSupport::Decided(wanted) } else { open };
-        Self { knowledge: knowledge.into(), has_seconds: Once::new() }
+        let undecided = CborSupport::Undecided { refusals: 0, json_until: None };
+        let support = if wanted == WireFormat::Json { CborSupport::Decided(wanted) } else { undecided };
+        Self { support: support.into(), seconds_warning: Once::new() }
     }
 
     /// Whether to send the next call in CBOR.
     pub(in crate::kinesis) fn is_cbor(&self) -> bool {
-        lock(&self.knowledge).is_cbor(Instant::now())
+        lock(&self.support).is_cbor(Instant::now())
     }
 
     /// Whether the server may refuse CBOR. This stays true once it has refused it: other calls may be under way.
     pub(in crate::kinesis) fn may_be_refused(&self) -> bool {
-        !matches!(*lock(&self.knowledge), CborSupport::Decided(WireFormat::Cbor))
+        !matches!(*lock(&self.support), CborSupport::Decided(WireFormat::Cbor))
     }
 
     /// The server answered in CBOR.
-    pub(in crate::kinesis) fn answered_in_cbor(&self) {
-        if let open @ CborSupport::Open { .. } = &mut *lock(&self.knowledge) {
-            *open = CborSupport::Decided(WireFormat::Cbor);
+    pub(in crate::kinesis) fn on_cbor_response(&self) {
+        if let undecided @ CborSupport::Undecided { .. } = &mut *lock(&self.support) {
+            *undecided = CborSupport::Decided(WireFormat::Cbor);
         }
     }
 
     /// The server answered in JSON, after this refusal if the call was first made in CBOR.
-    pub(in crate::kinesis) fn answered_in_json(&self, refusal: Option<Refusal>) {
+    pub(in crate::kinesis) fn on_json_response(&self, refusal: Option<CborRefusal>) {
         let Some(refusal) = refusal else { return };
-        let mut knowledge = lock(&self.knowledge);
-        if let (CborSupport::Open { .. }, Refusal::Plain) = (*knowledge, refusal) {
+        let mut support = lock(&self.support);
+        if let (CborSupport::Undecided { .. }, CborRefusal::Definite) = (*support, refusal) {
             tracing::info!("the server does not understand CBOR, so this connection speaks JSON from now on");
         }
-        *knowledge = knowledge.refused(refusal, Instant::now());
+        *support = support.after_refusal(refusal, Instant::now());
     }
 
     /// The server wrote times in seconds.
-    pub(in crate::kinesis) fn answered_in_seconds(&self) {
-        self.has_seconds.call_once(|| {
+    pub(in crate::kinesis) fn warn_timestamps_in_seconds(&self) {
+        self.seconds_warning.call_once(|| {
             tracing::warn!("the server tells times in seconds where Kinesis tells milliseconds; they are scaled");
         });
     }
@@ -118,14 +119,16 @@ pub(super) fn is_cbor(response: &HttpResponse) -> bool {
 /// request, does not find its operation, or fails over it. A gateway that answers for a server (502 to 504) says
 /// nothing about it. The call is repeated in JSON. If the server failed for another reason, a record may be stored
 /// twice, as after any such failure.
-pub(in crate::kinesis) fn refusal<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option<Refusal> {
+pub(in crate::kinesis) fn classify_refusal<E: ProvideErrorMetadata>(
+    error: &SdkError<E, HttpResponse>,
+) -> Option<CborRefusal> {
     let response = error.raw_response().filter(|response| !is_cbor(response))?;
     let code = error.as_service_error().and_then(|error| error.meta().code());
     match (code, response.status().as_u16()) {
         (Some("SerializationException" | "UnknownOperationException"), _) | (None, 406 | 415 | 501) => {
-            Some(Refusal::Plain)
+            Some(CborRefusal::Definite)
         }
-        (Some("InternalFailure"), _) | (None, 400 | 404 | 500) => Some(Refusal::Doubtful),
+        (Some("InternalFailure"), _) | (None, 400 | 404 | 500) => Some(CborRefusal::Ambiguous),
         _ => None,
     }
 }
@@ -139,30 +142,31 @@ mod tests {
 
     #[test]
     fn the_first_answer_decides() {
-        let json = Format::new(WireFormat::Json);
+        let json = FormatNegotiator::new(WireFormat::Json);
         assert!(!json.is_cbor());
 
-        let open = Format::new(WireFormat::Cbor);
+        let open = FormatNegotiator::new(WireFormat::Cbor);
         assert!(open.is_cbor() && open.may_be_refused());
-        open.answered_in_json(Some(Refusal::Plain));
-        open.answered_in_cbor();
+        open.on_json_response(Some(CborRefusal::Definite));
+        open.on_cbor_response();
         assert!(!open.is_cbor() && open.may_be_refused());
 
-        let cbor = Format::new(WireFormat::Cbor);
-        cbor.answered_in_cbor();
-        cbor.answered_in_json(Some(Refusal::Plain));
+        let cbor = FormatNegotiator::new(WireFormat::Cbor);
+        cbor.on_cbor_response();
+        cbor.on_json_response(Some(CborRefusal::Definite));
         assert!(cbor.is_cbor() && !cbor.may_be_refused());
     }
 
     #[test]
     fn cbor_is_tried_ever_less_often_while_the_refusals_are_doubtful() {
         let (start, mut knowledge, mut tried) =
-            (Instant::now(), CborSupport::Open { refusals: 0, json_until: None }, vec![]);
+            (Instant::now(), CborSupport::Undecided { refusals: 0, json_until: None }, vec![]);
         for second in 0..1_200 {
             let now = start + Duration::from_secs(second);
             if knowledge.is_cbor(now) {
                 tried.push(second);
-                knowledge = (0..20).fold(knowledge, |knowledge, _| knowledge.refused(Refusal::Doubtful, now));
+                knowledge =
+                    (0..20).fold(knowledge, |knowledge, _| knowledge.after_refusal(CborRefusal::Ambiguous, now));
             }
         }
         assert_eq!(tried, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811, 1_111]);
@@ -177,15 +181,15 @@ mod tests {
             if let Some(code) = code {
                 meta = meta.code(code);
             }
-            refusal(&SdkError::service_error(GetRecordsError::generic(meta.build()), response))
+            classify_refusal(&SdkError::service_error(GetRecordsError::generic(meta.build()), response))
         };
         let json = "application/x-amz-json-1.1";
         for (status, content, code, expected) in [
-            (400, json, Some("SerializationException"), Some(Refusal::Plain)),
-            (415, "text/plain", None, Some(Refusal::Plain)),
-            (404, "text/xml", None, Some(Refusal::Doubtful)),
-            (500, "text/html", None, Some(Refusal::Doubtful)),
-            (500, json, Some("InternalFailure"), Some(Refusal::Doubtful)),
+            (400, json, Some("SerializationException"), Some(CborRefusal::Definite)),
+            (415, "text/plain", None, Some(CborRefusal::Definite)),
+            (404, "text/xml", None, Some(CborRefusal::Ambiguous)),
+            (500, "text/html", None, Some(CborRefusal::Ambiguous)),
+            (500, json, Some("InternalFailure"), Some(CborRefusal::Ambiguous)),
             (400, CONTENT_TYPE, Some("SerializationException"), None),
             (400, json, Some("ExpiredIteratorException"), None),
             (429, json, None, None),
@@ -193,6 +197,6 @@ mod tests {
         ] {
             assert_eq!(refuses(status, content, code), expected, "{status} {content} {code:?}");
         }
-        assert_eq!(refusal(&SdkError::<GetRecordsError, _>::timeout_error("late")), None);
+        assert_eq!(classify_refusal(&SdkError::<GetRecordsError, _>::timeout_error("late")), None);
     }
 }

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use minicbor::{Decoder, data::Type, decode::Error};
 
 use super::{
-    exchange::Operation,
-    items::{Time, integer, is_null, list, map, text, unchecked},
-    ordinary,
+    exchange::CborOperation,
+    fast_path,
+    items::{CborTimestamp, read_integer, read_list, read_map, read_text, read_unchecked_string, skip_null},
 };
 use crate::{
     kinesis::{
-        Fetched, ListedShard,
-        malformed::lossy,
+        FetchedPage, ListedShard,
+        malformed::decode_utf8_lossy,
         records::{RecordSpans, RecordsBuilder, Span},
     },
     types::id::ShardId,
@@ -27,22 +27,22 @@ pub(in crate::kinesis) struct GetRecords;
 
 /// A response, and what is odd about it.
 #[derive(Debug)]
-pub(in crate::kinesis) struct Answer {
-    pub(in crate::kinesis) fetched: Fetched,
+pub(in crate::kinesis) struct GetRecordsResponse {
+    pub(in crate::kinesis) page: FetchedPage,
     /// The server wrote times in seconds.
-    pub(in crate::kinesis) has_seconds: bool,
+    pub(in crate::kinesis) has_times_in_seconds: bool,
     /// A field of a record does not parse: see [`malformed`](crate::kinesis::malformed).
     pub(in crate::kinesis) has_malformed: bool,
 }
 
-impl Operation for GetRecords {
-    type Answer = Answer;
+impl CborOperation for GetRecords {
+    type Response = GetRecordsResponse;
 
-    fn read(body: &Bytes) -> Result<Answer, Error> {
+    fn decode_response(body: &Bytes) -> Result<GetRecordsResponse, Error> {
         PageReader::new(body).read()
     }
 
-    fn output() -> Output {
+    fn empty_output() -> Output {
         let output = GetRecordsOutput::builder().set_records(Some(Vec::new())).build();
         Output::erase(output.expect("the records are set"))
     }
@@ -56,58 +56,66 @@ impl Operation for GetRecords {
 struct PageReader<'b> {
     body: &'b Bytes,
     records: RecordsBuilder,
-    has_seconds: bool,
+    has_times_in_seconds: bool,
     has_malformed: bool,
 }
 
 impl<'b> PageReader<'b> {
     fn new(body: &'b Bytes) -> Self {
-        Self { body, records: RecordsBuilder::new(body.clone()), has_seconds: false, has_malformed: false }
+        Self { body, records: RecordsBuilder::new(body.clone()), has_times_in_seconds: false, has_malformed: false }
     }
 
-    fn read(mut self) -> Result<Answer, Error> {
-        let (mut next, mut behind, mut children) = (None, None, Vec::new());
-        map(&mut Decoder::new(self.body), |d, name| {
-            if is_null(d) {
+    fn read(mut self) -> Result<GetRecordsResponse, Error> {
+        let (mut next_iterator, mut millis_behind, mut children) = (None, None, Vec::new());
+        read_map(&mut Decoder::new(self.body), |d, name| {
+            if skip_null(d) {
                 return Ok(());
             }
             match name {
-                b"Records" => list(d, |d| self.record(d))?,
-                b"NextShardIterator" => next = Some(text(d)?.into_owned()),
-                b"MillisBehindLatest" => behind = Some(integer(d)?.max(0)),
-                b"ChildShards" => list(d, |d| {
-                    children.push(child(d)?);
+                b"Records" => read_list(d, |d| self.read_record(d))?,
+                b"NextShardIterator" => next_iterator = Some(read_text(d)?.into_owned()),
+                b"MillisBehindLatest" => millis_behind = Some(read_integer(d)?.max(0)),
+                b"ChildShards" => read_list(d, |d| {
+                    children.push(read_child_shard(d)?);
                     Ok(())
                 })?,
                 _ => d.skip()?,
             }
             Ok(())
         })?;
-        let fetched = Fetched { records: self.records.finish(), next, behind, children };
-        Ok(Answer { fetched, has_seconds: self.has_seconds, has_malformed: self.has_malformed })
+        let page = FetchedPage { records: self.records.finish(), next_iterator, millis_behind, children };
+        Ok(GetRecordsResponse {
+            page,
+            has_times_in_seconds: self.has_times_in_seconds,
+            has_malformed: self.has_malformed,
+        })
     }
 
-    fn record(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
-        let Some((record, end)) = ordinary::record(d.input(), d.position()) else { return self.any_record(d) };
+    fn read_record(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
+        let Some((record, end)) = fast_path::parse_record(d.input(), d.position()) else {
+            return self.read_record_slow(d);
+        };
         self.records.push(record);
         d.set_position(end);
         Ok(())
     }
 
-    fn any_record(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
+    fn read_record_slow(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
         let (mut data, mut partition_key, mut sequence_number, mut arrived_at) = (Span::default(), None, None, None);
-        map(d, |d, name| {
+        read_map(d, |d, name| {
             let start = d.position();
             match name {
-                b"SequenceNumber" => sequence_number = self.text(d)?,
-                b"PartitionKey" => partition_key = self.text(d).or_else(|_| self.malformed_key(d, start))?,
-                b"Data" => data = self.data(d).or_else(|_| self.malformed_data(d, start))?,
-                b"ApproximateArrivalTimestamp" if !is_null(d) => match Time::read(d) {
+                b"SequenceNumber" => sequence_number = self.read_text_span(d)?,
+                b"PartitionKey" => {
+                    partition_key = self.read_text_span(d).or_else(|_| self.read_malformed_key(d, start))?
+                }
+                b"Data" => data = self.read_data_span(d).or_else(|_| self.read_malformed_data(d, start))?,
+                b"ApproximateArrivalTimestamp" if !skip_null(d) => match CborTimestamp::read(d) {
                     Ok(time) => {
-                        self.has_seconds |= matches!(time, Time::Seconds(_));
+                        self.has_times_in_seconds |= matches!(time, CborTimestamp::Seconds(_));
                         arrived_at = Some(time.millis());
                     }
-                    Err(_) => drop(self.malformed(d, start)?),
+                    Err(_) => drop(self.reread_malformed(d, start)?),
                 },
                 b"ApproximateArrivalTimestamp" => {}
                 _ => d.skip()?,
@@ -122,50 +130,50 @@ impl<'b> PageReader<'b> {
     }
 
     /// Reads the value at `start` again, which is not what its field should hold. Returns its bytes if it is a string.
-    fn malformed(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Option<Vec<u8>>, Error> {
+    fn reread_malformed(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Option<Vec<u8>>, Error> {
         self.has_malformed = true;
         d.set_position(start);
-        unchecked(d)
+        read_unchecked_string(d)
     }
 
-    fn malformed_key(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Option<Span>, Error> {
-        self.malformed(d, start)?.map(|key| self.copy(start, lossy(&key).as_bytes())).transpose()
+    fn read_malformed_key(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Option<Span>, Error> {
+        self.reread_malformed(d, start)?.map(|key| self.copy(start, decode_utf8_lossy(&key).as_bytes())).transpose()
     }
 
-    fn malformed_data(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Span, Error> {
-        match self.malformed(d, start)? {
+    fn read_malformed_data(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Span, Error> {
+        match self.reread_malformed(d, start)? {
             Some(data) => self.copy(start, &data),
-            None => slice(d, d.position() - start),
+            None => last_read_span(d, d.position() - start),
         }
     }
 
-    fn text(&mut self, d: &mut Decoder<'b>) -> Result<Option<Span>, Error> {
+    fn read_text_span(&mut self, d: &mut Decoder<'b>) -> Result<Option<Span>, Error> {
         match d.datatype()? {
             Type::String => {
                 let len = d.str()?.len();
-                slice(d, len).map(Some)
+                last_read_span(d, len).map(Some)
             }
-            _ if is_null(d) => Ok(None),
-            _ => self.copy(d.position(), text(d)?.as_bytes()).map(Some),
+            _ if skip_null(d) => Ok(None),
+            _ => self.copy(d.position(), read_text(d)?.as_bytes()).map(Some),
         }
     }
 
     /// Data is a byte string. Some emulators send base64.
-    fn data(&mut self, d: &mut Decoder<'b>) -> Result<Span, Error> {
+    fn read_data_span(&mut self, d: &mut Decoder<'b>) -> Result<Span, Error> {
         match d.datatype()? {
             Type::Bytes => {
                 let len = d.bytes()?.len();
-                slice(d, len)
+                last_read_span(d, len)
             }
             Type::BytesIndef => {
                 let position = d.position();
                 let parts = d.bytes_iter()?.collect::<Result<Vec<_>, _>>()?;
                 self.copy(position, &parts.concat())
             }
-            _ if is_null(d) => Ok(Span::default()),
+            _ if skip_null(d) => Ok(Span::default()),
             _ => {
                 let position = d.position();
-                let data = base64::decode(text(d)?).map_err(|error| Error::custom(error).at(position))?;
+                let data = base64::decode(read_text(d)?).map_err(|error| Error::custom(error).at(position))?;
                 self.copy(position, &data)
             }
         }
@@ -177,21 +185,21 @@ impl<'b> PageReader<'b> {
 }
 
 /// The bytes of the response that were just read.
-fn slice(d: &Decoder<'_>, len: usize) -> Result<Span, Error> {
-    RecordsBuilder::before(d.position(), len).map_err(|error| Error::custom(error).at(d.position()))
+fn last_read_span(d: &Decoder<'_>, len: usize) -> Result<Span, Error> {
+    RecordsBuilder::span_ending_at(d.position(), len).map_err(|error| Error::custom(error).at(d.position()))
 }
 
 /// A shard that its parent's last page names is new, so it is open.
-fn child(d: &mut Decoder<'_>) -> Result<ListedShard, Error> {
+fn read_child_shard(d: &mut Decoder<'_>) -> Result<ListedShard, Error> {
     let (mut id, mut parents, mut keys) = (None, Vec::new(), None);
-    map(d, |d, name| {
+    read_map(d, |d, name| {
         match name {
-            b"ShardId" => id = Some(ShardId::from(&*text(d)?)),
-            b"ParentShards" if !is_null(d) => list(d, |d| {
-                parents.push(ShardId::from(&*text(d)?));
+            b"ShardId" => id = Some(ShardId::from(&*read_text(d)?)),
+            b"ParentShards" if !skip_null(d) => read_list(d, |d| {
+                parents.push(ShardId::from(&*read_text(d)?));
                 Ok(())
             })?,
-            b"HashKeyRange" if !is_null(d) => keys = hash_keys(d)?,
+            b"HashKeyRange" if !skip_null(d) => keys = read_hash_keys(d)?,
             b"ParentShards" | b"HashKeyRange" => {}
             _ => d.skip()?,
         }
@@ -201,12 +209,12 @@ fn child(d: &mut Decoder<'_>) -> Result<ListedShard, Error> {
     Ok(ListedShard { id, parents, closed: false, hash_keys: keys })
 }
 
-fn hash_keys(d: &mut Decoder<'_>) -> Result<Option<ShardHashRange>, Error> {
+fn read_hash_keys(d: &mut Decoder<'_>) -> Result<Option<ShardHashRange>, Error> {
     let (mut first, mut last) = (None, None);
-    map(d, |d, name| {
+    read_map(d, |d, name| {
         match name {
-            b"StartingHashKey" if !is_null(d) => first = Some(text(d)?),
-            b"EndingHashKey" if !is_null(d) => last = Some(text(d)?),
+            b"StartingHashKey" if !skip_null(d) => first = Some(read_text(d)?),
+            b"EndingHashKey" if !skip_null(d) => last = Some(read_text(d)?),
             b"StartingHashKey" | b"EndingHashKey" => {}
             _ => d.skip()?,
         }
@@ -220,8 +228,10 @@ fn hash_keys(d: &mut Decoder<'_>) -> Result<Option<ShardHashRange>, Error> {
 pub(crate) fn fuzz(body: &[u8]) {
     use crate::kinesis::RecordView;
 
-    let Ok(Answer { fetched, .. }) = GetRecords::read(&Bytes::copy_from_slice(body)) else { return };
-    let records = fetched.records;
+    let Ok(GetRecordsResponse { page, .. }) = GetRecords::decode_response(&Bytes::copy_from_slice(body)) else {
+        return;
+    };
+    let records = page.records;
     assert!(records.len() <= body.len(), "a record has some bytes");
     let numbers = (0..records.len()).filter_map(|index| records.sequence_number(index));
     assert_eq!(numbers.count(), records.len());

@@ -11,7 +11,7 @@ use minicbor::{
 use serde_json::{Map, Value};
 
 /// A time below this cannot be in milliseconds: Kinesis is younger than 1973. Some emulators send seconds.
-const EARLIEST_MILLIS: i64 = 100_000_000_000;
+const MIN_PLAUSIBLE_MILLIS: i64 = 100_000_000_000;
 
 /// Values of a single byte.
 const NULL: u8 = 0xf6;
@@ -20,27 +20,27 @@ const UNDEFINED: u8 = 0xf7;
 const BREAK: u8 = 0xff;
 
 /// Calls `each` for every entry of a map, which must read or skip the value.
-pub(super) fn map<'b>(
+pub(super) fn read_map<'b>(
     d: &mut Decoder<'b>,
-    mut each: impl FnMut(&mut Decoder<'b>, &'b [u8]) -> Result<(), Error>,
+    mut visit: impl FnMut(&mut Decoder<'b>, &'b [u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut left = d.map()?;
-    while has_next(d, &mut left) {
-        let name = name(d)?;
-        each(d, name)?;
+    let mut remaining = d.map()?;
+    while has_next(d, &mut remaining) {
+        let name = read_member_name(d)?;
+        visit(d, name)?;
     }
     Ok(())
 }
 
 /// The name of a member. It is only compared, so nothing checks that it is valid text.
-fn name<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
-    short_text(d).map_or_else(|| d.str().map(str::as_bytes), Ok)
+fn read_member_name<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
+    read_short_text(d).map_or_else(|| d.str().map(str::as_bytes), Ok)
 }
 
 /// The bytes of a text in one piece of at most 255 bytes, unchecked. None, and nothing is read, if it is anything else.
 ///
 /// Most of a page of small records is such texts, and the decoder takes several times longer for one.
-pub(super) fn short_text<'b>(d: &mut Decoder<'b>) -> Option<&'b [u8]> {
+pub(super) fn read_short_text<'b>(d: &mut Decoder<'b>) -> Option<&'b [u8]> {
     let (start, len) = match d.input().get(d.position()..)? {
         [head @ 0x60..=0x77, ..] => (d.position() + 1, usize::from(head - 0x60)),
         [0x78, len, ..] => (d.position() + 2, usize::from(*len)),
@@ -52,43 +52,43 @@ pub(super) fn short_text<'b>(d: &mut Decoder<'b>) -> Option<&'b [u8]> {
 }
 
 /// Calls `each` for every item of a list, which must read or skip it.
-pub(super) fn list<'b>(
+pub(super) fn read_list<'b>(
     d: &mut Decoder<'b>,
-    mut each: impl FnMut(&mut Decoder<'b>) -> Result<(), Error>,
+    mut visit: impl FnMut(&mut Decoder<'b>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut left = d.array()?;
-    while has_next(d, &mut left) {
-        each(d)?;
+    let mut remaining = d.array()?;
+    while has_next(d, &mut remaining) {
+        visit(d)?;
     }
     Ok(())
 }
 
 /// Whether a map or list has another entry. Its length is known or ends with a mark, which this skips.
-fn has_next(d: &mut Decoder<'_>, left: &mut Option<u64>) -> bool {
-    match left {
+fn has_next(d: &mut Decoder<'_>, remaining: &mut Option<u64>) -> bool {
+    match remaining {
         Some(0) => false,
         Some(count) => {
             *count -= 1;
             true
         }
-        None => !skips(d, &[BREAK]),
+        None => !skip_if_one_of(d, &[BREAK]),
     }
 }
 
 /// Skips the next byte if it is one of these.
-fn skips(d: &mut Decoder<'_>, heads: &[u8]) -> bool {
-    let skips = d.input().get(d.position()).is_some_and(|head| heads.contains(head));
-    d.set_position(d.position() + usize::from(skips));
-    skips
+fn skip_if_one_of(d: &mut Decoder<'_>, heads: &[u8]) -> bool {
+    let is_match = d.input().get(d.position()).is_some_and(|head| heads.contains(head));
+    d.set_position(d.position() + usize::from(is_match));
+    is_match
 }
 
 /// Skips a null. An absent value and a null mean the same.
-pub(super) fn is_null(d: &mut Decoder<'_>) -> bool {
-    skips(d, &[NULL, UNDEFINED])
+pub(super) fn skip_null(d: &mut Decoder<'_>) -> bool {
+    skip_if_one_of(d, &[NULL, UNDEFINED])
 }
 
 /// A text in one piece or in several.
-pub(super) fn text<'b>(d: &mut Decoder<'b>) -> Result<Cow<'b, str>, Error> {
+pub(super) fn read_text<'b>(d: &mut Decoder<'b>) -> Result<Cow<'b, str>, Error> {
     match d.datatype()? {
         Type::StringIndef => d.str_iter()?.collect::<Result<String, _>>().map(Cow::Owned),
         _ => d.str().map(Cow::Borrowed),
@@ -97,14 +97,14 @@ pub(super) fn text<'b>(d: &mut Decoder<'b>) -> Result<Cow<'b, str>, Error> {
 
 /// Reads any value. Returns the bytes of a text or a byte string, unchecked: the decoder cannot even skip a text that
 /// is not UTF-8.
-pub(super) fn unchecked(d: &mut Decoder<'_>) -> Result<Option<Vec<u8>>, Error> {
+pub(super) fn read_unchecked_string(d: &mut Decoder<'_>) -> Result<Option<Vec<u8>>, Error> {
     match d.datatype()? {
-        Type::String | Type::Bytes => piece(d).map(|bytes| Some(bytes.to_vec())),
+        Type::String | Type::Bytes => read_definite_string(d).map(|bytes| Some(bytes.to_vec())),
         Type::StringIndef | Type::BytesIndef => {
             d.set_position(d.position() + 1);
             let mut bytes = Vec::new();
-            while !skips(d, &[BREAK]) {
-                bytes.extend_from_slice(piece(d)?);
+            while !skip_if_one_of(d, &[BREAK]) {
+                bytes.extend_from_slice(read_definite_string(d)?);
             }
             Ok(Some(bytes))
         }
@@ -114,7 +114,7 @@ pub(super) fn unchecked(d: &mut Decoder<'_>) -> Result<Option<Vec<u8>>, Error> {
 }
 
 /// The bytes of a text or a byte string with a length.
-fn piece<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
+fn read_definite_string<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
     let (kind, rest) = (d.datatype()?, &d.input()[d.position()..]);
     if !matches!(kind, Type::String | Type::Bytes) {
         return Err(Error::type_mismatch(kind).at(d.position()));
@@ -130,7 +130,7 @@ fn piece<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
 }
 
 /// A whole number, also if it is written with a fraction.
-pub(super) fn integer(d: &mut Decoder<'_>) -> Result<i64, Error> {
+pub(super) fn read_integer(d: &mut Decoder<'_>) -> Result<i64, Error> {
     #[expect(clippy::cast_possible_truncation, reason = "the cast saturates, and only emulators write fractions")]
     match d.datatype()? {
         Type::F32 => Ok(d.f32()?.round() as i64),
@@ -141,22 +141,22 @@ pub(super) fn integer(d: &mut Decoder<'_>) -> Result<i64, Error> {
 
 /// A time in Unix milliseconds, with its tag or without.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Time {
+pub(super) enum CborTimestamp {
     Millis(i64),
     /// The server wrote seconds.
     Seconds(i64),
 }
 
-impl Time {
+impl CborTimestamp {
     pub(super) fn read(d: &mut Decoder<'_>) -> Result<Self, Error> {
         while d.datatype()? == Type::Tag {
             d.tag()?;
         }
-        integer(d).map(Self::of)
+        read_integer(d).map(Self::from_raw)
     }
 
-    pub(super) fn of(value: i64) -> Self {
-        if (1..EARLIEST_MILLIS).contains(&value) { Self::Seconds(value) } else { Self::Millis(value) }
+    pub(super) fn from_raw(value: i64) -> Self {
+        if (1..MIN_PLAUSIBLE_MILLIS).contains(&value) { Self::Seconds(value) } else { Self::Millis(value) }
     }
 
     pub(super) fn millis(self) -> i64 {
@@ -190,9 +190,9 @@ pub(super) fn write_json<W: Write>(e: &mut Encoder<W>, value: &Value) -> Result<
 pub(super) fn write_members<W: Write>(
     e: &mut Encoder<W>,
     members: &Map<String, Value>,
-    more: u64,
+    extra_members: u64,
 ) -> Result<(), encode::Error<W::Error>> {
-    e.map(members.len() as u64 + more)?;
+    e.map(members.len() as u64 + extra_members)?;
     members.iter().try_for_each(|(name, member)| {
         e.str(name)?;
         write_json(e, member)
@@ -203,10 +203,10 @@ pub(super) fn write_members<W: Write>(
 /// status and the headers still say what happened.
 pub(super) fn texts_as_json(body: &[u8]) -> Value {
     let mut texts = Map::new();
-    let read = map(&mut Decoder::new(body), |d, name| {
+    let read = read_map(&mut Decoder::new(body), |d, name| {
         match d.datatype()? {
             Type::String | Type::StringIndef => {
-                drop(texts.insert(String::from_utf8_lossy(name).into_owned(), text(d)?.into()));
+                drop(texts.insert(String::from_utf8_lossy(name).into_owned(), read_text(d)?.into()));
             }
             _ => d.skip()?,
         }
@@ -250,19 +250,19 @@ mod tests {
 
     #[test]
     fn a_time_has_a_tag_or_none_and_is_in_milliseconds_unless_it_would_be_before_1973() {
-        let table: [(&[u8], Time); 6] = [
+        let table: [(&[u8], CborTimestamp); 6] = [
             // Captured between the AWS SDK for Java and a server.
-            (b"\xc1\x1b\x00\x00\x01\xa0\x13\xac\xcc\x38", Time::Millis(1_787_036_486_712)),
-            (b"\x1b\x00\x00\x01\xa0\x13\xac\xcc\x38", Time::Millis(1_787_036_486_712)),
-            (b"\xfb\x42\x7a\x01\x3a\xcc\xc3\x80\x00", Time::Millis(1_787_036_486_712)),
-            (b"\x1a\x6a\x84\x22\x06", Time::Seconds(1_787_044_358)),
-            (b"\x00", Time::Millis(0)),
-            (b"\x20", Time::Millis(-1)),
+            (b"\xc1\x1b\x00\x00\x01\xa0\x13\xac\xcc\x38", CborTimestamp::Millis(1_787_036_486_712)),
+            (b"\x1b\x00\x00\x01\xa0\x13\xac\xcc\x38", CborTimestamp::Millis(1_787_036_486_712)),
+            (b"\xfb\x42\x7a\x01\x3a\xcc\xc3\x80\x00", CborTimestamp::Millis(1_787_036_486_712)),
+            (b"\x1a\x6a\x84\x22\x06", CborTimestamp::Seconds(1_787_044_358)),
+            (b"\x00", CborTimestamp::Millis(0)),
+            (b"\x20", CborTimestamp::Millis(-1)),
         ];
         for (bytes, time) in table {
-            assert_eq!(Time::read(&mut Decoder::new(bytes)).unwrap(), time, "{bytes:x?}");
+            assert_eq!(CborTimestamp::read(&mut Decoder::new(bytes)).unwrap(), time, "{bytes:x?}");
         }
-        assert_eq!(Time::Seconds(1_787_044_358).millis(), 1_787_044_358_000);
-        assert!(Time::read(&mut Decoder::new(b"\x61x")).is_err());
+        assert_eq!(CborTimestamp::Seconds(1_787_044_358).millis(), 1_787_044_358_000);
+        assert!(CborTimestamp::read(&mut Decoder::new(b"\x61x")).is_err());
     }
 }

@@ -8,7 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 use minicbor::{Decoder, Encoder, decode};
 
-use super::items::{list, map};
+use super::items::{read_list, read_map};
 use crate::{config::stream_arn::is_arn, kinesis::PutEntry};
 
 /// An entry takes at most this in addition to its data and key: names, lengths and an explicit hash key.
@@ -32,10 +32,11 @@ impl BatchWriter {
     /// A writer of exactly `len` entries, whose data and keys have at most so many bytes. It uses the spare buffer if
     /// that has about the right size.
     pub(crate) fn new(stream: &str, len: usize, bytes: usize, spare: Vec<u8>) -> Self {
-        let most = stream.len() + bytes + (len + 1) * ENTRY_OVERHEAD;
-        let mut buffer = if (bytes..2 * most).contains(&spare.capacity()) { spare } else { Vec::with_capacity(most) };
+        let max_size = stream.len() + bytes + (len + 1) * ENTRY_OVERHEAD;
+        let mut buffer =
+            if (bytes..2 * max_size).contains(&spare.capacity()) { spare } else { Vec::with_capacity(max_size) };
         buffer.clear();
-        buffer.reserve_exact(most);
+        buffer.reserve_exact(max_size);
         let name = if is_arn(stream) { "StreamARN" } else { "StreamName" };
         let mut e = Encoder::new(&mut buffer);
         e.map(2).and_then(|e| e.str(name)?.str(stream)?.str("Records")?.array(len as u64)).expect("a vector grows");
@@ -83,7 +84,7 @@ fn write_string(body: &mut Vec<u8>, major: u8, content: &[u8]) {
 
 impl PutBatch {
     #[cfg(test)]
-    pub(crate) fn of(stream: &str, entries: &[PutEntry]) -> Self {
+    pub(crate) fn from_entries(stream: &str, entries: &[PutEntry]) -> Self {
         let bytes = entries.iter().map(|entry| entry.data.len() + entry.partition_key.len()).sum();
         let mut writer = BatchWriter::new(stream, entries.len(), bytes, Vec::new());
         for entry in entries {
@@ -99,8 +100,8 @@ impl PutBatch {
     /// Its entries, whose data are slices of the buffer.
     pub(crate) fn entries(&self) -> Vec<PutEntry> {
         let mut entries = Vec::with_capacity(self.len);
-        let read = map(&mut Decoder::new(&self.body), |d, name| match name {
-            b"Records" => list(d, |d| self.entry(d).map(|entry| entries.push(entry))),
+        let read = read_map(&mut Decoder::new(&self.body), |d, name| match name {
+            b"Records" => read_list(d, |d| self.read_entry(d).map(|entry| entries.push(entry))),
             _ => d.skip(),
         });
         read.expect("the writer wrote them");
@@ -108,13 +109,13 @@ impl PutBatch {
     }
 
     /// Its buffer, for the next request. Empty while a clone exists: a request that timed out may still be read.
-    pub(crate) fn into_spare(self) -> Vec<u8> {
+    pub(crate) fn into_spare_buffer(self) -> Vec<u8> {
         self.body.try_into_mut().map(Vec::from).unwrap_or_default()
     }
 
-    fn entry(&self, d: &mut Decoder<'_>) -> Result<PutEntry, decode::Error> {
+    fn read_entry(&self, d: &mut Decoder<'_>) -> Result<PutEntry, decode::Error> {
         let mut entry = PutEntry { partition_key: String::new(), explicit_hash_key: None, data: Bytes::new() };
-        map(d, |d, name| {
+        read_map(d, |d, name| {
             match name {
                 b"Data" => entry.data = self.body.slice_ref(d.bytes()?),
                 b"PartitionKey" => d.str()?.clone_into(&mut entry.partition_key),
@@ -145,13 +146,13 @@ mod tests {
     #[test]
     fn records_are_written_into_a_body_of_the_expected_size_and_read_back() {
         let entries = [entry("a", None), entry("b", Some(u128::MAX))];
-        let batch = PutBatch::of("s", &entries);
+        let batch = PutBatch::from_entries("s", &entries);
         let golden = b"\xa2\x6aStreamName\x61s\x67Records\x82\
             \xa2\x64Data\x43abc\x6cPartitionKey\x61a\
             \xa3\x64Data\x43abc\x6cPartitionKey\x61b\x6fExplicitHashKey\x78\x27340282366920938463463374607431768211455";
         assert_eq!((&batch.body[..], batch.entries()), (&golden[..], entries.into()));
-        assert_eq!(batch.clone().into_spare().capacity(), 0, "it is still in use");
-        assert_eq!(batch.into_spare().capacity(), 1 + 8 + 3 * ENTRY_OVERHEAD, "it did not grow");
+        assert_eq!(batch.clone().into_spare_buffer().capacity(), 0, "it is still in use");
+        assert_eq!(batch.into_spare_buffer().capacity(), 1 + 8 + 3 * ENTRY_OVERHEAD, "it did not grow");
     }
 
     // P3
@@ -159,14 +160,14 @@ mod tests {
     fn strings_of_any_length_are_read_back() {
         for len in [0, 23, 24, 255, 256, 65_535, 65_536] {
             let entries = [PutEntry { data: vec![7; len].into(), ..entry(&"k".repeat(len), None) }];
-            assert_eq!(PutBatch::of("s", &entries).entries(), entries, "{len}");
+            assert_eq!(PutBatch::from_entries("s", &entries).entries(), entries, "{len}");
         }
     }
 
     // S2
     #[test]
     fn a_stream_given_by_its_arn_is_named_by_it() {
-        let batch = PutBatch::of("arn:aws:kinesis:us-east-1:123456789012:stream/orders", &[]);
+        let batch = PutBatch::from_entries("arn:aws:kinesis:us-east-1:123456789012:stream/orders", &[]);
         assert!(batch.body.starts_with(b"\xa2\x69StreamARN"));
     }
 }

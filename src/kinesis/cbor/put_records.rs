@@ -16,12 +16,12 @@ use bytes::Bytes;
 use minicbor::{Decoder, Encoder, decode::Error};
 
 use super::{
-    exchange::Operation,
-    items::{is_null, list, map, text, write_members},
+    exchange::CborOperation,
+    items::{read_list, read_map, read_text, skip_null, write_members},
     put_batch::{ENTRY_OVERHEAD, PutBatch, write_entry},
 };
 use crate::{
-    kinesis::{Put, PutEntry, PutResults, put_result::PutResult},
+    kinesis::{PutEntry, PutReceipt, PutResults, put_result::PutResult},
     util::mutex::lock,
 };
 
@@ -31,27 +31,27 @@ pub(in crate::kinesis) struct PutRecord(pub(in crate::kinesis) Arc<Mutex<PutEntr
 /// PutRecords, with its entries.
 pub(in crate::kinesis) struct PutRecords(pub(in crate::kinesis) PutBatch);
 
-impl Operation for PutRecord {
-    type Answer = Put;
+impl CborOperation for PutRecord {
+    type Response = PutReceipt;
 
-    fn write(&self, json: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
+    fn encode_request(&self, json: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
         let PutEntry { partition_key, explicit_hash_key, data } = &mut *lock(&self.0);
         let mut e = Encoder::new(Vec::with_capacity(json.len() + data.len() + partition_key.len() + ENTRY_OVERHEAD));
         write_members(&mut e, &serde_json::from_slice(json)?, 2 + u64::from(explicit_hash_key.is_some()))?;
-        let entry_at = e.writer().len();
+        let entry_offset = e.writer().len();
         write_entry(e.writer_mut(), partition_key.as_bytes(), *explicit_hash_key, data);
         let body = Bytes::from(e.into_writer());
-        let mut written = Decoder::new(&body[entry_at..]);
+        let mut written = Decoder::new(&body[entry_offset..]);
         *data = body.slice_ref(written.skip().and_then(|()| written.bytes())?);
         Ok(body)
     }
 
-    fn read(body: &Bytes) -> Result<Put, Error> {
-        let stored = result(&mut Decoder::new(body))?.stored();
+    fn decode_response(body: &Bytes) -> Result<PutReceipt, Error> {
+        let stored = read_result(&mut Decoder::new(body))?.receipt();
         stored.ok_or_else(|| Error::message("the answer holds no sequence number"))
     }
 
-    fn output() -> Output {
+    fn empty_output() -> Output {
         let output = PutRecordOutput::builder().shard_id("").sequence_number("").build();
         Output::erase(output.expect("all fields are set"))
     }
@@ -61,20 +61,20 @@ impl Operation for PutRecord {
     }
 }
 
-impl Operation for PutRecords {
-    type Answer = PutResults;
+impl CborOperation for PutRecords {
+    type Response = PutResults;
 
-    fn write(&self, _: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
+    fn encode_request(&self, _: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
         Ok(self.0.body.clone())
     }
 
-    fn read(body: &Bytes) -> Result<PutResults, Error> {
-        let mut results = PutResults::of(body.clone());
-        map(&mut Decoder::new(body), |d, name| match name {
-            b"Records" => list(d, |d| {
-                match ordinary(d) {
-                    Some(places) => results.push_stored(places),
-                    None => results.push(result(d)?.of_entry()),
+    fn decode_response(body: &Bytes) -> Result<PutResults, Error> {
+        let mut results = PutResults::for_response(body.clone());
+        read_map(&mut Decoder::new(body), |d, name| match name {
+            b"Records" => read_list(d, |d| {
+                match read_stored_fast(d) {
+                    Some(ranges) => results.push_stored(ranges),
+                    None => results.push(read_result(d)?.to_entry_result()),
                 }
                 Ok(())
             }),
@@ -83,7 +83,7 @@ impl Operation for PutRecords {
         Ok(results)
     }
 
-    fn output() -> Output {
+    fn empty_output() -> Output {
         let output = PutRecordsOutput::builder().set_records(Some(Vec::new())).build();
         Output::erase(output.expect("the records are set"))
     }
@@ -95,15 +95,15 @@ impl Operation for PutRecords {
 
 /// Where the shard and the sequence number of a stored entry are, if it has the two members as the service writes them.
 /// None, and nothing is read, for anything else.
-fn ordinary(d: &mut Decoder<'_>) -> Option<[Range<usize>; 2]> {
+fn read_stored_fast(d: &mut Decoder<'_>) -> Option<[Range<usize>; 2]> {
     let input = d.input();
-    let text = |at: usize, name: &[u8]| {
-        let (head, len) = match input.get(at..)?.strip_prefix(name)? {
+    let text = |offset: usize, name: &[u8]| {
+        let (head, len) = match input.get(offset..)?.strip_prefix(name)? {
             [head @ 0x60..=0x77, ..] => (1, head - 0x60),
             [0x78, len, ..] => (2, *len),
             _ => return None,
         };
-        let start = at + name.len() + head;
+        let start = offset + name.len() + head;
         Some(start..start + usize::from(len)).filter(|text| input.get(text.clone()).is_some_and(<[u8]>::is_ascii))
     };
     let number = text(d.position() + 1, b"\x6eSequenceNumber")?;
@@ -116,9 +116,9 @@ fn ordinary(d: &mut Decoder<'_>) -> Option<[Range<usize>; 2]> {
     Some([shard, number])
 }
 
-fn result<'b>(d: &mut Decoder<'b>) -> Result<PutResult<'b>, Error> {
+fn read_result<'b>(d: &mut Decoder<'b>) -> Result<PutResult<'b>, Error> {
     let mut result = PutResult::default();
-    map(d, |d, name| {
+    read_map(d, |d, name| {
         let member = match name {
             b"ShardId" => &mut result.shard,
             b"SequenceNumber" => &mut result.sequence_number,
@@ -126,8 +126,8 @@ fn result<'b>(d: &mut Decoder<'b>) -> Result<PutResult<'b>, Error> {
             b"ErrorMessage" => &mut result.message,
             _ => return d.skip(),
         };
-        if !is_null(d) {
-            *member = Some(text(d)?);
+        if !skip_null(d) {
+            *member = Some(read_text(d)?);
         }
         Ok(())
     })?;
@@ -138,8 +138,8 @@ fn result<'b>(d: &mut Decoder<'b>) -> Result<PutResult<'b>, Error> {
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(body: &[u8]) {
     let body = Bytes::copy_from_slice(body);
-    drop(PutRecord::read(&body));
-    if let Ok(results) = PutRecords::read(&body) {
+    drop(PutRecord::decode_response(&body));
+    if let Ok(results) = PutRecords::decode_response(&body) {
         assert!(results.len() <= body.len(), "a result has some bytes");
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     fn a_record_is_written_as_members_of_its_request() {
         let body = b"\xa4\x6aStreamName\x61s\x64Data\x43abc\x6cPartitionKey\x61k\x6fExplicitHashKey\x617";
         let call = PutRecord(Arc::new(entry("k", Some(7)).into()));
-        let written = call.write(IN_JSON).unwrap();
+        let written = call.encode_request(IN_JSON).unwrap();
         assert_eq!((&written[..], &*lock(&call.0)), (&body[..], &entry("k", Some(7))));
         assert!(written.as_ptr_range().contains(&lock(&call.0).data.as_ptr()), "its own copy is freed");
     }
@@ -173,10 +173,10 @@ mod tests {
             \xbf\x6eSequenceNumber\x618\x67ShardId\x61t\xff\xa2\x6eSequenceNumber\x619\x67ShardId\x61u\
             \xbf\x69ErrorCode\x6fInternalFailure\x6cErrorMessage\x64slow\xff\
             \xbf\x67ShardId\x61s\xff\xff\xff";
-        let results = PutRecords::read(&Bytes::from_static(body)).unwrap();
+        let results = PutRecords::decode_response(&Bytes::from_static(body)).unwrap();
         let results: Vec<_> = results
             .iter()
-            .map(|result| match result.map(Put::from) {
+            .map(|result| match result.map(PutReceipt::from) {
                 Ok(put) => (put.shard.to_string(), put.sequence_number.to_string()),
                 Err(failed) => (format!("{:?}", failed.kind()), failed.to_string()),
             })
@@ -195,7 +195,7 @@ mod tests {
     // P1
     #[test]
     fn a_response_without_a_sequence_number_is_an_error() {
-        let read = |body| PutRecord::read(&Bytes::from_static(body));
+        let read = |body| PutRecord::decode_response(&Bytes::from_static(body));
         let put = read(b"\xa2\x6eSequenceNumber\x617\x67ShardId\x61s").unwrap();
         assert_eq!((put.shard.as_str(), put.sequence_number.as_str()), ("s", "7"));
         for body in [&b"\xa0"[..], b"\xa1\x67ShardId\x61s", b"<html>", b""] {

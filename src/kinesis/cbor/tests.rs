@@ -8,7 +8,7 @@ use crate::{
     aws::canned::{Canned, JSON},
     config::wire_format::WireFormat,
     error::service::FailureKind,
-    kinesis::{Put, PutBatch, PutEntry, SdkService, Service},
+    kinesis::{PutBatch, PutEntry, PutReceipt, SdkService, Service},
 };
 
 /// A page with one record.
@@ -126,7 +126,7 @@ async fn a_record_is_put_in_cbor() {
 async fn records_are_put_in_cbor_and_a_failed_one_names_the_region() {
     let body = b"\xa1\x67Records\x81\xa1\x69ErrorCode\x6fInternalFailure";
     let canned = Canned::with_responses([cbor(200, body)]);
-    let results = service(&canned).put_all("orders", PutBatch::of("orders", &[entry()])).await.unwrap();
+    let results = service(&canned).put_all("orders", PutBatch::from_entries("orders", &[entry()])).await.unwrap();
     let [Err(failed)] = &results.iter().collect::<Vec<_>>()[..] else { panic!("{results:?}") };
     assert_eq!(failed.to_string(), "kinesis:PutRecords failed in us-east-1: InternalFailure");
     assert_eq!(canned.requests(), [PUT_IN_CBOR]);
@@ -138,8 +138,8 @@ async fn a_put_without_a_result_for_each_record_says_that_records_may_be_stored(
     let canned = Canned::with_responses([cbor(200, b"\xa1\x67Records\x80"), cbor(200, b"<html>"), cbor(200, b"\xa0")]);
     let service = service(&canned);
     let failures = [
-        service.put_all("orders", PutBatch::of("orders", &[entry()])).await.unwrap_err(),
-        service.put_all("orders", PutBatch::of("orders", &[entry()])).await.unwrap_err(),
+        service.put_all("orders", PutBatch::from_entries("orders", &[entry()])).await.unwrap_err(),
+        service.put_all("orders", PutBatch::from_entries("orders", &[entry()])).await.unwrap_err(),
         service.put("orders", entry()).await.unwrap_err(),
     ];
     for failed in failures {
@@ -156,8 +156,8 @@ async fn a_server_that_refuses_cbor_gets_the_records_in_json() {
     let canned = Canned::with_responses([refusal, json(200, results), json(200, results)]);
     let service = service(&canned);
     for _ in 0..2 {
-        let results = service.put_all("orders", PutBatch::of("orders", &[entry()])).await.unwrap();
-        assert_eq!(Put::from(results.iter().next().unwrap().unwrap()).sequence_number.as_str(), "7");
+        let results = service.put_all("orders", PutBatch::from_entries("orders", &[entry()])).await.unwrap();
+        assert_eq!(PutReceipt::from(results.iter().next().unwrap().unwrap()).sequence_number.as_str(), "7");
     }
     assert_eq!(canned.requests(), [PUT_IN_CBOR, PUT_IN_JSON, PUT_IN_JSON]);
 }

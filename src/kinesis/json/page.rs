@@ -3,48 +3,53 @@
 use aws_sdk_kinesis::primitives::DateTime;
 use serde_core::de::{IgnoredAny, MapAccess};
 
-use super::object::{Members, Object, Text};
+use super::object::{JsonMembers, JsonObject, JsonText};
 use crate::kinesis::{
-    Fetched, Pushed, Records,
+    FanOutEvent, FetchedPage, PageRecords,
     records::{RecordSpans, RecordsBuilder},
-    sdk::millis,
+    sdk::unix_millis,
 };
 
 /// A response of GetRecords. None if it is not ordinary.
-pub(in crate::kinesis) fn fetched(body: &[u8]) -> Option<Fetched> {
+pub(in crate::kinesis) fn parse_page(body: &[u8]) -> Option<FetchedPage> {
     let page = JsonPage::parse(body)?;
-    let (records, next) = (page.records()?, page.iterator.map(|next| next.0.into_owned()));
-    Some(Fetched { records, next, behind: page.behind.map(|behind| behind.max(0)), children: Vec::new() })
+    let (records, next_iterator) = (page.records()?, page.iterator.map(|next_iterator| next_iterator.0.into_owned()));
+    Some(FetchedPage {
+        records,
+        next_iterator,
+        millis_behind: page.millis_behind.map(|behind| behind.max(0)),
+        children: Vec::new(),
+    })
 }
 
 /// An event of a subscription. None if it is not ordinary.
-pub(in crate::kinesis) fn pushed(payload: &[u8]) -> Option<Pushed> {
+pub(in crate::kinesis) fn parse_event(payload: &[u8]) -> Option<FanOutEvent> {
     let page = JsonPage::parse(payload)?;
-    Some(Pushed {
+    Some(FanOutEvent {
         records: page.records()?,
         continuation: page.continuation.filter(|number| !number.0.is_empty()).map(|number| (*number.0).into()),
-        behind: page.behind.unwrap_or_default().max(0),
+        millis_behind: page.millis_behind.unwrap_or_default().max(0),
         children: Vec::new(),
     })
 }
 
 #[derive(Default)]
 struct JsonPage<'j> {
-    records: Vec<Object<JsonRecord<'j>>>,
-    iterator: Option<Text<'j>>,
-    continuation: Option<Text<'j>>,
-    behind: Option<i64>,
+    records: Vec<JsonObject<JsonRecord<'j>>>,
+    iterator: Option<JsonText<'j>>,
+    continuation: Option<JsonText<'j>>,
+    millis_behind: Option<i64>,
     children: Option<Vec<IgnoredAny>>,
 }
 
-impl<'j> Members<'j> for JsonPage<'j> {
-    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
+impl<'j> JsonMembers<'j> for JsonPage<'j> {
+    fn read_member<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
         let bit;
         match name {
             b"Records" => (self.records, bit) = (value.next_value()?, 1),
             b"NextShardIterator" => (self.iterator, bit) = (value.next_value()?, 2),
             b"ContinuationSequenceNumber" => (self.continuation, bit) = (value.next_value()?, 4),
-            b"MillisBehindLatest" => (self.behind, bit) = (value.next_value()?, 8),
+            b"MillisBehindLatest" => (self.millis_behind, bit) = (value.next_value()?, 8),
             b"ChildShards" => (self.children, bit) = (value.next_value()?, 16),
             _ => (IgnoredAny, bit) = (value.next_value()?, 0),
         }
@@ -54,20 +59,20 @@ impl<'j> Members<'j> for JsonPage<'j> {
 
 impl<'j> JsonPage<'j> {
     fn parse(json: &'j [u8]) -> Option<Self> {
-        let Object(page): Object<Self> = serde_json::from_slice(json).ok()?;
+        let JsonObject(page): JsonObject<Self> = serde_json::from_slice(json).ok()?;
         page.children.as_ref().is_none_or(Vec::is_empty).then_some(page)
     }
 
-    fn records(&self) -> Option<Records> {
-        let bytes = self.records.iter().map(|record| record.0.bytes()).sum();
+    fn records(&self) -> Option<PageRecords> {
+        let bytes = self.records.iter().map(|record| record.0.max_decoded_size()).sum();
         let mut builder = RecordsBuilder::with_capacity(self.records.len(), bytes);
-        for Object(record) in &self.records {
+        for JsonObject(record) in &self.records {
             let key = record.partition_key.as_ref().map(|key| builder.copy(key.0.as_bytes()));
             let spans = RecordSpans {
                 partition_key: key.transpose().ok()?,
                 sequence_number: builder.copy(record.sequence_number?.as_bytes()).ok()?,
-                data: builder.decode(record.base64)?,
-                arrived_at: record.seconds.and_then(|seconds| millis(&DateTime::from_secs_f64(seconds))),
+                data: builder.decode_base64(record.base64)?,
+                arrived_at: record.arrival_seconds.and_then(|seconds| unix_millis(&DateTime::from_secs_f64(seconds))),
             };
             builder.push(spans);
         }
@@ -79,19 +84,19 @@ impl<'j> JsonPage<'j> {
 struct JsonRecord<'j> {
     /// As bytes, since decoding checks them anyway.
     base64: &'j [u8],
-    partition_key: Option<Text<'j>>,
+    partition_key: Option<JsonText<'j>>,
     sequence_number: Option<&'j str>,
-    seconds: Option<f64>,
+    arrival_seconds: Option<f64>,
 }
 
-impl<'j> Members<'j> for JsonRecord<'j> {
-    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
+impl<'j> JsonMembers<'j> for JsonRecord<'j> {
+    fn read_member<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
         let bit;
         match name {
             b"Data" => (self.base64, bit) = (value.next_value()?, 1),
             b"PartitionKey" => (self.partition_key, bit) = (value.next_value()?, 2),
             b"SequenceNumber" => (self.sequence_number, bit) = (Some(value.next_value()?), 4),
-            b"ApproximateArrivalTimestamp" => (self.seconds, bit) = (value.next_value()?, 8),
+            b"ApproximateArrivalTimestamp" => (self.arrival_seconds, bit) = (value.next_value()?, 8),
             _ => (IgnoredAny, bit) = (value.next_value()?, 0),
         }
         Ok(bit)
@@ -100,7 +105,7 @@ impl<'j> Members<'j> for JsonRecord<'j> {
 
 impl JsonRecord<'_> {
     /// The most bytes that it takes in the buffer.
-    fn bytes(&self) -> usize {
+    fn max_decoded_size(&self) -> usize {
         let key = self.partition_key.as_ref().map_or(0, |key| key.0.len());
         self.base64.len() / 4 * 3 + key + self.sequence_number.map_or(0, str::len)
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::page;
 use crate::{
-    kinesis::{Fetched, body, spare_buffers::SpareBuffers},
+    kinesis::{FetchedPage, body, spare_buffers::SpareBuffers},
     util::mutex::lock,
 };
 
@@ -20,7 +20,7 @@ const EMPTY_PAGE: &[u8] = br#"{"Records":[]}"#;
 /// One call. Clones share the page.
 #[derive(Clone, Debug)]
 pub(in crate::kinesis) struct ResponseReader {
-    page: Arc<Mutex<Option<Fetched>>>,
+    page: Arc<Mutex<Option<FetchedPage>>>,
     buffers: SpareBuffers,
 }
 
@@ -30,13 +30,13 @@ impl ResponseReader {
     }
 
     /// The page. None if the call failed, or if the SDK got the response as it came.
-    pub(in crate::kinesis) fn page(&self) -> Option<Fetched> {
+    pub(in crate::kinesis) fn take_page(&self) -> Option<FetchedPage> {
         lock(&self.page).take()
     }
 
     /// Returns what the SDK is to read.
     fn read(&self, body: Bytes) -> Bytes {
-        let Some(page) = page::fetched(&body) else { return body };
+        let Some(page) = page::parse_page(&body) else { return body };
         *lock(&self.page) = Some(page);
         EMPTY_PAGE.into()
     }

@@ -26,13 +26,13 @@ use futures::{StreamExt, channel::mpsc, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 
-use super::{child, records::records};
+use super::{convert_child_shard, records::convert_records};
 use crate::{
     aws::classify::kind_from_code_and_message,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        fan_out::{Incoming, Pushed, PushedEvents, UNANNOUNCED},
-        frames::Frames,
+        fan_out::{FanOutEvent, FanOutItem, FanOutStream, MAX_UNANNOUNCED_BYTES},
+        frames::FrameReader,
         json,
         malformed::{self, MalformedLog},
     },
@@ -40,11 +40,11 @@ use crate::{
 };
 
 /// The body that the SDK reads.
-type ToSdk = mpsc::UnboundedSender<Bytes>;
+type SdkFrameSender = mpsc::UnboundedSender<Bytes>;
 
 /// The interceptor that takes the body of a response from the SDK. Clones share the body.
 #[derive(Clone, Default)]
-pub(super) struct BodyTaker(Arc<Mutex<Option<(Frames, ToSdk)>>>);
+pub(super) struct BodyTaker(Arc<Mutex<Option<(FrameReader, SdkFrameSender)>>>);
 
 impl BodyTaker {
     /// The events of the call with this output, once the service has begun to send.
@@ -52,17 +52,17 @@ impl BodyTaker {
         self,
         output: SubscribeToShardOutput,
         log: MalformedLog,
-    ) -> Result<PushedEvents, ServiceFailure> {
+    ) -> Result<FanOutStream, ServiceFailure> {
         let taken = lock(&self.0).take();
-        let (mut frames, to_sdk) = taken.ok_or_else(|| broke("the response has no body".into()))?;
-        frames.length().await.map_err(broke)?;
+        let (mut frames, to_sdk) = taken.ok_or_else(|| connection_failure("the response has no body".into()))?;
+        frames.peek_length().await.map_err(connection_failure)?;
         let next = async |events: Option<EventReader>| {
             let mut events = events?;
             let incoming = events.next().await.transpose()?;
-            let goes_on = incoming.is_ok();
-            Some((incoming, goes_on.then_some(events)))
+            let is_ok = incoming.is_ok();
+            Some((incoming, is_ok.then_some(events)))
         };
-        let events = EventReader { frames, to_sdk, output, log, state: State::Between };
+        let events = EventReader { frames, to_sdk, output, log, state: EventReaderState::Idle };
         Ok(stream::unfold(Some(events), next).boxed())
     }
 }
@@ -82,10 +82,10 @@ impl Intercept for BodyTaker {
         if response.status().is_success() {
             let (to_sdk, frames) = mpsc::unbounded();
             // The call returns only after its first frame.
-            to_sdk.unbounded_send(frame(&event(INITIAL_RESPONSE, Bytes::new()))?)?;
+            to_sdk.unbounded_send(encode_frame(&event_message(INITIAL_RESPONSE, Bytes::new()))?)?;
             let frames = StreamBody::new(frames.map(|frame| Ok::<_, Infallible>(Frame::data(frame))));
             let sent = mem::replace(response.body_mut(), SdkBody::from_body_1_x(frames));
-            *lock(&self.0) = Some((Frames::new(sent), to_sdk));
+            *lock(&self.0) = Some((FrameReader::new(sent), to_sdk));
         }
         Ok(())
     }
@@ -98,102 +98,107 @@ impl fmt::Debug for BodyTaker {
 }
 
 const INITIAL_RESPONSE: &str = "initial-response";
-pub(super) const PAGE: &str = "SubscribeToShardEvent";
+pub(super) const RECORDS_EVENT_TYPE: &str = "SubscribeToShardEvent";
 
 struct EventReader {
-    frames: Frames,
-    to_sdk: ToSdk,
+    frames: FrameReader,
+    to_sdk: SdkFrameSender,
     output: SubscribeToShardOutput,
     log: MalformedLog,
-    state: State,
+    state: EventReaderState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Between,
+enum EventReaderState {
+    Idle,
     /// The next frame was announced.
     Announced,
     /// The SDK has refused a frame, and reads no more.
-    Over,
+    Finished,
 }
 
 impl EventReader {
     /// None at the end. Kinds of events that this version does not know are passed over.
-    async fn next(&mut self) -> Result<Option<Incoming>, ServiceFailure> {
-        while self.state != State::Over {
-            let length = self.frames.length().await.map_err(broke)?;
-            if let Some(bytes) = length.filter(|bytes| *bytes > UNANNOUNCED && self.state == State::Between) {
-                self.state = State::Announced;
-                return Ok(Some(Incoming::Announced(bytes)));
+    async fn next(&mut self) -> Result<Option<FanOutItem>, ServiceFailure> {
+        while self.state != EventReaderState::Finished {
+            let length = self.frames.peek_length().await.map_err(connection_failure)?;
+            if let Some(bytes) =
+                length.filter(|bytes| *bytes > MAX_UNANNOUNCED_BYTES && self.state == EventReaderState::Idle)
+            {
+                self.state = EventReaderState::Announced;
+                return Ok(Some(FanOutItem::Announced(bytes)));
             }
-            self.state = State::Between;
-            let Some(message) = self.frames.next().await.map_err(broke)? else { break };
-            if let Some(event) = self.read(&message).await? {
-                return Ok(Some(Incoming::Event(event)));
+            self.state = EventReaderState::Idle;
+            let Some(message) = self.frames.next().await.map_err(connection_failure)? else { break };
+            if let Some(event) = self.decode_message(&message).await? {
+                return Ok(Some(FanOutItem::Event(event)));
             }
         }
         Ok(None)
     }
 
-    async fn read(&mut self, message: &Message) -> Result<Option<Pushed>, ServiceFailure> {
+    async fn decode_message(&mut self, message: &Message) -> Result<Option<FanOutEvent>, ServiceFailure> {
         if let Ok(headers) = parse_response_headers(message)
             && headers.message_type.as_str() == "event"
         {
-            if headers.smithy_type.as_str() != PAGE {
+            if headers.smithy_type.as_str() != RECORDS_EVENT_TYPE {
                 return Ok(None);
             }
-            if let Some(event) = json::pushed(message.payload()) {
+            if let Some(event) = json::parse_event(message.payload()) {
                 return Ok(Some(event));
             }
         }
-        self.to_sdk.unbounded_send(frame(message).map_err(broke)?).map_err(|error| broke(error.into()))?;
+        self.to_sdk
+            .unbounded_send(encode_frame(message).map_err(connection_failure)?)
+            .map_err(|error| connection_failure(error.into()))?;
         match self.output.event_stream.recv().await {
-            Ok(Some(SubscribeToShardEventStream::SubscribeToShardEvent(event))) => pushed(event).map(Some),
+            Ok(Some(SubscribeToShardEventStream::SubscribeToShardEvent(event))) => convert_event(event).map(Some),
             Ok(_) => Ok(None),
             Err(error) => {
-                self.state = State::Over;
-                let mended = malformed::pushed(message.payload()).ok_or_else(|| refused(error))?;
-                self.log.note(&mended.records);
-                Ok(Some(mended))
+                self.state = EventReaderState::Finished;
+                let recovered =
+                    malformed::recover_event(message.payload()).ok_or_else(|| classify_stream_error(error))?;
+                self.log.warn(&recovered.records);
+                Ok(Some(recovered))
             }
         }
     }
 }
 
-pub(super) fn event(name: &'static str, payload: Bytes) -> Message {
+pub(super) fn event_message(name: &'static str, payload: Bytes) -> Message {
     let header = |(name, value): (&'static str, &'static str)| Header::new(name, HeaderValue::String(value.into()));
     Message::new_from_parts([(":message-type", "event"), (":event-type", name)].map(header).into(), payload)
 }
 
-pub(super) fn frame(message: &Message) -> Result<Bytes, BoxError> {
+pub(super) fn encode_frame(message: &Message) -> Result<Bytes, BoxError> {
     let mut frame = Vec::new();
     write_message_to(message, &mut frame)?;
     Ok(frame.into())
 }
 
-pub(super) fn pushed(event: SubscribeToShardEvent) -> Result<Pushed, ServiceFailure> {
+pub(super) fn convert_event(event: SubscribeToShardEvent) -> Result<FanOutEvent, ServiceFailure> {
     // The SDK turns a missing number into an empty one.
     let continuation = Some(event.continuation_sequence_number).filter(|number| !number.is_empty());
-    Ok(Pushed {
-        records: records(Action::SubscribeToShard, event.records)?,
+    Ok(FanOutEvent {
+        records: convert_records(Action::SubscribeToShard, event.records)?,
         continuation: continuation.map(Into::into),
-        behind: event.millis_behind_latest.max(0),
-        children: event.child_shards.unwrap_or_default().into_iter().map(child).collect(),
+        millis_behind: event.millis_behind_latest.max(0),
+        children: event.child_shards.unwrap_or_default().into_iter().map(convert_child_shard).collect(),
     })
 }
 
-fn broke(cause: BoxError) -> ServiceFailure {
+fn connection_failure(cause: BoxError) -> ServiceFailure {
     let failure = ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, "the connection broke");
     failure.caused_by(io::Error::other(cause)).with_lost_connection()
 }
 
 /// The failure for a frame that is an error of the service, or that the SDK cannot read.
-fn refused<R>(error: SdkError<SubscribeToShardEventStreamError, R>) -> ServiceFailure
+fn classify_stream_error<R>(error: SdkError<SubscribeToShardEventStreamError, R>) -> ServiceFailure
 where
     R: fmt::Debug + Send + Sync + 'static,
 {
-    let Some(answer) = error.as_service_error() else { return broke(error.into()) };
-    let (code, message) = (code(answer), answer.message());
+    let Some(service_error) = error.as_service_error() else { return connection_failure(error.into()) };
+    let (code, message) = (error_code(service_error), service_error.message());
     let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
     let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
     let failure = ServiceFailure::new(Action::SubscribeToShard, kind, detail).with_included_source(error);
@@ -202,7 +207,7 @@ where
 }
 
 /// The code of an error in the event stream. There it is in a header, from which the SDK makes the variant alone.
-fn code(error: &SubscribeToShardEventStreamError) -> &str {
+fn error_code(error: &SubscribeToShardEventStreamError) -> &str {
     use SubscribeToShardEventStreamError as Sent;
     match error {
         Sent::ResourceNotFoundException(_) => "ResourceNotFoundException",
@@ -249,7 +254,7 @@ mod tests {
             ),
         ];
         for (error, kind) in table {
-            assert_eq!(refused(SdkError::service_error(error, ())).kind(), kind);
+            assert_eq!(classify_stream_error(SdkError::service_error(error, ())).kind(), kind);
         }
     }
 }

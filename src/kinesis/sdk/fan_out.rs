@@ -22,86 +22,99 @@ use crate::{
     aws::{classify::missing_field_failure, http_clients::EVENT_SILENCE_THRESHOLD},
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Call,
+        ServiceFuture,
         date_header::ResponseTime,
-        fan_out::{ConsumerRef, ConsumerStatus, FanOutService, RegisteredConsumer, Subscribed},
+        fan_out::{ConsumerRef, ConsumerStatus, FanOutService, RegisteredConsumer, SubscribeResponse},
     },
     position::Origin,
     types::id::ShardId,
 };
 
 /// How long a subscription may take until its first frame, after the attempt's own timeout.
-const FIRST_FRAME: Duration = Duration::from_secs(30);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl SdkService {
     /// What a subscription overrides: the HTTP client.
     fn subscription_overrides(&self) -> Builder {
         let mut overrides = Builder::new();
-        overrides.set_http_client(self.own_clients.new_pool(EVENT_SILENCE_THRESHOLD));
+        overrides.set_http_client(self.http_clients.new_pool(EVENT_SILENCE_THRESHOLD));
         overrides
     }
 }
 
 impl FanOutService for SdkService {
-    fn describe_consumer<'a>(&'a self, consumer: ConsumerRef<'a>) -> Call<'a, RegisteredConsumer> {
+    fn describe_consumer<'a>(&'a self, consumer: ConsumerRef<'a>) -> ServiceFuture<'a, RegisteredConsumer> {
         Box::pin(async move {
-            self.ready(Action::DescribeStreamConsumer).await?;
+            self.wait_for_credentials(Action::DescribeStreamConsumer).await?;
             let call = self.client.describe_stream_consumer();
             let call = match consumer {
                 ConsumerRef::Named { stream_arn, name } => call.stream_arn(stream_arn).consumer_name(name),
                 ConsumerRef::Arn(arn) => call.consumer_arn(arn),
             };
-            let output = call.send().await.map_err(|error| self.failed(Action::DescribeStreamConsumer, error))?;
+            let output =
+                call.send().await.map_err(|error| self.classify_error(Action::DescribeStreamConsumer, error))?;
             let described = output.consumer_description;
             let described =
                 described.ok_or_else(|| missing_field_failure(Action::DescribeStreamConsumer, "consumer"))?;
-            Ok(RegisteredConsumer { arn: described.consumer_arn.into(), status: status(&described.consumer_status) })
+            Ok(RegisteredConsumer {
+                arn: described.consumer_arn.into(),
+                status: convert_consumer_status(&described.consumer_status),
+            })
         })
     }
 
-    fn register_consumer<'a>(&'a self, stream_arn: &'a str, name: &'a str) -> Call<'a, RegisteredConsumer> {
+    fn register_consumer<'a>(&'a self, stream_arn: &'a str, name: &'a str) -> ServiceFuture<'a, RegisteredConsumer> {
         Box::pin(async move {
-            self.ready(Action::RegisterStreamConsumer).await?;
+            self.wait_for_credentials(Action::RegisterStreamConsumer).await?;
             let call = self.client.register_stream_consumer().stream_arn(stream_arn).consumer_name(name);
-            let output = call.send().await.map_err(|error| self.failed(Action::RegisterStreamConsumer, error))?;
+            let output =
+                call.send().await.map_err(|error| self.classify_error(Action::RegisterStreamConsumer, error))?;
             let consumer =
                 output.consumer.ok_or_else(|| missing_field_failure(Action::RegisterStreamConsumer, "consumer"))?;
-            Ok(RegisteredConsumer { arn: consumer.consumer_arn.into(), status: status(&consumer.consumer_status) })
+            Ok(RegisteredConsumer {
+                arn: consumer.consumer_arn.into(),
+                status: convert_consumer_status(&consumer.consumer_status),
+            })
         })
     }
 
-    fn deregister_consumer<'a>(&'a self, consumer_arn: &'a str) -> Call<'a, ()> {
+    fn deregister_consumer<'a>(&'a self, consumer_arn: &'a str) -> ServiceFuture<'a, ()> {
         Box::pin(async move {
-            self.ready(Action::DeregisterStreamConsumer).await?;
+            self.wait_for_credentials(Action::DeregisterStreamConsumer).await?;
             let call = self.client.deregister_stream_consumer().consumer_arn(consumer_arn);
-            call.send().await.map_err(|error| self.failed(Action::DeregisterStreamConsumer, error))?;
+            call.send().await.map_err(|error| self.classify_error(Action::DeregisterStreamConsumer, error))?;
             Ok(())
         })
     }
 
-    fn subscribe<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Subscribed> {
+    fn subscribe<'a>(
+        &'a self,
+        consumer_arn: &'a str,
+        shard: &'a ShardId,
+        origin: &'a Origin,
+    ) -> ServiceFuture<'a, SubscribeResponse> {
         Box::pin(async move {
-            self.ready(Action::SubscribeToShard).await?;
+            self.wait_for_credentials(Action::SubscribeToShard).await?;
             let (time, body) = (ResponseTime::default(), BodyTaker::default());
-            let call = self.once.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
+            let call = self.no_retry_client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
             let call = call.starting_position(starting_position(origin)?).customize().interceptor(time.clone());
             let call = call.interceptor(body.clone()).config_override(self.subscription_overrides());
             let events = async {
-                let output = call.send().await.map_err(|error| self.failed(Action::SubscribeToShard, error))?;
-                body.events(output, self.malformed.clone()).await
+                let output = call.send().await.map_err(|error| self.classify_error(Action::SubscribeToShard, error))?;
+                body.events(output, self.malformed_log.clone()).await
             };
-            let Ok(events) = timeout(FIRST_FRAME, events).await else {
-                let detail = format!("no answer within {FIRST_FRAME:?}");
+            let Ok(events) = timeout(FIRST_FRAME_TIMEOUT, events).await else {
+                let detail = format!("no answer within {FIRST_FRAME_TIMEOUT:?}");
                 return Err(ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail));
             };
-            Ok(Subscribed { events: events?, now: time.get() })
+            Ok(SubscribeResponse { events: events?, service_time: time.get() })
         })
     }
 
-    fn may_subscribe<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> Call<'a, ()> {
+    fn subscribe_dry_run<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> ServiceFuture<'a, ()> {
         Box::pin(async move {
-            self.ready(Action::SubscribeToShard).await?;
-            let call = self.once.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
+            self.wait_for_credentials(Action::SubscribeToShard).await?;
+            let call = self.no_retry_client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
             let call = call.starting_position(starting_position(&Origin::Latest)?).dry_run(true).customize();
             match call.config_override(self.subscription_overrides()).send().await {
                 Ok(_) => Ok(()),
@@ -109,13 +122,13 @@ impl FanOutService for SdkService {
                 Err(error) if matches!(error.code(), Some("DryRunOperationException" | "ResourceInUseException")) => {
                     Ok(())
                 }
-                Err(error) => Err(self.failed(Action::SubscribeToShard, error)),
+                Err(error) => Err(self.classify_error(Action::SubscribeToShard, error)),
             }
         })
     }
 }
 
-fn status(status: &types::ConsumerStatus) -> ConsumerStatus {
+fn convert_consumer_status(status: &types::ConsumerStatus) -> ConsumerStatus {
     match status {
         types::ConsumerStatus::Active => ConsumerStatus::Active,
         types::ConsumerStatus::Deleting => ConsumerStatus::Deleting,
@@ -155,7 +168,7 @@ mod tests {
     use crate::{
         aws::canned::Canned,
         config::wire_format::WireFormat,
-        kinesis::{Incoming, Pushed},
+        kinesis::{FanOutEvent, FanOutItem},
         types::id::SequenceNumber,
     };
 
@@ -167,9 +180,9 @@ mod tests {
         let canned = Canned::with_responses([(200, "application/vnd.amazon.eventstream", frames.concat())]);
         let service = SdkService::new(&canned.config().build(), WireFormat::Json);
         let subscribed = service.subscribe(ARN, &"shard".into(), &Origin::Latest).await.unwrap();
-        let told = |event: Result<Incoming, ServiceFailure>| match event {
-            Ok(Incoming::Announced(bytes)) => format!("{bytes} bytes"),
-            Ok(Incoming::Event(Pushed { records, children, .. })) => {
+        let told = |event: Result<FanOutItem, ServiceFailure>| match event {
+            Ok(FanOutItem::Announced(bytes)) => format!("{bytes} bytes"),
+            Ok(FanOutItem::Event(FanOutEvent { records, children, .. })) => {
                 let data = (0..records.len()).map(|index| str::from_utf8(records.data(index).unwrap()).unwrap());
                 data.chain(children.iter().map(|child| child.id.as_str())).collect::<Vec<_>>().join(" ")
             }

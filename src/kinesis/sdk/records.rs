@@ -21,13 +21,13 @@ use aws_sdk_kinesis::{
     types,
 };
 
-use super::{Named, SdkService, child, millis, saturated};
+use super::{SdkService, StreamParams, convert_child_shard, saturating_i32, unix_millis};
 use crate::{
     aws::classify::to_service_failure,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Fetched, Put, PutBatch, PutEntry, PutResults, RawRecord, Records,
-        cbor::{self, Exchange, Operation, Refusal},
+        FetchedPage, PageRecords, PutBatch, PutEntry, PutReceipt, PutResults, RawRecord,
+        cbor::{self, CborOperation, CborRefusal, Exchange},
         json::ResponseReader,
         malformed,
         put_result::PutResult,
@@ -37,12 +37,12 @@ use crate::{
 };
 
 /// What came of a call in CBOR.
-enum Exchanged<C, J> {
+enum ExchangeOutcome<C, J> {
     Cbor(C),
     /// The server read the request and answered in JSON.
     Json(J),
     /// The server seems not to understand CBOR.
-    Refused(Refusal),
+    Refused(CborRefusal),
 }
 
 impl SdkService {
@@ -51,63 +51,68 @@ impl SdkService {
         stream: &str,
         iterator: &str,
         limit: u32,
-    ) -> Result<Fetched, ServiceFailure> {
+    ) -> Result<FetchedPage, ServiceFailure> {
         let fetched = self.fetch(stream, iterator, limit).await?;
         // The end of a shard has a lag. A response without any field is no end: a closed shard may still hold records.
-        let Fetched { records, next, behind, children } = &fetched;
-        if records.is_empty() && next.is_none() && behind.is_none() && children.is_empty() {
-            return Err(self.incomplete(Action::GetRecords, "next iterator"));
+        let FetchedPage { records, next_iterator, millis_behind, children } = &fetched;
+        if records.is_empty() && next_iterator.is_none() && millis_behind.is_none() && children.is_empty() {
+            return Err(self.incomplete_response(Action::GetRecords, "next iterator"));
         }
         Ok(fetched)
     }
 
-    async fn fetch(&self, stream: &str, iterator: &str, limit: u32) -> Result<Fetched, ServiceFailure> {
-        self.ready(Action::GetRecords).await?;
+    async fn fetch(&self, stream: &str, iterator: &str, limit: u32) -> Result<FetchedPage, ServiceFailure> {
+        self.wait_for_credentials(Action::GetRecords).await?;
         // This call takes no name. For the stream of another account, the ARN is what leads it to that account.
-        let arn = Named::new(stream).arn;
-        let call = self.once.get_records().set_stream_arn(arn).shard_iterator(iterator).limit(saturated(limit));
+        let arn = StreamParams::new(stream).arn;
+        let call = self
+            .no_retry_client
+            .get_records()
+            .set_stream_arn(arn)
+            .shard_iterator(iterator)
+            .limit(saturating_i32(limit));
         let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::GetRecords).with_buffers(&self.buffers);
-            let call = call.clone().customize().config_override(with(exchange.clone()));
-            let sent = call.send().await;
-            if let Some(fetched) = self.mended(&sent, Some(Refusal::Plain)) {
+            let call = call.clone().customize().config_override(interceptor_override(exchange.clone()));
+            let result = call.send().await;
+            if let Some(fetched) = self.recover_malformed(&result, Some(CborRefusal::Definite)) {
                 return Ok(fetched);
             }
-            match self.exchanged(Action::GetRecords, sent, &exchange)? {
-                Exchanged::Cbor(answer) => {
-                    if answer.has_seconds {
-                        self.format.answered_in_seconds();
+            match self.classify_exchange(Action::GetRecords, result, &exchange)? {
+                ExchangeOutcome::Cbor(response) => {
+                    if response.has_times_in_seconds {
+                        self.format.warn_timestamps_in_seconds();
                     }
-                    if answer.has_malformed {
-                        self.malformed.note(&answer.fetched.records);
+                    if response.has_malformed {
+                        self.malformed_log.warn(&response.page.records);
                     }
-                    return Ok(answer.fetched);
+                    return Ok(response.page);
                 }
-                Exchanged::Json(output) => return fetched(output),
-                Exchanged::Refused(how) => refusal = Some(how),
+                ExchangeOutcome::Json(output) => return convert_page(output),
+                ExchangeOutcome::Refused(kind) => refusal = Some(kind),
             }
         }
         let reader = ResponseReader::new(&self.buffers);
-        let sent = call.customize().config_override(with(reader.clone())).send().await;
-        if let Some(fetched) = self.mended(&sent, refusal) {
+        let result = call.customize().config_override(interceptor_override(reader.clone())).send().await;
+        if let Some(fetched) = self.recover_malformed(&result, refusal) {
             return Ok(fetched);
         }
-        let output = sent.map_err(|error| self.failed(Action::GetRecords, error))?;
-        self.format.answered_in_json(refusal);
-        reader.page().map_or_else(|| fetched(output), Ok)
+        let output = result.map_err(|error| self.classify_error(Action::GetRecords, error))?;
+        self.format.on_json_response(refusal);
+        reader.take_page().map_or_else(|| convert_page(output), Ok)
     }
 
     /// The response in JSON that the SDK refused, if nothing but fields of its records is wrong with it.
-    fn mended(
+    fn recover_malformed(
         &self,
-        sent: &Result<GetRecordsOutput, SdkError<GetRecordsError, HttpResponse>>,
-        refusal: Option<Refusal>,
-    ) -> Option<Fetched> {
-        let response = sent.as_ref().err()?.raw_response().filter(|response| response.status().is_success())?;
-        let fetched = malformed::fetched(response.body().bytes()?)?;
-        self.format.answered_in_json(refusal);
-        self.malformed.note(&fetched.records);
+        result: &Result<GetRecordsOutput, SdkError<GetRecordsError, HttpResponse>>,
+        refusal: Option<CborRefusal>,
+    ) -> Option<FetchedPage> {
+        let response = result.as_ref().err()?.raw_response().filter(|response| response.status().is_success())?;
+        let fetched = malformed::recover_page(response.body().bytes()?)?;
+        self.format.on_json_response(refusal);
+        self.malformed_log.warn(&fetched.records);
         Some(fetched)
     }
 
@@ -116,62 +121,62 @@ impl SdkService {
         stream: &str,
         mut entry: PutEntry,
         previous: Option<&SequenceNumber>,
-    ) -> Result<Put, ServiceFailure> {
-        self.ready(Action::PutRecord).await?;
-        let Named { name, arn } = Named::new(stream);
-        let call = self.once.put_record().set_stream_name(name).set_stream_arn(arn);
+    ) -> Result<PutReceipt, ServiceFailure> {
+        self.wait_for_credentials(Action::PutRecord).await?;
+        let StreamParams { name, arn } = StreamParams::new(stream);
+        let call = self.no_retry_client.put_record().set_stream_name(name).set_stream_arn(arn);
         let call = call.set_sequence_number_for_ordering(previous.map(ToString::to_string));
         let mut refusal = None;
         if self.format.is_cbor() {
             let record = Arc::new(Mutex::new(entry));
             let exchange = Exchange::new(cbor::PutRecord(Arc::clone(&record)));
-            let call = call.clone().customize().config_override(with(exchange.clone()));
-            match self.exchanged(Action::PutRecord, call.send().await, &exchange)? {
-                Exchanged::Cbor(put) => return Ok(put),
-                Exchanged::Json(output) => return self.put_in_json(output),
-                Exchanged::Refused(how) => (refusal, entry) = (Some(how), lock(&record).clone()),
+            let call = call.clone().customize().config_override(interceptor_override(exchange.clone()));
+            match self.classify_exchange(Action::PutRecord, call.send().await, &exchange)? {
+                ExchangeOutcome::Cbor(put) => return Ok(put),
+                ExchangeOutcome::Json(output) => return self.convert_put_output(output),
+                ExchangeOutcome::Refused(kind) => (refusal, entry) = (Some(kind), lock(&record).clone()),
             }
         }
         let PutEntry { partition_key, explicit_hash_key, data } = entry;
         let call = call.partition_key(partition_key).data(Blob::from_maybe_shared(data));
         let call = call.set_explicit_hash_key(explicit_hash_key.map(|hash| hash.to_string()));
-        let output = call.send().await.map_err(|error| self.failed(Action::PutRecord, error))?;
-        self.format.answered_in_json(refusal);
-        self.put_in_json(output)
+        let output = call.send().await.map_err(|error| self.classify_error(Action::PutRecord, error))?;
+        self.format.on_json_response(refusal);
+        self.convert_put_output(output)
     }
 
     /// The response of PutRecord in JSON. The SDK reads a missing field as an empty one.
-    fn put_in_json(&self, output: PutRecordOutput) -> Result<Put, ServiceFailure> {
+    fn convert_put_output(&self, output: PutRecordOutput) -> Result<PutReceipt, ServiceFailure> {
         if output.sequence_number.is_empty() {
-            return Err(self.incomplete(Action::PutRecord, "sequence number"));
+            return Err(self.incomplete_response(Action::PutRecord, "sequence number"));
         }
-        Ok(Put { shard: output.shard_id.into(), sequence_number: output.sequence_number.into() })
+        Ok(PutReceipt { shard: output.shard_id.into(), sequence_number: output.sequence_number.into() })
     }
 
     pub(super) async fn put_records(&self, stream: &str, batch: PutBatch) -> Result<PutResults, ServiceFailure> {
-        self.ready(Action::PutRecords).await?;
+        self.wait_for_credentials(Action::PutRecords).await?;
         let (entries, results) = (batch.len(), self.put_entries(stream, batch).await?);
         if results.len() != entries {
-            return Err(self.incomplete(Action::PutRecords, "result for each record"));
+            return Err(self.incomplete_response(Action::PutRecords, "result for each record"));
         }
-        Ok(results.at(&self.target))
+        Ok(results.with_target(&self.target))
     }
 
     async fn put_entries(&self, stream: &str, batch: PutBatch) -> Result<PutResults, ServiceFailure> {
-        let Named { name, arn } = Named::new(stream);
-        let call = self.once.put_records().set_stream_name(name).set_stream_arn(arn);
+        let StreamParams { name, arn } = StreamParams::new(stream);
+        let call = self.no_retry_client.put_records().set_stream_name(name).set_stream_arn(arn);
         let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::PutRecords(batch.clone()));
-            let call = call.clone().customize().config_override(with(exchange.clone()));
-            match self.exchanged(Action::PutRecords, call.send().await, &exchange)? {
-                Exchanged::Cbor(mut results) => {
+            let call = call.clone().customize().config_override(interceptor_override(exchange.clone()));
+            match self.classify_exchange(Action::PutRecords, call.send().await, &exchange)? {
+                ExchangeOutcome::Cbor(mut results) => {
                     drop(exchange);
-                    results.spare = batch.into_spare();
+                    results.spare_buffer = batch.into_spare_buffer();
                     return Ok(results);
                 }
-                Exchanged::Json(output) => return Ok(results(output)),
-                Exchanged::Refused(how) => refusal = Some(how),
+                ExchangeOutcome::Json(output) => return Ok(convert_put_results(output)),
+                ExchangeOutcome::Refused(kind) => refusal = Some(kind),
             }
         }
         let entries = batch.entries().into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
@@ -179,68 +184,68 @@ impl SdkService {
         drop(batch);
         let entries = entries.map_err(|error| to_service_failure(Action::PutRecords, invalid_request(error)))?;
         let call = call.set_records(Some(entries));
-        let output = call.send().await.map_err(|error| self.failed(Action::PutRecords, error))?;
-        self.format.answered_in_json(refusal);
-        Ok(results(output))
+        let output = call.send().await.map_err(|error| self.classify_error(Action::PutRecords, error))?;
+        self.format.on_json_response(refusal);
+        Ok(convert_put_results(output))
     }
 
     /// Judges what came of a call in CBOR, and remembers what it says about the server.
-    fn exchanged<O: Operation, J, E>(
+    fn classify_exchange<O: CborOperation, J, E>(
         &self,
         action: Action,
-        sent: Result<J, SdkError<E, HttpResponse>>,
+        result: Result<J, SdkError<E, HttpResponse>>,
         exchange: &Exchange<O>,
-    ) -> Result<Exchanged<O::Answer, J>, ServiceFailure>
+    ) -> Result<ExchangeOutcome<O::Response, J>, ServiceFailure>
     where
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
     {
-        match (sent, exchange.answer()) {
-            (Ok(_), Some(answer)) => {
-                self.format.answered_in_cbor();
-                Ok(Exchanged::Cbor(answer))
+        match (result, exchange.take_response()) {
+            (Ok(_), Some(response)) => {
+                self.format.on_cbor_response();
+                Ok(ExchangeOutcome::Cbor(response))
             }
             (Ok(output), None) => {
-                self.format.answered_in_json(Some(Refusal::Plain));
-                Ok(Exchanged::Json(output))
+                self.format.on_json_response(Some(CborRefusal::Definite));
+                Ok(ExchangeOutcome::Json(output))
             }
             (Err(error), _) => {
-                let refusal = cbor::refusal(&error).filter(|_| self.format.may_be_refused());
-                refusal.map(Exchanged::Refused).ok_or_else(|| self.failed(action, error))
+                let refusal = cbor::classify_refusal(&error).filter(|_| self.format.may_be_refused());
+                refusal.map(ExchangeOutcome::Refused).ok_or_else(|| self.classify_error(action, error))
             }
         }
     }
 }
 
 /// Adds an interceptor to one call. `interceptor` would search the configuration for a switch at each of 19 hooks.
-fn with(interceptor: impl Intercept + 'static) -> Builder {
+fn interceptor_override(interceptor: impl Intercept + 'static) -> Builder {
     let mut overrides = Builder::new();
     overrides.push_interceptor(SharedInterceptor::permanent(interceptor));
     overrides
 }
 
 /// The response in JSON.
-pub(super) fn fetched(output: GetRecordsOutput) -> Result<Fetched, ServiceFailure> {
-    Ok(Fetched {
-        records: records(Action::GetRecords, output.records)?,
-        next: output.next_shard_iterator,
-        behind: output.millis_behind_latest.map(|behind| behind.max(0)),
-        children: output.child_shards.unwrap_or_default().into_iter().map(child).collect(),
+pub(super) fn convert_page(output: GetRecordsOutput) -> Result<FetchedPage, ServiceFailure> {
+    Ok(FetchedPage {
+        records: convert_records(Action::GetRecords, output.records)?,
+        next_iterator: output.next_shard_iterator,
+        millis_behind: output.millis_behind_latest.map(|behind| behind.max(0)),
+        children: output.child_shards.unwrap_or_default().into_iter().map(convert_child_shard).collect(),
     })
 }
 
 /// The records of a response in JSON, or of an event.
-pub(super) fn records(action: Action, records: Vec<types::Record>) -> Result<Records, ServiceFailure> {
-    let records: Vec<_> = records.into_iter().map(raw).collect();
-    Records::copied(&records)
+pub(super) fn convert_records(action: Action, records: Vec<types::Record>) -> Result<PageRecords, ServiceFailure> {
+    let records: Vec<_> = records.into_iter().map(convert_record).collect();
+    PageRecords::copy_from(&records)
         .map_err(|error| ServiceFailure::new(action, FailureKind::Unreadable, error.to_string()).caused_by(error))
 }
 
-fn raw(record: types::Record) -> RawRecord {
+fn convert_record(record: types::Record) -> RawRecord {
     RawRecord {
         data: record.data.into_bytes(),
         partition_key: record.partition_key,
         sequence_number: record.sequence_number,
-        arrived_at: record.approximate_arrival_timestamp.as_ref().and_then(millis),
+        arrived_at: record.approximate_arrival_timestamp.as_ref().and_then(unix_millis),
     }
 }
 
@@ -257,14 +262,14 @@ fn invalid_request(error: BuildError) -> SdkError<PutRecordsError, HttpResponse>
 }
 
 /// The response in JSON.
-fn results(output: PutRecordsOutput) -> PutResults {
+fn convert_put_results(output: PutRecordsOutput) -> PutResults {
     let result = |entry: types::PutRecordsResultEntry| PutResult {
         shard: entry.shard_id.map(Cow::Owned),
         sequence_number: entry.sequence_number.map(Cow::Owned),
         code: entry.error_code.map(Cow::Owned),
         message: entry.error_message.map(Cow::Owned),
     };
-    output.records.into_iter().map(|entry| result(entry).of_entry()).collect()
+    output.records.into_iter().map(|entry| result(entry).to_entry_result()).collect()
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl SinkShared {
     /// would otherwise wake up only to wait for the lock.
     pub(in crate::publishing) fn answered(&self, flight: u64, answer: Answer) {
         let throttles = self.state().accumulator.throttles_in(flight, &answer);
-        self.connection.full_shards.note(&self.stream, &throttles, answer.as_ref().ok());
+        self.connection.full_shards.record_response(&self.stream, &throttles, answer.as_ref().ok());
         self.state().accumulator.answer(flight, answer, Instant::now());
     }
 

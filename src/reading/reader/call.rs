@@ -13,7 +13,7 @@ use crate::{
     budget::Forecast,
     config::limits::{DEFAULT_READ_RECORDS, MAX_READ_RECORDS},
     error::service::FailureKind,
-    kinesis::{Fetched, body::if_admitted},
+    kinesis::{FetchedPage, body::with_body_admission},
     reading::{
         pacing::ReadOutcome,
         place::Place,
@@ -54,7 +54,8 @@ impl Reader {
         // has cut the reservation.
         let (leeway, was_refused) = (Arc::new(grant.extra_reservation()), self.refused_bytes.take().is_some());
         let admits = move |bytes| leeway.try_reserve(bytes) || was_refused;
-        let call = if_admitted(admits.clone(), self.context.service.read(&self.context.stream, &iterator, limit));
+        let call =
+            with_body_admission(admits.clone(), self.context.service.read(&self.context.stream, &iterator, limit));
         let response = match holding(Some(&mut grant), call).instrument(span.clone()).await {
             Err(bytes) => return self.read_again_with_room(limit, bytes),
             // Not every response states its length.
@@ -120,7 +121,7 @@ impl Reader {
 
     /// Warns of a shard that falls behind at the full pace of its reads, if these ask for fewer records than the
     /// setting allows.
-    fn check_slow_reads(&mut self, fetched: &Fetched, limit: u32) {
+    fn check_slow_reads(&mut self, fetched: &FetchedPage, limit: u32) {
         let settings = &self.context.settings;
         let is_full = Some(limit) == self.context.read_limit()
             && limit < settings.read_limit.unwrap_or(DEFAULT_READ_RECORDS)

@@ -14,7 +14,7 @@ use crate::{
         chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
     },
-    kinesis::Pushed,
+    kinesis::FanOutEvent,
     reading::{
         consumer,
         feed::SILENT,
@@ -134,7 +134,7 @@ impl Reader {
     /// the events behind it, too.
     async fn fill_page(
         &mut self,
-        pushed: &mut Pushed,
+        pushed: &mut FanOutEvent,
         grant: Option<ReadGrant>,
         has_waited: bool,
     ) -> Option<ReadGrant> {
@@ -155,9 +155,9 @@ impl Reader {
 
     /// An empty event for which the reader had to wait lay in no buffer. It shows the tip of the time at which the wait
     /// began (B8).
-    fn note_heartbeat(&self, pushed: &Pushed, waited_since: Instant) {
+    fn note_heartbeat(&self, pushed: &FanOutEvent, waited_since: Instant) {
         const LEAST_WAIT: Duration = Duration::from_millis(50);
-        let is_idle = pushed.records.is_empty() && pushed.behind == 0 && pushed.continuation.is_some();
+        let is_idle = pushed.records.is_empty() && pushed.millis_behind == 0 && pushed.continuation.is_some();
         let is_fresh = is_idle && waited_since.elapsed() >= LEAST_WAIT;
         if let Some(time) = self.context.service_clock.at_least(waited_since).filter(|_| is_fresh) {
             self.shard.idle_at(self.opening.generation, time);
@@ -166,8 +166,8 @@ impl Reader {
 
     /// Takes up an event of a subscription that began at this time. The event may have waited here since any time
     /// after that, so it shows the tip of that time.
-    async fn pushed(&mut self, pushed: Pushed, began: Instant, grant: Option<ReadGrant>) -> ReadStep {
-        let Pushed { records, continuation, behind, children } = pushed;
+    async fn pushed(&mut self, pushed: FanOutEvent, began: Instant, grant: Option<ReadGrant>) -> ReadStep {
+        let FanOutEvent { records, continuation, millis_behind: behind, children } = pushed;
         let behind = u64::try_from(behind).ok().map(Duration::from_millis);
         self.last_subscription.refusals.over();
         self.last_subscription.silences = 0;

@@ -9,7 +9,7 @@ use crate::{
     budget::ReadGrant,
     config::settings::AggregateMode,
     error::{service::Action, work::SubscriptionWork},
-    kinesis::{Fetched, Records},
+    kinesis::{FetchedPage, PageRecords},
     position::{Checkpoint, Origin},
     reading::{
         giving_up::FailedCalls,
@@ -30,7 +30,7 @@ use crate::{
 
 /// What one read, or one event of a subscription, brought.
 pub(super) struct Arrival {
-    pub(super) records: Records,
+    pub(super) records: PageRecords,
     /// Where the next records come from.
     pub(super) next: Cursor,
     /// How far it is behind the tip.
@@ -42,9 +42,9 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    pub(super) fn fetched(fetched: Fetched, limit: u32, asked_at: Instant) -> Self {
+    pub(super) fn fetched(fetched: FetchedPage, limit: u32, asked_at: Instant) -> Self {
         let behind = behind(&fetched);
-        let Fetched { records, next, children, .. } = fetched;
+        let FetchedPage { records, next_iterator: next, children, .. } = fetched;
         let next = next.map_or_else(|| Cursor::End(children), |iterator| Cursor::At(Place::Iterator(iterator)));
         Self { records, next, behind, limit: Some(limit), asked_at }
     }
@@ -216,6 +216,6 @@ impl Reader {
 }
 
 /// How far a response is behind the tip of its shard.
-pub(super) fn behind(fetched: &Fetched) -> Option<Duration> {
-    fetched.behind.and_then(|millis| u64::try_from(millis).ok()).map(Duration::from_millis)
+pub(super) fn behind(fetched: &FetchedPage) -> Option<Duration> {
+    fetched.millis_behind.and_then(|millis| u64::try_from(millis).ok()).map(Duration::from_millis)
 }

@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::{
     error::chain::ErrorChain,
-    kinesis::{Described, Service},
+    kinesis::{Service, StreamSummary},
     state::page::Page,
     wire::hash_keys::ShardHashRange,
 };
@@ -51,7 +51,7 @@ impl Default for Distribution {
 
 impl Distribution {
     /// Notes the mode that the service told, and warns the first time that it is AUTO.
-    pub(crate) fn note(&self, stream: &str, described: &Described) {
+    pub(crate) fn note(&self, stream: &str, described: &StreamSummary) {
         if described.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 target: LOG_TARGET, %stream,

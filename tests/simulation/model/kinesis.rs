@@ -20,8 +20,8 @@ use crate::{
     dead_letters::dead_letter::DeadLetter,
     error::service::FailureKind,
     kinesis::{
-        Described, Fetched, ListedPage, ListedShard, Listing, Placed, Put, RawRecord, Records, ServiceTime,
-        StreamStatus,
+        FetchedPage, ListedPage, ListedShard, ListingCursor, PageRecords, PutReceipt, RawRecord, ServiceTime,
+        ShardIteratorResponse, StreamStatus, StreamSummary,
     },
     position::Origin,
     simulation::random::oracle::{Oracle, RecordRef, record_ref},
@@ -359,45 +359,49 @@ impl Kinesis {
         if lock(&self.state).lacking.remove(stream) { Ok(()) } else { Err(FailureKind::NotReady) }
     }
 
-    pub(crate) fn describe(&self, stream: &str) -> Answer<Described> {
+    pub(crate) fn describe(&self, stream: &str) -> Answer<StreamSummary> {
         if lock(&self.state).lacking.contains(stream) {
             return Err(FailureKind::NotFound);
         }
         self.existing(|state| {
-            Ok(Described {
+            Ok(StreamSummary {
                 status: state.statuses.pop_front().unwrap_or(StreamStatus::Usable),
                 arn: Self::arn(),
-                created: Some(state.created),
+                created_at: Some(state.created),
                 retention: state.retention,
                 ignores_keys: false,
                 max_record_kib: state.max_record_kib,
-                now: self.date(),
+                service_time: self.date(),
             })
         })
     }
 
     /// A listing token names the last shard of the page before.
-    pub(crate) fn list(&self, from: Listing<'_>) -> Answer<ListedPage> {
+    pub(crate) fn list(&self, from: ListingCursor<'_>) -> Answer<ListedPage> {
         self.existing(|state| {
             if state.page == 0 {
-                return Ok(ListedPage { shards: Vec::new(), now: self.date(), next: Some("1".to_owned()) });
+                return Ok(ListedPage {
+                    shards: Vec::new(),
+                    service_time: self.date(),
+                    next_token: Some("1".to_owned()),
+                });
             }
             let after = match from {
-                Listing::Stream(_) => None,
-                Listing::Token(token) => Some(ShardId::from(token)),
+                ListingCursor::Stream(_) => None,
+                ListingCursor::Token(token) => Some(ShardId::from(token)),
             };
             let rest = state.shards.iter().filter(|(id, _)| after.as_ref().is_none_or(|after| *id > after));
             let page: Vec<(&ShardId, &Shard)> = rest.clone().take(state.page).collect();
             let more = rest.count() > page.len();
             Ok(ListedPage {
-                now: self.date(),
-                next: page.last().filter(|_| more).map(|(id, _)| id.to_string()),
+                service_time: self.date(),
+                next_token: page.last().filter(|_| more).map(|(id, _)| id.to_string()),
                 shards: page.into_iter().filter(|(id, _)| !state.hidden.contains(*id)).map(listed).collect(),
             })
         })
     }
 
-    pub(crate) fn place(&self, shard: &ShardId, origin: &Origin) -> Answer<Placed> {
+    pub(crate) fn place(&self, shard: &ShardId, origin: &Origin) -> Answer<ShardIteratorResponse> {
         self.existing(|state| {
             let Shard { records, trimmed, .. } = state.shards.get(shard).ok_or(FailureKind::NotFound)?;
             let find = |number: &SequenceNumber, skip: usize| {
@@ -421,11 +425,11 @@ impl Kinesis {
                 Origin::After(number) => find(number, 1)?,
             };
             let place = Place { shard: shard.clone(), older: state.older, index };
-            Ok(Placed { iterator: self.iterator(&place), now: self.date() })
+            Ok(ShardIteratorResponse { iterator: self.iterator(&place), service_time: self.date() })
         })
     }
 
-    pub(crate) fn read(&self, iterator: &str, limit: u32) -> Answer<Fetched> {
+    pub(crate) fn read(&self, iterator: &str, limit: u32) -> Answer<FetchedPage> {
         let (place, made_at) = parse(iterator);
         self.existing(|state| {
             if place.older != state.older {
@@ -437,29 +441,39 @@ impl Kinesis {
             let shard = state.shards.get_mut(&place.shard).ok_or(FailureKind::NotFound)?;
             let omits_iterator = state.omitted_iterators > 0;
             state.omitted_iterators -= usize::from(omits_iterator);
-            if let Some(behind) = shard.gap.pop_front() {
-                let next = (!omits_iterator).then(|| self.iterator(&place));
-                return Ok(Fetched { records: Records::default(), next, behind: Some(behind), children: Vec::new() });
+            if let Some(millis_behind) = shard.gap.pop_front() {
+                let next_iterator = (!omits_iterator).then(|| self.iterator(&place));
+                return Ok(FetchedPage {
+                    records: PageRecords::default(),
+                    next_iterator,
+                    millis_behind: Some(millis_behind),
+                    children: Vec::new(),
+                });
             }
             let Shard { closed, records, trimmed, .. } = &state.shards[&place.shard];
             let Some(index) = place.index else {
-                let behind = state.retention.map(|retention| i64::try_from(retention.as_millis()).unwrap());
-                let next = Some(self.iterator(&place));
-                return Ok(Fetched { records: Records::default(), next, behind, children: Vec::new() });
+                let millis_behind = state.retention.map(|retention| i64::try_from(retention.as_millis()).unwrap());
+                let next_iterator = Some(self.iterator(&place));
+                return Ok(FetchedPage {
+                    records: PageRecords::default(),
+                    next_iterator,
+                    millis_behind,
+                    children: Vec::new(),
+                });
             };
             let index = index.max(*trimmed);
             let upto = index + on_one_page(records.iter().skip(index).take(usize::try_from(limit).unwrap()));
             let more = upto < records.len();
-            let behind =
+            let millis_behind =
                 records.get(upto).and_then(|record| record.arrived_at).map_or(0, |at| (self.millis() - at).max(1));
-            let next = Place { index: Some(upto), ..place.clone() };
+            let next_iterator = Place { index: Some(upto), ..place.clone() };
             let ends = *closed && !more && (index == upto || !state.ends_empty);
             let named = (ends && state.names_children).then(|| state.shards.iter());
             let children = named.into_iter().flatten().filter(|(_, shard)| shard.parents.contains(&place.shard));
-            Ok(Fetched {
-                records: Records::sharing_data(&records[index..upto]).unwrap(),
-                next: (!ends && !omits_iterator).then(|| self.iterator(&next)),
-                behind: Some(behind),
+            Ok(FetchedPage {
+                records: PageRecords::sharing_data(&records[index..upto]).unwrap(),
+                next_iterator: (!ends && !omits_iterator).then(|| self.iterator(&next_iterator)),
+                millis_behind: Some(millis_behind),
                 children: children.map(listed).collect(),
             })
         })
@@ -471,13 +485,13 @@ impl Kinesis {
     }
 
     /// `PutRecord` into another stream.
-    pub(crate) fn write(&self, stream: &str, key: &str, data: Bytes) -> Put {
+    pub(crate) fn write(&self, stream: &str, key: &str, data: Bytes) -> PutReceipt {
         if let Some(oracle) = &*lock(&self.oracle) {
             lock(oracle).is_dead_letter(&spent_record(key, data.clone()));
         }
         let written = &mut lock(&self.state).written;
         written.push(Written { stream: stream.to_owned(), key: key.to_owned(), data });
-        Put { shard: "elsewhere".into(), sequence_number: written.len().to_string().as_str().into() }
+        PutReceipt { shard: "elsewhere".into(), sequence_number: written.len().to_string().as_str().into() }
     }
 
     /// The caller of [`write`](Self::write) has its answer.

@@ -13,8 +13,9 @@ use crate::{
     connection::Connection,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch,
-        PutEntry, PutResults, RegisteredConsumer, Service, StreamSize, StreamStatus, Subscribed,
+        ConsumerRef, FanOutService, FetchedPage, ListedPage, ListedShard, ListingCursor, PutBatch, PutEntry,
+        PutReceipt, PutResults, RegisteredConsumer, Service, ServiceFuture, ShardIteratorResponse, StreamSize,
+        StreamStatus, StreamSummary, SubscribeResponse,
     },
     position::Origin,
     publishing::publisher::Publisher,
@@ -171,15 +172,15 @@ impl PutService {
         self.stored().iter().map(text).collect()
     }
 
-    fn store(&self, entry: &PutEntry) -> Put {
+    fn store(&self, entry: &PutEntry) -> PutReceipt {
         let mut state = lock(&self.state);
         state.stored.push(entry.clone());
         let shard = (self.shard_of)(entry);
         state.shards.push(shard.clone());
-        Put { shard, sequence_number: state.stored.len().to_string().into() }
+        PutReceipt { shard, sequence_number: state.stored.len().to_string().into() }
     }
 
-    async fn take(&self, entries: Vec<PutEntry>) -> Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure> {
+    async fn take(&self, entries: Vec<PutEntry>) -> Result<Vec<Result<PutReceipt, ServiceFailure>>, ServiceFailure> {
         let outcome = {
             let mut state = lock(&self.state);
             let k = state.asked.len();
@@ -231,69 +232,86 @@ fn failure(kind: FailureKind) -> ServiceFailure {
     ServiceFailure::new(Action::PutRecords, kind, format!("{kind:?}"))
 }
 
-fn no<'a, T: Send + 'a>(action: Action) -> Call<'a, T> {
+fn no<'a, T: Send + 'a>(action: Action) -> ServiceFuture<'a, T> {
     async move { Err(ServiceFailure::new(action, FailureKind::Rejected, "it takes records, and nothing else")) }.boxed()
 }
 
 impl FanOutService for PutService {
-    fn describe_consumer<'a>(&'a self, _consumer: ConsumerRef<'a>) -> Call<'a, RegisteredConsumer> {
+    fn describe_consumer<'a>(&'a self, _consumer: ConsumerRef<'a>) -> ServiceFuture<'a, RegisteredConsumer> {
         no(Action::DescribeStreamConsumer)
     }
 
-    fn register_consumer<'a>(&'a self, _stream_arn: &'a str, _name: &'a str) -> Call<'a, RegisteredConsumer> {
+    fn register_consumer<'a>(&'a self, _stream_arn: &'a str, _name: &'a str) -> ServiceFuture<'a, RegisteredConsumer> {
         no(Action::RegisterStreamConsumer)
     }
 
-    fn deregister_consumer<'a>(&'a self, _consumer_arn: &'a str) -> Call<'a, ()> {
+    fn deregister_consumer<'a>(&'a self, _consumer_arn: &'a str) -> ServiceFuture<'a, ()> {
         no(Action::DeregisterStreamConsumer)
     }
 
-    fn subscribe<'a>(&'a self, _arn: &'a str, _shard: &'a ShardId, _origin: &'a Origin) -> Call<'a, Subscribed> {
+    fn subscribe<'a>(
+        &'a self,
+        _arn: &'a str,
+        _shard: &'a ShardId,
+        _origin: &'a Origin,
+    ) -> ServiceFuture<'a, SubscribeResponse> {
         no(Action::SubscribeToShard)
     }
 
-    fn may_subscribe<'a>(&'a self, _consumer_arn: &'a str, _shard: &'a ShardId) -> Call<'a, ()> {
+    fn subscribe_dry_run<'a>(&'a self, _consumer_arn: &'a str, _shard: &'a ShardId) -> ServiceFuture<'a, ()> {
         no(Action::SubscribeToShard)
     }
 }
 
 impl Service for PutService {
-    fn describe<'a>(&'a self, _stream: &'a str) -> Call<'a, Described> {
+    fn describe<'a>(&'a self, _stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         let Some(ignores_keys) = lock(&self.state).ignores_keys else { return no(Action::DescribeStreamSummary) };
         let (status, arn) = (StreamStatus::Usable, "arn".into());
-        let described =
-            Described { status, arn, created: None, retention: None, ignores_keys, max_record_kib: None, now: None };
+        let described = StreamSummary {
+            status,
+            arn,
+            created_at: None,
+            retention: None,
+            ignores_keys,
+            max_record_kib: None,
+            service_time: None,
+        };
         async { Ok(described) }.boxed()
     }
 
-    fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> Call<'a, ()> {
+    fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> ServiceFuture<'a, ()> {
         no(Action::CreateStream)
     }
 
-    fn list<'a>(&'a self, _from: Listing<'a>) -> Call<'a, ListedPage> {
+    fn list<'a>(&'a self, _from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage> {
         let Some(listed) = lock(&self.state).lister.as_mut().map(|lister| lister()) else {
             return no(Action::ListShards);
         };
         Box::pin(async move {
             sleep(self.round_trip).await;
             let shards = listed.map_err(|kind| ServiceFailure::new(Action::ListShards, kind, format!("{kind:?}")))?;
-            Ok(ListedPage { shards, now: None, next: None })
+            Ok(ListedPage { shards, service_time: None, next_token: None })
         })
     }
 
-    fn place<'a>(&'a self, _stream: &'a str, _shard: &'a ShardId, _origin: &'a Origin) -> Call<'a, Placed> {
+    fn get_shard_iterator<'a>(
+        &'a self,
+        _stream: &'a str,
+        _shard: &'a ShardId,
+        _origin: &'a Origin,
+    ) -> ServiceFuture<'a, ShardIteratorResponse> {
         no(Action::GetShardIterator)
     }
 
-    fn read<'a>(&'a self, _stream: &'a str, _iterator: &'a str, _limit: u32) -> Call<'a, Fetched> {
+    fn read<'a>(&'a self, _stream: &'a str, _iterator: &'a str, _limit: u32) -> ServiceFuture<'a, FetchedPage> {
         no(Action::GetRecords)
     }
 
-    fn put<'a>(&'a self, _stream: &'a str, entry: PutEntry) -> Call<'a, Put> {
+    fn put<'a>(&'a self, _stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt> {
         async move { self.take(vec![entry]).await?.remove(0) }.boxed()
     }
 
-    fn put_all<'a>(&'a self, _stream: &'a str, batch: PutBatch) -> Call<'a, PutResults> {
+    fn put_all<'a>(&'a self, _stream: &'a str, batch: PutBatch) -> ServiceFuture<'a, PutResults> {
         self.take(batch.entries()).map(|results| results.map(PutResults::from_iter)).boxed()
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::{error::service::FailureKind, kinesis::Fetched, types::id::ShardId, util::mutex::lock};
+use crate::{error::service::FailureKind, kinesis::FetchedPage, types::id::ShardId, util::mutex::lock};
 
 const READS_PER_SECOND: usize = 5;
 pub(crate) const BYTES_PER_SECOND: u64 = 2 << 20;
@@ -126,8 +126,8 @@ impl Quotas {
     pub(super) async fn read(
         &self,
         shard: ShardId,
-        read: impl FnOnce() -> Result<Fetched, FailureKind>,
-    ) -> Result<Fetched, FailureKind> {
+        read: impl FnOnce() -> Result<FetchedPage, FailureKind>,
+    ) -> Result<FetchedPage, FailureKind> {
         let _under_way = Arc::clone(&self.under_way);
         sleep(ONE_WAY + self.detour).await;
         let answer = lock(&self.usage).serve(self.meter, shard, Arc::strong_count(&self.under_way) - 1, read);
@@ -143,8 +143,8 @@ impl Usage {
         meter: Meter,
         shard: ShardId,
         under_way: usize,
-        read: impl FnOnce() -> Result<Fetched, FailureKind>,
-    ) -> Result<Fetched, FailureKind> {
+        read: impl FnOnce() -> Result<FetchedPage, FailureKind>,
+    ) -> Result<FetchedPage, FailureKind> {
         self.most_under_way = self.most_under_way.max(under_way);
         let (now, shard) = (Instant::now(), self.shards.entry(shard).or_default());
         if shard.is_throttled(meter, now) {

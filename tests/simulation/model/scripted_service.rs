@@ -15,8 +15,9 @@ use super::{
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Call, ConsumerRef, Described, FanOutService, Fetched, Incoming, ListedPage, Listing, Placed, PushedEvents, Put,
-        PutBatch, PutEntry, PutResults, RegisteredConsumer, Service, StreamSize, Subscribed,
+        ConsumerRef, FanOutItem, FanOutService, FanOutStream, FetchedPage, ListedPage, ListingCursor, PutBatch,
+        PutEntry, PutReceipt, PutResults, RegisteredConsumer, Service, ServiceFuture, ShardIteratorResponse,
+        StreamSize, StreamSummary, SubscribeResponse,
     },
     position::Origin,
     types::id::ShardId,
@@ -83,7 +84,7 @@ impl ScriptedService {
         &'a self,
         (op, shard, what): (ServiceOp, Option<ShardId>, String),
         act: impl FnOnce(&Kinesis) -> Result<T, FailureKind> + Send + 'a,
-    ) -> Call<'a, T> {
+    ) -> ServiceFuture<'a, T> {
         let answer = async move {
             let answer = self.script.play((op, shard, what), async { act(&self.kinesis) }).await;
             answer.map_err(|kind| {
@@ -98,29 +99,34 @@ impl ScriptedService {
 
 /// An event of a subscription counts as a GetRecords call, so that the same faults apply to both ways to read.
 impl FanOutService for ScriptedService {
-    fn describe_consumer<'a>(&'a self, consumer: ConsumerRef<'a>) -> Call<'a, RegisteredConsumer> {
+    fn describe_consumer<'a>(&'a self, consumer: ConsumerRef<'a>) -> ServiceFuture<'a, RegisteredConsumer> {
         let call = (ServiceOp::DescribeStreamConsumer, None, format!("{consumer:?}"));
         self.call(call, move |kinesis| kinesis.describe_consumer(consumer))
     }
 
-    fn register_consumer<'a>(&'a self, _stream_arn: &'a str, name: &'a str) -> Call<'a, RegisteredConsumer> {
+    fn register_consumer<'a>(&'a self, _stream_arn: &'a str, name: &'a str) -> ServiceFuture<'a, RegisteredConsumer> {
         let call = (ServiceOp::RegisterStreamConsumer, None, name.to_owned());
         self.call(call, move |kinesis| kinesis.register_consumer(name))
     }
 
-    fn deregister_consumer<'a>(&'a self, consumer_arn: &'a str) -> Call<'a, ()> {
+    fn deregister_consumer<'a>(&'a self, consumer_arn: &'a str) -> ServiceFuture<'a, ()> {
         let call = (ServiceOp::DeregisterStreamConsumer, None, consumer_arn.to_owned());
         self.call(call, move |kinesis| kinesis.deregister_consumer(consumer_arn))
     }
 
-    fn subscribe<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Subscribed> {
+    fn subscribe<'a>(
+        &'a self,
+        consumer_arn: &'a str,
+        shard: &'a ShardId,
+        origin: &'a Origin,
+    ) -> ServiceFuture<'a, SubscribeResponse> {
         let call = (ServiceOp::SubscribeToShard, Some(shard.clone()), format!("{origin:?}"));
         let script = Arc::clone(&self.script);
         self.call(call, move |_| {
-            let Subscribed { events, now } = self.kinesis.subscribe(consumer_arn, shard, origin)?;
-            let next = async |(mut events, script, shard): (PushedEvents, Arc<Script<_, _>>, ShardId)| {
+            let SubscribeResponse { events, service_time } = self.kinesis.subscribe(consumer_arn, shard, origin)?;
+            let next = async |(mut events, script, shard): (FanOutStream, Arc<Script<_, _>>, ShardId)| {
                 let event = events.next().await?;
-                if let Ok(Incoming::Announced(_)) = event {
+                if let Ok(FanOutItem::Announced(_)) = event {
                     return Some((event, (events, script, shard)));
                 }
                 let call = (ServiceOp::GetRecords, Some(shard.clone()), "event".to_owned());
@@ -132,38 +138,46 @@ impl FanOutService for ScriptedService {
                 let rest = if event.is_ok() { events } else { stream::empty().boxed() };
                 Some((event, (rest, script, shard)))
             };
-            Ok(Subscribed { events: stream::unfold((events, script, shard.clone()), next).boxed(), now })
+            Ok(SubscribeResponse {
+                events: stream::unfold((events, script, shard.clone()), next).boxed(),
+                service_time,
+            })
         })
     }
 
-    fn may_subscribe<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> Call<'a, ()> {
+    fn subscribe_dry_run<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> ServiceFuture<'a, ()> {
         let call = (ServiceOp::SubscribeToShard, Some(shard.clone()), "dry run".to_owned());
         self.call(call, move |kinesis| kinesis.describe_consumer(ConsumerRef::Arn(consumer_arn)).map(drop))
     }
 }
 
 impl Service for ScriptedService {
-    fn describe<'a>(&'a self, stream: &'a str) -> Call<'a, Described> {
+    fn describe<'a>(&'a self, stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         let call = (ServiceOp::DescribeStreamSummary, None, stream.to_owned());
         self.call(call, move |kinesis| kinesis.describe(stream))
     }
 
-    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> Call<'a, ()> {
+    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> ServiceFuture<'a, ()> {
         let limit = size.max_record_kib.map(|kib| format!(" of {kib} KiB")).unwrap_or_default();
         let what = format!("{stream} {}{limit}", size.shards);
         self.call((ServiceOp::CreateStream, None, what), move |kinesis| kinesis.create_other(stream))
     }
 
-    fn list<'a>(&'a self, from: Listing<'a>) -> Call<'a, ListedPage> {
+    fn list<'a>(&'a self, from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage> {
         self.call((ServiceOp::ListShards, None, format!("{from:?}")), move |kinesis| kinesis.list(from))
     }
 
-    fn place<'a>(&'a self, _stream: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Placed> {
+    fn get_shard_iterator<'a>(
+        &'a self,
+        _stream: &'a str,
+        shard: &'a ShardId,
+        origin: &'a Origin,
+    ) -> ServiceFuture<'a, ShardIteratorResponse> {
         let what = format!("{origin:?}");
         self.call((ServiceOp::GetShardIterator, Some(shard.clone()), what), move |kinesis| kinesis.place(shard, origin))
     }
 
-    fn read<'a>(&'a self, _stream: &'a str, iterator: &'a str, limit: u32) -> Call<'a, Fetched> {
+    fn read<'a>(&'a self, _stream: &'a str, iterator: &'a str, limit: u32) -> ServiceFuture<'a, FetchedPage> {
         let what = format!("{limit} from {iterator}");
         let (op, shard) = (ServiceOp::GetRecords, shard_of(iterator));
         let Some(quotas) = self.quotas.get() else {
@@ -174,7 +188,7 @@ impl Service for ScriptedService {
         read.map_err(move |kind| ServiceFailure::new(op, kind, format!("{kind:?}"))).boxed()
     }
 
-    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> Call<'a, Put> {
+    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt> {
         let what = format!("{stream} {}", entry.partition_key);
         let PutEntry { partition_key, data, .. } = entry;
         let (key, copy) = (partition_key.clone(), data.clone());
@@ -187,7 +201,7 @@ impl Service for ScriptedService {
         .boxed()
     }
 
-    fn put_all<'a>(&'a self, _stream: &'a str, _batch: PutBatch) -> Call<'a, PutResults> {
+    fn put_all<'a>(&'a self, _stream: &'a str, _batch: PutBatch) -> ServiceFuture<'a, PutResults> {
         self.call((ServiceOp::PutRecords, None, String::new()), |_| Err(FailureKind::Rejected))
     }
 }

@@ -2,12 +2,12 @@ use minicbor::{Encoder, data::IanaTag};
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::kinesis::Records;
+use crate::kinesis::PageRecords;
 
 /// What a record of a response came to: data, key, number, time.
 type Read = (Vec<u8>, Option<String>, String, Option<i64>);
 
-fn all(records: &Records) -> Vec<Read> {
+fn all(records: &PageRecords) -> Vec<Read> {
     let record = |index| {
         let (record, number) = (records.get(index).unwrap(), records.sequence_number(index).unwrap());
         (record.data.to_vec(), record.key().map(str::to_owned), number.to_owned(), record.arrived_at)
@@ -15,8 +15,8 @@ fn all(records: &Records) -> Vec<Read> {
     (0..records.len()).map(record).collect()
 }
 
-fn read(body: &[u8]) -> Result<Answer, Error> {
-    GetRecords::read(&Bytes::copy_from_slice(body))
+fn read(body: &[u8]) -> Result<GetRecordsResponse, Error> {
+    GetRecords::decode_response(&Bytes::copy_from_slice(body))
 }
 
 /// As the service writes it: maps and lists without a length, a time in milliseconds under tag 1.
@@ -31,17 +31,20 @@ const NUMBER: &str = "49590338271490256608559692538361571095921575989136588898";
 // R1
 #[test]
 fn a_response_of_the_service_is_read() {
-    let Answer { fetched, has_seconds, .. } = read(GOLDEN).unwrap();
-    assert_eq!((fetched.next.as_deref(), fetched.behind, has_seconds), (Some("next"), Some(1_000), false));
+    let GetRecordsResponse { page, has_times_in_seconds, .. } = read(GOLDEN).unwrap();
+    assert_eq!(
+        (page.next_iterator.as_deref(), page.millis_behind, has_times_in_seconds),
+        (Some("next"), Some(1_000), false)
+    );
     let record = (b"abc".to_vec(), Some("k".to_owned()), NUMBER.to_owned(), Some(1_787_036_486_712));
-    assert_eq!(all(&fetched.records), [record]);
-    assert!(fetched.children.is_empty());
+    assert_eq!(all(&page.records), [record]);
+    assert!(page.children.is_empty());
 }
 
 #[test]
 fn the_data_of_a_record_is_a_slice_of_the_response() {
     let body = Bytes::from_static(GOLDEN);
-    let records = GetRecords::read(&body).unwrap().fetched.records;
+    let records = GetRecords::decode_response(&body).unwrap().page.records;
     let at = GOLDEN.windows(4).position(|bytes| bytes == b"\x43abc").unwrap() + 1;
     assert_eq!(records.get(0).unwrap().data.as_ptr(), body[at..].as_ptr());
 }
@@ -85,10 +88,10 @@ fn a_response_with_lengths_base64_and_seconds_is_read() {
     e.str("PartitionKey").unwrap().null().unwrap();
     e.str("Data").unwrap().begin_bytes().unwrap().bytes(b"de").unwrap().bytes(b"f").unwrap().end().unwrap();
 
-    let Answer { fetched, has_seconds, .. } = read(&e.into_writer()).unwrap();
-    assert_eq!((fetched.next, fetched.behind, has_seconds), (None, Some(0), true));
+    let GetRecordsResponse { page, has_times_in_seconds, .. } = read(&e.into_writer()).unwrap();
+    assert_eq!((page.next_iterator, page.millis_behind, has_times_in_seconds), (None, Some(0), true));
     let first = (b"abc".to_vec(), None, "1".to_owned(), Some(1_700_000_000_000));
-    assert_eq!(all(&fetched.records), [first, (b"def".to_vec(), None, "12".to_owned(), None)]);
+    assert_eq!(all(&page.records), [first, (b"def".to_vec(), None, "12".to_owned(), None)]);
 }
 
 // H4
@@ -96,10 +99,10 @@ fn a_response_with_lengths_base64_and_seconds_is_read() {
 fn the_last_page_names_the_children() {
     let body = b"\xa2\x67Records\x80\x6bChildShards\x81\xa3\x67ShardId\x61c\x6cParentShards\x82\x61a\x61b\
         \x6cHashKeyRange\xa2\x6fStartingHashKey\x610\x6dEndingHashKey\x619";
-    let fetched = read(body).unwrap().fetched;
+    let fetched = read(body).unwrap().page;
     let hash_keys = ShardHashRange::parse("0", "9");
     let child = ListedShard { id: "c".into(), parents: vec!["a".into(), "b".into()], closed: false, hash_keys };
-    assert_eq!((fetched.records.len(), fetched.next, fetched.children), (0, None, vec![child]));
+    assert_eq!((fetched.records.len(), fetched.next_iterator, fetched.children), (0, None, vec![child]));
 }
 
 #[test]
@@ -135,7 +138,7 @@ fn a_record_with_a_malformed_field_is_read() {
     for (field, data, key) in table {
         let answer = read(&[b"\xa1\x67Records\x81\xa2", field, b"\x6eSequenceNumber\x611"].concat()).unwrap();
         let record = (data.to_vec(), key.map(str::to_owned), "1".to_owned(), None);
-        assert_eq!((all(&answer.fetched.records), answer.has_malformed), (vec![record], true), "{field:x?}");
+        assert_eq!((all(&answer.page.records), answer.has_malformed), (vec![record], true), "{field:x?}");
     }
     assert!(!read(GOLDEN).unwrap().has_malformed);
 }
@@ -155,13 +158,13 @@ fn ordinary_record(data: &[u8], has_length: bool) -> Vec<u8> {
 
 /// Whether the patterns read this record. If they do, the decoder has to read the same, and find nothing odd.
 fn is_ordinary(record: Vec<u8>) -> bool {
-    let Some((spans, end)) = ordinary::record(&record, 0) else { return false };
+    let Some((spans, end)) = fast_path::parse_record(&record, 0) else { return false };
     let body = Bytes::from(record);
     let (mut fast, mut any, mut d) = (RecordsBuilder::new(body.clone()), PageReader::new(&body), Decoder::new(&body));
     fast.push(spans);
-    any.any_record(&mut d).unwrap();
+    any.read_record_slow(&mut d).unwrap();
     assert_eq!((all(&fast.finish()), end), (all(&any.records.finish()), d.position()));
-    assert!(!any.has_seconds && !any.has_malformed);
+    assert!(!any.has_times_in_seconds && !any.has_malformed);
     true
 }
 
@@ -200,7 +203,7 @@ proptest! {
             body[at] = byte;
         }
         if let Ok(answer) = read(&body[..end]) {
-            prop_assert_eq!(all(&answer.fetched.records).len(), answer.fetched.records.len());
+            prop_assert_eq!(all(&answer.page.records).len(), answer.page.records.len());
         }
     }
 }

@@ -2,12 +2,12 @@ use proptest::{collection::vec, option, prelude::*};
 use serde_json::json;
 
 use super::*;
-use crate::kinesis::sdk::agreement::compare;
+use crate::kinesis::sdk::differential::compare;
 
 /// What a record came to: data, key, number, time.
 type Read = (Vec<u8>, Option<String>, String, Option<i64>);
 
-fn all(records: &Records) -> Vec<Read> {
+fn all(records: &PageRecords) -> Vec<Read> {
     let record = |(index, (number, arrived_at)): (usize, (&str, _))| {
         let record = records.get(index).unwrap();
         (record.data.to_vec(), record.key().map(str::to_owned), number.to_owned(), arrived_at)
@@ -26,10 +26,10 @@ const ORDINARY: &str = r#"{"ContinuationSequenceNumber":"9","MillisBehindLatest"
 fn an_ordinary_page_is_read_as_the_sdk_reads_it() {
     assert_eq!(compare(ORDINARY.as_bytes()), 2);
     let first = (b"abc".to_vec(), Some("\"ä".to_owned()), "1".to_owned(), Some(1_700_000_000_123));
-    let Fetched { records, next, behind, .. } = fetched(ORDINARY.as_bytes()).unwrap();
-    assert_eq!((&all(&records)[0], next.as_deref(), behind), (&first, Some("a/b"), Some(7)));
-    let Pushed { records, continuation, behind, .. } = pushed(ORDINARY.as_bytes()).unwrap();
-    assert_eq!((&all(&records)[0], continuation, behind), (&first, Some("9".into()), 7));
+    let FetchedPage { records, next_iterator, millis_behind, .. } = parse_page(ORDINARY.as_bytes()).unwrap();
+    assert_eq!((&all(&records)[0], next_iterator.as_deref(), millis_behind), (&first, Some("a/b"), Some(7)));
+    let FanOutEvent { records, continuation, millis_behind, .. } = parse_event(ORDINARY.as_bytes()).unwrap();
+    assert_eq!((&all(&records)[0], continuation, millis_behind), (&first, Some("9".into()), 7));
 }
 
 // R11
@@ -37,8 +37,8 @@ fn an_ordinary_page_is_read_as_the_sdk_reads_it() {
 fn the_last_event_of_a_shard_has_no_continuation() {
     for number in ["null", r#""""#] {
         let event = format!(r#"{{"Records":[],"ContinuationSequenceNumber":{number},"MillisBehindLatest":-1}}"#);
-        let Pushed { continuation, behind, .. } = pushed(event.as_bytes()).unwrap();
-        assert_eq!((continuation, behind), (None, 0));
+        let FanOutEvent { continuation, millis_behind, .. } = parse_event(event.as_bytes()).unwrap();
+        assert_eq!((continuation, millis_behind), (None, 0));
     }
 }
 
@@ -61,9 +61,9 @@ fn all_other_pages_are_left_to_the_sdk() {
     let prefixes = (0..ORDINARY.len()).map(|end| &ORDINARY[..end]);
     let records = records.map(|record| format!(r#"{{"Records":[{record}]}}"#));
     for page in records.iter().map(String::as_str).chain(pages).chain(prefixes) {
-        assert!(fetched(page.as_bytes()).is_none() && pushed(page.as_bytes()).is_none(), "{page}");
+        assert!(parse_page(page.as_bytes()).is_none() && parse_event(page.as_bytes()).is_none(), "{page}");
     }
-    assert!(fetched(b"{\"Records\":[{\"SequenceNumber\":\"1\",\"PartitionKey\":\"\xff\"}]}").is_none());
+    assert!(parse_page(b"{\"Records\":[{\"SequenceNumber\":\"1\",\"PartitionKey\":\"\xff\"}]}").is_none());
 }
 
 proptest! {
@@ -77,7 +77,7 @@ proptest! {
             let data = aws_smithy_types::base64::encode(data);
             json!({ "Data": data, "PartitionKey": key, "SequenceNumber": number, "ApproximateArrivalTimestamp": seconds })
         });
-        let page = fetched(json!({ "Records": written.collect::<Vec<_>>() }).to_string().as_bytes()).unwrap();
+        let page = parse_page(json!({ "Records": written.collect::<Vec<_>>() }).to_string().as_bytes()).unwrap();
         let expected: Vec<Read> = records.into_iter().map(|(data, key, number, at)| (data, key, number, Some(at))).collect();
         prop_assert_eq!(all(&page.records), expected);
     }

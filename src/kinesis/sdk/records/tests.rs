@@ -5,7 +5,7 @@ use crate::{
     aws::canned::Canned,
     config::wire_format::WireFormat,
     error::service::FailureKind,
-    kinesis::{Listing, Put, PutBatch, PutEntry, SdkService, Service, sdk::tests::THROTTLED},
+    kinesis::{ListingCursor, PutBatch, PutEntry, PutReceipt, SdkService, Service, sdk::tests::THROTTLED},
     position::Origin,
 };
 
@@ -22,14 +22,14 @@ async fn a_page_is_read_even_if_optional_fields_are_missing() {
     let service = service(&canned);
 
     let fetched = service.read("s", "i", 500).await.unwrap();
-    assert_eq!((fetched.next.as_deref(), fetched.behind), (Some("next"), Some(0)));
+    assert_eq!((fetched.next_iterator.as_deref(), fetched.millis_behind), (Some("next"), Some(0)));
     let [first, second] = [0, 1].map(|index| fetched.records.get(index).unwrap());
     assert_eq!((first.data.as_ref(), fetched.records.sequence_number(0)), (&b"abc"[..], Some("1")));
     assert_eq!((first.key(), first.arrived_at), (Some("k"), Some(1_700_000_000_123)));
     assert_eq!((second.data.len(), second.key(), second.arrived_at), (0, None, None));
 
     let end = service.read("s", "next", u32::MAX).await.unwrap();
-    assert_eq!((end.records.len(), end.next, end.behind), (0, None, Some(0)));
+    assert_eq!((end.records.len(), end.next_iterator, end.millis_behind), (0, None, Some(0)));
     let asked = [
         r#"GetRecords {"ShardIterator":"i","Limit":500}"#,
         r#"GetRecords {"ShardIterator":"next","Limit":2147483647}"#,
@@ -61,8 +61,8 @@ async fn many_records_are_put_and_each_has_its_own_result() {
         {"ShardId":"shard"}]}"#;
     let canned = Canned::new([(200, answer)]);
     let entries = [entry("a", None), entry("b", Some(u128::MAX)), entry("c", Some(0)), entry("d", None)];
-    let results = service(&canned).put_all("orders", PutBatch::of("orders", &entries)).await.unwrap();
-    let told = results.iter().map(|result| match result.map(Put::from) {
+    let results = service(&canned).put_all("orders", PutBatch::from_entries("orders", &entries)).await.unwrap();
+    let told = results.iter().map(|result| match result.map(PutReceipt::from) {
         Ok(put) => format!("{} {}", put.shard, put.sequence_number),
         Err(failed) => format!("{:?} {failed}", failed.kind()),
     });
@@ -85,9 +85,9 @@ async fn many_records_are_put_and_each_has_its_own_result() {
 async fn a_success_that_cannot_be_read_says_that_records_may_be_stored() {
     let canned = Canned::new([(200, "<html>"), (200, "<html>"), (200, "<html>")]);
     let service = service(&canned);
-    let many = service.put_all("orders", PutBatch::of("orders", &[entry("k", None)])).await.unwrap_err();
+    let many = service.put_all("orders", PutBatch::from_entries("orders", &[entry("k", None)])).await.unwrap_err();
     let one = service.put("orders", entry("k", None)).await.unwrap_err();
-    let read = service.place("orders", &"shard".into(), &Origin::Latest).await.unwrap_err();
+    let read = service.get_shard_iterator("orders", &"shard".into(), &Origin::Latest).await.unwrap_err();
     let unreadable = "failed in us-east-1: HTTP 200 with an answer that cannot be read";
     for (failure, text) in [
         (many, format!("kinesis:PutRecords {unreadable}; the records may be stored")),
@@ -107,7 +107,9 @@ async fn records_are_put_once_and_a_response_that_lacks_results_is_a_failure() {
     let service = service(&canned);
     let mut kinds = Vec::new();
     for _ in 0..3 {
-        kinds.push(service.put_all("orders", PutBatch::of("orders", &[entry("k", None)])).await.unwrap_err().kind());
+        kinds.push(
+            service.put_all("orders", PutBatch::from_entries("orders", &[entry("k", None)])).await.unwrap_err().kind(),
+        );
     }
     assert_eq!(kinds, [FailureKind::Throttled, FailureKind::Unavailable, FailureKind::Unreadable]);
     assert_eq!(canned.requests().len(), 3);
@@ -121,12 +123,12 @@ async fn a_stream_given_by_its_arn_is_named_by_it_in_each_call_and_not_next_to_a
     let config = canned.config().retry_config(RetryConfig::disabled());
     let service = SdkService::new(&config.build(), WireFormat::Json);
     service.describe(stream).await.unwrap_err();
-    service.list(Listing::Stream(stream)).await.unwrap_err();
-    service.list(Listing::Token("more")).await.unwrap_err();
-    service.place(stream, &"shard".into(), &Origin::Latest).await.unwrap_err();
+    service.list(ListingCursor::Stream(stream)).await.unwrap_err();
+    service.list(ListingCursor::Token("more")).await.unwrap_err();
+    service.get_shard_iterator(stream, &"shard".into(), &Origin::Latest).await.unwrap_err();
     service.read(stream, "i", 1).await.unwrap_err();
     service.put(stream, entry("k", None)).await.unwrap_err();
-    service.put_all(stream, PutBatch::of(stream, &[entry("k", None)])).await.unwrap_err();
+    service.put_all(stream, PutBatch::from_entries(stream, &[entry("k", None)])).await.unwrap_err();
     let arn = format!(r#""StreamARN":"{stream}""#);
     let asked = canned.requests();
     let named = |request: &String| (request.contains(&arn), request.contains("StreamName"));

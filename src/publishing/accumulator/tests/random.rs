@@ -118,7 +118,7 @@ impl Model {
                 return Err(failure(kind));
             }
             self.stream.entry(entry.partition_key.clone()).or_default().extend(payloads(entry).iter().map(number));
-            Ok(Put { shard: "shard".into(), sequence_number: "1".into() })
+            Ok(PutReceipt { shard: "shard".into(), sequence_number: "1".into() })
         });
         let results = results.collect();
         if matches!(fault, Fault::Lose) { Err(failure(FailureKind::Unreachable)) } else { Ok(results) }

@@ -16,7 +16,9 @@ use super::{Answer, Kinesis, parse};
 use crate::{
     budget::RECORD_OVERHEAD,
     error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{ConsumerRef, ConsumerStatus, Fetched, Incoming, Pushed, RegisteredConsumer, Subscribed},
+    kinesis::{
+        ConsumerRef, ConsumerStatus, FanOutEvent, FanOutItem, FetchedPage, RegisteredConsumer, SubscribeResponse,
+    },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
     util::mutex::lock,
@@ -131,7 +133,7 @@ impl Kinesis {
         arn: &str,
         shard: &ShardId,
         origin: &Origin,
-    ) -> Answer<Subscribed> {
+    ) -> Answer<SubscribeResponse> {
         let placed = self.place(shard, origin)?;
         let consumers = &mut *lock(&self.consumers);
         let (now, key) = (self.clock.millis(), (arn.to_owned(), shard.clone()));
@@ -153,12 +155,12 @@ impl Kinesis {
             iterator: Some(placed.iterator),
         };
         let events = stream::unfold(subscription, Subscription::next).flat_map(|event| stream::iter(incoming(event)));
-        Ok(Subscribed { events: events.boxed(), now: placed.now })
+        Ok(SubscribeResponse { events: events.boxed(), service_time: placed.service_time })
     }
 }
 
 impl Subscription {
-    async fn next(mut self) -> Option<(Result<Pushed, ServiceFailure>, Self)> {
+    async fn next(mut self) -> Option<(Result<FanOutEvent, ServiceFailure>, Self)> {
         let kinesis = Arc::clone(&self.kinesis);
         loop {
             let mut changed = pin!(kinesis.changed.notified());
@@ -183,7 +185,7 @@ impl Subscription {
     }
 
     /// The event that is due. The error is the end of the subscription, with the reason if there is one.
-    fn event(&mut self) -> Result<Option<Pushed>, Option<FailureKind>> {
+    fn event(&mut self) -> Result<Option<FanOutEvent>, Option<FailureKind>> {
         let (now, key) = (self.kinesis.clock.millis(), (self.arn.clone(), self.shard.clone()));
         let Some(iterator) = self.iterator.as_ref().filter(|_| now < self.began + LIFE) else { return Err(None) };
         let consumers = lock(&self.kinesis.consumers);
@@ -198,23 +200,25 @@ impl Subscription {
         }
         let limit = consumers.event_limits.get(&self.shard).copied().unwrap_or(EVENT);
         drop(consumers);
-        let Fetched { records, next, behind, children } = self.kinesis.read(iterator, limit).map_err(Some)?;
-        if records.is_empty() && next.is_some() && now < self.last_event + HEARTBEAT {
+        let FetchedPage { records, next_iterator, millis_behind, children } =
+            self.kinesis.read(iterator, limit).map_err(Some)?;
+        if records.is_empty() && next_iterator.is_some() && now < self.last_event + HEARTBEAT {
             return Ok(None);
         }
         let is_spoilt = mem::take(&mut lock(&self.kinesis.consumers).is_spoilt);
-        let continuation = next.as_deref().map(continuation).filter(|_| !is_spoilt);
-        (self.iterator, self.last_event) = (next, now);
-        Ok(Some(Pushed { records, continuation, behind: behind.unwrap_or_default(), children }))
+        let continuation = next_iterator.as_deref().map(continuation).filter(|_| !is_spoilt);
+        (self.iterator, self.last_event) = (next_iterator, now);
+        Ok(Some(FanOutEvent { records, continuation, millis_behind: millis_behind.unwrap_or_default(), children }))
     }
 }
 
 /// An event, after its announcement unless it is small. The records of most tests are tiny, so two count as large.
-fn incoming(event: Result<Pushed, ServiceFailure>) -> impl Iterator<Item = Result<Incoming, ServiceFailure>> {
+fn incoming(event: Result<FanOutEvent, ServiceFailure>) -> impl Iterator<Item = Result<FanOutItem, ServiceFailure>> {
     let records = event.as_ref().ok().map(|event| &event.records);
     let large = records.filter(|records| records.len() > 1 || records.bytes() > 1 << 10);
-    let announced = large.map(|records| Incoming::Announced(records.bytes() * 4 / 3 + records.len() * RECORD_OVERHEAD));
-    announced.map(Ok).into_iter().chain([event.map(Incoming::Event)])
+    let announced =
+        large.map(|records| FanOutItem::Announced(records.bytes() * 4 / 3 + records.len() * RECORD_OVERHEAD));
+    announced.map(Ok).into_iter().chain([event.map(FanOutItem::Event)])
 }
 
 /// The continuation for an iterator. It is the number of no record.

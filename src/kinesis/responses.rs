@@ -6,14 +6,14 @@ use futures::future::BoxFuture;
 
 use crate::{
     error::service::ServiceFailure,
-    kinesis::records::Records,
+    kinesis::records::PageRecords,
     position::stream_shard::StreamShard,
     types::id::{SequenceNumber, ShardId},
     wire::hash_keys::ShardHashRange,
 };
 
 /// The future of one call.
-pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T, ServiceFailure>>;
+pub(crate) type ServiceFuture<'a, T> = BoxFuture<'a, Result<T, ServiceFailure>>;
 
 /// A time by the service's own clock, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,11 +32,11 @@ pub(crate) enum StreamStatus {
 
 /// The response to DescribeStreamSummary.
 #[derive(Clone, Debug)]
-pub(crate) struct Described {
+pub(crate) struct StreamSummary {
     pub(crate) status: StreamStatus,
     pub(crate) arn: Arc<str>,
     /// When the stream was created, in Unix milliseconds.
-    pub(crate) created: Option<i64>,
+    pub(crate) created_at: Option<i64>,
     /// How long the stream keeps records.
     pub(crate) retention: Option<Duration>,
     /// The stream places records without regard to their keys: its record distribution strategy is AUTO.
@@ -44,7 +44,7 @@ pub(crate) struct Described {
     /// The size of the largest record that the stream takes, in KiB.
     pub(crate) max_record_kib: Option<i32>,
     /// When the service answered.
-    pub(crate) now: Option<ServiceTime>,
+    pub(crate) service_time: Option<ServiceTime>,
 }
 
 /// A shard as ListShards or the last page of its parent describes it.
@@ -70,34 +70,34 @@ impl ListedShard {
 pub(crate) struct ListedPage {
     pub(crate) shards: Vec<ListedShard>,
     /// The service's time, if the response tells it.
-    pub(crate) now: Option<ServiceTime>,
+    pub(crate) service_time: Option<ServiceTime>,
     /// The token of the next page; none on the last.
-    pub(crate) next: Option<String>,
+    pub(crate) next_token: Option<String>,
 }
 
 /// The response to GetShardIterator.
 #[derive(Clone, Debug)]
-pub(crate) struct Placed {
+pub(crate) struct ShardIteratorResponse {
     pub(crate) iterator: String,
     /// When the service answered.
-    pub(crate) now: Option<ServiceTime>,
+    pub(crate) service_time: Option<ServiceTime>,
 }
 
 /// The response to GetRecords.
 #[derive(Clone, Debug)]
-pub(crate) struct Fetched {
-    pub(crate) records: Records,
+pub(crate) struct FetchedPage {
+    pub(crate) records: PageRecords,
     /// The iterator of the next read; none at the end of a closed shard.
-    pub(crate) next: Option<String>,
+    pub(crate) next_iterator: Option<String>,
     /// How far this response lags behind the tip of the shard, in milliseconds.
-    pub(crate) behind: Option<i64>,
+    pub(crate) millis_behind: Option<i64>,
     /// At the end of a shard: its children, if the service names them.
     pub(crate) children: Vec<ListedShard>,
 }
 
 /// The response to PutRecord, and to one entry of PutRecords.
 #[derive(Clone, Debug)]
-pub(crate) struct Put {
+pub(crate) struct PutReceipt {
     pub(crate) shard: ShardId,
     pub(crate) sequence_number: SequenceNumber,
 }

@@ -20,27 +20,30 @@ use crate::{
         chain::ErrorChain,
         service::{FailureKind, ServiceFailure},
     },
-    kinesis::{Described, Service, StreamStatus},
+    kinesis::{Service, StreamStatus, StreamSummary},
 };
 
+/// Users filter logs by target, so the target does not follow the path of this module.
+const LOG_TARGET: &str = "kinesis_stream::kinesis::describes";
+
 /// How long throttled calls are repeated: time for 12,000 subscriptions of an account.
-const THROTTLE_LIMIT: Duration = Duration::from_mins(10);
+const THROTTLE_RETRY_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A call that takes longer gives up its turn, so that calls that hang do not add up.
-const LONGEST_TURN: Duration = Duration::from_secs(5);
+const MAX_LOCK_HOLD: Duration = Duration::from_secs(5);
 
 /// How long the answer about a dead-letter stream serves other subscriptions.
-const SHARED_FOR: Duration = Duration::from_mins(1);
+const CACHE_TTL: Duration = Duration::from_mins(1);
 
 /// The pauses after failed calls double from the first to the longest, before jitter.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// What came of a call, and when it was sent.
 #[derive(Clone, Debug)]
 pub(crate) struct DescribeOutcome {
     pub(crate) sent_at: Instant,
-    pub(crate) result: Result<Described, ServiceFailure>,
+    pub(crate) result: Result<StreamSummary, ServiceFailure>,
 }
 
 impl DescribeOutcome {
@@ -59,39 +62,39 @@ impl DescribeOutcome {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Describes {
-    turn: Mutex<()>,
+pub(crate) struct DescribeLimiter {
+    call_lock: Mutex<()>,
     /// By stream, with the time of the answer.
     dead_letter_streams: Mutex<HashMap<String, (Instant, DescribeOutcome)>>,
 }
 
-impl Describes {
+impl DescribeLimiter {
     /// Describes a stream after those that asked earlier. It is throttled only if that lasted for ten minutes.
-    pub(crate) async fn in_turn(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
-        let (deadline, mut pauses) = (Instant::now() + THROTTLE_LIMIT, pauses());
-        let (mut turn, mut has_warned) = (None, false);
+    pub(crate) async fn describe_queued(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
+        let (deadline, mut delays) = (Instant::now() + THROTTLE_RETRY_TIMEOUT, retry_delays());
+        let (mut guard, mut has_warned) = (None, false);
         loop {
-            if turn.is_none() {
-                turn = Some(self.turn.lock().await);
+            if guard.is_none() {
+                guard = Some(self.call_lock.lock().await);
             }
             let (sent_at, mut call) = (Instant::now(), service.describe(stream));
-            let result = if let Ok(result) = timeout(LONGEST_TURN, &mut call).await {
+            let result = if let Ok(result) = timeout(MAX_LOCK_HOLD, &mut call).await {
                 result
             } else {
-                turn = None;
+                guard = None;
                 call.await
             };
-            let left = deadline.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             match &result {
-                Err(failure) if failure.kind() == FailureKind::Throttled && !left.is_zero() => {
+                Err(failure) if failure.kind() == FailureKind::Throttled && !remaining.is_zero() => {
                     if !has_warned {
-                        tracing::warn!(
+                        tracing::warn!( target: LOG_TARGET,
                             stream, error = %ErrorChain(failure),
                             "the start is throttled; the library repeats the call for up to ten minutes"
                         );
                     }
                     has_warned = true;
-                    sleep(pauses.next().unwrap_or(LONGEST_PAUSE).min(left)).await;
+                    sleep(delays.next().unwrap_or(MAX_RETRY_DELAY).min(remaining)).await;
                 }
                 _ => return DescribeOutcome { sent_at, result },
             }
@@ -99,21 +102,21 @@ impl Describes {
     }
 
     /// Describes a dead-letter stream with one call, unless another subscription just did.
-    pub(crate) async fn shared(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
-        let mut known = self.dead_letter_streams.lock().await;
-        known.retain(|_, (answered_at, outcome)| answered_at.elapsed() < SHARED_FOR && !outcome.is_unusable());
-        if let Some((_, outcome)) = known.get(stream) {
+    pub(crate) async fn describe_cached(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
+        let mut cache = self.dead_letter_streams.lock().await;
+        cache.retain(|_, (cached_at, outcome)| cached_at.elapsed() < CACHE_TTL && !outcome.is_unusable());
+        if let Some((_, outcome)) = cache.get(stream) {
             return DescribeOutcome { sent_at: Instant::now(), result: outcome.result.clone() };
         }
         let outcome = DescribeOutcome { sent_at: Instant::now(), result: service.describe(stream).await };
-        known.insert(stream.to_owned(), (Instant::now(), outcome.clone()));
+        cache.insert(stream.to_owned(), (Instant::now(), outcome.clone()));
         outcome
     }
 }
 
 /// Pauses that double, each with up to as much again as jitter: a fleet that starts at once is throttled at once.
-pub(crate) fn pauses() -> impl Iterator<Item = Duration> {
+pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
     let seed = RandomState::new().hash_one(0);
-    let pauses = ExponentialBuilder::new().with_min_delay(FIRST_PAUSE).with_max_delay(LONGEST_PAUSE);
-    pauses.without_max_times().with_jitter().with_jitter_seed(seed).build()
+    let delays = ExponentialBuilder::new().with_min_delay(MIN_RETRY_DELAY).with_max_delay(MAX_RETRY_DELAY);
+    delays.without_max_times().with_jitter().with_jitter_seed(seed).build()
 }

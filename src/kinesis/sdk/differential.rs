@@ -10,39 +10,41 @@ use tokio::runtime::{Builder, Runtime};
 use super::{events, records};
 use crate::{
     aws::canned::{Canned, JSON},
-    kinesis::{Fetched, Pushed, Records, json},
+    kinesis::{FanOutEvent, FetchedPage, PageRecords, json},
 };
 
 const CONSUMER: &str = "arn:aws:kinesis:us-east-1:123456789012:stream/s/consumer/c:1700000000";
 
 /// The SDK's parser, which only a call reaches.
-struct Sdk {
+struct SdkParser {
     canned: Canned,
     client: Client,
     runtime: Runtime,
 }
 
 thread_local! {
-    static SDK: Sdk = {
+    static SDK: SdkParser = {
         let canned = Canned::default();
         let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime needs no thread");
-        Sdk { client: Client::new(&canned.config().build()), canned, runtime }
+        SdkParser { client: Client::new(&canned.config().build()), canned, runtime }
     };
 }
 
-impl Sdk {
-    async fn fetched(&self, body: &[u8]) -> Option<Fetched> {
+impl SdkParser {
+    async fn parse_page(&self, body: &[u8]) -> Option<FetchedPage> {
         self.canned.serve_only((200, JSON, body.into()));
-        records::fetched(self.client.get_records().shard_iterator("i").send().await.ok()?).ok()
+        records::convert_page(self.client.get_records().shard_iterator("i").send().await.ok()?).ok()
     }
 
-    async fn pushed(&self, payload: &[u8]) -> Option<Pushed> {
-        let frame = events::frame(&events::event(events::PAGE, Bytes::copy_from_slice(payload))).ok()?;
+    async fn parse_event(&self, payload: &[u8]) -> Option<FanOutEvent> {
+        let frame =
+            events::encode_frame(&events::event_message(events::RECORDS_EVENT_TYPE, Bytes::copy_from_slice(payload)))
+                .ok()?;
         self.canned.serve_only((200, "application/vnd.amazon.eventstream", frame.into()));
         let position = StartingPosition::builder().r#type(ShardIteratorType::Latest).build().ok()?;
         let call = self.client.subscribe_to_shard().consumer_arn(CONSUMER).shard_id("s").starting_position(position);
         match call.send().await.ok()?.event_stream.recv().await.ok()?? {
-            SubscribeToShardEventStream::SubscribeToShardEvent(event) => events::pushed(event).ok(),
+            SubscribeToShardEventStream::SubscribeToShardEvent(event) => events::convert_event(event).ok(),
             _ => None,
         }
     }
@@ -57,16 +59,17 @@ impl Sdk {
 /// If both accept it, and read different things.
 pub(crate) fn compare(body: &[u8]) -> usize {
     SDK.with(|sdk| {
-        let response = json::fetched(body).and_then(|ours| {
-            let theirs = sdk.runtime.block_on(sdk.fetched(body))?;
-            let [ours, theirs] = [ours, theirs].map(|page| (all(&page.records), page.next, page.behind, page.children));
+        let response = json::parse_page(body).and_then(|ours| {
+            let theirs = sdk.runtime.block_on(sdk.parse_page(body))?;
+            let [ours, theirs] = [ours, theirs]
+                .map(|page| (record_fields(&page.records), page.next_iterator, page.millis_behind, page.children));
             assert_eq!(ours, theirs);
             Some(())
         });
-        let event = json::pushed(body).and_then(|ours| {
-            let theirs = sdk.runtime.block_on(sdk.pushed(body))?;
-            let [ours, theirs] =
-                [ours, theirs].map(|page| (all(&page.records), page.continuation, page.behind, page.children));
+        let event = json::parse_event(body).and_then(|ours| {
+            let theirs = sdk.runtime.block_on(sdk.parse_event(body))?;
+            let [ours, theirs] = [ours, theirs]
+                .map(|page| (record_fields(&page.records), page.continuation, page.millis_behind, page.children));
             assert_eq!(ours, theirs);
             Some(())
         });
@@ -75,7 +78,7 @@ pub(crate) fn compare(body: &[u8]) -> usize {
 }
 
 /// The data, the key, the number and the time of each record.
-fn all(records: &Records) -> Vec<(Bytes, Option<Bytes>, String, Option<i64>)> {
+fn record_fields(records: &PageRecords) -> Vec<(Bytes, Option<Bytes>, String, Option<i64>)> {
     let record = |(index, (number, _)): (usize, (&str, _))| {
         let record = records.get(index).expect("each position has its record");
         (record.data, record.partition_key, number.to_owned(), record.arrived_at)

@@ -1,13 +1,13 @@
 //! A record as the service writes it, read by patterns of bytes. The decoder, which takes every form that CBOR allows,
 //! needs several times as long for a small record. It reads all other records.
 
-use super::items::Time;
+use super::items::CborTimestamp;
 use crate::kinesis::records::{RecordSpans, RecordsBuilder, Span};
 
 /// The record at this position of a response, and the position after it. None if it is in any other form, or malformed.
 #[inline]
-pub(super) fn record(body: &[u8], position: usize) -> Option<(RecordSpans, usize)> {
-    let mut input = Unread { rest: body.get(position..)?, end: body.len() };
+pub(super) fn parse_record(body: &[u8], position: usize) -> Option<(RecordSpans, usize)> {
+    let mut input = ByteCursor { rest: body.get(position..)?, end: body.len() };
     // A map has a number of members, or ends with a mark.
     let members = match input.take()? {
         [0xbf] => None,
@@ -16,20 +16,22 @@ pub(super) fn record(body: &[u8], position: usize) -> Option<(RecordSpans, usize
     };
     let (mut data, mut partition_key, mut sequence_number, mut arrived_at) = (Span::default(), None, None, None);
     let mut read = 0_u8;
-    while members.map_or_else(|| !input.skips(b"\xff"), |members| read < members) {
+    while members.map_or_else(|| !input.skip_prefix(b"\xff"), |members| read < members) {
         read = read.checked_add(1)?;
-        if input.skips(b"\x64Data") {
+        if input.skip_prefix(b"\x64Data") {
             data = input.string(BYTES).and_then(|bytes| input.span(bytes))?;
-        } else if input.skips(b"\x6cPartitionKey") {
+        } else if input.skip_prefix(b"\x6cPartitionKey") {
             partition_key = Some(input.text()?);
-        } else if input.skips(b"\x6eSequenceNumber") {
+        } else if input.skip_prefix(b"\x6eSequenceNumber") {
             sequence_number = Some(input.text()?);
-        } else if input.skips(b"\x78\x1bApproximateArrivalTimestamp\xc1\x1b") {
-            let Time::Millis(millis) = Time::of(u64::from_be_bytes(input.take()?).try_into().ok()?) else {
+        } else if input.skip_prefix(b"\x78\x1bApproximateArrivalTimestamp\xc1\x1b") {
+            let CborTimestamp::Millis(millis) =
+                CborTimestamp::from_raw(u64::from_be_bytes(input.take()?).try_into().ok()?)
+            else {
                 return None;
             };
             arrived_at = Some(millis);
-        } else if input.skips(b"\x6eEncryptionType") {
+        } else if input.skip_prefix(b"\x6eEncryptionType") {
             input.text()?;
         } else {
             return None;
@@ -43,13 +45,13 @@ const BYTES: u8 = 0x40;
 const TEXT: u8 = 0x60;
 
 /// What is left of a response.
-struct Unread<'b> {
+struct ByteCursor<'b> {
     rest: &'b [u8],
     /// The length of the response.
     end: usize,
 }
 
-impl<'b> Unread<'b> {
+impl<'b> ByteCursor<'b> {
     fn position(&self) -> usize {
         self.end - self.rest.len()
     }
@@ -62,7 +64,7 @@ impl<'b> Unread<'b> {
 
     /// Skips these bytes if they come next.
     #[inline]
-    fn skips<const N: usize>(&mut self, bytes: &[u8; N]) -> bool {
+    fn skip_prefix<const N: usize>(&mut self, bytes: &[u8; N]) -> bool {
         self.rest.strip_prefix(bytes).map(|rest| self.rest = rest).is_some()
     }
 
@@ -89,6 +91,6 @@ impl<'b> Unread<'b> {
 
     /// Where the bytes lie that were just read.
     fn span(&self, bytes: &[u8]) -> Option<Span> {
-        RecordsBuilder::before(self.position(), bytes.len()).ok()
+        RecordsBuilder::span_ending_at(self.position(), bytes.len()).ok()
     }
 }
