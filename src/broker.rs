@@ -26,7 +26,7 @@ use crate::{
     lease::{LeaseStore, MemoryLeaseStore},
     publishing::publisher::Publisher,
     reading::consumer,
-    state::context::{Identity, SubscriptionContext},
+    state::context::{SubscriptionContext, SubscriptionIdentity},
     subscription::{Subscription, descriptor::KinesisStream, signals::StopListener, start},
     types::close_report::CloseReport,
 };
@@ -449,7 +449,7 @@ impl ConnectedKinesisBroker {
             }
             Membership::Interrupted(service) => Arc::clone(service),
         };
-        let identity = Identity { consumer, stream: name.into(), owner: Arc::clone(&self.names.owner) };
+        let identity = SubscriptionIdentity { consumer, stream: name.into(), owner: Arc::clone(&self.names.owner) };
         let store = self.store.for_subscription(&settings);
         let context = SubscriptionContext::new(identity, settings, service, store);
         if self.closes_on_signals {

@@ -167,9 +167,9 @@ impl Connection {
             }
             select! {
                 biased;
-                _ = other.lifecycle.over() => {}
+                _ = other.lifecycle.wait_over() => {}
                 // A subscription that is closed before its start takes no lease, so it needs no place.
-                _ = context.lifecycle.closing() => break,
+                _ = context.lifecycle.wait_closing() => break,
             }
         }
         Ok(())

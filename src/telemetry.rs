@@ -177,7 +177,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
         loop {
             let is_over = select! {
                 biased;
-                _ = context.lifecycle.over() => true,
+                _ = context.lifecycle.wait_over() => true,
                 () = sleep(EXPORT_INTERVAL) => false,
             };
             exporter.export(&snapshot(&context, &shards));

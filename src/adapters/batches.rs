@@ -41,7 +41,10 @@ use crate::{
     config::limits::{MAX_READ_RECORDS, check_range},
     delivery::{
         Delivery,
-        step::{Buffered, FlushRequests, MOST_WAITING, Notice, ShardHandle, Stage, StepInput, StepRole, poll_scope},
+        step::{
+            Buffered, FlushRequests, MOST_WAITING, Notice, ResequenceStage, ShardHandle, StepInput, StepRole,
+            poll_scope,
+        },
     },
     error::KinesisError,
     subscription::{Subscription, Tolerant, read_control::ReadControl},
@@ -145,7 +148,7 @@ impl<T, E> Filling<T, E> {
             first.handle().report(Notice::SmallBound(self.builder.size));
         }
         // A handler has kept it and nacked it. Later batches wait for it, so it can have no place before them.
-        if first.stage() == Stage::SINK && first.take_repeat() {
+        if first.stage() == ResequenceStage::SINK && first.take_repeat() {
             first.handle().rewind();
         }
     }
@@ -322,7 +325,7 @@ impl<S, T, E> Batches<S, T, E> {
     /// Nacks the batches of shards that are leaving.
     pub(super) fn nack_leaving(self: Pin<&mut Self>) {
         let filling = self.project().filling;
-        filling.builder.nack(|shard| !shard.assignment().starts_work());
+        filling.builder.nack(|shard| !shard.assignment().allows_new_work());
         filling.resequencer.nack_leaving();
     }
 

@@ -42,7 +42,7 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            BeforeRetries, EarlierCalls, Moment, Nack, Panic, Polled, RetryPlace, StepCall, StepId, StepRole,
+            BeforeRetries, EarlierCalls, Moment, Nack, PanicPayload, Polled, RetryPlace, StepCall, StepId, StepRole,
             admit_start, reason_of_panic,
         },
     },
@@ -131,7 +131,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     }
 }
 
-fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Meaning, NackReason) {
+fn panicked<T>(delivery: &Delivery<T>, panic: PanicPayload) -> (Meaning, NackReason) {
     (Meaning::Nack(Nack::Panicked), reason_of_panic(delivery, None, panic))
 }
 

@@ -38,8 +38,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Awaited, EarlierCalls, Frontiers, Moment, OpenRead, Outcome, Polled, ShardStanding, StepInput, StepRole,
-            admit_start, cancel_calls, leave_without_call, poll_scope,
+            AssignmentStatus, Awaited, EarlierCalls, Frontiers, Moment, OpenRead, Polled, RecordOutcome, StepInput,
+            StepRole, admit_start, cancel_calls, leave_without_call, poll_scope,
         },
     },
     util::{timer::Timer, yielding::YieldPoint},
@@ -469,7 +469,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
         let Some(settlement) = queue else { return };
         self.keys.finish(&settlement);
-        if settlement.outcome() == Outcome::Nacked {
+        if settlement.outcome() == RecordOutcome::Nacked {
             self.keys.release_failed_parts();
         }
     }
@@ -509,7 +509,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         &mut self,
         shard: ShardIndex,
         ready: Ready<T>,
-        standing: ShardStanding,
+        standing: AssignmentStatus,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
         let Ready { mut buffered, start, is_orphan } = ready;
@@ -548,7 +548,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::Retry(earlier, queue) => (queue, Some(earlier)),
         };
         let work = OpenRead::of(delivery.handle());
-        self.slots.take(shard, delivery.handle().key().ticket);
+        self.slots.take(shard, delivery.handle().key().record_id);
         self.running.push(TrackedWork { future: f(delivery, earlier), settlement, shard, _work: work });
     }
 

@@ -29,7 +29,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{Assignment, FlushRequests, Notice, SinkId, Stage, StepId, guarded, nack_untaken, poll_scope},
+        step::{Assignment, FlushRequests, Notice, ResequenceStage, SinkId, StepId, guarded, nack_untaken, poll_scope},
     },
     util::timer::Timer,
 };
@@ -75,7 +75,7 @@ impl<A> Folds<A> {
         mut add: impl FnMut(&mut A, &Delivery<T>) -> Result<usize, X>,
     ) {
         let record = delivery.handle().key();
-        let folds = self.shards.entry((record.shard, record.ticket.generation())).or_insert_with(|| {
+        let folds = self.shards.entry((record.shard, record.record_id.generation())).or_insert_with(|| {
             let stores_positions = self.is_own_sink || delivery.handle().settings().position_sink == PositionSink::User;
             let is_per_record = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
             delivery.handle().report(Notice::FoldWait(poll_scope::intended_wait(self.limits.max_wait)));
@@ -84,14 +84,17 @@ impl<A> Folds<A> {
         if folds.stores_positions() && delivery.take_repeat() {
             let is_frequent = self.repeats.contains_key(&record.shard);
             self.repeats.insert(record.shard, (Instant::now(), is_frequent));
-            if !folds.discard(record.ticket) {
+            if !folds.discard(record.record_id) {
                 return delivery.nack_unseen();
             }
         }
         // The record may have passed the resequencer of the archive before an earlier one was nacked here.
         if folds.has_nacked
-            && delivery.stage() == Stage::SINK
-            && folds.shard.gap(Stage::SINK).is_ok_and(|gap| gap.is_some_and(|gap| gap.ticket < record.ticket))
+            && delivery.stage() == ResequenceStage::SINK
+            && folds
+                .shard
+                .gap(ResequenceStage::SINK)
+                .is_ok_and(|gap| gap.is_some_and(|gap| gap.record_id < record.record_id))
         {
             return nack_untaken(delivery, Delivery::nack_unseen);
         }
@@ -112,7 +115,7 @@ impl<A> Folds<A> {
         let Some(is_whole) = delivery.enter_fold(folds.stores_positions()) else { return delivery.nack_unseen() };
         let has_changed = match folds.add(delivery, (self.step, &self.limits), init, add) {
             Ok(has_changed) => has_changed,
-            Err((delivery, panicked)) if !delivery.is_part() && folds.discard_empty(record.ticket) => {
+            Err((delivery, panicked)) if !delivery.is_part() && folds.discard_empty(record.record_id) => {
                 folds.has_nacked = true;
                 return panicked.nack(delivery);
             }

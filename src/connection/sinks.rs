@@ -75,10 +75,10 @@ pub(super) async fn deadline(subscriptions: &[Arc<SubscriptionContext>], begun: 
         let lifecycle = &context.lifecycle;
         let mut drain_end = begun + context.settings.drain_timeout;
         // A signal has usually begun the close before the shutdown. A close that is long over sets no deadline.
-        if let Some(request) = lifecycle.request().filter(|request| begun <= request.until + CLOSE_LIMIT) {
+        if let Some(request) = lifecycle.close_request().filter(|request| begun <= request.deadline + CLOSE_LIMIT) {
             // A second signal brings the end of the drain forward.
-            lifecycle.request_expires().await;
-            drain_end = lifecycle.request().map_or(drain_end, |request| request.until);
+            lifecycle.wait_request_deadline().await;
+            drain_end = lifecycle.close_request().map_or(drain_end, |request| request.deadline);
             // Only a signal shows that the close and the shutdown belong to one stop.
             if !request.is_signal {
                 drain_end = drain_end.max(begun);

@@ -30,7 +30,7 @@ use tokio::time::{Duration, Instant};
 use crate::{
     coordination::expiry::Unobserved,
     lease::Lease,
-    state::service::siblings::{Share, Shares},
+    state::service::siblings::{LeaseShare, LeaseShares},
     types::id::ShardId,
 };
 
@@ -70,16 +70,16 @@ pub(crate) fn load_of(weight: u64) -> u64 {
 #[derive(Clone, Debug)]
 pub(crate) struct Balance<'a> {
     me: &'a str,
-    shares: BTreeMap<&'a str, Share>,
+    shares: BTreeMap<&'a str, LeaseShare>,
     /// The shards that may be requested of each owner, with their loads.
     movable: BTreeMap<&'a str, BTreeMap<&'a ShardId, u64>>,
     /// The shares of the other streams together.
-    elsewhere: &'a Shares,
+    elsewhere: &'a LeaseShares,
 }
 
 impl<'a> Balance<'a> {
     /// `me` holds or is about to hold `own`, besides what it has requested of `held`.
-    pub(crate) fn new(me: &'a str, own: Share, held: &[HeldShard<'a>], elsewhere: &'a Shares) -> Self {
+    pub(crate) fn new(me: &'a str, own: LeaseShare, held: &[HeldShard<'a>], elsewhere: &'a LeaseShares) -> Self {
         let mut balance = Self { me, shares: BTreeMap::from([(me, own)]), movable: BTreeMap::new(), elsewhere };
         for held in held {
             balance.shares.entry(held.owner).or_default();
@@ -88,7 +88,7 @@ impl<'a> Balance<'a> {
                 HandOverRequest::None | HandOverRequest::Unmovable => held.owner,
             };
             let share = balance.shares.entry(requester).or_default();
-            *share = *share + Share { leases: 1, load: held.load };
+            *share = *share + LeaseShare { leases: 1, load: held.load };
             if held.request == HandOverRequest::None && held.owner != me {
                 balance.movable.entry(held.owner).or_default().insert(held.shard, held.load);
             }
@@ -101,7 +101,7 @@ impl<'a> Balance<'a> {
         let mut wanted = Vec::new();
         while let Some((owner, shard)) = self.next_move(measure, max_leases) {
             let load = self.movable.get_mut(owner).and_then(|shards| shards.remove(shard)).unwrap_or(0);
-            let moved = Share { leases: 1, load };
+            let moved = LeaseShare { leases: 1, load };
             self.shares.entry(owner).and_modify(|share| *share = *share - moved);
             self.shares.entry(self.me).and_modify(|share| *share = *share + moved);
             wanted.push(shard);
@@ -124,11 +124,11 @@ impl<'a> Balance<'a> {
         (here.chain(self.elsewhere.keys().cloned()).collect(), self.total(self.me).leases)
     }
 
-    pub(crate) fn into_shares(self) -> Shares {
+    pub(crate) fn into_shares(self) -> LeaseShares {
         self.shares.into_iter().map(|(owner, share)| (owner.into(), share)).collect()
     }
 
-    fn total(&self, owner: &str) -> Share {
+    fn total(&self, owner: &str) -> LeaseShare {
         self.shares[owner] + self.elsewhere.get(owner).copied().unwrap_or_default()
     }
 
@@ -223,7 +223,7 @@ mod tests {
 
     fn asks(me: &str, own: usize, max_leases: usize, text: &str) -> String {
         let fleet = fleet(text);
-        let (own, elsewhere) = (Share { leases: own, load: 0 }, Shares::new());
+        let (own, elsewhere) = (LeaseShare { leases: own, load: 0 }, LeaseShares::new());
         let wanted = Balance::new(me, own, &held(&fleet), &elsewhere).even_out(BalanceBy::Leases, max_leases);
         let wanted: Vec<&str> = wanted.into_iter().map(ShardId::as_str).collect();
         wanted.join(",")
@@ -234,10 +234,10 @@ mod tests {
     fn a_difference_of_one_moves_a_shard_only_if_that_evens_the_totals() {
         let (shard, [me, other]) = (ShardId::new("a"), ["me", "other"]);
         let held = [HeldShard { shard: &shard, owner: other, request: HandOverRequest::None, load: 0 }];
-        let holding = |leases| Share { leases, load: 0 };
+        let holding = |leases| LeaseShare { leases, load: 0 };
         // This instance's leases of the stream, its leases elsewhere, those of the other one, and whether it asks.
         for (own, mine, others, asks) in [(0, 0, 0, false), (0, 0, 1, true), (0, 3, 3, false), (1, 0, 9, false)] {
-            let elsewhere = Shares::from([(me.into(), holding(mine)), (other.into(), holding(others))]);
+            let elsewhere = LeaseShares::from([(me.into(), holding(mine)), (other.into(), holding(others))]);
             let mut balance = Balance::new(me, holding(own), &held, &elsewhere);
             let wanted = balance.even_out(BalanceBy::Leases, usize::MAX);
             assert_eq!(
@@ -301,8 +301,8 @@ mod tests {
                 .zip(&ids)
                 .map(|((owner, load), shard)| HeldShard { shard, owner, request: HandOverRequest::None, load })
                 .collect();
-            let share = |load| Share { leases: 1, load };
-            let elsewhere = Shares::from([("me".into(), share(mine)), ("A".into(), share(theirs))]);
+            let share = |load| LeaseShare { leases: 1, load };
+            let elsewhere = LeaseShares::from([("me".into(), share(mine)), ("A".into(), share(theirs))]);
             let wanted = Balance::new("me", share(own), &held, &elsewhere).even_out(BalanceBy::Load(15), usize::MAX);
             let load = |shard: &ShardId| held[shard.as_str().parse::<usize>().unwrap()].load;
             assert_eq!(wanted.into_iter().map(load).collect::<Vec<_>>(), expected, "{what}");
@@ -332,8 +332,8 @@ mod tests {
                         load: 0,
                     })
                     .collect();
-                let elsewhere = Shares::new();
-                for shard in Balance::new(&names[me], Share::default(), &held, &elsewhere)
+                let elsewhere = LeaseShares::new();
+                for shard in Balance::new(&names[me], LeaseShare::default(), &held, &elsewhere)
                     .even_out(BalanceBy::Leases, usize::MAX)
                 {
                     requesters[shard.as_str().parse::<usize>().unwrap()] = Some(me);

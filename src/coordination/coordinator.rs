@@ -40,9 +40,9 @@ use crate::{
     position::StartSettings,
     reading::read_ahead::Pages,
     state::{
-        context::{EndsTheSubscription, Identity, SubscriptionContext},
-        service::siblings::Shares,
-        shard::{Exit, Shard, Shards},
+        context::{FailSubscriptionOnDrop, SubscriptionContext, SubscriptionIdentity},
+        service::siblings::LeaseShares,
+        shard::{LeaveReason, Shard, Shards},
     },
     types::id::ShardId,
     util::{mutex::lock, timer::sleep_until_some, truncate::truncate},
@@ -99,7 +99,7 @@ pub(crate) fn start(
 ) -> JoinHandle<()> {
     let [consumer, stream, owner] = [&context.consumer, &context.stream, &context.owner].map(Arc::clone);
     let span = tracing::error_span!("coordinator", %stream, %consumer);
-    let (identity, mut settings) = (Identity { consumer, stream, owner }, context.settings.clone());
+    let (identity, mut settings) = (SubscriptionIdentity { consumer, stream, owner }, context.settings.clone());
     settings.balance_by_throughput &= context.store.keeps_weights();
     let coordinator = Coordinator {
         planner: Planner::new(identity, settings, beginning.starts(plan), Instant::now()),
@@ -120,7 +120,7 @@ pub(crate) fn start(
 
 impl Coordinator {
     async fn run(mut self) {
-        let _ends = EndsTheSubscription(Arc::clone(&self.context));
+        let _ends = FailSubscriptionOnDrop(Arc::clone(&self.context));
         loop {
             while let Some(action) = self.planner.poll_action() {
                 self.perform(action).await;
@@ -142,7 +142,7 @@ impl Coordinator {
         loop {
             let seek = select! {
                 biased;
-                _ = context.lifecycle.closing() => return None,
+                _ = context.lifecycle.wait_closing() => return None,
                 rows = finished(&mut self.rows) => {
                     if rows.is_ok() {
                         self.first_read = FirstRead::DoneOrReported;
@@ -155,18 +155,18 @@ impl Coordinator {
                     continue;
                 }
                 Some(seek) = self.seeks.recv(), if self.planner.may_seek() => seek,
-                () = context.wakeups.list_wanted(), if is_idle => {
+                () = context.wakeups.listing_requested(), if is_idle => {
                     return Some(Input::ListWanted { shard_ended: context.wakeups.take_shard_ended() });
                 }
                 listing = finished(&mut self.listing) => return Some(Input::Listed(listing)),
                 () = finished(&mut self.trial) => continue,
-                () = context.wakeups.pass_wanted(), if is_idle => return Some(Input::PassWanted),
+                () = context.wakeups.pass_requested(), if is_idle => return Some(Input::PassWanted),
                 () = sleep_until_some(self.planner.poll_timeout()) => return Some(Input::Timeout),
             };
             self.caller = Some(seek.done);
             select! {
                 biased;
-                _ = context.lifecycle.closing() => return None,
+                _ = context.lifecycle.wait_closing() => return None,
                 to = self.beginning.resolve(&context, seek.position) => match to {
                     Ok(to) => return Some(Input::Seek(to)),
                     Err(refused) => self.answer(Err(refused)),
@@ -181,13 +181,18 @@ impl Coordinator {
         let mut local = Local {
             shards: shards.iter().map(|shard| (shard.id.clone(), shard.view())).collect(),
             children: shards.iter().flat_map(|shard| shard.take_children()).collect(),
-            unfinished: shards.iter().flat_map(|shard| shard.take_unfinished()).collect(),
+            unfinished: shards.iter().flat_map(|shard| shard.take_unfinished_ancestors()).collect(),
             sightings: mem::take(&mut *lock(&self.sightings)),
-            pause: health.pause(),
-            is_trial_due: health.is_trial_due(now),
-            elsewhere: Shares::new(),
-            cadence: siblings.cadence(),
-            failures: self.context.failing().iter().filter_map(|failing| failing.error.interrupted_work()).collect(),
+            pause: health.backoff(),
+            is_trial_due: health.is_read_probe_due(now),
+            elsewhere: LeaseShares::new(),
+            cadence: siblings.interval_origin(),
+            failures: self
+                .context
+                .ongoing_failures()
+                .iter()
+                .filter_map(|failing| failing.error.interrupted_work())
+                .collect(),
         };
         siblings.with_shares(&self.context.stream, |elsewhere| {
             local.elsewhere.clone_from(elsewhere);
@@ -222,11 +227,11 @@ impl Coordinator {
             Action::Trial(shard) => {
                 self.trial.get_or_insert_with(|| trial::try_read(Arc::clone(context), shard).boxed());
             }
-            Action::CheckStream => context.wakeups.check_stream_now(),
+            Action::CheckStream => context.wakeups.request_stream_check_now(),
             Action::StartOver => self.shards.all().iter().for_each(|shard| shard.reset()),
             Action::Listed(closed) => {
                 closed.iter().filter_map(|shard| self.shards.get(shard)).for_each(|shard| shard.set_closed());
-                self.shards.all().iter().for_each(|shard| shard.clear_gave_up());
+                self.shards.all().iter().for_each(|shard| shard.clear_reader_gave_up());
             }
             Action::Seen(ready) => {
                 // The rows show what became of earlier takes, and this pass makes those again that are still needed.
@@ -234,36 +239,40 @@ impl Coordinator {
                 let without_row = ready.iter().filter(|(_, row)| row.is_none());
                 self.opener.shards_without_row = without_row.map(|(listed, _)| listed.id.clone()).collect();
                 let ids: BTreeSet<_> = ready.iter().map(|(listed, _)| &listed.id).collect();
-                self.shards.all().iter().filter(|shard| !ids.contains(&shard.id)).for_each(|shard| shard.not_ready());
+                self.shards
+                    .all()
+                    .iter()
+                    .filter(|shard| !ids.contains(&shard.id))
+                    .for_each(|shard| shard.on_not_ready());
                 for (listed, row) in ready {
-                    self.shards.get_or_open(context, &listed.id).seen(&listed, row.as_ref());
+                    self.shards.get_or_insert(context, &listed.id).update_from_listing(&listed, row.as_ref());
                 }
             }
             Action::Succeeded(parents) => {
-                self.shards.all().iter().for_each(|shard| shard.set_succeeded(parents.contains(&shard.id)));
+                self.shards.all().iter().for_each(|shard| shard.set_has_ready_child(parents.contains(&shard.id)));
             }
             Action::Leave(shard) => {
-                self.with(&shard, |shard| _ = shard.leave(Exit::Drain { until: self.drained_at() }));
+                self.with(&shard, |shard| _ = shard.leave(LeaveReason::Drain { until: self.drained_at() }));
             }
             Action::HandOver(row, requester) => self.hand_over(&row, &requester),
-            Action::Forget(shard) => self.shards.forget(&shard),
+            Action::Forget(shard) => self.shards.remove(&shard),
             Action::Report(shard, error) => match shard.as_ref().and_then(|shard| self.shards.get(shard)) {
                 Some(shard) => shard.report(error),
                 None => context.report(shard, error),
             },
             Action::ReportDeferred(at, error) => {
-                context.note_loss(&error);
-                context.events.deferred_error(at, error);
+                context.record_loss(&error);
+                context.events.push_deferred_error(at, error);
             }
-            Action::HeldBack(error) => context.held_back(error),
+            Action::HeldBack(error) => context.set_held_back_error(error),
             Action::Fail(error) => context.fail(error),
             Action::Gauges(FleetGauges { awaited, unowned, others_in_sight }) => {
-                context.gauges.awaited.store(awaited, Ordering::Relaxed);
-                context.gauges.unowned.store(unowned, Ordering::Relaxed);
-                context.gauges.others_in_sight.store(others_in_sight, Ordering::Relaxed);
+                context.gauges.awaited_shards.store(awaited, Ordering::Relaxed);
+                context.gauges.unowned_shards.store(unowned, Ordering::Relaxed);
+                context.gauges.has_live_peers.store(others_in_sight, Ordering::Relaxed);
             }
-            Action::Idle(work) => context.succeeded(work),
-            Action::AllRead(is_all_read) => context.events.finish(is_all_read),
+            Action::Idle(work) => context.on_work_succeeded(work),
+            Action::AllRead(is_all_read) => context.events.set_finishing(is_all_read),
             Action::SeekDone(result) => self.answer(result),
             Action::EndPass => self.tell(Input::PassEnded),
             Action::Start(verdict) => self.conclude_start(verdict).await,
@@ -283,10 +292,14 @@ impl Coordinator {
 
     fn hand_over(&self, row: &Lease, requester: &str) {
         let (shard, epoch) = (&row.key.shard, row.epoch);
-        if self.shards.get(shard).is_some_and(|shard| shard.leave(Exit::HandOver { epoch, until: self.drained_at() })) {
+        if self
+            .shards
+            .get(shard)
+            .is_some_and(|shard| shard.leave(LeaveReason::HandOver { epoch, until: self.drained_at() }))
+        {
             // The rest of its page is no longer here, so the stream may have more to read.
-            self.context.events.finish(false);
-            self.context.gauges.handed_over.fetch_add(1, Ordering::Relaxed);
+            self.context.events.set_finishing(false);
+            self.context.gauges.leases_handed_over.fetch_add(1, Ordering::Relaxed);
             tracing::info!(
                 %shard, epoch, requester = %truncate(requester), "handing the shard over to the instance that requested it"
             );
@@ -299,13 +312,13 @@ impl Coordinator {
     }
 
     async fn conclude_start(&mut self, verdict: StartVerdict) {
-        let mut errors = self.context.failing().into_iter().map(|failing| failing.error);
+        let mut errors = self.context.ongoing_failures().into_iter().map(|failing| failing.error);
         match (verdict, errors.find(|error| matches!(error, KinesisError::Store { .. }))) {
             (StartVerdict::Started, _) => self.answer(Ok(())),
             (StartVerdict::Again, Some(error)) => self.context.log_start_without_leases(&error),
             (StartVerdict::Failed, Some(KinesisError::Store { stream, shard, action, source })) => {
                 self.answer(Err(KinesisError::Store { stream, shard, action, source: source.into_start_failure() }));
-                self.context.lifecycle.closing().await;
+                self.context.lifecycle.wait_closing().await;
             }
             // A forced start waits for the listing, or the failure has ended since.
             (StartVerdict::Again | StartVerdict::Failed, _) => {}
@@ -315,10 +328,10 @@ impl Coordinator {
 
 async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) -> Result<Leases, StoreError> {
     context.warnings.log_repeats(Some(&context.stream));
-    let rows = endpoints(&context).scope(context.leases(consistency)).await;
+    let rows = endpoints(&context).scope(context.read_leases(consistency)).await;
     match &rows {
-        Ok(_) => context.succeeded(SubscriptionWork::ReadLeases),
-        Err(error) => context.report_store("reading the leases", error.clone()),
+        Ok(_) => context.on_work_succeeded(SubscriptionWork::ReadLeases),
+        Err(error) => context.report_store_failure("reading the leases", error.clone()),
     }
     rows
 }

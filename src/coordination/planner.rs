@@ -54,7 +54,7 @@ use crate::{
     error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Leases, is_same_stream},
     position::start::ResolvedStart,
-    state::{context::Identity, service::siblings::Shares, shard::ShardView},
+    state::{context::SubscriptionIdentity, service::siblings::LeaseShares, shard::ShardView},
     types::id::ShardId,
 };
 
@@ -138,7 +138,7 @@ pub(crate) struct Planner {
 
 impl Planner {
     /// A planner whose first action is a listing.
-    pub(crate) fn new(identity: Identity, settings: Settings, starts: Starts, now: Instant) -> Self {
+    pub(crate) fn new(identity: SubscriptionIdentity, settings: Settings, starts: Starts, now: Instant) -> Self {
         let mut planner = Self {
             started_at: now,
             stage: Stage::AwaitsListing,
@@ -195,7 +195,7 @@ impl Planner {
     }
 
     /// The shares of the stream after the last pass, with what that has asked for.
-    pub(crate) fn shares(&self) -> &Shares {
+    pub(crate) fn shares(&self) -> &LeaseShares {
         &self.sharing.shares
     }
 
@@ -276,7 +276,7 @@ impl Planner {
         self.has_new_shards |= self.known.stream.shards.changes() != before;
         let is_awaited =
             self.listings.is_awaited(now) || !self.known.stream.is_open() || self.known.settings.stop_at.is_some();
-        let has_given_up = local.count(|view| view.gave_up() && !view.is_held()) > 0;
+        let has_given_up = local.count(|view| view.reader_gave_up() && !view.is_held()) > 0;
         is_awaited || self.has_new_shards || has_given_up || !self.to_look_up(local).is_empty()
     }
 
@@ -289,7 +289,7 @@ impl Planner {
     }
 
     fn seek(&mut self, to: ResolvedStart, local: &Local, now: Instant) {
-        if let Some(shard) = to.named_shard().filter(|shard| !local.of(shard).can_move()) {
+        if let Some(shard) = to.named_shard().filter(|shard| !local.of(shard).can_reposition()) {
             let refused =
                 KinesisError::NotHeld { stream: Arc::clone(&self.known.identity.stream), shard: shard.clone() };
             return self.actions.push_back(Action::SeekDone(Err(refused)));
@@ -519,7 +519,7 @@ impl Planner {
             self.actions.push_back(Action::KeepFirstStart(None));
         }
         self.actions.push_back(Action::Ask(asks));
-        if local.is_trial_due && local.count(ShardView::is_working) == 0 {
+        if local.is_trial_due && local.count(ShardView::counts_toward_max_leases) == 0 {
             self.actions.extend(would_take.first().cloned().map(Action::Trial));
         }
         if !self.notes.has_unconfirmed && !self.has_asked && local.count(ShardView::is_held) == 0 {

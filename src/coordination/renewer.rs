@@ -1,5 +1,5 @@
 //! The task that renews this instance's leases, stores checkpoints and releases leases, whether or not the user polls
-//! the subscription. `LeaseTerm::store_op` decides which call is due; this task makes it.
+//! the subscription. `LeaseTerm::due_store_op` decides which call is due; this task makes it.
 //!
 //! **The renewer keeps a queue of due times, one per shard.** A busy shard is due at a time that differs from the
 //! others', and checking all shards each time would cost shards times shards. Once per round the renewer still checks
@@ -17,7 +17,7 @@
 //! coordinator's, and reports what is not stored. Shortly before that, the writes that still wait all go out.
 //!
 //! **It also sends the notes of a sink that stores positions,** beside those writes, so that a sink that hangs costs
-//! no lease. `SinkLedger` decides which is due.
+//! no lease. `SinkPositionTracker` decides which is due.
 //!
 //! **Failed calls on the store are retried after 100 ms, doubling to 1 s;** each attempt is abandoned after one renewal
 //! interval. A waiting commit gets the error after five failures in a row. The record stays settled and the renewer
@@ -54,7 +54,7 @@ use crate::{
     position::sink::progress::PositionUpdate,
     state::{
         context::SubscriptionContext,
-        shard::{Exit, GRAIN, InFlightOp, NextOp, Shard, Shards, StoreOp},
+        shard::{InFlightOp, LeaveReason, NextOp, Shard, Shards, StoreOp, TIMER_SLACK},
         sink_calls::SinkCalls,
         traces,
     },
@@ -120,7 +120,7 @@ impl LeaseRenewer {
         let _ends = EndOnDrop { context: Arc::clone(&context), shards: Arc::clone(&self.shards) };
         select! {
             biased;
-            _ = context.lifecycle.closing() => {}
+            _ = context.lifecycle.wait_closing() => {}
             () = self.work_until(|_| false) => return,
         }
         let abort = coordinator.abort_handle();
@@ -128,7 +128,7 @@ impl LeaseRenewer {
         select! {
             biased;
             () = self.release_all(&mut coordinator) => return self.finish(),
-            () = context.lifecycle.drain_ends() => {}
+            () = context.lifecycle.wait_drain_end() => {}
         }
         // The margin counts from now, so a runtime that was blocked at the end of the drain still stores checkpoints.
         self.unbounded_from = Some(Instant::now() + FINAL_WRITES_DELAY);
@@ -143,7 +143,7 @@ impl LeaseRenewer {
     ///
     /// Cancel safe: the calls in flight stay in the renewer.
     async fn release_all(&mut self, coordinator: &mut Fuse<JoinHandle<()>>) {
-        let until = self.context.lifecycle.closing().await;
+        let until = self.context.lifecycle.wait_closing().await;
         if !coordinator.is_terminated() {
             self.leave(until);
             // Once the coordinator has ended, in whatever way, it takes no more leases.
@@ -163,7 +163,7 @@ impl LeaseRenewer {
     /// Stops reading every shard. Open deliveries may be settled until then.
     fn leave(&self, until: Instant) {
         for shard in self.shards.all() {
-            shard.leave(Exit::Drain { until });
+            shard.leave(LeaveReason::Drain { until });
         }
     }
 
@@ -198,7 +198,7 @@ impl LeaseRenewer {
 
     /// Checks the shards that are due, or will be within a few milliseconds.
     fn send_due(&mut self) {
-        for shard_id in self.due.take_due(Instant::now() + GRAIN) {
+        for shard_id in self.due.take_due(Instant::now() + TIMER_SLACK) {
             if let Some(shard) = self.shards.get(&shard_id) {
                 self.send(&shard);
             }
@@ -217,7 +217,7 @@ impl LeaseRenewer {
     /// Starts the call that is due for this shard, if there is one.
     fn send(&mut self, shard: &Arc<Shard>) {
         let now = Instant::now();
-        if let Some((generation, note)) = shard.next_note(now) {
+        if let Some((generation, note)) = shard.next_position_update(now) {
             self.notes.push(send_note(Arc::clone(shard), generation, note).boxed());
         }
         let is_busy = self.bounded >= BOUNDED_CALLS_AT_ONCE && self.unbounded_from.is_none_or(|from| now < from);
@@ -240,7 +240,7 @@ impl LeaseRenewer {
                     StoreOp::Renew | StoreOp::Release => Span::none(),
                 };
                 let answer = pin!(call_store(&context, &op)).instrument(span.clone()).await;
-                traces::settled(&span, &answer);
+                traces::record_settle_result(&span, &answer);
                 Box::new((shard, op, now, answer))
             }
             .boxed(),
@@ -250,15 +250,16 @@ impl LeaseRenewer {
     /// Applies the response to a call, and starts the next call for its shard.
     fn complete(&mut self, (shard, op, sent_at, answer): StoreResponse) {
         if answer.is_ok() {
-            self.context.succeeded(SubscriptionWork::WriteLeases);
+            self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
         }
         match answer {
             Ok(Write::Applied(())) => self.applied(&shard, &op, sent_at),
             Ok(Write::Refused(row)) => self.refused(&shard, &op, row),
             Err(error) => {
                 // The coordinator reports an unreadable row, and does so less often.
-                if shard.failed(&op, &error, Instant::now()) && error.kind() != StoreErrorKind::UnreadableRow {
-                    shard.report_store(op.store_op.doing(), error);
+                if shard.on_store_failure(&op, &error, Instant::now()) && error.kind() != StoreErrorKind::UnreadableRow
+                {
+                    shard.report_store_failure(op.store_op.description(), error);
                 }
             }
         }
@@ -276,27 +277,27 @@ impl LeaseRenewer {
     }
 
     fn applied(&mut self, shard: &Shard, op: &InFlightOp, sent_at: Instant) {
-        if !shard.applied(op, sent_at) {
+        if !shard.on_store_success(op, sent_at) {
             return;
         }
         if op.store_op.ends_shard() {
             tracing::info!(shard = %shard.id, epoch = op.held.epoch, "the shard is read to its end");
-            self.context.wakeups.shard_ended();
+            self.context.wakeups.on_shard_ended();
         }
         if op.store_op == StoreOp::Release {
             shard.warn_if_undrained();
-            shard.warn_if_acks_are_cut();
-            shard.check_for_rival(op.held.epoch);
+            shard.warn_if_acks_truncated();
+            shard.check_claim_conflict(op.held.epoch);
             self.close(shard);
             if shard.view().sink_epoch() > op.held.epoch {
-                self.context.wakeups.pass_now();
+                self.context.wakeups.request_pass();
             }
         }
     }
 
     /// The lease belongs to another instance now.
     fn refused(&mut self, shard: &Shard, op: &InFlightOp, row: Option<Lease>) {
-        if !shard.holds(&op.held) {
+        if !shard.is_held_under(&op.held) {
             return;
         }
         self.close(shard);
@@ -311,7 +312,7 @@ impl LeaseRenewer {
             }
             _ => {
                 let lost = KinesisError::LeaseLost { stream, shard: shard_id, epoch: op.held.epoch, owner };
-                self.context.gauges.lost.fetch_add(1, Ordering::Relaxed);
+                self.context.gauges.leases_lost.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(error = %ErrorChain(&lost), "a lease is lost");
                 shard.report(lost);
             }
@@ -323,7 +324,7 @@ impl LeaseRenewer {
         if !self.context.lifecycle.is_running() {
             shard.report_unsettled(&mut self.report);
         }
-        shard.retire();
+        shard.end_lease_term();
     }
 
     fn finish(mut self) {
@@ -350,13 +351,13 @@ impl Drop for EndOnDrop {
             return;
         }
         let was_closing = !self.context.lifecycle.is_running();
-        self.context.interrupted();
+        self.context.fail_if_running();
         let held = self.shards.all().into_iter().filter(|shard| shard.view().is_held());
         let mut report = CloseReport::new(&self.context.stream, &self.context.consumer);
         for shard in held {
             shard.report_unsettled(&mut report);
             report.unsaved.push(shard.id.clone());
-            shard.retire();
+            shard.end_lease_term();
         }
         self.shards.all().iter().for_each(|shard| shard.report_read(&mut report));
         if was_closing && !report.unsaved.is_empty() {
@@ -371,8 +372,8 @@ impl Drop for EndOnDrop {
 }
 
 async fn send_note(shard: Arc<Shard>, generation: u64, note: PositionUpdate) -> Arc<Shard> {
-    if let Some(calls) = SinkCalls::of(&shard) {
-        shard.noted(generation, &note, calls.note(&note).await);
+    if let Some(calls) = SinkCalls::for_shard(&shard) {
+        shard.on_position_update_result(generation, &note, calls.update_position(&note).await);
     }
     shard
 }
@@ -381,9 +382,9 @@ async fn send_note(shard: Arc<Shard>, generation: u64, note: PositionUpdate) -> 
 async fn call_store(context: &SubscriptionContext, op: &InFlightOp) -> Result<Write, StoreError> {
     let renewal = Renewal::default().with_weight(op.weight).with_quiet(op.mark.clone());
     let (name, renewal) = match &op.store_op {
-        StoreOp::Release => return context.answer("release", context.store.release(&op.held)).await,
+        StoreOp::Release => return context.call_store_with_timeout("release", context.store.release(&op.held)).await,
         StoreOp::Save(checkpoint, _) => ("checkpoint", renewal.with_checkpoint(Some(checkpoint.clone()))),
         StoreOp::Renew => ("renew", renewal),
     };
-    context.answer(name, context.store.renew_with(&op.held, &renewal)).await
+    context.call_store_with_timeout(name, context.store.renew_with(&op.held, &renewal)).await
 }

@@ -225,7 +225,7 @@ mod tests {
     use Remedy::{Again, End, Escalate, Halve, Reject, Rewind, Wait};
 
     use super::*;
-    use crate::delivery::step::Ticket;
+    use crate::delivery::step::RecordId;
 
     const ALONE: Signs =
         Signs { is_alone: true, history: EarlierFailures::FIRST, has_written: true, has_max_attempts: true };
@@ -268,7 +268,7 @@ mod tests {
     // Z6
     #[test]
     fn a_witness_began_after_the_batch_had_failed_and_ended_before_the_record_was_tried() {
-        let record = |offset| RecordKey { shard: 1, ticket: Ticket::of(1, offset) };
+        let record = |offset| RecordKey { shard: 1, record_id: RecordId::new(1, offset) };
         // The records, the last success at the beginning, the transactions begun at the end, and what follows.
         let table = [
             (0, 9, 3, 5, (1, Witness::None)),
@@ -289,7 +289,7 @@ mod tests {
     // Z6
     #[test]
     fn a_batch_that_fails_twice_after_its_lock_is_halved_whatever_the_fault() {
-        let record = |offset| RecordKey { shard: 1, ticket: Ticket::of(1, offset) };
+        let record = |offset| RecordKey { shard: 1, record_id: RecordId::new(1, offset) };
         // The records, whether the lock has worked, and whether they are halved.
         let table = [
             (0, 9, true, false),

@@ -5,11 +5,11 @@ use std::sync::Arc;
 pub use crate::types::dead_letter::DeadLetter;
 use crate::{
     error::KinesisError,
-    state::{context::SubscriptionContext, queues::events::Nacked},
+    state::{context::SubscriptionContext, queues::events::NackedRecord},
 };
 
 /// The dead letter of a record whose attempts are spent.
-pub(super) fn letter_of(context: &SubscriptionContext, spent: &Nacked) -> DeadLetter {
+pub(super) fn letter_of(context: &SubscriptionContext, spent: &NackedRecord) -> DeadLetter {
     DeadLetter {
         record: spent.record.clone().into_record(Arc::clone(&context.stream), spent.shard.clone()),
         consumer: Arc::clone(&context.consumer),

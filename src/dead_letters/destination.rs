@@ -16,7 +16,7 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure, truncate_source},
     },
     kinesis::PutEntry,
-    state::{context::SubscriptionContext, failures::panics::Panic},
+    state::{context::SubscriptionContext, failures::panics::PanicPayload},
     types::dead_letter::DeadLetter,
 };
 
@@ -42,7 +42,7 @@ pub(super) enum WriteFailure {
     /// A retry may succeed. The kind decides how soon.
     Transient(FailureKind, KinesisError),
     /// The function of the user has panicked.
-    Panicked(Panic),
+    Panicked(PanicPayload),
 }
 
 impl Destination {

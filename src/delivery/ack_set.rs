@@ -9,14 +9,14 @@ use crate::{
     state::{
         failures::{
             breaker::FailedAttempt,
-            evidence::{Function, Success, Tick},
+            evidence::{FailureTick, ObservedSuccess, UserFunction},
             nack::Nack,
-            streak::Symptom,
+            streak::FailureSymptom,
         },
         progress::{
             assignment::Assignment,
-            stage::{SinkId, Stage},
-            tracker::{Obstacle, Pin, Place, Ticket},
+            stage::{ResequenceStage, SinkId},
+            tracker::{BlockingRecord, CheckpointHold, RecordId, RecordPosition},
         },
         shard::Shard,
         verdicts::OpenVerdict,
@@ -60,12 +60,12 @@ struct ShardRange {
     shard: Arc<Shard>,
     epoch: u64,
     /// The pin on the first record. None if the generation was over by then.
-    pin: Option<Pin>,
-    last: Place,
+    pin: Option<CheckpointHold>,
+    last: RecordPosition,
     records: usize,
     deliveries: usize,
     /// The latest delivery of its records: the work on the set cannot have begun before.
-    delivered_at: Tick,
+    delivered_at: FailureTick,
     verdicts: Vec<OpenVerdict>,
 }
 
@@ -80,8 +80,8 @@ impl ShardRange {
 
     fn merge(&mut self, mut other: Self) {
         if let Some((one, another)) = self.pin.zip(other.pin) {
-            let (first, later) = if one.ticket <= another.ticket { (one, another) } else { (another, one) };
-            self.shard.unpin(later, 0);
+            let (first, later) = if one.record_id <= another.record_id { (one, another) } else { (another, one) };
+            self.shard.release_hold(later, 0);
             self.pin = Some(first);
         }
         if other.last.0 > self.last.0 {
@@ -93,11 +93,11 @@ impl ShardRange {
         self.verdicts.append(&mut other.verdicts);
     }
 
-    fn ack(self) -> (Arc<Shard>, Vec<Ticket>) {
+    fn ack(self) -> (Arc<Shard>, Vec<RecordId>) {
         let Self { shard, pin, last, records, delivered_at, verdicts, .. } = self;
         drop(verdicts);
         if shard.context.breaker.awaits_success() {
-            shard.context.sink_succeeded(shard.serial, Success::Ack(delivered_at));
+            shard.context.on_sink_success(shard.serial, ObservedSuccess::Ack(delivered_at));
         }
         if let Some(pin) = pin {
             shard.settle_set(pin, last.0, records);
@@ -113,18 +113,18 @@ impl ShardRange {
         }
         let is_failure = context.lifecycle.is_running();
         if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
-            shard.count(|counts| counts.given_back += records as u64);
+            shard.update_counts(|counts| counts.given_back += records as u64);
             let attempt = FailedAttempt {
-                function: Function::Program(Stage::SINK),
-                symptom: Symptom::Error,
+                function: UserFunction::Program(ResequenceStage::SINK),
+                symptom: FailureSymptom::Error,
                 records: records as u64,
-                is_leftover: false,
-                of_sibling: None,
-                is_last: false,
+                is_inherited_unsettled: false,
+                sibling_history: None,
+                is_last_attempt: false,
                 blocks_end: false,
-                pause: Duration::ZERO,
+                backoff: Duration::ZERO,
             };
-            context.breaker.failed(attempt, &mut None, reason);
+            context.breaker.on_failure(attempt, &mut None, reason);
             let message = "a set of records was given back: its shard is read again from the checkpoint";
             let reason = reason.redacted();
             let severity = context.warnings.severity(WarningCause::for_consumer(message).with_reason(&reason));
@@ -147,9 +147,9 @@ impl AckSet {
     pub fn insert(&mut self, delivery: impl Into<Acker>) {
         let mut acker: Acker = delivery.into();
         acker.delivered.leave_call();
-        let (delivered, ticket) = (&*acker.delivered, acker.delivered.handle.ticket);
-        let place = || (ticket, delivered.record.extended_sequence_number());
-        let range = self.ranges.entry((delivered.handle.state.serial, ticket.generation())).or_insert_with(|| {
+        let (delivered, record_id) = (&*acker.delivered, acker.delivered.handle.ticket);
+        let place = || (record_id, delivered.record.extended_sequence_number());
+        let range = self.ranges.entry((delivered.handle.state.serial, record_id.generation())).or_insert_with(|| {
             let (shard, epoch) = (Arc::clone(&delivered.handle.state), delivered.handle.epoch);
             ShardRange {
                 shard,
@@ -158,19 +158,19 @@ impl AckSet {
                 last: place(),
                 records: 0,
                 deliveries: 0,
-                delivered_at: Tick::default(),
+                delivered_at: FailureTick::default(),
                 verdicts: Vec::new(),
             }
         });
         // The parts of a record mostly follow each other, and count once then.
-        let is_counted = range.records > 0 && ticket == range.last.0;
-        if is_counted || range.shard.join_set(ticket, self.sink, &mut range.pin) {
+        let is_counted = range.records > 0 && record_id == range.last.0;
+        if is_counted || range.shard.join_set(record_id, self.sink, &mut range.pin) {
             range.records += usize::from(!is_counted);
             if let Some(verdict) = OpenVerdict::for_set(delivered.verdict.as_ref()) {
                 range.verdicts.push(verdict);
             }
         }
-        if ticket > range.last.0 {
+        if record_id > range.last.0 {
             range.last = place();
         }
         range.deliveries += 1;
@@ -238,13 +238,13 @@ impl AckSet {
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let position = |range: &ShardRange| {
-            let is_own = |obstacle: &Obstacle| {
+            let is_own = |obstacle: &BlockingRecord| {
                 obstacle.stage.is_none()
-                    && obstacle.pins == 1
-                    && range.pin.is_some_and(|pin| pin.ticket == obstacle.ticket)
+                    && obstacle.hold_count == 1
+                    && range.pin.is_some_and(|pin| pin.record_id == obstacle.record_id)
             };
-            let reach = range.shard.reach(range.last.0.generation(), is_own).ok()?;
-            let place = if reach.obstacle_to(range.last.0).is_some() { reach.last? } else { range.last.clone() };
+            let reach = range.shard.position_limit(range.last.0.generation(), is_own).ok()?;
+            let place = if reach.blocker_for(range.last.0).is_some() { reach.last? } else { range.last.clone() };
             Some(range.shard.offer_position(range.epoch, place))
         };
         self.ranges.values().filter_map(position).collect()
@@ -252,7 +252,7 @@ impl AckSet {
 
     /// For a set of one shard: its epoch and its last record. `beyond` is the end of the settled records behind that,
     /// which its position covers from now on.
-    pub(crate) fn end(&mut self, beyond: Option<Place>) -> Option<(u64, Place)> {
+    pub(crate) fn end(&mut self, beyond: Option<RecordPosition>) -> Option<(u64, RecordPosition)> {
         let range = self.ranges.values_mut().next()?;
         if let Some(beyond) = beyond.filter(|beyond| range.last.0 < beyond.0) {
             range.last = beyond;
@@ -263,7 +263,7 @@ impl AckSet {
     /// Discards a set whose records are still open, because they come again.
     pub(crate) fn forget(mut self) {
         for range in mem::take(&mut self.ranges).into_values() {
-            range.pin.into_iter().for_each(|pin| range.shard.unpin(pin, range.records));
+            range.pin.into_iter().for_each(|pin| range.shard.release_hold(pin, range.records));
         }
     }
 
@@ -303,7 +303,7 @@ impl AckSet {
         self.nack_all(&NackReason::from_message(reason));
     }
 
-    fn settle(&mut self) -> Vec<(Arc<Shard>, Vec<Ticket>)> {
+    fn settle(&mut self) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
         mem::take(&mut self.ranges).into_values().map(ShardRange::ack).collect()
     }
 

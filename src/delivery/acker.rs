@@ -19,7 +19,7 @@ use crate::{
     error::KinesisError,
     state::{
         failures::nack::{Disposition, Nack},
-        progress::stage::Stage,
+        progress::stage::ResequenceStage,
     },
     types::commit::Commit,
 };
@@ -86,11 +86,11 @@ impl Acker {
 
     /// Moves the delivery to another stage (A12).
     #[inline]
-    pub(super) fn arrive(&mut self, stage: Stage) -> StageArrival {
+    pub(super) fn arrive(&mut self, stage: ResequenceStage) -> StageArrival {
         let before = mem::replace(&mut self.delivered.stage, stage);
         self.delivered.leave_call();
-        let DeliveredRecord { handle: ShardHandle { state: shard, ticket, .. }, .. } = &*self.delivered;
-        shard.context.note_stage(stage);
+        let DeliveredRecord { handle: ShardHandle { state: shard, ticket: record_id, .. }, .. } = &*self.delivered;
+        shard.context.register_stage(stage);
         if let Some(split) = self.split_record() {
             let least = split.change(|stages| {
                 stages.remove(before);
@@ -101,7 +101,7 @@ impl Acker {
             });
         }
         self.delivered.arrived(stage);
-        match shard.arrive(*ticket, stage) {
+        match shard.reach_stage(*record_id, stage) {
             Ok(true) => StageArrival::Next,
             Ok(false) => StageArrival::Whole,
             Err(_) => StageArrival::Void,
@@ -111,8 +111,8 @@ impl Acker {
     /// See [`Delivery::lease`](crate::Delivery::lease).
     #[must_use]
     pub fn lease(&self) -> LeaseToken {
-        let ShardHandle { state, ticket, epoch } = self.delivered.handle.clone();
-        LeaseToken::new(state, epoch, ticket)
+        let ShardHandle { state, ticket: record_id, epoch } = self.delivered.handle.clone();
+        LeaseToken::new(state, epoch, record_id)
     }
 
     /// See [`Delivery::commit`](crate::Delivery::commit).
@@ -125,18 +125,18 @@ impl Acker {
     ///
     /// This method is as cancel safe as [`Delivery::commit`](crate::Delivery::commit).
     pub async fn commit(mut self) -> Result<Commit, KinesisError> {
-        let (shard, ticket) = (Arc::clone(&self.delivered.handle.state), self.delivered.handle.ticket);
+        let (shard, record_id) = (Arc::clone(&self.delivered.handle.state), self.delivered.handle.ticket);
         let pending = if self.split_record().is_some() {
             self.ack();
-            shard.commit_settled(&[ticket])
+            shard.commit_settled(&[record_id])
         } else {
             self.delivered.acked();
-            let pending = shard.commit(&[ticket]);
+            let pending = shard.commit(&[record_id]);
             self.delivered.note_settled();
             drop(self);
             pending
         };
-        pending.outcome(&shard).await
+        pending.wait(&shard).await
     }
 
     /// See [`Delivery::ack`](crate::Delivery::ack).
@@ -203,7 +203,7 @@ impl Acker {
         };
         let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, .. } = &*self.delivered;
         if shard.context.lifecycle.is_running() {
-            shard.context.warn_of_drop(&shard.id, &record.sequence_number, is_panic, becomes);
+            shard.context.warn_of_dropped_delivery(&shard.id, &record.sequence_number, is_panic, becomes);
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     delivery::acker::Acker,
     error::KinesisError,
     state::{
-        progress::tracker::Ticket,
+        progress::tracker::RecordId,
         shard::{PendingCommit, Shard},
     },
     types::commit::Commit,
@@ -46,9 +46,10 @@ pub async fn commit_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>)
 }
 
 /// Waits for checkpoints that cover these settled records.
-pub(super) async fn stored(settled: Vec<(Arc<Shard>, Vec<Ticket>)>) -> Result<Commit, KinesisError> {
-    let pending: Vec<_> = settled.into_iter().map(|(shard, tickets)| (shard.commit_settled(&tickets), shard)).collect();
-    let outcome = |(pending, shard): (PendingCommit, Arc<Shard>)| async move { pending.outcome(&shard).await };
+pub(super) async fn stored(settled: Vec<(Arc<Shard>, Vec<RecordId>)>) -> Result<Commit, KinesisError> {
+    let pending: Vec<_> =
+        settled.into_iter().map(|(shard, record_ids)| (shard.commit_settled(&record_ids), shard)).collect();
+    let outcome = |(pending, shard): (PendingCommit, Arc<Shard>)| async move { pending.wait(&shard).await };
     let commits = try_join_all(pending.into_iter().map(outcome)).await?;
     Ok(commits.into_iter().max().unwrap_or(Commit::Stored))
 }
@@ -59,14 +60,14 @@ pub(crate) fn ack_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) {
 }
 
 /// Settles deliveries, and returns their tickets in the order of the first delivery of each shard.
-fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<Shard>, Vec<Ticket>)> {
+fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
     let mut ackers: Vec<Acker> = deliveries.into_iter().map(Into::into).collect();
     let shards = by_shard(&ackers);
     if ackers.iter().any(|acker| acker.split_record().is_some()) {
         ackers.into_iter().for_each(Acker::ack);
     } else {
-        for (shard, tickets) in &shards {
-            shard.ack(tickets);
+        for (shard, record_ids) in &shards {
+            shard.ack(record_ids);
         }
         for acker in &mut ackers {
             acker.delivered.acked();
@@ -77,8 +78,8 @@ fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<S
 }
 
 /// The tickets of each shard. Deliveries come in runs of one shard, so a shard is looked up once per run.
-fn by_shard(ackers: &[Acker]) -> Vec<(Arc<Shard>, Vec<Ticket>)> {
-    let mut shards: Vec<(Arc<Shard>, Vec<Ticket>)> = Vec::new();
+fn by_shard(ackers: &[Acker]) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
+    let mut shards: Vec<(Arc<Shard>, Vec<RecordId>)> = Vec::new();
     let mut places: BTreeMap<usize, usize> = BTreeMap::new();
     for run in ackers.chunk_by(|one, next| Arc::ptr_eq(&one.delivered.handle.state, &next.delivered.handle.state)) {
         let Some(first) = run.first() else { continue };

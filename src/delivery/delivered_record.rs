@@ -27,19 +27,19 @@ use crate::{
     },
     state::{
         failures::{
-            breaker::{Excuse, FailedAttempt},
-            evidence::{FailureHistory, Function, StepCall, Success, Tick},
+            breaker::{AttemptExemption, FailedAttempt},
+            evidence::{FailureHistory, FailureTick, ObservedSuccess, StepCall, UserFunction},
             nack::{Disposition, Nack, decide},
         },
         progress::{
             assignment::Assignment,
-            settlement::Settlement,
-            stage::{Stage, StepId},
+            settlement::SettlementNotifier,
+            stage::{ResequenceStage, StepId},
         },
-        queues::events::Nacked,
+        queues::events::NackedRecord,
         shard::AfterDiscard,
         verdicts::OpenVerdict,
-        watchdog::failed_records::Setback,
+        watchdog::failed_records::AttemptFailure,
     },
     types::record::RetainedRecord,
     util::mutex::lock,
@@ -59,15 +59,15 @@ pub(super) struct DeliveredRecord {
     /// What has failed, if the delivery is nacked next.
     pub(super) failure_scope: FailureScope,
     /// How many resequencers the delivery has reached.
-    pub(super) stage: Stage,
+    pub(super) stage: ResequenceStage,
     /// When the subscription delivered the record. A retry in place does not pass the earlier steps again.
-    pub(super) delivered_at: Tick,
+    pub(super) delivered_at: FailureTick,
     /// The call of the last step that has given the whole delivery away, until the record has passed that step.
     pub(super) owning_call: Option<StepCall>,
     pub(super) history: Option<FailureHistory>,
     pub(super) settled: bool,
     /// Tells `buffer_by_key` the outcome of the record.
-    pub(super) settlement: Option<Settlement>,
+    pub(super) settlement: Option<SettlementNotifier>,
     /// Tells a test of the handler.
     pub(super) verdict: Option<OpenVerdict>,
 }
@@ -125,8 +125,8 @@ impl DeliveredRecord {
             is_regrouped: false,
             pause_kind: PauseKind::Fixed,
             failure_scope: FailureScope::Record,
-            stage: Stage::DELIVERED,
-            delivered_at: handle.state.context.breaker.now(),
+            stage: ResequenceStage::DELIVERED,
+            delivered_at: handle.state.context.breaker.current_tick(),
             handle,
             attempts,
             is_redelivery: false,
@@ -167,11 +167,11 @@ impl DeliveredRecord {
         if let RecordHolder::Part(split, _) = &self.record {
             split.change(|stages| stages.remove(self.stage));
         } else if let Some(history) = self.history {
-            self.handle.state.context.breaker.recovered(history);
+            self.handle.state.context.breaker.on_record_recovered(history);
             self.note_recovery();
         }
         if let Some(settlement) = self.settlement.take() {
-            settlement.settled();
+            settlement.mark_settled();
         }
     }
 
@@ -179,7 +179,7 @@ impl DeliveredRecord {
     #[cold]
     pub(super) fn note_recovery(&self) {
         if self.attempts > 1 {
-            lock(&self.handle.state.context.watchdog.recoveries).recovered(Instant::now());
+            lock(&self.handle.state.context.watchdog.recoveries).record_recovery(Instant::now());
         }
     }
 
@@ -195,9 +195,9 @@ impl DeliveredRecord {
     /// Notes what is known of the function that has failed the record, as its next attempt begins.
     pub(super) fn review_history(&mut self) {
         let breaker = &self.handle.state.context.breaker;
-        breaker.review(&mut self.history);
+        breaker.refresh_history(&mut self.history);
         if let RecordHolder::Part(split, _) = &self.record {
-            breaker.review(&mut lock(&split.verdicts).history);
+            breaker.refresh_history(&mut lock(&split.verdicts).history);
         }
     }
 
@@ -221,10 +221,10 @@ impl DeliveredRecord {
 
     /// Notes that the whole record has reached a resequencer or a fold, so that it has passed the program before that.
     #[inline]
-    pub(super) fn arrived(&self, stage: Stage) {
+    pub(super) fn arrived(&self, stage: ResequenceStage) {
         let context = &self.handle.state.context;
         if context.breaker.awaits_success() {
-            context.sink_succeeded(self.handle.state.serial, Success::Arrival(stage, self.delivered_at));
+            context.on_sink_success(self.handle.state.serial, ObservedSuccess::Arrival(stage, self.delivered_at));
         }
     }
 
@@ -242,21 +242,22 @@ impl DeliveredRecord {
         let context = &self.handle.state.context;
         // The step that has failed the record may have been replaced by another one since.
         if let Some(history) = self.history {
-            context.sink_succeeded(self.handle.state.serial, Success::Of(history.function, self.delivered_at));
+            context
+                .on_sink_success(self.handle.state.serial, ObservedSuccess::Call(history.function, self.delivered_at));
         }
-        context.sink_succeeded(self.handle.state.serial, Success::Ack(self.delivered_at));
+        context.on_sink_success(self.handle.state.serial, ObservedSuccess::Ack(self.delivered_at));
     }
 
     /// A nack by hand, or one of the library that no function has caused.
     pub(super) fn nack(&mut self, nack: Nack, reason: NackReason, place: RetryPlace) -> Disposition {
-        let function = self.owning_call.map_or(Function::Program(self.stage), |call| Function::Step(call.step));
+        let function = self.owning_call.map_or(UserFunction::Program(self.stage), |call| UserFunction::Step(call.step));
         self.nack_in(function, nack, reason, place)
     }
 
     /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
     pub(super) fn nack_in(
         &mut self,
-        function: Function,
+        function: UserFunction,
         nack: Nack,
         reason: NackReason,
         place: RetryPlace,
@@ -266,12 +267,12 @@ impl DeliveredRecord {
         }
         let mut decided = decide(nack, self.attempts, self.handle.settings());
         if self.pause_kind == PauseKind::Drawn
-            && nack.pause().is_none()
+            && nack.requested_delay().is_none()
             && let Disposition::Redeliver(pause) = &mut decided
         {
             let context = &self.handle.state.context;
-            let retries_help = lock(&context.watchdog.recoveries).has_any(Instant::now());
-            *pause = context.breaker.draw_pause(self.attempts, &context.settings.retries, retries_help);
+            let retries_help = lock(&context.watchdog.recoveries).has_recent(Instant::now());
+            *pause = context.breaker.jittered_delay(self.attempts, &context.settings.retries, retries_help);
         }
         if let Some(blocked) = self.kept(nack, decided, place).filter(|kept| !kept.is_local()) {
             self.tell_watchdog(nack, decided, &reason, place);
@@ -279,7 +280,7 @@ impl DeliveredRecord {
         }
         let mut charged = nack;
         if let Some(pause) = self.excuse(function, (nack, decided), &reason, place) {
-            let pause = nack.pause().map_or(pause, |asked| asked.min(MAX_REDELIVERY_DELAY));
+            let pause = nack.requested_delay().map_or(pause, |asked| asked.min(MAX_REDELIVERY_DELAY));
             self.attempts = self.attempts.saturating_sub(1);
             charged = Nack::Retry(Some(pause));
             decided = Disposition::Redeliver(pause);
@@ -297,7 +298,7 @@ impl DeliveredRecord {
         let settlement = self.settlement.take_if(|_| nack == Nack::Reject && is_passable);
         let disposition = self.release(charged, decided, reason);
         if let Some(settlement) = settlement.filter(|_| disposition.is_local()) {
-            settlement.settled();
+            settlement.mark_settled();
         }
         disposition
     }
@@ -311,18 +312,25 @@ impl DeliveredRecord {
     fn tell_watchdog(&mut self, nack: Nack, decided: Disposition, reason: &NackReason, place: RetryPlace) {
         let is_in_batch = mem::replace(&mut self.failure_scope, FailureScope::Record) == FailureScope::Batch;
         if nack.symptom().is_some() || nack == Nack::Reject {
-            let pause = if let Disposition::Redeliver(pause) = decided { pause } else { Duration::ZERO };
+            let retry_delay =
+                if let Disposition::Redeliver(retry_delay) = decided { retry_delay } else { Duration::ZERO };
             let part = if place == RetryPlace::Stream { None } else { self.part_id() };
-            let setback = Setback { reason, pause, is_deferral: nack.pause().is_some(), part, is_in_batch };
-            self.handle.state.attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
+            let setback = AttemptFailure {
+                reason,
+                retry_delay,
+                is_deferral: nack.requested_delay().is_some(),
+                part,
+                is_in_batch,
+            };
+            self.handle.state.on_attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
         }
     }
 
     /// What becomes of the record, if it waits with its holder.
     fn kept(&self, nack: Nack, decided: Disposition, place: RetryPlace) -> Option<Disposition> {
-        let Self { handle: ShardHandle { state: shard, ticket, .. }, attempts, .. } = self;
-        let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, decided))?;
-        if let (RetryPlace::Step, None, Disposition::Redeliver(usual)) = (place, nack.pause(), disposition) {
+        let Self { handle: ShardHandle { state: shard, ticket: record_id, .. }, attempts, .. } = self;
+        let disposition = (place != RetryPlace::Stream).then(|| shard.peek_disposition(*record_id, nack, decided))?;
+        if let (RetryPlace::Step, None, Disposition::Redeliver(usual)) = (place, nack.requested_delay(), disposition) {
             return Some(Disposition::Redeliver(usual.min(step_retry_delay(*attempts))));
         }
         let is_blocked = place == RetryPlace::HolderInOrder && !disposition.is_local();
@@ -333,64 +341,75 @@ impl DeliveredRecord {
     /// returns the pause before the next one.
     fn excuse(
         &mut self,
-        function: Function,
+        function: UserFunction,
         (nack, decided): (Nack, Disposition),
         reason: &NackReason,
         place: RetryPlace,
     ) -> Option<Duration> {
-        let Self { handle: ShardHandle { state: shard, ticket, .. }, record, attempts, history, .. } = self;
+        let Self { handle: ShardHandle { state: shard, ticket: record_id, .. }, record, attempts, history, .. } = self;
         let (context, settings) = (&shard.context, &shard.context.settings);
-        let (symptom, pause) = (nack.symptom()?, settings.retries.backoff(*attempts));
-        if nack.pause().is_some() && !settings.pause_on_outage {
+        let (symptom, backoff) = (nack.symptom()?, settings.retries.backoff(*attempts));
+        if nack.requested_delay().is_some() && !settings.pause_on_outage {
             return None;
         }
         // The breaker is not told of a shard that has left. But its dead letters may still be written.
-        if shard.assignment(ticket.generation()) == Assignment::Revoked {
+        if shard.assignment(record_id.generation()) == Assignment::Revoked {
             let is_in_doubt = settings.pause_on_outage || matches!(nack, Nack::Unavailable | Nack::TimedOut);
-            return is_in_doubt.then_some(pause);
+            return is_in_doubt.then_some(backoff);
         }
         let needs_evidence = settings.pause_on_outage || settings.retries.max_attempts.is_some();
-        let is_leftover = needs_evidence && shard.is_leftover(*ticket);
-        if is_leftover && shard.awaits_listed_records(ticket.generation()) {
-            context.breaker.passing_over();
+        let is_inherited_unsettled = needs_evidence && shard.is_inherited_unsettled(*record_id);
+        if is_inherited_unsettled && shard.awaits_listed_records(record_id.generation()) {
+            context.breaker.on_skipping_acked_records();
         }
-        let is_last = !decided.is_retry();
+        let is_last_attempt = !decided.is_retry();
         // Without a limit on attempts, counting them would only lengthen the pauses.
         let blocks_end = settings.is_reliable && settings.retries.max_attempts.is_some() && shard.is_ending();
-        let mut attempt =
-            FailedAttempt { function, symptom, records: 1, is_leftover, of_sibling: None, is_last, blocks_end, pause };
+        let mut attempt = FailedAttempt {
+            function,
+            symptom,
+            records: 1,
+            is_inherited_unsettled,
+            sibling_history: None,
+            is_last_attempt,
+            blocks_end,
+            backoff,
+        };
         // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
         let excuse = match record {
-            RecordHolder::Whole(_) => context.breaker.failed(attempt, history, reason),
+            RecordHolder::Whole(_) => context.breaker.on_failure(attempt, history, reason),
             RecordHolder::Part(split, _) if place == RetryPlace::Step => {
                 let mut parts = lock(&split.verdicts);
-                attempt.of_sibling = parts.last_counted;
-                let excuse = context.breaker.failed(attempt, history, reason);
-                parts.last_counted = parts.last_counted.into_iter().chain(*history).max_by_key(|part| part.last);
+                attempt.sibling_history = parts.last_counted;
+                let excuse = context.breaker.on_failure(attempt, history, reason);
+                parts.last_counted =
+                    parts.last_counted.into_iter().chain(*history).max_by_key(|part| part.last_failure);
                 excuse
             }
-            RecordHolder::Part(split, _) => context.breaker.failed(attempt, &mut lock(&split.verdicts).history, reason),
+            RecordHolder::Part(split, _) => {
+                context.breaker.on_failure(attempt, &mut lock(&split.verdicts).history, reason)
+            }
         };
         context.warn_if_sink_fails();
         if nack == Nack::Unavailable {
-            shard.unavailable(function, reason);
+            shard.on_unavailable(function, reason);
         }
         if blocks_end && excuse.is_none() && context.breaker.is_open() {
             context.warn_of_attempts_in_outage(&shard.id, reason);
         }
         match excuse? {
-            Excuse::Outage(pause) => Some(pause),
-            Excuse::NeedsOtherRecords => {
+            AttemptExemption::Outage(backoff) => Some(backoff),
+            AttemptExemption::NeedsOtherRecords => {
                 shard.discard_acks(
-                    ticket.generation(),
+                    record_id.generation(),
                     AfterDiscard::Rewind,
                     "no other records can show that the sink works",
                 );
-                Some(pause)
+                Some(backoff)
             }
-            Excuse::NoEvidence(pause) => {
-                context.warn_if_spared(&shard.id, &record.sequence_number, reason);
-                Some(pause)
+            AttemptExemption::NoEvidence(backoff) => {
+                context.warn_of_exempt_last_attempt(&shard.id, &record.sequence_number, reason);
+                Some(backoff)
             }
         }
     }
@@ -399,17 +418,27 @@ impl DeliveredRecord {
     fn release(&mut self, nack: Nack, decided: Disposition, reason: NackReason) -> Disposition {
         self.settled = true;
         let Self {
-            handle: ShardHandle { state: shard, ticket, .. }, attempts, record, settlement, stage, history, ..
+            handle: ShardHandle { state: shard, ticket: record_id, .. },
+            attempts,
+            record,
+            settlement,
+            stage,
+            history,
+            ..
         } = self;
-        let settlement = settlement.take().inspect(Settlement::nacked);
+        let settlement = settlement.take().inspect(SettlementNotifier::mark_nacked);
         if let RecordHolder::Part(split, _) = record {
             split.failed(*stage, FailedPart { attempts: *attempts, nack, decided, reason }, settlement);
-            return if shard.assignment(ticket.generation()).redelivers() { decided } else { Disposition::Stale };
+            return if shard.assignment(record_id.generation()).allows_delivery() {
+                decided
+            } else {
+                Disposition::Stale
+            };
         }
         // A record that waits must not keep its whole page in memory.
         let record = if nack == Nack::TooOld(TooOld::Skip) { RetainedRecord::clone(record) } else { record.detached() };
-        let nacked = Nacked {
-            ticket: *ticket,
+        let nacked = NackedRecord {
+            record_id: *record_id,
             shard: shard.id.clone(),
             _counted: shard.returned_bytes.track(&record),
             record,
@@ -417,10 +446,10 @@ impl DeliveredRecord {
             history: *history,
             is_rejected: nack == Nack::Reject,
             reason,
-            refusal: None,
+            dead_letter_error: None,
             settlement,
         };
-        shard.take_back(nacked, nack, decided)
+        shard.apply_nack(nacked, nack, decided)
     }
 }
 
@@ -445,31 +474,31 @@ impl SplitRecord {
     }
 
     /// Changes the open parts. Returns the stage of the record, or none if a part has failed or none is open.
-    pub(super) fn change(&self, change: impl FnOnce(&mut PartStages)) -> Option<Stage> {
+    pub(super) fn change(&self, change: impl FnOnce(&mut PartStages)) -> Option<ResequenceStage> {
         let (whole, mut verdicts) = (&self.whole, lock(&self.verdicts));
         let before = verdicts.stages.least();
         change(&mut verdicts.stages);
         let stage = verdicts.stages.least().filter(|_| verdicts.worst.is_none())?;
         if Some(stage) > before {
-            _ = whole.handle.state.arrive(whole.handle.ticket, stage);
+            _ = whole.handle.state.reach_stage(whole.handle.ticket, stage);
             whole.arrived(stage);
         } else if Some(stage) < before {
-            whole.handle.state.set_back(whole.handle.ticket, stage, false);
+            whole.handle.state.reset_stage(whole.handle.ticket, stage, false);
         }
         Some(stage)
     }
 
     /// Notes that a part at this stage was nacked.
-    fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) {
+    fn failed(&self, stage: ResequenceStage, part: FailedPart, settlement: Option<SettlementNotifier>) {
         let (whole, mut verdicts) = (&self.whole, lock(&self.verdicts));
         let is_retried = part.decided.is_retry();
         verdicts.stages.remove(stage);
         verdicts.add(part, settlement);
         if is_retried {
             verdicts.is_retried = true;
-            whole.handle.state.set_back(whole.handle.ticket, Stage::DELIVERED, verdicts.is_folded);
+            whole.handle.state.reset_stage(whole.handle.ticket, ResequenceStage::DELIVERED, verdicts.is_folded);
         }
-        whole.handle.state.part_failed();
+        whole.handle.state.on_part_failed();
     }
 
     /// Notes that a fold is about to take a part. Returns whether it is the last open one, or none if the record comes
@@ -492,7 +521,7 @@ impl Drop for SplitRecord {
         let verdicts = mem::take(self.verdicts.get_mut().unwrap_or_else(PoisonError::into_inner));
         let whole = &mut self.whole;
         whole.history = verdicts.history;
-        Settlement::adopt(&mut whole.settlement, verdicts.settlements);
+        SettlementNotifier::adopt_parts(&mut whole.settlement, verdicts.settlements);
         let Some(FailedPart { attempts, nack, decided, reason }) = verdicts.worst else {
             return whole.settle(*self.is_written.get_mut());
         };

@@ -9,7 +9,7 @@ use tokio::{
 
 use crate::{
     state::{
-        progress::{assignment::Assignment, tracker::Ticket},
+        progress::{assignment::Assignment, tracker::RecordId},
         shard::Shard,
     },
     types::id::ShardId,
@@ -37,12 +37,12 @@ use crate::{
 pub struct LeaseToken {
     shard: Arc<Shard>,
     epoch: u64,
-    ticket: Ticket,
+    ticket: RecordId,
 }
 
 impl LeaseToken {
-    pub(crate) fn new(shard: Arc<Shard>, epoch: u64, ticket: Ticket) -> Self {
-        Self { shard, epoch, ticket }
+    pub(crate) fn new(shard: Arc<Shard>, epoch: u64, record_id: RecordId) -> Self {
+        Self { shard, epoch, ticket: record_id }
     }
 
     /// The leased shard.
@@ -79,7 +79,7 @@ impl LeaseToken {
     /// Panics outside of a tokio runtime with timers enabled.
     pub async fn lost(&self) {
         loop {
-            let changed = self.shard.changed();
+            let changed = self.shard.wait_for_change();
             tokio::pin!(changed);
             changed.as_mut().enable();
             let Some(until) = self.held_until() else { return };
@@ -116,7 +116,7 @@ impl LeaseToken {
     /// Cancel safe: it changes nothing.
     pub async fn leaving(&self) {
         loop {
-            let changed = self.shard.changed();
+            let changed = self.shard.wait_for_change();
             if self.is_leaving() {
                 return;
             }

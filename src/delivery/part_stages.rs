@@ -1,6 +1,6 @@
 //! Where the open parts of a split record are, and in which order they were made (A12): pure.
 
-use crate::state::progress::stage::Stage;
+use crate::state::progress::stage::ResequenceStage;
 
 /// How many open parts each stage has.
 #[derive(Debug, Default)]
@@ -8,20 +8,20 @@ pub(super) struct PartStages {
     open: usize,
     /// The number of open parts at each stage after the first. Most pipelines have no resequencer, and then this
     /// allocates nothing.
-    ahead: Vec<(Stage, usize)>,
+    ahead: Vec<(ResequenceStage, usize)>,
 }
 
 impl PartStages {
-    pub(super) fn add(&mut self, stage: Stage, parts: usize) {
+    pub(super) fn add(&mut self, stage: ResequenceStage, parts: usize) {
         self.open += parts;
         match self.ahead.iter_mut().find(|(own, _)| *own == stage) {
             Some((_, count)) => *count += parts,
-            None if stage == Stage::DELIVERED => {}
+            None if stage == ResequenceStage::DELIVERED => {}
             None => self.ahead.push((stage, parts)),
         }
     }
 
-    pub(super) fn remove(&mut self, stage: Stage) {
+    pub(super) fn remove(&mut self, stage: ResequenceStage) {
         self.open -= 1;
         if let Some((_, count)) = self.ahead.iter_mut().find(|(own, _)| *own == stage) {
             *count -= 1;
@@ -33,9 +33,9 @@ impl PartStages {
     }
 
     /// The stage of the record: that of its hindmost part. None if no part is open.
-    pub(super) fn least(&self) -> Option<Stage> {
+    pub(super) fn least(&self) -> Option<ResequenceStage> {
         if self.open > self.ahead.iter().map(|(_, count)| count).sum() {
-            return Some(Stage::DELIVERED);
+            return Some(ResequenceStage::DELIVERED);
         }
         self.ahead.iter().filter(|(_, count)| *count > 0).map(|(stage, _)| *stage).min()
     }
@@ -69,15 +69,15 @@ mod tests {
     // A12
     #[test]
     fn a_record_has_the_stage_of_its_hindmost_open_part() {
-        let (mut stages, first) = (PartStages::default(), Stage::DELIVERED.next());
-        stages.add(Stage::DELIVERED, 3);
+        let (mut stages, first) = (PartStages::default(), ResequenceStage::DELIVERED.next());
+        stages.add(ResequenceStage::DELIVERED, 3);
         // A part goes from one stage to another, or is settled; the stage of the record after that.
         for (from, to, least) in [
-            (Stage::DELIVERED, Some(Stage::SINK), Some(Stage::DELIVERED)),
-            (Stage::DELIVERED, Some(first), Some(Stage::DELIVERED)),
-            (Stage::DELIVERED, None, Some(first)),
-            (first, None, Some(Stage::SINK)),
-            (Stage::SINK, None, None),
+            (ResequenceStage::DELIVERED, Some(ResequenceStage::SINK), Some(ResequenceStage::DELIVERED)),
+            (ResequenceStage::DELIVERED, Some(first), Some(ResequenceStage::DELIVERED)),
+            (ResequenceStage::DELIVERED, None, Some(first)),
+            (first, None, Some(ResequenceStage::SINK)),
+            (ResequenceStage::SINK, None, None),
         ] {
             stages.remove(from);
             if let Some(to) = to {

@@ -8,7 +8,7 @@ use crate::{
             evidence::FailureHistory,
             nack::{Disposition, Nack},
         },
-        progress::settlement::Settlement,
+        progress::settlement::SettlementNotifier,
     },
 };
 
@@ -26,7 +26,12 @@ pub(super) struct FailedPart {
 impl FailedPart {
     /// A reject outranks an attempt that counts, and that one an attempt that does not. Then the longest pause wins.
     fn rank(&self) -> impl Ord + use<> {
-        (self.nack == Nack::Reject, self.attempts, self.nack.pause(), matches!(self.reason, NackReason::Because(_)))
+        (
+            self.nack == Nack::Reject,
+            self.attempts,
+            self.nack.requested_delay(),
+            matches!(self.reason, NackReason::Because(_)),
+        )
     }
 }
 
@@ -38,7 +43,7 @@ pub(super) struct PartVerdicts {
     pub(super) history: Option<FailureHistory>,
     /// The history of the part that a step has last counted towards an outage, among those that it retries in place.
     pub(super) last_counted: Option<FailureHistory>,
-    pub(super) settlements: Vec<Settlement>,
+    pub(super) settlements: Vec<SettlementNotifier>,
     pub(super) stages: PartStages,
     /// A part was nacked with attempts left.
     pub(super) is_retried: bool,
@@ -47,7 +52,7 @@ pub(super) struct PartVerdicts {
 }
 
 impl PartVerdicts {
-    pub(super) fn add(&mut self, part: FailedPart, settlement: Option<Settlement>) {
+    pub(super) fn add(&mut self, part: FailedPart, settlement: Option<SettlementNotifier>) {
         self.settlements.extend(settlement);
         if self.worst.as_ref().is_none_or(|worst| part.rank() > worst.rank()) {
             self.worst = Some(part);

@@ -9,8 +9,8 @@ use crate::{
     position::sink::coverage::{BatchFacts, BatchShape, PositionCoverage, ScanEnd, UnsettledLocation, blocks_in_order},
     state::{
         progress::{
-            stage::Stage,
-            tracker::{Obstacle, Ticket},
+            stage::ResequenceStage,
+            tracker::{BlockingRecord, RecordId},
         },
         shard::GenerationOver,
     },
@@ -32,7 +32,7 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     let last = *deliveries.last()?;
     let shard = &last.handle().state;
     let batch = BatchFacts {
-        is_in_order: last.stage() == Stage::SINK,
+        is_in_order: last.stage() == ResequenceStage::SINK,
         shape: deliveries.iter().map(|delivery| shape(delivery)).max()?,
         is_stored_by_user: shard.context.settings.position_sink == PositionSink::User,
     };
@@ -41,19 +41,20 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     }
     // Earlier batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
     let given = last.bypasses_resequencer().then(|| shard.last_exact_position());
-    let is_ahead = |obstacle: &Obstacle| {
-        let has_passed = |stage| given.map_or(stage >= last.stage(), |given| Some(obstacle.ticket) <= given);
-        !obstacle.is_set_back && obstacle.stage.is_none_or(has_passed)
+    let is_ahead = |obstacle: &BlockingRecord| {
+        let has_passed = |stage| given.map_or(stage >= last.stage(), |given| Some(obstacle.record_id) <= given);
+        !obstacle.was_stage_reset && obstacle.stage.is_none_or(has_passed)
     };
     let held = whole_records(&deliveries, |_| false);
     let mut seen = walk(&held, ticket(last), is_ahead);
-    let (reached, walked) = match shard.reach(ticket(last).generation(), |obstacle| batch.can_pass(seen(obstacle))) {
-        Ok(reach) if reach.obstacle_to(ticket(last)).is_none() => (ScanEnd::LastRecord, reach.last),
-        Ok(reach) => (ScanEnd::BeforeLast, reach.last),
-        Err(GenerationOver) => (ScanEnd::Revoked, None),
-    };
+    let (reached, walked) =
+        match shard.position_limit(ticket(last).generation(), |obstacle| batch.can_pass(seen(obstacle))) {
+            Ok(reach) if reach.blocker_for(ticket(last)).is_none() => (ScanEnd::LastRecord, reach.last),
+            Ok(reach) => (ScanEnd::BeforeLast, reach.last),
+            Err(GenerationOver) => (ScanEnd::Revoked, None),
+        };
     if reached == ScanEnd::LastRecord && given.is_some() {
-        shard.exact_position_taken(ticket(last));
+        shard.on_exact_position_taken(ticket(last));
     }
     let position = match batch.coverage(reached) {
         PositionCoverage::LastRecord => Some(last.own_position()),
@@ -65,16 +66,18 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
 
 /// What has to be settled before a sink may store the position of a batch that has records of one generation in their
 /// order. The rest of a record that was cut by its keys comes in the next batches.
-pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<Obstacle> {
+pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<BlockingRecord> {
     let (first, last) = deliveries.first().zip(deliveries.last())?;
     let shard = &last.handle().state;
-    if !deliveries.iter().any(Delivery::is_part) && shard.is_front(ticket(first), ticket(last), deliveries.len()) {
+    if !deliveries.iter().any(Delivery::is_part)
+        && shard.is_unsettled_prefix(ticket(first), ticket(last), deliveries.len())
+    {
         return None;
     }
     let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
     let mut seen = walk(&held, ticket(last), |_| false);
-    let passes = |obstacle: &Obstacle| obstacle.ticket <= ticket(last) && !blocks_in_order(seen(obstacle));
-    shard.reach(ticket(last).generation(), passes).ok()?.obstacle_to(ticket(last))
+    let passes = |obstacle: &BlockingRecord| obstacle.record_id <= ticket(last) && !blocks_in_order(seen(obstacle));
+    shard.position_limit(ticket(last).generation(), passes).ok()?.blocker_for(ticket(last))
 }
 
 fn shape<T>(delivery: &Delivery<T>) -> BatchShape {
@@ -85,12 +88,12 @@ fn shape<T>(delivery: &Delivery<T>) -> BatchShape {
     }
 }
 
-fn ticket<T>(delivery: &Delivery<T>) -> Ticket {
+fn ticket<T>(delivery: &Delivery<T>) -> RecordId {
     delivery.handle().ticket
 }
 
 /// The records of which all open parts are among these sorted deliveries, or of which one `stands_for_all`.
-fn whole_records<T>(deliveries: &[&Delivery<T>], stands_for_all: impl Fn(&Delivery<T>) -> bool) -> Vec<Ticket> {
+fn whole_records<T>(deliveries: &[&Delivery<T>], stands_for_all: impl Fn(&Delivery<T>) -> bool) -> Vec<RecordId> {
     let records = deliveries.chunk_by(|one, next| ticket(one) == ticket(next));
     let whole = records.filter(|parts| stands_for_all(parts[0]) || parts[0].open_parts() == Some(parts.len()));
     whole.map(|parts| ticket(parts[0])).collect()
@@ -98,17 +101,17 @@ fn whole_records<T>(deliveries: &[&Delivery<T>], stands_for_all: impl Fn(&Delive
 
 /// How a batch sees each obstacle, if it holds these sorted records whole. Obstacles are asked for in their order.
 fn walk(
-    mut held: &[Ticket],
-    last: Ticket,
-    is_ahead: impl Fn(&Obstacle) -> bool,
-) -> impl FnMut(&Obstacle) -> UnsettledLocation {
+    mut held: &[RecordId],
+    last: RecordId,
+    is_ahead: impl Fn(&BlockingRecord) -> bool,
+) -> impl FnMut(&BlockingRecord) -> UnsettledLocation {
     move |obstacle| {
-        while held.first().is_some_and(|ticket| *ticket < obstacle.ticket) {
+        while held.first().is_some_and(|record_id| *record_id < obstacle.record_id) {
             held = &held[1..];
         }
-        if last < obstacle.ticket {
+        if last < obstacle.record_id {
             UnsettledLocation::AfterBatch
-        } else if obstacle.pins == 0 && held.first() == Some(&obstacle.ticket) {
+        } else if obstacle.hold_count == 0 && held.first() == Some(&obstacle.record_id) {
             UnsettledLocation::InBatch
         } else if is_ahead(obstacle) {
             UnsettledLocation::InEarlierBatch

@@ -24,16 +24,16 @@ use crate::{
     position::KinesisPosition,
     state::{
         failures::{
-            evidence::{FailureHistory, Function},
+            evidence::{FailureHistory, UserFunction},
             nack::{Disposition, Nack},
         },
-        lifecycle::abandonment::end_teardown,
+        lifecycle::abandoned_deliveries::end_teardown,
         progress::{
-            settlement::{OutcomeWatch, Settlement, TrackedOutcome},
-            stage::{Stage, StepId},
-            tracker::Ticket,
+            settlement::{OutcomeWatch, SettlementNotifier, TrackedOutcome},
+            stage::{ResequenceStage, StepId},
+            tracker::RecordId,
         },
-        queues::events::Nacked,
+        queues::events::NackedRecord,
         shard::Shard,
         traces,
     },
@@ -104,20 +104,26 @@ impl<T> Payload<T> {
 
 impl Delivery {
     #[inline]
-    pub(crate) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: RetainedRecord, attempts: u32) -> Self {
-        let handle = ShardHandle { state: shard, ticket, epoch };
+    pub(crate) fn new(
+        shard: Arc<Shard>,
+        record_id: RecordId,
+        epoch: u64,
+        record: RetainedRecord,
+        attempts: u32,
+    ) -> Self {
+        let handle = ShardHandle { state: shard, ticket: record_id, epoch };
         let mut delivered = Box::new(DeliveredRecord::new(handle, RecordHolder::Whole(record), attempts));
         delivered.open_verdict();
         Self { payload: Payload::KEPT, acker: Acker { delivered } }
     }
 
     /// A redelivery of this record.
-    pub(crate) fn again(shard: Arc<Shard>, epoch: u64, nacked: Nacked) -> Self {
-        let Nacked { ticket, record, attempts, history, settlement, .. } = nacked;
+    pub(crate) fn again(shard: Arc<Shard>, epoch: u64, nacked: NackedRecord) -> Self {
+        let NackedRecord { record_id, record, attempts, history, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
-            settlement.redelivered();
+            settlement.mark_redelivered();
         }
-        let mut delivery = Self::new(shard, ticket, epoch, record, attempts.saturating_add(1));
+        let mut delivery = Self::new(shard, record_id, epoch, record, attempts.saturating_add(1));
         let delivered = &mut delivery.acker.delivered;
         delivered.is_redelivery = true;
         delivered.history = history;
@@ -237,7 +243,7 @@ impl<T> Delivery<T> {
     pub fn sink_position(&self) -> SinkPosition {
         // A single delivery has no other position to fall back on, so a wrong one can only be reported.
         let shard = &self.handle().state;
-        if self.bypasses_resequencer() && shard.position_taken(self.handle().ticket) {
+        if self.bypasses_resequencer() && shard.on_position_taken(self.handle().ticket) {
             shard.context.warn_of_late_record(&shard.id);
         }
         self.own_position()
@@ -245,7 +251,8 @@ impl<T> Delivery<T> {
 
     /// Whether the user stores its position, although it has passed no resequencer.
     pub(super) fn bypasses_resequencer(&self) -> bool {
-        self.stage() == Stage::DELIVERED && self.handle().state.context.settings.position_sink == PositionSink::User
+        self.stage() == ResequenceStage::DELIVERED
+            && self.handle().state.context.settings.position_sink == PositionSink::User
     }
 
     /// The lease under which the record was delivered. Long work can ask it whether this instance still holds the
@@ -529,10 +536,10 @@ impl<T> Delivery<T> {
     /// The [position](Self::sink_position) of the delivery, only for comparisons.
     pub(crate) fn own_position(&self) -> SinkPosition {
         let delivered = &self.acker.delivered;
-        delivered
-            .handle
-            .state
-            .position(delivered.handle.epoch, (delivered.handle.ticket, delivered.record.extended_sequence_number()))
+        delivered.handle.state.sink_position(
+            delivered.handle.epoch,
+            (delivered.handle.ticket, delivered.record.extended_sequence_number()),
+        )
     }
 
     /// Whether the record was delivered before.
@@ -542,17 +549,20 @@ impl<T> Delivery<T> {
 
     /// Whether this is the first delivery of a record that an earlier owner has left among settled ones (A17).
     pub(crate) fn is_new_leftover(&self) -> bool {
-        !self.is_redelivery() && self.handle().state.is_leftover(self.handle().ticket)
+        !self.is_redelivery() && self.handle().state.is_inherited_unsettled(self.handle().ticket)
     }
 
     /// Whether the record is probably poison.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.acker.delivered.history.is_some_and(|history| self.handle().state.context.breaker.suspects(history))
+        self.acker
+            .delivered
+            .history
+            .is_some_and(|history| self.handle().state.context.breaker.is_suspected_poison(history))
     }
 
     /// Notes that the record is probably poison, so that its failures spend attempts (B3).
     pub(crate) fn suspect(&mut self, step: StepId) {
-        let history = Some(FailureHistory::of_poison(step));
+        let history = Some(FailureHistory::for_poison(step));
         match self.acker.split_record() {
             Some(split) => lock(&split.verdicts).history = history,
             None => self.acker.delivered.history = history,
@@ -579,13 +589,13 @@ impl<T> Delivery<T> {
         self.acker.rank()
     }
 
-    pub(crate) fn stage(&self) -> Stage {
+    pub(crate) fn stage(&self) -> ResequenceStage {
         self.acker.delivered.stage
     }
 
     /// Moves the delivery to the stage of a resequencer, or back to an earlier one.
     #[inline]
-    pub(crate) fn arrive(&mut self, stage: Stage) -> StageArrival {
+    pub(crate) fn arrive(&mut self, stage: ResequenceStage) -> StageArrival {
         self.acker.arrive(stage)
     }
 
@@ -594,10 +604,10 @@ impl<T> Delivery<T> {
     #[inline]
     pub(crate) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let context = &self.handle().state.context;
-        context.note_stage(Stage::SINK);
+        context.register_stage(ResequenceStage::SINK);
         let is_whole = self.acker.split_record().map_or(Some(true), |split| split.enter_fold(stores_position))?;
         if is_whole {
-            self.acker.delivered.arrived(Stage::SINK);
+            self.acker.delivered.arrived(ResequenceStage::SINK);
         }
         Some(is_whole)
     }
@@ -606,8 +616,8 @@ impl<T> Delivery<T> {
     /// attempt says so.
     #[inline]
     pub(crate) fn take_repeat(&self) -> bool {
-        let ShardHandle { state: shard, ticket, .. } = self.handle();
-        let repeats = self.is_redelivery() && shard.take_repeat(*ticket);
+        let ShardHandle { state: shard, ticket: record_id, .. } = self.handle();
+        let repeats = self.is_redelivery() && shard.take_reached_sink(*record_id);
         if repeats {
             shard.context.warn_of_repeated_parts(&shard.id);
         }
@@ -633,7 +643,7 @@ impl<T> Delivery<T> {
         reason: NackReason,
         place: RetryPlace,
     ) -> Option<(Self, Duration)> {
-        let disposition = self.acker.delivered.nack_in(Function::Step(step), nack, reason, place);
+        let disposition = self.acker.delivered.nack_in(UserFunction::Step(step), nack, reason, place);
         let pause = if let Disposition::Redeliver(pause) = disposition { pause } else { Duration::ZERO };
         (!self.acker.delivered.settled).then_some((self, pause))
     }
@@ -642,12 +652,12 @@ impl<T> Delivery<T> {
     /// stream instead, which gives it up.
     pub(crate) fn redeliver_in_place(mut self, now: Instant) -> Option<Self> {
         let delivered = &mut *self.acker.delivered;
-        if delivered.handle.state.context.too_old(delivered.record.arrived_at, now).is_some() {
+        if delivered.handle.state.context.check_max_age(delivered.record.arrived_at, now).is_some() {
             self.nack_after(Duration::ZERO);
             return None;
         }
         (delivered.attempts, delivered.is_redelivery) = (delivered.attempts.saturating_add(1), true);
-        delivered.handle.state.count(|counts| {
+        delivered.handle.state.update_counts(|counts| {
             counts.given_back += 1;
             counts.redeliveries += 1;
         });
@@ -661,7 +671,7 @@ impl<T> Delivery<T> {
     pub(crate) fn settlement(&mut self, watch: &OutcomeWatch, queue: u64) -> Arc<TrackedOutcome> {
         let record_key = self.handle().key();
         let part = self.rank().id();
-        Settlement::attach(&mut self.acker.delivered.settlement, watch, queue, record_key, part)
+        SettlementNotifier::attach(&mut self.acker.delivered.settlement, watch, queue, record_key, part)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{
     delivery::{acker::Acker, delivered_record::SplitRecord},
     lease::Lease,
     position::{Checkpoint, Origin},
-    state::{context::SubscriptionContext, lifecycle::CloseCause, progress::tracker::Ticket, shard::Shard},
+    state::{context::SubscriptionContext, lifecycle::CloseCause, progress::tracker::RecordId, shard::Shard},
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -24,14 +24,14 @@ pub(crate) struct SourceId {
 impl SourceId {
     pub(crate) fn of(acker: &Acker) -> Self {
         let key = acker.delivered.handle.key();
-        Self { shard: key.shard, generation: key.ticket.generation() }
+        Self { shard: key.shard, generation: key.record_id.generation() }
     }
 }
 
 /// Where a delivery stands in its source.
 #[derive(Clone, Debug)]
 pub(crate) struct SourcePlace {
-    pub(crate) ticket: Ticket,
+    pub(crate) ticket: RecordId,
     pub(crate) rank: PartRank,
     /// Each attempt at a record is split anew. None for a whole record.
     split: Option<Weak<SplitRecord>>,
@@ -108,7 +108,7 @@ pub(crate) struct SourceLease {
     pub(crate) shard: ShardId,
     epoch: u64,
     /// The latest record that the sink has got.
-    latest: (Ticket, SequenceNumber),
+    latest: (RecordId, SequenceNumber),
 }
 
 impl SourceLease {
@@ -125,9 +125,9 @@ impl SourceLease {
 
     /// Notes another record of the source.
     pub(crate) fn note(&mut self, acker: &Acker) {
-        let ticket = acker.delivered.handle.ticket;
-        if ticket > self.latest.0 {
-            self.latest = (ticket, acker.delivered.record.sequence_number.clone());
+        let record_id = acker.delivered.handle.ticket;
+        if record_id > self.latest.0 {
+            self.latest = (record_id, acker.delivered.record.sequence_number.clone());
         }
     }
 
@@ -152,11 +152,11 @@ impl SourceLease {
     }
 
     /// Whether this record is settled. The end of its generation does not settle it.
-    pub(crate) fn is_settled(&self, ticket: Ticket) -> bool {
+    pub(crate) fn is_settled(&self, record_id: RecordId) -> bool {
         // In this order: the generation may end between the two questions.
         self.state
             .upgrade()
-            .is_some_and(|shard| !shard.is_open(ticket) && shard.assignment(self.generation).redelivers())
+            .is_some_and(|shard| !shard.is_open(record_id) && shard.assignment(self.generation).allows_delivery())
     }
 
     pub(crate) fn facts(&self, now: Instant) -> Option<SourceFacts> {
@@ -164,7 +164,7 @@ impl SourceLease {
         let context = &shard.context;
         let lifecycle = &context.lifecycle;
         // The course is read last, so that a lease which a close has released does not seem to be handed over.
-        let redelivers = shard.assignment(self.generation).redelivers();
+        let redelivers = shard.assignment(self.generation).allows_delivery();
         let validity = match shard.view().held_until(self.epoch) {
             Some(_) if !lifecycle.can_settle() => LeaseValidity::Over,
             Some(until) if now < until => LeaseValidity::Held,
@@ -174,7 +174,7 @@ impl SourceLease {
         let course = match lifecycle.cause() {
             None => ReadCourse::Running,
             Some(CloseCause::Request | CloseCause::Signal) => ReadCourse::Stopped,
-            Some(_) if lifecycle.request().is_some_and(|request| request.is_signal) => ReadCourse::Stopped,
+            Some(_) if lifecycle.close_request().is_some_and(|request| request.is_signal) => ReadCourse::Stopped,
             Some(CloseCause::ReachedStop) => ReadCourse::Completed,
             Some(_) => ReadCourse::CutOff,
         };

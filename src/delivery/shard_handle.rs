@@ -10,16 +10,16 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::NackReason, settings::Settings},
     error::KinesisError,
     state::{
-        failures::{evidence::StepCall, probes::Admitted},
+        failures::{evidence::StepCall, probes::DeliveryFilter},
         progress::{
-            assignment::{Assignment, ShardStanding},
-            intake::Intake,
+            assignment::{Assignment, AssignmentStatus},
+            intake::SinkIntake,
             settlement::RecordKey,
-            stage::{SinkId, Stage, StepId},
-            tracker::{Obstacle, Reach, Ticket},
+            stage::{ResequenceStage, SinkId, StepId},
+            tracker::{BlockingRecord, PositionLimit, RecordId},
         },
         shard::{GenerationOver, Shard},
-        watchdog::{failed_records::Setback, subscription_watch::IntendedWaits, waits::Waiter},
+        watchdog::{failed_records::AttemptFailure, subscription_watch::IntendedWaits, waits::WaitingAdapter},
     },
     types::{
         id::{SequenceNumber, ShardId},
@@ -32,7 +32,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct ShardHandle {
     pub(super) state: Arc<Shard>,
-    pub(super) ticket: Ticket,
+    pub(super) ticket: RecordId,
     pub(super) epoch: u64,
 }
 
@@ -76,7 +76,7 @@ impl ShardHandle {
     /// Identifies the record.
     #[inline]
     pub(crate) fn key(&self) -> RecordKey {
-        RecordKey { shard: self.state.serial, ticket: self.ticket }
+        RecordKey { shard: self.state.serial, record_id: self.ticket }
     }
 
     #[inline]
@@ -102,8 +102,8 @@ impl ShardHandle {
 
     /// The assignment, and whether the shard is suspended, for the price of one lock.
     #[inline]
-    pub(crate) fn standing(&self) -> ShardStanding {
-        self.state.standing(self.ticket.generation())
+    pub(crate) fn standing(&self) -> AssignmentStatus {
+        self.state.assignment_status(self.ticket.generation())
     }
 
     /// Whether the shard reads nothing until it gets its next turn to catch up (B10).
@@ -123,24 +123,24 @@ impl ShardHandle {
     }
 
     /// The first record that is neither settled nor at this stage.
-    pub(crate) fn gap(&self, stage: Stage) -> Result<Option<Obstacle>, GenerationOver> {
-        self.state.gap(self.ticket.generation(), stage)
+    pub(crate) fn gap(&self, stage: ResequenceStage) -> Result<Option<BlockingRecord>, GenerationOver> {
+        self.state.first_gap(self.ticket.generation(), stage)
     }
 
     /// How far a position may go, if it passes these obstacles.
-    pub(crate) fn reach(&self, passes: impl FnMut(&Obstacle) -> bool) -> Result<Reach, GenerationOver> {
-        self.state.reach(self.ticket.generation(), passes)
+    pub(crate) fn reach(&self, passes: impl FnMut(&BlockingRecord) -> bool) -> Result<PositionLimit, GenerationOver> {
+        self.state.position_limit(self.ticket.generation(), passes)
     }
 
     /// Tells the watchdog that the holder cannot go on until this record has arrived or is settled. Repeat the call for
     /// as long as that lasts.
-    pub(crate) fn report_wait(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
+    pub(crate) fn report_wait(&self, record: &BlockingRecord, waiter: WaitingAdapter, now: Instant) {
         self.state.report_wait(record, waiter, now);
     }
 
     /// Notes that a sink waits with its position, and ends the subscription if another one does, too (Z4).
     pub(crate) fn note_waiting_sink(&self, sink: SinkId) {
-        if self.state.note_waiting_sink(sink) {
+        if self.state.register_waiting_sink(sink) {
             let problem = format!(
                 "two sinks wait for each other's records of shard {}; under resume_from, only one `in_order` or \
                  `fold_by_shard` may store its position: give the other sink its own consumer",
@@ -153,30 +153,30 @@ impl ShardHandle {
     /// A call of this step that begins now.
     #[inline]
     pub(crate) fn begin_call(&self, step: StepId) -> StepCall {
-        StepCall { step, began: self.state.context.breaker.now() }
+        StepCall { step, start_tick: self.state.context.breaker.current_tick() }
     }
 
     /// Notes the success of a call, which may end an outage of its step (B2).
     #[inline]
     pub(crate) fn call_succeeded(&self, call: StepCall) {
         if self.state.context.breaker.awaits_success() {
-            self.state.context.sink_succeeded(self.state.serial, call.into());
+            self.state.context.on_sink_success(self.state.serial, call.into());
         }
     }
 
     /// Tells the watchdog of a failed call that began with the record, and after which the record is not nacked.
     pub(crate) fn call_failed(&self, reason: &NackReason) {
-        self.state.attempt_failed(self.ticket, &Setback::without_pause(reason), false);
+        self.state.on_attempt_failed(self.ticket, &AttemptFailure::without_delay(reason), false);
     }
 
     /// Takes a turn for a retry. During an outage only probes get one, and this returns the time of the next probe
     /// (B2).
     pub(crate) fn take_retry_turn(&self, now: Instant) -> Result<(), Instant> {
         let breaker = &self.state.context.breaker;
-        match breaker.admitted(now) {
-            Admitted { next_probe: Some(at), redeliveries: false, .. } => return Err(at),
-            Admitted { next_probe: Some(_), .. } => breaker.probed(),
-            Admitted { next_probe: None, .. } => {}
+        match breaker.delivery_filter(now) {
+            DeliveryFilter { next_probe_at: Some(at), allows_redeliveries: false, .. } => return Err(at),
+            DeliveryFilter { next_probe_at: Some(_), .. } => breaker.on_probe_delivered(),
+            DeliveryFilter { next_probe_at: None, .. } => {}
         }
         Ok(())
     }
@@ -194,27 +194,29 @@ impl ShardHandle {
     /// Notes that the sink holds this position, which may end a move (Z1).
     pub(crate) fn sink_has(&self, position: &SinkPosition) {
         if position.shard() == self.id() {
-            self.state.sink_has(self.ticket.generation(), position);
+            self.state.on_sink_position(self.ticket.generation(), position);
         }
     }
 
     pub(crate) fn report(&self, notice: Notice<'_>) {
         let (shard, context) = (&self.state, &self.state.context);
         match notice {
-            Notice::BatchStarted => shard.count(|counts| counts.batches += 1),
-            Notice::BatchHalved => shard.count(|counts| counts.halvings += 1),
-            Notice::Overloaded(items, reason) => shard.overloaded(items, reason),
+            Notice::BatchStarted => shard.update_counts(|counts| counts.batches += 1),
+            Notice::BatchHalved => shard.update_counts(|counts| counts.halvings += 1),
+            Notice::Overloaded(items, reason) => shard.on_overloaded(items, reason),
             Notice::Overtaken(number) => context.warn_of_overtaken_record(&shard.id, number),
-            Notice::KeptBySink => shard.kept_by_sink(self.ticket),
-            Notice::FailedInSink => shard.failed_in_sink(self.ticket),
-            Notice::SmallBound(size) => context.warn_of_small_bound(size),
+            Notice::KeptBySink => shard.mark_kept_by_sink(self.ticket),
+            Notice::FailedInSink => shard.mark_failed_in_sink(self.ticket),
+            Notice::SmallBound(size) => context.warn_of_small_max_in_flight(size),
             Notice::SmallGroups => context.warn_of_small_groups(),
             Notice::ManyGroups(most) => context.warn_of_many_groups(most),
             Notice::NoPosition => context.warn_of_no_position(&shard.id),
             Notice::CallsCancelled => context.warn_of_cancelled_calls(),
-            Notice::KeptSlot(n) => context.warn_of_kept_slot(&shard.id, n),
+            Notice::KeptSlot(n) => context.warn_of_reserved_slot(&shard.id, n),
             Notice::DroppedParts(left) => context.warn_of_dropped_parts(left),
-            Notice::FoldWait(folds) => context.watchdog.allow(IntendedWaits { folds, ..IntendedWaits::default() }),
+            Notice::FoldWait(folds) => {
+                context.watchdog.register_intended_waits(IntendedWaits { folds, ..IntendedWaits::default() })
+            }
         }
     }
 
@@ -230,9 +232,9 @@ impl ShardHandle {
     }
 
     /// Tells the subscription that its deliveries reach a resequencer with this intake.
-    pub(crate) fn note_intake(&self, intake: &Intake) {
+    pub(crate) fn note_intake(&self, intake: &SinkIntake) {
         if self.settings().position_sink != PositionSink::None {
-            self.state.context.note_intake(intake.watch());
+            self.state.context.set_intake(intake.watch());
         }
     }
 
@@ -246,7 +248,7 @@ impl ShardHandle {
         let lifecycle = &self.state.context.lifecycle;
         !lifecycle.is_running()
             && !lifecycle.can_settle()
-            && lifecycle.request().is_some_and(|request| request.until <= Instant::now())
+            && lifecycle.close_request().is_some_and(|request| request.deadline <= Instant::now())
     }
 
     /// A close waits while this has a token (B14).
@@ -268,7 +270,7 @@ impl ShardHandle {
 
     /// Whether an error has ended the subscription.
     pub(crate) fn has_failed(&self) -> bool {
-        self.state.context.ended_by.get().is_some()
+        self.state.context.fatal_error.get().is_some()
     }
 
     /// Whether the subscription has not begun to close.
@@ -279,7 +281,7 @@ impl ShardHandle {
 
     /// Notes that `split_each` splits this record, and so needs to know which shards later steps have stopped.
     pub(crate) fn note_split(&self) {
-        self.state.context.pipeline.is_split.store(true, Ordering::Relaxed);
+        self.state.context.pipeline.has_split_each.store(true, Ordering::Relaxed);
     }
 
     /// Notes that an error has overtaken parts of this record and of earlier ones.
@@ -322,12 +324,12 @@ impl ShardHandle {
 
     /// Ends the failure of [`sink_denied`](Self::sink_denied).
     pub(crate) fn sink_works(&self) {
-        self.state.sink_accepted();
+        self.state.clear_lasting_sink_failure();
     }
 
     /// Notes a failed write that only a person can end. The health shows it, and the stream once it lasts (X2).
     pub(crate) fn sink_denied(&self, reason: impl std::fmt::Display) {
         let reason = NackReason::from_message(reason);
-        self.state.sink_denied(|failures| self.state.sink_error(failures, &reason));
+        self.state.on_lasting_sink_failure(|failures| self.state.sink_error(failures, &reason));
     }
 }

@@ -63,16 +63,16 @@ pub(crate) use crate::{
         },
     },
     state::{
-        failures::{evidence::StepCall, nack::Nack, panics::Panic},
+        failures::{evidence::StepCall, nack::Nack, panics::PanicPayload},
         progress::{
-            assignment::{Assignment, ShardStanding},
-            intake::Intake,
-            settlement::{Outcome, OutcomeWatch, RecordKey, TrackedOutcome},
-            stage::{SinkId, Stage, StepId},
-            tracker::{Obstacle, Place, Ticket},
+            assignment::{Assignment, AssignmentStatus},
+            intake::SinkIntake,
+            settlement::{OutcomeWatch, RecordKey, RecordOutcome, TrackedOutcome},
+            stage::{ResequenceStage, SinkId, StepId},
+            tracker::{BlockingRecord, RecordId, RecordPosition},
         },
         shard::ChunkFit,
         waiting_shards::ShardWait,
-        watchdog::{chunk_calls::CallLimit, waits::Waiter},
+        watchdog::{chunk_calls::CallLimit, waits::WaitingAdapter},
     },
 };

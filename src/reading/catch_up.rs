@@ -43,12 +43,12 @@ impl CatchUp {
             (_, Self::Turn(turn)) if turn.try_continue(context.is_sink_behind(), Instant::now()) => {}
             (Forecast::Behind { .. }, _) => {
                 *self = Self::Outside;
-                let mut turn = pin!(unconstrained(context.turns.acquire(context.is_sink_behind())));
+                let mut turn = pin!(unconstrained(context.catch_up_turns.acquire(context.is_sink_behind())));
                 if let Some(turn) = turn.as_mut().now_or_never() {
                     *self = Self::Turn(turn);
                     return;
                 }
-                shard.count(ShardCounts::end_silence);
+                shard.update_counts(ShardCounts::clear_unanswered);
                 shard.awaits_turn.store(true, Relaxed);
                 let _waits = Waits(&shard.awaits_turn);
                 *self = Self::Turn(turn.await);

@@ -15,7 +15,7 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure},
     },
     kinesis::{ConsumerRef, ConsumerStatus, RegisteredConsumer, Service},
-    state::{context::SubscriptionContext, service::push_consumer::ActiveConsumer},
+    state::{context::SubscriptionContext, service::fan_out_state::ActiveConsumer},
 };
 
 /// How long a consumer may take to become active.
@@ -32,7 +32,7 @@ const CHECK_HOLDS: Duration = Duration::from_secs(5);
 pub(crate) async fn begin(context: &SubscriptionContext, stream_arn: &str) -> Result<(), KinesisError> {
     let Some(fan_out) = &context.settings.fan_out else { return Ok(()) };
     match active(&*context.service, fan_out, stream_arn).await {
-        Ok(consumer) => context.push_consumer.set(consumer),
+        Ok(consumer) => context.fan_out_consumer.set(consumer),
         Err(source) if fan_out.or_polling => {
             tracing::warn!(
                 stream = %context.stream, consumer = %fan_out.consumer, error = %ErrorChain(&source),
@@ -50,8 +50,8 @@ pub(crate) async fn begin(context: &SubscriptionContext, stream_arn: &str) -> Re
 /// Asks whether the consumer that a reader used still exists, and registers it again if it may. True if the readers
 /// have another consumer now.
 pub(crate) async fn replaced(context: &SubscriptionContext, used: &ActiveConsumer) -> Result<bool, ServiceFailure> {
-    let mut checked = context.push_consumer.checked.lock().await;
-    if context.push_consumer.get().as_ref() != Some(used) {
+    let mut checked = context.fan_out_consumer.last_check.lock().await;
+    if context.fan_out_consumer.get().as_ref() != Some(used) {
         return Ok(true);
     }
     let Some(fan_out) = &context.settings.fan_out else { return Ok(false) };
@@ -69,7 +69,7 @@ pub(crate) async fn replaced(context: &SubscriptionContext, used: &ActiveConsume
             stream = %context.stream, consumer = %fan_out.consumer, arn = %consumer.arn,
             "the consumer of enhanced fan-out was deregistered while it was used; it is registered again"
         );
-        context.push_consumer.replace(used, consumer);
+        context.fan_out_consumer.replace(used, consumer);
     }
     Ok(is_another)
 }

@@ -50,7 +50,7 @@ pub(crate) async fn open(
     origin: &Origin,
     patience: Duration,
 ) -> Result<Opened, ServiceFailure> {
-    let Some(consumer) = context.push_consumer.get() else {
+    let Some(consumer) = context.fan_out_consumer.get() else {
         let ShardIteratorResponse { iterator, service_time: now } =
             context.service.get_shard_iterator(&context.stream, shard, origin).await?;
         return Ok(Opened { place: Place::Iterator(iterator), now });

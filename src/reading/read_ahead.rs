@@ -88,12 +88,12 @@ impl ReadAhead {
         select! {
             biased;
             () = self.arrival() => {}
-            room = shard.room(generation) => return room,
+            room = shard.wait_for_capacity(generation) => return room,
         }
         if let NextPage::Ready(read) = &mut self.next {
             read.1.park();
         }
-        shard.room(generation).await
+        shard.wait_for_capacity(generation).await
     }
 }
 
@@ -102,17 +102,17 @@ async fn read(reader: Reader, not_before: Option<Instant>) -> Option<(Reader, Pa
         let stop = reader.opening().stop.clone();
         stop.run_until_cancelled(sleep_until(at)).await?;
     }
-    reader.next_page().await.inspect(|(reader, page)| reader.shard().expect_page(page))
+    reader.next_page().await.inspect(|(reader, page)| reader.shard().on_page_read(page))
 }
 
 /// The next page: the rest of the previous one if it was set aside, or the one that was read ahead.
 async fn step(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
     let shard = Arc::clone(&ahead.shard);
     let waiting_shards = &shard.context.pipeline.waiting_shards;
-    if shard.has_aside() {
+    if shard.has_parked_page() {
         waiting_shards.add_if_blocked(&shard);
         ahead.room_for_the_rest().await.ok()?;
-        let page = shard.take_aside()?;
+        let page = shard.take_parked_page()?;
         return Some(((shard, page), ahead));
     }
     ahead.arrival().await;
@@ -121,10 +121,10 @@ async fn step(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
         return None;
     };
     let (reader, mut page) = *read;
-    if !shard.try_room(ahead.generation, Instant::now()).ok()? {
+    if !shard.can_deliver(ahead.generation, Instant::now()).ok()? {
         waiting_shards.add_if_blocked(&shard);
         page.park();
-        shard.room(ahead.generation).await.ok()?;
+        shard.wait_for_capacity(ahead.generation).await.ok()?;
     }
     page.unpark();
     Some(((shard, page), ReadAhead::start(reader, None, ahead.runtime, ahead.counted)))

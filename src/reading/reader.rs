@@ -215,7 +215,7 @@ impl Reader {
     /// Notes that no record behind its origin arrived until this time (R14).
     pub(crate) fn quiet_until(&mut self, until: Option<i64>) {
         if let Some(until) = until {
-            self.shard.quiet_until(self.opening.generation, until);
+            self.shard.set_quiet_until(self.opening.generation, until);
             self.expired_position.at_tip(until);
         }
         self.quiet = QuietStretch::marked(until);
@@ -223,7 +223,7 @@ impl Reader {
 
     /// Notes when an earlier bounded read has stopped at this reader's origin (H7).
     pub(crate) fn follows_stop(&mut self, stopped_at: Option<i64>) {
-        self.expired_position.follow_stop(stopped_at, self.context.stop.get());
+        self.expired_position.follow_stop(stopped_at, self.context.stop_point.get());
     }
 
     /// Notes that an earlier start has stored the origin, and no reset. If that start was at the tip, the consumer is
@@ -269,7 +269,7 @@ impl Reader {
     pub(crate) fn log_opening(&mut self) {
         if let Some(OpeningLine { origin, decided_by, position }) = self.opening_line.take() {
             let (shard, epoch, position) = (&self.shard.id, self.opening.epoch, position.map(tracing::field::display));
-            let (passes_over, repeats) = self.shard.inherited_acks().unzip();
+            let (passes_over, repeats) = self.shard.inherited_ack_counts().unzip();
             let repeats = repeats.filter(|repeats| *repeats > 0);
             let origin = origin.to_string();
             tracing::info!(%shard, epoch, origin, decided_by, position, passes_over, repeats, "opened the shard");
@@ -281,7 +281,7 @@ impl Reader {
             return;
         }
         let sent_at = Instant::now();
-        self.shard.count(|counts| counts.asked(sent_at, false));
+        self.shard.update_counts(|counts| counts.on_call_sent(sent_at, false));
         match self.open_place().await {
             Ok(opened) => {
                 if let Some(told) = opened.now {
@@ -308,11 +308,11 @@ impl Reader {
             self.report_loss().await;
             match &mut self.cursor {
                 Cursor::End(children) => {
-                    self.shard.at_end(self.opening.generation, mem::take(children));
+                    self.shard.mark_at_end(self.opening.generation, mem::take(children));
                     return None;
                 }
                 Cursor::Tip(time) => {
-                    self.shard.at_tip(self.opening.generation, *time);
+                    self.shard.mark_at_tip(self.opening.generation, *time);
                     return None;
                 }
                 Cursor::At(_) | Cursor::Lost => {}
@@ -333,7 +333,7 @@ impl Reader {
 
     /// Waits until the next call may be sent: the shard has room for its records, and the pace allows it.
     async fn wait_for_turn(&self) -> Result<(), GenerationOver> {
-        self.shard.room(self.opening.generation).await?;
+        self.shard.wait_for_capacity(self.opening.generation).await?;
         // The timer has steps of a millisecond and would wait even for a time that has passed.
         if let Some(at) = self.pace.next_read().filter(|at| *at > Instant::now()) {
             sleep_until(at).await;
@@ -345,7 +345,7 @@ impl Reader {
     async fn find_place(&mut self) -> ReadStep {
         self.outlive_last_subscription().await;
         let sent_at = Instant::now();
-        self.shard.count(|counts| counts.asked(sent_at, false));
+        self.shard.update_counts(|counts| counts.on_call_sent(sent_at, false));
         match self.open_place().await {
             Ok(opened) => {
                 if let Place::Iterator(_) = &opened.place {
@@ -363,17 +363,17 @@ impl Reader {
     }
 
     fn place_at(&mut self, place: Place) {
-        self.shard.count(ShardCounts::placed);
+        self.shard.update_counts(ShardCounts::on_position_resolved);
         (self.cursor, self.placed_at) = (Cursor::At(place), Instant::now());
     }
 
     async fn open_place(&mut self) -> Result<Opened, ServiceFailure> {
         let clock = &self.context.service_clock;
-        self.told = clock.told();
+        self.told = clock.last_reported();
         let opened = place::open(&self.context, &self.shard.id, &self.place_to_open(), self.patience()).await?;
-        clock.saw(opened.now);
+        clock.on_response(opened.now);
         if let Some(told) = opened.now {
-            clock.note(told.0, Instant::now());
+            clock.calibrate(told.0, Instant::now());
         }
         Ok(opened)
     }
@@ -382,7 +382,7 @@ impl Reader {
     /// was read yet: it saves reading a second of old records again at each renewal.
     fn place_to_open(&self) -> Origin {
         let continuation = self.last_subscription.continuation.clone().map(Origin::After);
-        let quiet = || self.quiet.end(self.context.service_clock.at_least(Instant::now())).map(Origin::Timestamp);
+        let quiet = || self.quiet.end(self.context.service_clock.lower_bound(Instant::now())).map(Origin::Timestamp);
         continuation.or_else(quiet).unwrap_or_else(|| self.resume.clone())
     }
 }

@@ -37,11 +37,11 @@ pub(super) async fn admit(
     held: Option<ReadGrant>,
 ) -> ReadGrant {
     let forecast = Forecast::Exactly(bytes);
-    let is_small = bytes <= SMALL_EVENT.min(context.small_events.limit());
+    let is_small = bytes <= SMALL_EVENT.min(context.small_event_budget.limit());
     select! {
         biased;
         grant = context.budget.admit_at(turn, forecast, held) => grant,
-        grant = context.small_events.admit(forecast), if is_small => grant,
+        grant = context.small_event_budget.admit(forecast), if is_small => grant,
     }
 }
 

@@ -33,17 +33,21 @@ use crate::{
     position::stop::StopPoint,
     state::{
         context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
-        failures::{evidence::Success, failing_shard::FailingShard, shared_breaker::SharedBreaker, streak::Symptom},
+        failures::{
+            evidence::ObservedSuccess, failing_shard::FailingShardDetector, shared_breaker::SharedBreaker,
+            streak::FailureSymptom,
+        },
         lifecycle::{CloseCause, Lifecycle},
-        pauses::Pauses,
-        progress::{intake::IntakeWatch, stage::Stage},
-        queues::{dead_letter_queue::DeadLetterQueue, events::Events, wakeups::Wakeups},
+        pauses::ShardPauses,
+        progress::{intake::SinkIntakeWatch, stage::ResequenceStage},
+        queues::{dead_letter_queue::DeadLetterQueue, events::SubscriptionEvents, wakeups::Wakeups},
         service::{
-            distribution::Distribution, lease_reads::LeaseReadLimit, push_consumer::PushConsumer,
-            read_health::ReadHealth, retention::Retention, service_clock::ServiceClock, siblings::Siblings,
+            fan_out_state::FanOutState, key_distribution::KeyDistribution, lease_reads::LeaseReadTimeout,
+            read_health::ReadHealth, retention::RetentionCache, service_clock::ServiceClock,
+            siblings::SiblingSubscriptions,
         },
         verdicts::VerdictLog,
-        watchdog::subscription_watch::SubscriptionWatch,
+        watchdog::subscription_watch::SubscriptionWatchdogState,
     },
     status::{
         failure_tracker::FailureTracker,
@@ -76,16 +80,16 @@ pub(crate) struct SubscriptionContext {
     pub(crate) service: Arc<dyn Service>,
     pub(crate) store: Arc<dyn LeaseStore>,
     /// Set before the subscription starts, if it has siblings already.
-    pub(crate) siblings: OnceLock<Arc<Siblings>>,
+    pub(crate) siblings: OnceLock<Arc<SiblingSubscriptions>>,
     pub(crate) budget: ReadBudget,
     /// Further room for the small events of enhanced fan-out, while large ones fill the `budget` (B10).
-    pub(crate) small_events: ReadBudget,
+    pub(crate) small_event_budget: ReadBudget,
     pub(crate) returned_bytes: WaitingBytes,
-    pub(crate) turns: CatchUpTurns,
+    pub(crate) catch_up_turns: CatchUpTurns,
     /// The shards that are being read, among which the bounds are shared.
     pub(crate) shard_count: ShardCount,
     /// From all tasks to the subscription's stream.
-    pub(crate) events: Events,
+    pub(crate) events: SubscriptionEvents,
     /// From the deliveries to the dead-letter writer.
     pub(crate) dead_letter_queue: DeadLetterQueue,
     /// From all tasks to the renewer and the coordinator.
@@ -95,30 +99,30 @@ pub(crate) struct SubscriptionContext {
     pub(crate) gauges: Gauges,
     pub(crate) pipeline: PipelineState,
     /// Where reading stops. Set before the first reader starts, if it stops at all.
-    pub(crate) stop: OnceLock<StopPoint>,
+    pub(crate) stop_point: OnceLock<StopPoint>,
     /// The time of the consumer's first start, while the coordinator has yet to write it into some lease row (R5).
     pub(crate) unstored_first_start: Mutex<Option<i64>>,
-    pub(crate) retention: Retention,
-    pub(crate) distribution: Distribution,
+    pub(crate) retention: RetentionCache,
+    pub(crate) distribution: KeyDistribution,
     pub(crate) service_clock: ServiceClock,
     /// How the readers read.
-    pub(crate) push_consumer: PushConsumer,
+    pub(crate) fan_out_consumer: FanOutState,
     /// Whether this instance can read.
     pub(crate) read_health: ReadHealth,
     /// Whether the user's sink works.
     pub(crate) breaker: SharedBreaker,
-    pub(crate) failing_shard: Mutex<FailingShard>,
+    pub(crate) failing_shard: Mutex<FailingShardDetector>,
     /// See [`Answers::has_outlived_leases`](crate::position::sink::lineage_snapshot::Answers::has_outlived_leases).
     pub(crate) sink_outlived_leases: OnceCell<bool>,
     /// Whether the sink has progress in any shard under this spelling of the stream (S2).
-    pub(crate) sink_has_begun: OnceCell<bool>,
-    pub(crate) pauses: Pauses,
-    pub(crate) watchdog: SubscriptionWatch,
+    pub(crate) sink_has_progress: OnceCell<bool>,
+    pub(crate) pauses: ShardPauses,
+    pub(crate) watchdog: SubscriptionWatchdogState,
     /// How many leases were taken so far.
     leases_taken: AtomicU32,
     /// The limit that the user has given for the next read of any shard, or 0 (R7).
     read_limit: AtomicU32,
-    lease_read_limit: LeaseReadLimit,
+    lease_read_limit: LeaseReadTimeout,
     failures: Mutex<FailureTracker>,
     pub(crate) warnings: WarningLimiter,
     /// The ARN of the stream, once the stream is described.
@@ -126,24 +130,24 @@ pub(crate) struct SubscriptionContext {
     pub(crate) meter: CallMeter,
     pub(crate) verdicts: VerdictLog,
     /// The first error that has ended the subscription.
-    pub(crate) ended_by: OnceLock<KinesisError>,
+    pub(crate) fatal_error: OnceLock<KinesisError>,
     given_advice: GivenAdvice,
 }
 
 impl SubscriptionContext {
     pub(crate) fn new(
-        identity: Identity,
+        identity: SubscriptionIdentity,
         settings: Settings,
         service: Arc<dyn Service>,
         store: Arc<dyn LeaseStore>,
     ) -> Arc<Self> {
-        let Identity { consumer, stream, owner } = identity;
+        let SubscriptionIdentity { consumer, stream, owner } = identity;
         let lifecycle = Lifecycle::new();
         if let PositionSink::BuiltIn(sink) = &settings.position_sink {
             let lifecycle = Arc::clone(&lifecycle);
             let report = move || {
                 let lifecycle = Arc::clone(&lifecycle);
-                (!lifecycle.is_running()).then(|| async move { lifecycle.over().await }.boxed())
+                (!lifecycle.is_running()).then(|| async move { lifecycle.wait_over().await }.boxed())
             };
             sink.attach([&consumer, &stream].map(Arc::clone), settings.must_reach_stop.then(|| Box::new(report) as _));
         }
@@ -152,43 +156,43 @@ impl SubscriptionContext {
             meter: CallMeter::new(&stream, &consumer),
             breaker: SharedBreaker::new(&settings, &owner, &stream),
             failing_shard: Mutex::default(),
-            sink_has_begun: OnceCell::new(),
+            sink_has_progress: OnceCell::new(),
             sink_outlived_leases: OnceCell::new(),
-            pauses: Pauses::default(),
-            watchdog: SubscriptionWatch::default(),
+            pauses: ShardPauses::default(),
+            watchdog: SubscriptionWatchdogState::default(),
             consumer,
             stream,
             owner,
             budget: ReadBudget::new(settings.max_buffered_bytes),
-            small_events: ReadBudget::new(settings.max_buffered_bytes / 8),
+            small_event_budget: ReadBudget::new(settings.max_buffered_bytes / 8),
             returned_bytes: WaitingBytes::new(settings.max_buffered_bytes, shard_count.clone()),
-            turns: CatchUpTurns::new(settings.max_buffered_bytes),
+            catch_up_turns: CatchUpTurns::new(settings.max_buffered_bytes),
             shard_count,
             read_health: ReadHealth::new(2 * settings.renew_interval),
             read_limit: AtomicU32::new(settings.read_limit.unwrap_or(0)),
-            lease_read_limit: LeaseReadLimit::new(settings.renew_interval),
+            lease_read_limit: LeaseReadTimeout::new(settings.renew_interval),
             failures: Mutex::new(FailureTracker::new(settings.patience)),
             leases_taken: AtomicU32::new(0),
             settings,
             service,
             store,
             siblings: OnceLock::new(),
-            events: Events::default(),
+            events: SubscriptionEvents::default(),
             dead_letter_queue: DeadLetterQueue::default(),
             wakeups: Wakeups::default(),
             lifecycle,
             gauges: Gauges::default(),
             pipeline: PipelineState::default(),
-            stop: OnceLock::new(),
+            stop_point: OnceLock::new(),
             unstored_first_start: Mutex::default(),
-            retention: Retention::default(),
-            distribution: Distribution::default(),
+            retention: RetentionCache::default(),
+            distribution: KeyDistribution::default(),
             service_clock: ServiceClock::new(),
-            push_consumer: PushConsumer::default(),
+            fan_out_consumer: FanOutState::default(),
             warnings: WarningLimiter::default(),
             arn: OnceLock::new(),
             verdicts: VerdictLog::default(),
-            ended_by: OnceLock::new(),
+            fatal_error: OnceLock::new(),
             given_advice: GivenAdvice::default(),
         })
     }
@@ -199,16 +203,21 @@ impl SubscriptionContext {
 
     /// The response of a call on the lease store. A call is abandoned after one renewal interval: a store that hangs
     /// has failed. The meter knows the call by this name.
-    pub(crate) async fn answer<T>(&self, name: &'static str, call: StoreFuture<'_, T>) -> Result<T, StoreError> {
+    pub(crate) async fn call_store_with_timeout<T>(
+        &self,
+        name: &'static str,
+        call: StoreFuture<'_, T>,
+    ) -> Result<T, StoreError> {
         let (sent_at, limit) = (Instant::now(), self.settings.renew_interval);
-        let late = |late: CallTimedOut| Err(StoreError::new(format!("no answer within {limit:?}{}", late.advice())));
-        let answer = timeout_with_pool_wait(limit, call).await.unwrap_or_else(late);
-        self.meter.record_store_call(name, sent_at.elapsed(), answer.is_ok());
-        answer
+        let timed_out =
+            |timed_out: CallTimedOut| Err(StoreError::new(format!("no answer within {limit:?}{}", timed_out.advice())));
+        let response = timeout_with_pool_wait(limit, call).await.unwrap_or_else(timed_out);
+        self.meter.record_store_call(name, sent_at.elapsed(), response.is_ok());
+        response
     }
 
     /// What this subscription shares with the other subscriptions of its consumer, owner and lease store (E7).
-    pub(crate) fn siblings(&self) -> &Arc<Siblings> {
+    pub(crate) fn siblings(&self) -> &Arc<SiblingSubscriptions> {
         self.siblings.get_or_init(Arc::default)
     }
 
@@ -218,29 +227,35 @@ impl SubscriptionContext {
     }
 
     /// All lease rows of this consumer and stream, in one call with those of its siblings.
-    pub(crate) async fn leases(&self, consistency: Consistency) -> Result<Leases, StoreError> {
+    pub(crate) async fn read_leases(&self, consistency: Consistency) -> Result<Leases, StoreError> {
         let window = self.settings.renew_interval / 100;
-        self.in_time(self.siblings().read(&*self.store, (&self.consumer, &self.stream), consistency, window)).await
+        self.await_lease_read(self.siblings().read_leases(
+            &*self.store,
+            (&self.consumer, &self.stream),
+            consistency,
+            window,
+        ))
+        .await
     }
 
     /// All lease rows of this consumer and a stream.
-    pub(crate) async fn leases_of(&self, stream: &str) -> Result<Leases, StoreError> {
-        self.in_time(self.store.read_leases(&self.consumer, stream)).await
+    pub(crate) async fn read_leases_for_stream(&self, stream: &str) -> Result<Leases, StoreError> {
+        self.await_lease_read(self.store.read_leases(&self.consumer, stream)).await
     }
 
     /// A read that takes longer than the ones before is abandoned, and the next one may take twice as long.
-    async fn in_time(
+    async fn await_lease_read(
         &self,
         read: impl Future<Output = Result<Leases, StoreError>> + Send,
     ) -> Result<Leases, StoreError> {
-        let (begun, limit) = (Instant::now(), self.lease_read_limit.current());
-        let answer = timeout_with_pool_wait(limit, read).await;
-        self.meter.record_store_call("read_leases", begun.elapsed(), matches!(answer, Ok(Ok(_))));
-        let advice = match answer {
-            Ok(answer) => return answer.inspect(|_| self.lease_read_limit.answered(begun.elapsed())),
+        let (started_at, limit) = (Instant::now(), self.lease_read_limit.current());
+        let response = timeout_with_pool_wait(limit, read).await;
+        self.meter.record_store_call("read_leases", started_at.elapsed(), matches!(response, Ok(Ok(_))));
+        let advice = match response {
+            Ok(response) => return response.inspect(|_| self.lease_read_limit.on_response(started_at.elapsed())),
             Err(late) => late.advice(),
         };
-        let next = self.lease_read_limit.abandoned(limit);
+        let next = self.lease_read_limit.on_timeout(limit);
         Err(StoreError::new(format!(
             "the rows were not read within {limit:?}: the table is unreachable, slow, large or throttled{advice}; the \
              next read may take {next:?}"
@@ -248,7 +263,7 @@ impl SubscriptionContext {
     }
 
     /// Yields a failure of the lease store that concerns no single shard.
-    pub(crate) fn report_store(&self, action: &'static str, source: StoreError) {
+    pub(crate) fn report_store_failure(&self, action: &'static str, source: StoreError) {
         self.log_store_failure(None, action, &source);
         let error = KinesisError::Store { stream: Arc::clone(&self.stream), shard: None, action, source };
         self.report(None, error);
@@ -288,7 +303,7 @@ impl SubscriptionContext {
                 "retries have not ended a failure: fix the cause that the error names"
             );
         }
-        self.events.error(shard, error);
+        self.events.push_error(shard, error);
     }
 
     /// Counts an error that the stream yields without reporting it: one that carries a record.
@@ -297,29 +312,29 @@ impl SubscriptionContext {
     }
 
     /// Shows a loss in the statistics and in the health, before it is yielded.
-    pub(crate) fn note_loss(&self, lost: &KinesisError) {
+    pub(crate) fn record_loss(&self, lost: &KinesisError) {
         lock(&self.failures).on_failure(lost.clone(), Instant::now());
     }
 
     /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
-    pub(crate) fn held_back(&self, error: Option<KinesisError>) {
+    pub(crate) fn set_held_back_error(&self, error: Option<KinesisError>) {
         lock(&self.failures).set_row_error(error, Instant::now());
     }
 
     /// Notes that a call of this work succeeded.
-    pub(crate) fn succeeded(&self, work: SubscriptionWork) {
+    pub(crate) fn on_work_succeeded(&self, work: SubscriptionWork) {
         lock(&self.failures).on_success(work);
     }
 
     /// Tells the circuit breaker of a success, which may end an outage (B2). Call it only while the breaker
     /// [awaits one](SharedBreaker::awaits_success). `shard` is the serial number of the record's shard.
     #[cold]
-    pub(crate) fn sink_succeeded(&self, shard: usize, success: Success) {
-        lock(&self.failing_shard).succeeded(shard, success);
-        if let Some(lasted) = self.breaker.succeeded(success) {
+    pub(crate) fn on_sink_success(&self, shard: usize, success: ObservedSuccess) {
+        lock(&self.failing_shard).on_success(shard, success);
+        if let Some(lasted) = self.breaker.on_success(success) {
             self.warnings.reset_repeats("the sink is unavailable");
             tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
-            self.events.nudge();
+            self.events.wake();
         }
     }
 
@@ -331,33 +346,34 @@ impl SubscriptionContext {
 
     /// Notes that the pipeline has this stage.
     #[inline]
-    pub(crate) fn note_stage(&self, stage: Stage) {
+    pub(crate) fn register_stage(&self, stage: ResequenceStage) {
         if self.pipeline.last_stage.load(Ordering::Relaxed) < stage.0 {
             self.pipeline.last_stage.fetch_max(stage.0, Ordering::Relaxed);
         }
     }
 
     /// Notes that deliveries reach a resequencer with this intake.
-    pub(crate) fn note_intake(&self, intake: IntakeWatch) {
+    pub(crate) fn set_intake(&self, intake: SinkIntakeWatch) {
         *lock(&self.pipeline.intake) = Some(intake);
     }
 
-    pub(crate) fn intake(&self) -> Option<IntakeWatch> {
+    pub(crate) fn intake(&self) -> Option<SinkIntakeWatch> {
         lock(&self.pipeline.intake).clone()
     }
 
     /// The last stage of the pipeline, as far as it is known. One that stores positions has a stage before any record
     /// has reached it.
-    pub(crate) fn last_stage(&self) -> Stage {
-        let least = u8::from(self.settings.position_sink != PositionSink::None);
-        Stage(self.pipeline.last_stage.load(Ordering::Relaxed).max(least))
+    pub(crate) fn last_stage(&self) -> ResequenceStage {
+        let min_stage = u8::from(self.settings.position_sink != PositionSink::None);
+        ResequenceStage(self.pipeline.last_stage.load(Ordering::Relaxed).max(min_stage))
     }
 
     /// Warns if the sink is to blame for a failure (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // The failures of one batch come before its successes.
-        let lasting = self.breaker.failure(false).filter(|(failure, _)| failure.lasted >= SAME_CALL_WINDOW);
-        let Some((failure, symptom)) = lasting else { return };
+        let lasting_failure =
+            self.breaker.sink_failure(false).filter(|(failure, _)| failure.lasted >= SAME_CALL_WINDOW);
+        let Some((failure, symptom)) = lasting_failure else { return };
         if !self.lifecycle.is_running() {
             return;
         }
@@ -367,7 +383,7 @@ impl SubscriptionContext {
              with `HandlerError::reject`"
         } else if failure.is_paused {
             "the sink is unavailable: delivery is paused until a probe succeeds"
-        } else if symptom == Symptom::Timeout {
+        } else if symptom == FailureSymptom::Timeout {
             "every call times out: the sink may hang. These calls spend no attempts until one succeeds, or until no \
              new record has failed for twice the longest `retry_backoff`. Set `pause_on_outage` for longer outages"
         } else {
@@ -379,7 +395,12 @@ impl SubscriptionContext {
     }
 
     /// Warns if a record keeps its last attempt although no outage is known (B3).
-    pub(crate) fn warn_if_spared(&self, shard: &ShardId, sequence_number: &SequenceNumber, reason: &NackReason) {
+    pub(crate) fn warn_of_exempt_last_attempt(
+        &self,
+        shard: &ShardId,
+        sequence_number: &SequenceNumber,
+        reason: &NackReason,
+    ) {
         if !self.lifecycle.is_running() {
             return;
         }
@@ -414,13 +435,13 @@ impl SubscriptionContext {
     }
 
     /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
-    pub(crate) fn awaits_letters(&self) -> bool {
+    pub(crate) fn drain_awaits_dead_letters(&self) -> bool {
         self.settings.resumes_from_sink() || self.pipeline.protects_given_up_records()
     }
 
     /// Whether a record that an error carries stays unsettled: for good (L12), or until the program has handled the
     /// error (Z7).
-    pub(crate) fn awaits_errors(&self) -> bool {
+    pub(crate) fn keeps_error_records_unsettled(&self) -> bool {
         self.settings.is_reliable
             || self.settings.position_sink != PositionSink::None
             || self.pipeline.protects_given_up_records()
@@ -442,9 +463,9 @@ impl SubscriptionContext {
         if !self.lifecycle.can_settle() {
             return false;
         }
-        let is_abandoned = self.pipeline.abandonment.covers_drop();
+        let is_abandoned = self.pipeline.abandonment.is_drop_abandoned();
         // `handle` gives its own account of what it leaves.
-        if is_abandoned && !self.pipeline.is_handled.load(Ordering::Relaxed) {
+        if is_abandoned && !self.pipeline.ends_in_handle.load(Ordering::Relaxed) {
             self.warn_of_abandoned_delivery();
         }
         !is_abandoned
@@ -464,12 +485,12 @@ impl SubscriptionContext {
     pub(crate) fn response_slack(&self) -> Duration {
         /// Enhanced fan-out sends an event of an idle shard about this often.
         const HEARTBEAT: Duration = Duration::from_secs(5);
-        let polled = self.settings.poll_interval.max(Duration::from_secs(1));
-        2 * if self.push_consumer.get().is_some() { HEARTBEAT } else { polled }
+        let poll_interval = self.settings.poll_interval.max(Duration::from_secs(1));
+        2 * if self.fan_out_consumer.get().is_some() { HEARTBEAT } else { poll_interval }
     }
 
     /// What fails now.
-    pub(crate) fn failing(&self) -> Vec<OngoingFailure> {
+    pub(crate) fn ongoing_failures(&self) -> Vec<OngoingFailure> {
         lock(&self.failures).ongoing(Instant::now())
     }
 
@@ -481,7 +502,7 @@ impl SubscriptionContext {
     }
 
     /// How many errors of each class there were.
-    pub(crate) fn errors(&self) -> ErrorCounts {
+    pub(crate) fn error_counts(&self) -> ErrorCounts {
         lock(&self.failures).error_counts()
     }
 
@@ -501,8 +522,8 @@ impl SubscriptionContext {
         );
         self.count_error(error);
         // The error comes first, so that whoever sees the close also finds the error.
-        self.ended_by.get_or_init(|| error.clone());
-        self.events.fatal(error.clone());
+        self.fatal_error.get_or_init(|| error.clone());
+        self.events.set_fatal_error(error.clone());
         self.lifecycle.close(cause, self.settings.drain_timeout);
     }
 
@@ -513,7 +534,7 @@ impl SubscriptionContext {
     /// Once this was polled, closing continues without it.
     pub(crate) async fn close(&self) -> CloseReport {
         self.close_because(&CloseCause::Request);
-        (*self.lifecycle.over().await).clone()
+        (*self.lifecycle.wait_over().await).clone()
     }
 
     /// Ends the subscription with this error, at once.
@@ -522,7 +543,7 @@ impl SubscriptionContext {
     }
 
     /// Ends a subscription whose tasks end although no one closed it.
-    pub(crate) fn interrupted(&self) {
+    pub(crate) fn fail_if_running(&self) {
         if self.lifecycle.is_running() {
             self.fail(KinesisError::Interrupted { stream: Arc::clone(&self.stream) });
         }
@@ -542,19 +563,26 @@ impl SubscriptionContext {
 
     /// What becomes of a record that arrived at this time, if it is too old now (A8). That is decided at each delivery,
     /// and not when the record is read: it may wait in its page, or for a redelivery, until it is too old.
-    pub(crate) fn too_old(&self, arrived_at: Option<i64>, now: Instant) -> Option<TooOld> {
+    pub(crate) fn check_max_age(&self, arrived_at: Option<i64>, now: Instant) -> Option<TooOld> {
         self.settings.max_age.limit?;
         let has_dead_letter = self.settings.retries.has_dead_letters();
-        self.settings.max_age.action_if_too_old(arrived_at, self.service_clock.at_least(now), has_dead_letter)
+        self.settings.max_age.action_if_too_old(arrived_at, self.service_clock.lower_bound(now), has_dead_letter)
     }
 
     /// Warns of a record that is too old, and returns why it is given up. `before` is the reason of its last attempt.
-    pub(crate) fn expires(&self, shard: &ShardId, becomes: TooOld, before: Option<&NackReason>) -> NackReason {
-        self.warn_of_old(shard, becomes);
+    pub(crate) fn report_too_old(
+        &self,
+        shard: &ShardId,
+        action: TooOld,
+        last_reason: Option<&NackReason>,
+    ) -> NackReason {
+        self.warn_of_too_old(shard, action);
         let limit = self.settings.max_age.limit.unwrap_or_default();
-        match before {
+        match last_reason {
             None => NackReason::from_message(format_args!("older than {limit:?}")),
-            Some(before) => NackReason::from_message(format_args!("older than {limit:?}; the reason before: {before}")),
+            Some(last_reason) => {
+                NackReason::from_message(format_args!("older than {limit:?}; the reason before: {last_reason}"))
+            }
         }
     }
 
@@ -582,27 +610,27 @@ impl SubscriptionContext {
     }
 
     /// Notes that the outcome of a record taken from the dead-letter queue is known.
-    pub(crate) fn dead_letter_done(&self) {
-        self.dead_letter_queue.done();
+    pub(crate) fn on_dead_letter_done(&self) {
+        self.dead_letter_queue.mark_done();
         if self.dead_letter_queue.is_idle() {
-            self.events.nudge();
+            self.events.wake();
         }
     }
 }
 
 /// Ends the subscription if the task that holds this guard ends before the subscription closes: by a panic in a call,
 /// or with its runtime.
-pub(crate) struct EndsTheSubscription(pub(crate) Arc<SubscriptionContext>);
+pub(crate) struct FailSubscriptionOnDrop(pub(crate) Arc<SubscriptionContext>);
 
-impl Drop for EndsTheSubscription {
+impl Drop for FailSubscriptionOnDrop {
     fn drop(&mut self) {
-        self.0.interrupted();
+        self.0.fail_if_running();
     }
 }
 
 /// Which stream a subscription reads, for which consumer, and as which owner of leases.
 #[derive(Clone, Debug)]
-pub(crate) struct Identity {
+pub(crate) struct SubscriptionIdentity {
     pub(crate) consumer: Arc<str>,
     pub(crate) stream: Arc<str>,
     pub(crate) owner: Arc<str>,

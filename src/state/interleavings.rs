@@ -11,10 +11,10 @@ use crate::{
     error::KinesisError,
     state::{
         progress::{
-            settlement::{Outcome, OutcomeWatch, RecordKey, Settlement},
-            tracker::Ticket,
+            settlement::{OutcomeWatch, RecordKey, RecordOutcome, SettlementNotifier},
+            tracker::RecordId,
         },
-        queues::events::{Event, Events},
+        queues::events::{SubscriptionEvent, SubscriptionEvents},
     },
     util::atomics::with_switches,
 };
@@ -29,11 +29,11 @@ fn check(test: impl Fn() + Clone + Send + Sync + 'static) {
 }
 
 /// Waits for the next event in the steps in which a subscription polls.
-fn next_event(events: &Events) -> Event {
+fn next_event(events: &SubscriptionEvents) -> SubscriptionEvent {
     let mut is_to_take = true;
     block_on(poll_fn(move |cx| {
         loop {
-            is_to_take |= events.take_news();
+            is_to_take |= events.take_changed();
             if is_to_take {
                 match events.take(Instant::now(), true) {
                     Some(event) => return Poll::Ready(event),
@@ -41,7 +41,7 @@ fn next_event(events: &Events) -> Event {
                 }
             }
             events.register(cx.waker());
-            if !events.has_news() {
+            if !events.has_changed() {
                 return Poll::Pending;
             }
         }
@@ -52,13 +52,13 @@ fn next_event(events: &Events) -> Event {
 #[test]
 fn every_error_wakes_the_subscription() {
     check(|| {
-        let events = Arc::new(Events::default());
+        let events = Arc::new(SubscriptionEvents::default());
         let workers = ["a", "b"].map(|shard| {
             let events = Arc::clone(&events);
-            thread::spawn(move || events.error(Some(shard.into()), KinesisError::NotConnected))
+            thread::spawn(move || events.push_error(Some(shard.into()), KinesisError::NotConnected))
         });
         for _ in 0..2 {
-            assert!(matches!(next_event(&events), Event::Error(KinesisError::NotConnected)));
+            assert!(matches!(next_event(&events), SubscriptionEvent::Error(KinesisError::NotConnected)));
         }
         for worker in workers {
             worker.join().unwrap();
@@ -73,18 +73,18 @@ fn a_record_that_is_settled_elsewhere_wakes_its_watch() {
         let watch = OutcomeWatch::default();
         let nacked = |offset| {
             let mut settlement = None;
-            Settlement::attach(
+            SettlementNotifier::attach(
                 &mut settlement,
                 &watch,
                 offset,
-                RecordKey { shard: 1, ticket: Ticket::of(1, offset) },
+                RecordKey { shard: 1, record_id: RecordId::new(1, offset) },
                 0,
             );
             let settlement = settlement.unwrap();
-            settlement.nacked();
+            settlement.mark_nacked();
             settlement
         };
-        let workers = [nacked(0), nacked(1)].map(|settlement| thread::spawn(move || settlement.settled()));
+        let workers = [nacked(0), nacked(1)].map(|settlement| thread::spawn(move || settlement.mark_settled()));
         let mut outcomes = Vec::new();
         while outcomes.len() < 2 {
             let ended = block_on(poll_fn(|cx| {
@@ -94,7 +94,7 @@ fn a_record_that_is_settled_elsewhere_wakes_its_watch() {
             }));
             outcomes.extend(ended.iter().map(|record| record.outcome()));
         }
-        assert_eq!(outcomes, [Outcome::Settled; 2]);
+        assert_eq!(outcomes, [RecordOutcome::Settled; 2]);
         for worker in workers {
             worker.join().unwrap();
         }

@@ -1,7 +1,7 @@
 //! The lifecycle of a subscription: running, closing for a [`CloseCause`], over. Before a close, [`input_end`] tells
 //! `handle` that one is due. After it, [`abandonment`] says which drops of deliveries acknowledge nothing.
 
-pub(crate) mod abandonment;
+pub(crate) mod abandoned_deliveries;
 pub(crate) mod input_end;
 
 use std::{
@@ -33,7 +33,7 @@ pub(crate) enum LifecycleStage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CloseRequest {
     /// Calls may run until this time, also if the subscription is over before.
-    pub(crate) until: Instant,
+    pub(crate) deadline: Instant,
     /// The process is to stop, so no other subscription follows.
     pub(crate) is_signal: bool,
 }
@@ -67,7 +67,7 @@ pub(crate) enum CloseCause {
 pub(crate) struct Lifecycle {
     stage: Watched<LifecycleStage>,
     cause: OnceLock<CloseCause>,
-    request: Watched<Option<CloseRequest>>,
+    close_request: Watched<Option<CloseRequest>>,
     /// Spares each record the lock. It changes only under the lock.
     is_running: AtomicBool,
 }
@@ -75,10 +75,10 @@ pub(crate) struct Lifecycle {
 impl Lifecycle {
     pub(crate) fn new() -> Arc<Self> {
         let stage = Watched::new(LifecycleStage::Running);
-        Arc::new(Self { stage, cause: OnceLock::new(), request: Watched::new(None), is_running: true.into() })
+        Arc::new(Self { stage, cause: OnceLock::new(), close_request: Watched::new(None), is_running: true.into() })
     }
 
-    /// The cause that has begun the close. Of the later ones, only a [request](Self::request) is kept.
+    /// The cause that has begun the close. Of the later ones, only a [request](Self::close_request) is kept.
     #[inline]
     pub(crate) fn cause(&self) -> Option<&CloseCause> {
         self.cause.get()
@@ -116,7 +116,7 @@ impl Lifecycle {
     }
 
     /// Whether the subscription closes without a drain: it was dropped, it has failed, or its drain was ended.
-    pub(crate) fn was_cut_short(&self) -> bool {
+    pub(crate) fn is_closing_without_drain(&self) -> bool {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Closing { drains: false, .. }))
     }
 
@@ -145,21 +145,21 @@ impl Lifecycle {
             (CloseCause::Request, None) if matches!(self.cause(), Some(CloseCause::InputMovedOn)) => Instant::now(),
             _ => return,
         };
-        self.request.modify(|request| {
-            let request = request.get_or_insert(CloseRequest { until, is_signal: false });
+        self.close_request.modify(|request| {
+            let request = request.get_or_insert(CloseRequest { deadline: until, is_signal: false });
             request.is_signal |= matches!(cause, CloseCause::Signal);
         });
     }
 
-    pub(crate) fn request(&self) -> Option<CloseRequest> {
-        self.request.read(|request| *request)
+    pub(crate) fn close_request(&self) -> Option<CloseRequest> {
+        self.close_request.read(|request| *request)
     }
 
     /// Ends the drain now, if one has begun.
     pub(crate) fn end_drain(&self) {
-        self.request.modify(|request| {
+        self.close_request.modify(|request| {
             if let Some(request) = request {
-                request.until = request.until.min(Instant::now());
+                request.deadline = request.deadline.min(Instant::now());
             }
         });
         self.stage.modify(|stage| {
@@ -178,7 +178,7 @@ impl Lifecycle {
     }
 
     /// Waits until closing begins. Returns the time until which deliveries may be settled.
-    pub(crate) async fn closing(&self) -> Instant {
+    pub(crate) async fn wait_closing(&self) -> Instant {
         let closing = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Running => None,
             LifecycleStage::Closing { until, .. } => Some(*until),
@@ -188,8 +188,8 @@ impl Lifecycle {
     }
 
     /// Waits until the time of the drain is up, which a second signal brings forward.
-    pub(crate) async fn drain_ends(&self) {
-        let planned = self.closing().await;
+    pub(crate) async fn wait_drain_end(&self) {
+        let planned = self.wait_closing().await;
         let is_ended = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Closing { until, .. } if *until <= Instant::now() => Some(()),
             _ => None,
@@ -197,15 +197,16 @@ impl Lifecycle {
         _ = timeout_at(planned, is_ended).await;
     }
 
-    /// Waits until there is a [request](Self::request), and its time is up.
-    pub(crate) async fn request_expires(&self) {
-        let Some(planned) = self.request.wait_for(|request| *request).await else { return };
-        let is_ended = self.request.wait_for(|request| request.filter(|request| request.until <= Instant::now()));
-        _ = timeout_at(planned.until, is_ended).await;
+    /// Waits until there is a [request](Self::close_request), and its time is up.
+    pub(crate) async fn wait_request_deadline(&self) {
+        let Some(planned) = self.close_request.wait_for(|request| *request).await else { return };
+        let is_ended =
+            self.close_request.wait_for(|request| request.filter(|request| request.deadline <= Instant::now()));
+        _ = timeout_at(planned.deadline, is_ended).await;
     }
 
     /// Waits until the subscription is over.
-    pub(crate) async fn over(&self) -> Arc<CloseReport> {
+    pub(crate) async fn wait_over(&self) -> Arc<CloseReport> {
         let over = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Over(report) => Some(Arc::clone(report)),
             _ => None,

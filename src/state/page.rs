@@ -35,7 +35,7 @@ struct Aggregate {
 #[derive(Clone, Copy, Debug, Default)]
 struct Deaggregation {
     /// Whether the user records inside aggregated records are delivered.
-    is_on: bool,
+    is_enabled: bool,
     /// Only those user records that belong to these hash keys; all if it is none.
     hash_keys: Option<ShardHashRange>,
 }
@@ -75,7 +75,7 @@ pub(crate) struct Page {
     aggregates: vec::IntoIter<Aggregate>,
     deaggregation: Deaggregation,
     /// The next record, if its user records are delivered.
-    open: Option<Box<OpenAggregate>>,
+    open_aggregate: Option<Box<OpenAggregate>>,
     grant: ReadGrant,
     _held: HeldBytes,
 }
@@ -85,44 +85,47 @@ impl Page {
         let aggregate = |index| Some(Aggregate { index, contents: aggregate::contents(records.data(index)?)? });
         let aggregates: Vec<_> = (0..records.len()).filter_map(aggregate).collect();
         let (aggregates, deaggregation) = (aggregates.into_iter(), Deaggregation::default());
-        Self { generation, records, next: 0, aggregates, deaggregation, open: None, grant, _held: held }
+        Self { generation, records, next: 0, aggregates, deaggregation, open_aggregate: None, grant, _held: held }
     }
 
     /// Delivers the user records of aggregated records: of the first record from this one on, and only those that
     /// belong to these hash keys, if there are any.
     pub(crate) fn deaggregated(mut self, first: u64, hash_keys: Option<ShardHashRange>) -> Self {
-        self.deaggregation = Deaggregation { is_on: true, hash_keys };
-        self.open_next(first);
+        self.deaggregation = Deaggregation { is_enabled: true, hash_keys };
+        self.open_next_aggregate(first);
         self
     }
 
     /// Whether a user record does not belong to these hash keys. Asked before the page is deaggregated.
-    pub(crate) fn has_foreign(&self, hash_keys: ShardHashRange) -> bool {
+    pub(crate) fn has_foreign_records(&self, hash_keys: ShardHashRange) -> bool {
         let whole = self.aggregates.as_slice().iter().filter(|aggregate| aggregate.contents.has_all_keys);
         let mut records = whole.filter_map(|aggregate| self.records.get(aggregate.index));
-        records.any(|record| open_aggregate::has_foreign(&record, hash_keys))
+        records.any(|record| open_aggregate::has_foreign_records(&record, hash_keys))
     }
 
     /// How many entries are left.
     pub(crate) fn len(&self) -> usize {
-        let open = self.open.as_ref().map_or(0, |open| open.left());
-        let split = self.aggregates.as_slice().iter().filter(|aggregate| self.splits(aggregate));
-        let inside: u64 = split.map(|aggregate| open_aggregate::entries(aggregate.contents.user_records) - 1).sum();
-        self.records.len() - self.next + usize::try_from(open + inside).unwrap_or(usize::MAX)
+        let open = self.open_aggregate.as_ref().map_or(0, |open| open.remaining());
+        let split = self.aggregates.as_slice().iter().filter(|aggregate| self.should_deaggregate(aggregate));
+        let extra_entries: u64 =
+            split.map(|aggregate| open_aggregate::entry_count(aggregate.contents.user_records) - 1).sum();
+        self.records.len() - self.next + usize::try_from(open + extra_entries).unwrap_or(usize::MAX)
     }
 
     /// Whether the user records of this record are delivered.
-    fn splits(&self, aggregate: &Aggregate) -> bool {
-        self.deaggregation.is_on && aggregate.contents.has_all_keys
+    fn should_deaggregate(&self, aggregate: &Aggregate) -> bool {
+        self.deaggregation.is_enabled && aggregate.contents.has_all_keys
     }
 
     /// Opens the next record if its user records are delivered, without those before `first`.
-    fn open_next(&mut self, first: u64) {
-        self.open = None;
-        let Some(aggregate) = self.next_aggregate().filter(|aggregate| self.splits(aggregate)) else { return };
+    fn open_next_aggregate(&mut self, first: u64) {
+        self.open_aggregate = None;
+        let Some(aggregate) = self.next_aggregate().filter(|aggregate| self.should_deaggregate(aggregate)) else {
+            return;
+        };
         let user_records = aggregate.contents.user_records;
         let (number, record) = (self.records.sequence_number(self.next), self.records.get(self.next));
-        self.open = number
+        self.open_aggregate = number
             .zip(record)
             .map(|(number, record)| Box::new(OpenAggregate::new(number.into(), &record, user_records, first)));
         self.aggregates.next();
@@ -138,7 +141,7 @@ impl Page {
     /// a checkpoint after it covers all of them.
     #[inline]
     pub(crate) fn peek(&self) -> Option<ExtendedSequenceNumber> {
-        if let Some(open) = &self.open {
+        if let Some(open) = &self.open_aggregate {
             return Some(open.position());
         }
         let number = self.records.sequence_number(self.next)?;
@@ -153,7 +156,7 @@ impl Page {
 
     /// When the next entry arrived, in Unix milliseconds.
     pub(crate) fn arrived_at(&self) -> Option<i64> {
-        self.records.arrived_at(self.next - usize::from(self.open.is_some()))
+        self.records.arrived_at(self.next - usize::from(self.open_aggregate.is_some()))
     }
 
     /// The next record, if it is an aggregated one.
@@ -163,16 +166,16 @@ impl Page {
 
     /// Whether all entries are taken.
     pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_none() && self.next >= self.records.len()
+        self.open_aggregate.is_none() && self.next >= self.records.len()
     }
 
     /// The next entry. Its position comes from [`peek`](Self::peek).
     #[inline]
     pub(crate) fn take(&mut self, position: ExtendedSequenceNumber) -> Option<PageEntry> {
-        if let Some(open) = &mut self.open {
+        if let Some(open) = &mut self.open_aggregate {
             let entry = open.take(self.deaggregation.hash_keys);
-            if open.left() == 0 {
-                self.open_next(0);
+            if open.remaining() == 0 {
+                self.open_next_aggregate(0);
             }
             return Some(entry);
         }
@@ -184,8 +187,8 @@ impl Page {
         let contents = aggregate.map(|aggregate| aggregate.contents);
         let entry = PageEntry::new(record, position.into_sequence_number(), contents);
         self.next += 1;
-        if self.deaggregation.is_on {
-            self.open_next(0);
+        if self.deaggregation.is_enabled {
+            self.open_next_aggregate(0);
         }
         Some(entry)
     }

@@ -12,7 +12,7 @@ use crate::{types::id::ShardId, util::mutex::lock};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Pauses {
+pub(crate) struct ShardPauses {
     /// Spares each record the lock. It changes only under the lock.
     has_any: AtomicBool,
     shards: Mutex<PausedShards>,
@@ -24,7 +24,7 @@ struct PausedShards {
     exceptions: BTreeSet<ShardId>,
 }
 
-impl Pauses {
+impl ShardPauses {
     /// Pauses or resumes one shard, or all.
     pub(crate) fn set(&self, shard: Option<ShardId>, is_paused: bool) {
         let mut shards = lock(&self.shards);

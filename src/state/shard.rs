@@ -14,7 +14,7 @@
 //! - `unresolved`: the records that a reliable subscription has yielded in an error,
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
-//! - `set_side`: the steps of sets; `set_retries`: when a failed one is read again, and whether its failure lasts,
+//! - `ack_set_side`: the steps of sets; `ack_set_retries`: when a failed one is read again, and whether its failure lasts,
 //! - `inherited_acks`: the steps of `remember_acks`,
 //! - `sink_side`: the claims and notes of a sink,
 //! - `denial` and `rivalry`: the failures of a sink that need a person,
@@ -30,20 +30,20 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
+mod ack_set_retries;
+mod ack_set_side;
 mod blockage;
+mod claim_conflict;
 mod consumer_side;
 mod counts;
-mod denial;
-mod exit;
 mod inherited_acks;
 mod inner;
+mod lasting_sink_failure;
 mod lease_term;
+mod leave;
 mod nacked;
 mod order_side;
 mod reader_side;
-mod rivalry;
-mod set_retries;
-mod set_side;
 mod shards;
 mod sink_side;
 mod status_side;
@@ -56,11 +56,11 @@ mod write_failure;
 
 pub(crate) use crate::state::shard::{
     blockage::{Blockage, ChunkFit, DeliveryProgress},
-    consumer_side::{ClockReading, PendingCommit, Permit, Unsettled},
+    consumer_side::{ClockReading, DeliveryDecision, PendingCommit, UnsettledSummary},
     counts::ShardCounts,
-    exit::Exit,
     inner::{GenerationOver, Shard, ShardOpening},
-    lease_term::{GRAIN, remembered_acks::AfterDiscard},
+    lease_term::{TIMER_SLACK, remembered_acks::AfterDiscard},
+    leave::LeaveReason,
     nacked::Recipient,
     shards::Shards,
     store_op::StoreOp,

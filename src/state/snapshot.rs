@@ -19,19 +19,19 @@ use crate::{
 /// A snapshot of a subscription and its shards. It takes a few short locks for each shard.
 pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> SubscriptionStats {
     let gauges = &context.gauges;
-    let bytes_held = context.budget.held_bytes() + context.small_events.held_bytes();
+    let bytes_held = context.budget.held_bytes() + context.small_event_budget.held_bytes();
     let known = shards.all();
     let shards: Vec<_> = known.iter().map(|shard| shard.stats()).collect();
     let watermarks = known.iter().zip(&shards).filter_map(|(shard, stats)| {
-        let (counts, acked_until) = shard.acked_until();
-        counts.then(|| (stats.delivered_until, acked_until.and_then(system_time)))
+        let (is_included, acked_until) = shard.acked_until();
+        is_included.then(|| (stats.delivered_until, acked_until.and_then(system_time)))
     });
     let (delivered_until, acked_until) =
         watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
-    let of_breaker =
-        context.breaker.failure(shards.iter().any(|shard| shard.in_flight > 0)).map(|(failure, _)| failure);
+    let breaker_failure =
+        context.breaker.sink_failure(shards.iter().any(|shard| shard.in_flight > 0)).map(|(failure, _)| failure);
     // The oldest failure counts: each success of another shard makes the breaker young again.
-    let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(of_breaker);
+    let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(breaker_failure);
     let outage = context.breaker.outage();
     let intended = context.watchdog.intended_waits();
     let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {
@@ -51,16 +51,16 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         max_archive_bytes,
         busy_time: Duration::from_nanos(gauges.busy_nanos.load(Ordering::Relaxed)),
         saturated_time: gauges.saturation.total(),
-        unowned: gauges.unowned.load(Ordering::Relaxed),
-        awaited: gauges.awaited.load(Ordering::Relaxed),
+        unowned: gauges.unowned_shards.load(Ordering::Relaxed),
+        awaited: gauges.awaited_shards.load(Ordering::Relaxed),
         leases: LeaseCounts {
             taken: context.leases_taken(),
-            handed_over: gauges.handed_over.load(Ordering::Relaxed),
-            lost: gauges.lost.load(Ordering::Relaxed),
-            given_up: gauges.given_up.load(Ordering::Relaxed),
+            handed_over: gauges.leases_handed_over.load(Ordering::Relaxed),
+            lost: gauges.leases_lost.load(Ordering::Relaxed),
+            given_up: gauges.leases_given_up.load(Ordering::Relaxed),
         },
         failing: failing_work(context, &known),
-        errors: context.errors(),
+        errors: context.error_counts(),
         last_loss: context.last_loss(),
         delivered_until,
         acked_until,
@@ -77,18 +77,18 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
 
 /// One failure for each kind of work that fails.
 fn failing_work(context: &SubscriptionContext, shards: &[Arc<Shard>]) -> Vec<OngoingFailure> {
-    let mut failing = context.failing();
-    let gravity = |failure: &OngoingFailure| (failure.needs_person, failure.lasted);
-    if let Some(of_shard) = shards.iter().filter_map(|shard| shard.write_failure()).max_by_key(gravity) {
+    let mut failing = context.ongoing_failures();
+    let severity = |failure: &OngoingFailure| (failure.needs_person, failure.lasted);
+    if let Some(shard_failure) = shards.iter().filter_map(|shard| shard.write_failure()).max_by_key(severity) {
         let is_write = |failure: &OngoingFailure| {
             matches!(failure.error.interrupted_work(), Some((SubscriptionWork::WriteLeases, _)))
         };
         match failing.iter().position(is_write) {
-            Some(index) if gravity(&of_shard) > gravity(&failing[index]) => failing[index] = of_shard,
+            Some(index) if severity(&shard_failure) > severity(&failing[index]) => failing[index] = shard_failure,
             Some(_) => {}
-            None => failing.push(of_shard),
+            None => failing.push(shard_failure),
         }
     }
-    failing.extend(shards.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted));
+    failing.extend(shards.iter().filter_map(|shard| shard.lasting_sink_failure()).max_by_key(|failure| failure.lasted));
     failing
 }

@@ -55,7 +55,7 @@ pub(crate) fn process(shard: &Shard, epoch: u64, record: &SequenceNumber, attemp
 }
 
 /// Notes the response of a read in its span.
-pub(crate) fn received<E>(span: &Span, response: &Result<FetchedPage, E>) {
+pub(crate) fn record_receive_result<E>(span: &Span, response: &Result<FetchedPage, E>) {
     match response {
         Ok(fetched) => span.record("messaging.batch.message_count", fetched.records.len()),
         Err(_) => span.record("otel.status_code", "ERROR"),
@@ -63,7 +63,7 @@ pub(crate) fn received<E>(span: &Span, response: &Result<FetchedPage, E>) {
 }
 
 /// Notes the response of the store in its span.
-pub(crate) fn settled<T, E>(span: &Span, response: &Result<T, E>) {
+pub(crate) fn record_settle_result<T, E>(span: &Span, response: &Result<T, E>) {
     if response.is_err() {
         span.record("otel.status_code", "ERROR");
     }

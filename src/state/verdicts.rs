@@ -49,14 +49,14 @@ mod log {
 
     impl Verdict {
         /// None if no handler has decided anything.
-        fn of(nack: Nack, reason: &NackReason) -> Option<Self> {
+        fn from_nack(nack: Nack, reason: &NackReason) -> Option<Self> {
             match (nack, reason) {
                 (Nack::Unseen | Nack::TooOld(_), _) => None,
                 (_, NackReason::Dropped | NackReason::Panicked) => Some(Self::Dropped),
                 (Nack::Reject, _) => Some(Self::Rejected { reason: reason.to_string() }),
                 _ => {
                     let reason = matches!(reason, NackReason::Because(_)).then(|| reason.to_string());
-                    Some(Self::Nacked { reason, after: nack.pause() })
+                    Some(Self::Nacked { reason, after: nack.requested_delay() })
                 }
             }
         }
@@ -72,17 +72,17 @@ mod log {
 
     /// What the ackers of a delivery share. Each set has its own.
     #[derive(Debug, Default)]
-    struct Holders(Arc<Mutex<AttemptOutcome>>);
+    struct SharedAttemptOutcome(Arc<Mutex<AttemptOutcome>>);
 
     /// A share in the verdict on one delivery.
     #[derive(Clone, Debug)]
-    pub(crate) struct OpenVerdict(Arc<Holders>);
+    pub(crate) struct OpenVerdict(Arc<SharedAttemptOutcome>);
 
     impl OpenVerdict {
         /// The share of a set. It keeps the verdict open only if nothing has failed.
         #[inline]
         pub(crate) fn for_set(share: Option<&Self>) -> Option<Self> {
-            share.map(|Self(holders)| Self(Arc::new(Holders(Arc::clone(&holders.0)))))
+            share.map(|Self(holders)| Self(Arc::new(SharedAttemptOutcome(Arc::clone(&holders.0)))))
         }
 
         /// Notes a failure, and gives the share up. A part that is retried alone keeps its share, since its record may
@@ -91,7 +91,7 @@ mod log {
             if let Some(Self(holders)) = share {
                 let mut attempt = lock(&holders.0);
                 attempt.failure.take_if(|before| nack == Nack::Reject && !matches!(before, Verdict::Rejected { .. }));
-                attempt.failure = attempt.failure.take().or_else(|| Verdict::of(nack, reason));
+                attempt.failure = attempt.failure.take().or_else(|| Verdict::from_nack(nack, reason));
                 attempt.is_nacked |= !is_retried_alone;
             }
             share.take_if(|_| !is_retried_alone);
@@ -111,11 +111,11 @@ mod log {
     }
 
     /// Where a record stands.
-    pub(crate) type RecordPlace = (ShardId, SequenceNumber);
+    pub(crate) type VerdictKey = (ShardId, SequenceNumber);
 
     /// See the module. It has one verdict for each delivery of each record.
     #[derive(Debug, Default)]
-    pub(crate) struct VerdictLog(OnceLock<Watched<HashMap<RecordPlace, Vec<OpenVerdict>>>>);
+    pub(crate) struct VerdictLog(OnceLock<Watched<HashMap<VerdictKey, Vec<OpenVerdict>>>>);
 
     impl VerdictLog {
         /// Keeps verdicts from now on.
@@ -130,9 +130,9 @@ mod log {
         }
 
         /// The verdicts on a record, one for each delivery.
-        pub(crate) fn of(&self, place: &RecordPlace) -> Vec<Verdict> {
+        pub(crate) fn verdicts_for(&self, key: &VerdictKey) -> Vec<Verdict> {
             let read = |attempts: &Vec<OpenVerdict>| attempts.iter().map(OpenVerdict::read).collect();
-            self.0.get().and_then(|log| log.read(|records| records.get(place).map(read))).unwrap_or_default()
+            self.0.get().and_then(|log| log.read(|records| records.get(key).map(read))).unwrap_or_default()
         }
 
         /// Waits until the record was delivered.
@@ -140,17 +140,17 @@ mod log {
         /// # Cancel safety
         ///
         /// Cancel safe: it only reads.
-        pub(crate) async fn wait_for(&self, place: &RecordPlace) {
+        pub(crate) async fn wait_for(&self, key: &VerdictKey) {
             if let Some(log) = self.0.get() {
-                log.wait_for(|records| records.contains_key(place).then_some(())).await;
+                log.wait_for(|records| records.contains_key(key).then_some(())).await;
             }
         }
     }
 
     #[cold]
-    fn open(log: &Watched<HashMap<RecordPlace, Vec<OpenVerdict>>>, place: RecordPlace) -> OpenVerdict {
+    fn open(log: &Watched<HashMap<VerdictKey, Vec<OpenVerdict>>>, key: VerdictKey) -> OpenVerdict {
         let verdict = OpenVerdict(Arc::default());
-        log.modify(|records| records.entry(place).or_default().push(verdict.clone()));
+        log.modify(|records| records.entry(key).or_default().push(verdict.clone()));
         verdict
     }
 }
@@ -184,7 +184,7 @@ mod log {
 }
 
 #[cfg(feature = "testing")]
-pub(crate) use self::log::RecordPlace;
-#[cfg(feature = "testing")]
 pub use self::log::Verdict;
+#[cfg(feature = "testing")]
+pub(crate) use self::log::VerdictKey;
 pub(crate) use self::log::{OpenVerdict, VerdictLog};

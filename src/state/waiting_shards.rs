@@ -72,7 +72,7 @@ impl WaitingShards {
 
     /// Counts a shard as draining until the token is dropped. Call [`wake_listeners`](Self::wake_listeners) once the
     /// shard is unlocked.
-    pub(crate) fn begin_drain(&self) -> TaskTrackerToken {
+    pub(crate) fn start_drain(&self) -> TaskTrackerToken {
         self.draining.token()
     }
 
@@ -103,12 +103,12 @@ impl WaitingShards {
     }
 
     /// The blocked shards that may be waiting for a chunk of this many items.
-    pub(crate) fn waits(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
+    pub(crate) fn waiting_for_chunk(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
         let mut waits = Vec::new();
         lock(&self.blocked).retain(|_, known| {
             let Some(blockage) = known.shard.upgrade().and_then(|shard| shard.blockage()) else { return false };
             known.update(blockage, now);
-            if let Some(fit) = blockage.fit(chunk_len) {
+            if let Some(fit) = blockage.chunk_fit(chunk_len) {
                 waits.push(ShardWait { since: known.since, fit });
             }
             true

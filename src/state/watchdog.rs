@@ -20,9 +20,9 @@ use tokio::time::{Instant, timeout};
 use tracing::Instrument;
 
 use self::{
-    calls::CallSilences,
+    calls::CallHangDetector,
     lag_trend::{LagSample, LagTrend},
-    waits::Advanced,
+    waits::OldestProgress,
 };
 use crate::{
     config::{
@@ -32,7 +32,7 @@ use crate::{
     },
     error::KinesisError,
     state::{
-        context::{EndsTheSubscription, SubscriptionContext},
+        context::{FailSubscriptionOnDrop, SubscriptionContext},
         lifecycle::CloseCause,
         shard::{Shard, Shards},
     },
@@ -44,8 +44,8 @@ pub(crate) mod chunk_calls;
 pub(crate) mod failed_records;
 pub(crate) mod lag_trend;
 pub(crate) mod overloads;
-pub(crate) mod recoveries;
 pub(crate) mod rejections;
+pub(crate) mod retry_recoveries;
 pub(crate) mod subscription_watch;
 pub(crate) mod waits;
 pub(crate) mod watch;
@@ -56,32 +56,39 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let (context, shards) = (Arc::clone(context), Arc::clone(shards));
     let watch = async move {
         // A failed assertion must not leave the subscription running unwatched.
-        let _ends = EndsTheSubscription(Arc::clone(&context));
-        let (mut chunk_calls, mut lag_trend) = (CallSilences::default(), LagTrend::default());
-        while timeout(WATCHDOG_INTERVAL, context.lifecycle.closing()).await.is_err() {
-            check(&context, &shards, &mut chunk_calls, &mut lag_trend);
+        let _guard = FailSubscriptionOnDrop(Arc::clone(&context));
+        let (mut chunk_calls, mut lag_trend) = (CallHangDetector::default(), LagTrend::default());
+        while timeout(WATCHDOG_INTERVAL, context.lifecycle.wait_closing()).await.is_err() {
+            check_shards(&context, &shards, &mut chunk_calls, &mut lag_trend);
         }
     };
     tokio::spawn(watch.instrument(span));
 }
 
 /// Checks every shard.
-fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallSilences, lag_trend: &mut LagTrend) {
+fn check_shards(
+    context: &SubscriptionContext,
+    shards: &Shards,
+    chunk_calls: &mut CallHangDetector,
+    lag_trend: &mut LagTrend,
+) {
     let (shards, now) = (shards.all(), Instant::now());
-    let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
-    let is_held_up = shards.iter().any(|shard| shard.is_held_up(now));
-    context.watchdog.is_held_up.store(is_held_up, Ordering::Relaxed);
+    let progress =
+        shards.iter().map(|shard| shard.sample_progress(now)).fold(OldestProgress::default(), OldestProgress::merge);
+    let is_delivery_blocked = shards.iter().any(|shard| shard.is_delivery_blocked(now));
+    context.watchdog.is_delivery_blocked.store(is_delivery_blocked, Ordering::Relaxed);
     chunk_calls.sample(context.watchdog.chunk_calls.oldest_without_timeout(), now);
-    context.watchdog.does_chunk_call_hang.store(chunk_calls.is_unusual_for_one_call(now), Ordering::Relaxed);
+    context.watchdog.is_chunk_call_hanging.store(chunk_calls.is_single_call_hanging(now), Ordering::Relaxed);
     for shard in &shards {
-        shard.act_on_waits(progress, now);
+        shard.check_for_stall(progress, now);
     }
     check_lag(context, &shards, lag_trend, now);
-    context.turns.recheck(context.is_sink_behind(), now);
+    context.catch_up_turns.recheck(context.is_sink_behind(), now);
     if let Some(waited) = context.budget.recheck(now).filter(|waited| *waited >= SILENCE_LIMIT) {
         context.warn_of_parked_pages(waited);
     }
-    let stop = lock(&context.watchdog.deferred_stop).take_if(|_| !shards.iter().any(|shard| shard.has_given_up()));
+    let stop =
+        lock(&context.watchdog.deferred_stop).take_if(|_| !shards.iter().any(|shard| shard.has_given_up_records()));
     if let Some(error) = stop {
         context.close_because(&CloseCause::Rejections(error));
     }
@@ -105,7 +112,7 @@ fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut L
 }
 
 /// Ends the subscription because of a run of rejections. Running calls drain, and the other records stay unsettled.
-pub(crate) fn stop(context: &SubscriptionContext, error: KinesisError) {
+pub(crate) fn stop_after_rejections(context: &SubscriptionContext, error: KinesisError) {
     if !context.lifecycle.is_running() {
         return;
     }

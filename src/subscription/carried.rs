@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::{
     config::timing::{ERROR_TRANSIT_TIME, MAX_ERROR_QUEUE_TIME, RETAINED_ERROR_WAIT},
     state::{
-        progress::{intake::IntakeWatch, settlement::Settlement, tracker::Ticket},
+        progress::{intake::SinkIntakeWatch, settlement::SettlementNotifier, tracker::RecordId},
         shard::{Shard, Shards},
     },
 };
@@ -35,8 +35,8 @@ enum Awaits {
 
 struct Carried {
     shard: Arc<Shard>,
-    ticket: Ticket,
-    settlement: Option<Settlement>,
+    ticket: RecordId,
+    settlement: Option<SettlementNotifier>,
     awaits: Awaits,
     yielded_at: Instant,
 }
@@ -66,12 +66,12 @@ impl Carried {
         let sink = context.intake();
         if let Awaits::Steps(until) = self.awaits {
             habits.holds_records |= now >= self.yielded_at + MAX_ERROR_QUEUE_TIME;
-            if habits.holds_records || !shards.all().iter().any(|shard| shard.has_in_steps(until)) {
-                self.awaits = Awaits::Sink { since: now, count: sink.as_ref().and_then(IntakeWatch::count) };
+            if habits.holds_records || !shards.all().iter().any(|shard| shard.has_unstaged_records(until)) {
+                self.awaits = Awaits::Sink { since: now, count: sink.as_ref().and_then(SinkIntakeWatch::poll_count) };
             }
         }
         let Awaits::Sink { since, count } = self.awaits else { return false };
-        now >= since + ERROR_TRANSIT_TIME && sink.is_none_or(|sink| sink.takes_input(count))
+        now >= since + ERROR_TRANSIT_TIME && sink.is_none_or(|sink| sink.is_taking_input(count))
     }
 }
 
@@ -90,22 +90,22 @@ impl CarriedRecords {
     pub(super) fn carry(
         &mut self,
         shard: Arc<Shard>,
-        ticket: Ticket,
-        settlement: Option<Settlement>,
+        record_id: RecordId,
+        settlement: Option<SettlementNotifier>,
         text: &Arc<str>,
     ) -> bool {
         if shard.context.settings.is_reliable {
-            shard.leave_unresolved(ticket, settlement);
+            shard.leave_unresolved(record_id, settlement);
             return false;
         }
-        if !shard.context.awaits_errors() {
+        if !shard.context.keeps_error_records_unsettled() {
             shard.context.pipeline.has_skipped_a_record.store(true, Ordering::Relaxed);
-            shard.skip_carried(ticket, settlement);
+            shard.skip_error_record(record_id, settlement);
             return true;
         }
-        shard.await_error(ticket);
+        shard.mark_awaiting_error(record_id);
         let (awaits, yielded_at) = (Awaits::Program(Arc::downgrade(text)), Instant::now());
-        self.open.push(Carried { shard, ticket, settlement, awaits, yielded_at });
+        self.open.push(Carried { shard, ticket: record_id, settlement, awaits, yielded_at });
         self.due_at.get_or_insert(yielded_at);
         false
     }
@@ -125,7 +125,7 @@ impl CarriedRecords {
             return;
         }
         for handled in self.open.extract_if(.., |open| open.advance(&mut self.habits, shards, now)) {
-            handled.shard.skip_carried(handled.ticket, handled.settlement);
+            handled.shard.skip_error_record(handled.ticket, handled.settlement);
         }
         self.due_at = (!self.open.is_empty()).then(|| now + ERROR_TRANSIT_TIME);
     }

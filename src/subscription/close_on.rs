@@ -71,7 +71,7 @@ impl Subscription {
         tokio::spawn(async move {
             select! {
                 biased;
-                _ = context.lifecycle.closing() => {}
+                _ = context.lifecycle.wait_closing() => {}
                 () = signal => context.close_because(&CloseCause::Request),
             }
         });

@@ -7,12 +7,12 @@ use tokio::time::Instant;
 
 use crate::{
     config::timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
-    state::shard::Unsettled,
+    state::shard::UnsettledSummary,
 };
 
 /// What is unsettled, and since when.
 #[derive(Debug, Default)]
-pub(super) struct LastVerdicts(Option<(Unsettled, Instant)>);
+pub(super) struct LastVerdicts(Option<(UnsettledSummary, Instant)>);
 
 /// What the stream does, and when it looks again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,10 +23,10 @@ pub(super) enum Ending {
 }
 
 impl LastVerdicts {
-    pub(super) fn next(&mut self, unsettled: Unsettled, now: Instant) -> Ending {
+    pub(super) fn next(&mut self, unsettled: UnsettledSummary, now: Instant) -> Ending {
         self.0.take_if(|(before, _)| *before != unsettled);
         let (_, since) = *self.0.get_or_insert((unsettled, now));
-        let end = since + if unsettled.is_under_way { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
+        let end = since + if unsettled.has_gap { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
         if unsettled.records == 0 || now >= end {
             Ending::End
         } else if now >= since + READ_END_FLUSH_DELAY {
@@ -48,7 +48,7 @@ mod tests {
     fn each_verdict_or_arrival_begins_the_wait_anew() {
         let (mut verdicts, start) = (LastVerdicts::default(), Instant::now());
         let at = |millis| start + Duration::from_millis(millis);
-        for (records, arrivals, is_under_way, now, expected) in [
+        for (records, arrivals, has_gap, now, expected) in [
             (5, 0, false, 0, Ending::Wait(at(100))),
             (5, 0, false, 100, Ending::Flush(at(4_000))),
             (4, 0, false, 9_000, Ending::Wait(at(9_100))),
@@ -59,7 +59,7 @@ mod tests {
             (4, 2, true, 72_000, Ending::End),
             (0, 2, false, 72_000, Ending::End),
         ] {
-            assert_eq!(verdicts.next(Unsettled { records, arrivals, is_under_way }, at(now)), expected, "at {now}");
+            assert_eq!(verdicts.next(UnsettledSummary { records, arrivals, has_gap }, at(now)), expected, "at {now}");
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::{
     reading::read_ahead::Pages,
     state::{
         page::{Page, page_entry::PageEntry},
-        shard::{AfterDiscard, ClockReading, Permit, Shard},
+        shard::{AfterDiscard, ClockReading, DeliveryDecision, Shard},
     },
 };
 
@@ -164,10 +164,10 @@ impl Merge {
     pub(super) fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
         let Some(ShardTurn { shard, page, delivered, .. }) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
-        let permit = position
-            .as_ref()
-            .map_or(Permit::Stale, |position| shard.deliver(page.generation(), position, page.arrived_at(), reading));
-        let Permit::Granted(ticket, epoch) = permit else {
+        let permit = position.as_ref().map_or(DeliveryDecision::Stale, |position| {
+            shard.deliver(page.generation(), position, page.arrived_at(), reading)
+        });
+        let DeliveryDecision::Granted(record_id, epoch) = permit else {
             self.withhold(permit);
             return Poll::Pending;
         };
@@ -178,31 +178,31 @@ impl Merge {
             self.end_turn();
         }
         match entry {
-            PageEntry::Plain(record) => match shard.context.too_old(record.arrived_at, reading.time()) {
-                None => Poll::Ready(Some(Ok(Delivery::new(shard, ticket, epoch, record, 1)))),
+            PageEntry::Plain(record) => match shard.context.check_max_age(record.arrived_at, reading.time()) {
+                None => Poll::Ready(Some(Ok(Delivery::new(shard, record_id, epoch, record, 1)))),
                 Some(becomes) => {
-                    let reason = shard.context.expires(&shard.id, becomes, None);
-                    Delivery::new(shard, ticket, epoch, record, 1).expire(becomes, reason);
+                    let reason = shard.context.report_too_old(&shard.id, becomes, None);
+                    Delivery::new(shard, record_id, epoch, record, 1).expire(becomes, reason);
                     Poll::Pending
                 }
             },
-            PageEntry::Nothing => {
-                shard.settle_spent(ticket, None);
+            PageEntry::EmptyAggregate => {
+                shard.settle_given_up(record_id, None);
                 Poll::Pending
             }
             PageEntry::Foreign => {
-                shard.count(|counts| counts.foreign_hash_keys += 1);
-                shard.settle_spent(ticket, None);
+                shard.update_counts(|counts| counts.foreign_hash_keys += 1);
+                shard.settle_given_up(record_id, None);
                 Poll::Pending
             }
             PageEntry::Aggregated { record, lacks_keys: true } if shard.context.settings.retries.has_dead_letters() => {
                 let reason = "the aggregated record lacks the keys of its user records; correct its producer";
-                Delivery::new(shard, ticket, epoch, record, 1).reject(reason);
+                Delivery::new(shard, record_id, epoch, record, 1).reject(reason);
                 Poll::Pending
             }
             PageEntry::Aggregated { record, lacks_keys } => {
                 let (stream, shard_id) = (Arc::from(&*shard.context.stream), shard.id.clone());
-                let is_skipped = self.carried.carry(Arc::clone(&shard), ticket, None, &stream);
+                let is_skipped = self.carried.carry(Arc::clone(&shard), record_id, None, &stream);
                 let partition_key = record.partition_key().map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
                     stream,
@@ -221,25 +221,25 @@ impl Merge {
 
     /// Goes on without delivering the next record.
     #[cold]
-    fn withhold(&mut self, permit: Permit) {
+    fn withhold(&mut self, permit: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };
         match permit {
-            Permit::NotNow => self.set_aside(),
-            Permit::Mismatch => {
+            DeliveryDecision::NotNow => self.set_aside(),
+            DeliveryDecision::AckMarkMismatch => {
                 shard.discard_acks(
                     page.generation(),
                     AfterDiscard::Continue,
                     "the shard has other records, as after an expiry",
                 );
             }
-            Permit::PassedOver => {
-                shard.context.breaker.passing_over();
+            DeliveryDecision::AlreadyAcked => {
+                shard.context.breaker.on_skipping_acked_records();
                 drop(page.peek().and_then(|position| page.take(position)));
                 if page.is_empty() {
                     self.end_turn();
                 }
             }
-            Permit::Stale | Permit::Granted(..) => self.end_turn(),
+            DeliveryDecision::Stale | DeliveryDecision::Granted(..) => self.end_turn(),
         }
     }
 
@@ -248,7 +248,7 @@ impl Merge {
     pub(super) fn set_aside(&mut self) {
         if let Some(ShardTurn { shard, page, later, delivered, .. }) = self.current.take() {
             self.last_share = delivered;
-            shard.set_aside(page);
+            shard.park_page(page);
             self.unfinished.push(later);
         }
     }

@@ -82,7 +82,7 @@ pub(crate) async fn start_with(
     let mut unstarted = Unstarted(Some(&context));
     let planned = select! {
         biased;
-        _ = context.lifecycle.closing() => None,
+        _ = context.lifecycle.wait_closing() => None,
         planned = plan_start(&context, quota) => Some(planned?),
     };
     let shards = Arc::new(Shards::default());
@@ -110,7 +110,7 @@ pub(crate) async fn start_with(
         biased;
         // The sender is dropped if the subscription is closed meanwhile.
         outcome = first_pass => outcome.unwrap_or(Ok(()))?,
-        _ = context.lifecycle.closing() => {}
+        _ = context.lifecycle.wait_closing() => {}
     }
     Ok(subscription)
 }
@@ -127,7 +127,7 @@ async fn plan_start(
         let stop = StopPoint::from(present.resolve(stop_at));
         stop.check_start(plan.forced.as_ref().or(plan.initial.as_ref()))?;
         // Nobody else sets it.
-        context.stop.get_or_init(|| stop);
+        context.stop_point.get_or_init(|| stop);
     }
     sleep(present.time_until_start(&plan)).await;
     Ok((beginning, plan))
@@ -140,12 +140,12 @@ async fn checked_streams(context: &SubscriptionContext, quota: &DescribeLimiter)
     let first = quota.describe_queued(&*context.service, &context.stream).await;
     let described = usable(context, quota, &context.stream, create, first).await;
     let described = described.map_err(|failure| KinesisError::from_stream_call(&context.stream, failure))?;
-    context.distribution.note(&context.stream, &described);
+    context.distribution.on_described(&context.stream, &described);
     let StreamSummary { arn, created_at, service_time, max_record_kib, retention, .. } = described;
     context.arn.get_or_init(|| Arc::clone(&arn));
     context.retention.at_start.get_or_init(|| retention);
     let present = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
-    context.service_clock.note(present.at_least, Instant::now());
+    context.service_clock.calibrate(present.at_least, Instant::now());
     // The initial position of a service grows old while its checkpoints advance.
     let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
     if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
@@ -203,7 +203,7 @@ async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases
     let (begun, mut pauses) = (Instant::now(), retry_delays());
     loop {
         let asked_at = Instant::now();
-        let source = match context.leases_of(stream).await {
+        let source = match context.read_leases_for_stream(stream).await {
             Ok(leases) => return Ok(leases),
             Err(source) => source,
         };

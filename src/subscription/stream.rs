@@ -26,10 +26,10 @@ use crate::{
     reading::read_ahead::Pages,
     state::{
         context::SubscriptionContext,
-        failures::{nack::Nack, probes::Admitted},
-        lifecycle::{CloseCause, abandonment::StreamEnd},
-        queues::events::{Event, Nacked, Redelivery},
-        shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
+        failures::{nack::Nack, probes::DeliveryFilter},
+        lifecycle::{CloseCause, abandoned_deliveries::StreamEnd},
+        queues::events::{NackedRecord, Redelivery, SubscriptionEvent},
+        shard::{ClockReading, DeliveryDecision, Recipient, Shard, Shards, UnsettledSummary},
         watchdog::subscription_watch::IntendedWaits,
     },
     status::stats::SubscriptionStats,
@@ -215,7 +215,7 @@ impl Subscription {
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
-            let admitted = self.context.breaker.admitted(now);
+            let admitted = self.context.breaker.delivery_filter(now);
             let mut has_called_the_user = false;
             let mut hides = |error: &KinesisError| {
                 has_called_the_user = true;
@@ -230,7 +230,7 @@ impl Subscription {
             if has_called_the_user {
                 continue;
             }
-            if self.merge.has_page() && admitted.new {
+            if self.merge.has_page() && admitted.allows_new {
                 self.merge.take_turns(now, cx);
                 if let record @ Poll::Ready(_) = self.merge.poll_record(reading) {
                     self.has_redelivered = false;
@@ -261,12 +261,17 @@ impl Subscription {
 
     /// Waits until there may be something to yield, and ends a bounded read that is done. Before that end, it
     /// returns each of the last losses.
-    fn poll_idle(&mut self, cx: &mut Context<'_>, admitted: Admitted, now: Instant) -> Poll<Option<KinesisError>> {
+    fn poll_idle(
+        &mut self,
+        cx: &mut Context<'_>,
+        admitted: DeliveryFilter,
+        now: Instant,
+    ) -> Poll<Option<KinesisError>> {
         let is_all_delivered = self.merge.is_empty() && self.context.is_finished();
         if is_all_delivered && self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0 {
             // The coordinator may have decided just before the rewind, so it decides again.
-            self.context.events.finish(false);
-            self.context.wakeups.pass_now();
+            self.context.events.set_finishing(false);
+            self.context.wakeups.request_pass();
             return Poll::Ready(None);
         }
         let unsettled = is_all_delivered.then(|| self.unsettled());
@@ -286,32 +291,37 @@ impl Subscription {
         };
         self.context.events.register(cx.waker());
         // An outage that ended just now has woken nobody.
-        if self.context.events.has_news() || admitted != self.context.breaker.admitted(now) {
+        if self.context.events.has_changed() || admitted != self.context.breaker.delivery_filter(now) {
             return Poll::Ready(None);
         }
         self.busy = BusyRun::default();
         if self.declared_wait < poll_scope::total_linger() {
             self.declared_wait = poll_scope::total_linger();
-            self.context.watchdog.allow(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });
+            self.context
+                .watchdog
+                .register_intended_waits(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });
         }
-        if admitted.next_probe.is_some() || matches!(ending, Some(Ending::Flush(_))) {
+        if admitted.next_probe_at.is_some() || matches!(ending, Some(Ending::Flush(_))) {
             poll_scope::request_flush(&self.context);
         }
-        let times = [self.check_events_at.filter(|_| admitted.redeliveries), admitted.next_probe, look_at];
+        let times = [self.check_events_at.filter(|_| admitted.allows_redeliveries), admitted.next_probe_at, look_at];
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx).map(|()| None))
     }
 
-    fn unsettled(&self) -> Unsettled {
+    fn unsettled(&self) -> UnsettledSummary {
         let stage = self.context.last_stage();
-        self.shards.all().iter().map(|shard| shard.unsettled(stage)).fold(Unsettled::default(), |all, one| Unsettled {
-            records: all.records + one.records,
-            arrivals: all.arrivals + one.arrivals,
-            is_under_way: all.is_under_way || one.is_under_way,
-        })
+        self.shards.all().iter().map(|shard| shard.unsettled_summary(stage)).fold(
+            UnsettledSummary::default(),
+            |all, one| UnsettledSummary {
+                records: all.records + one.records,
+                arrivals: all.arrivals + one.arrivals,
+                has_gap: all.has_gap || one.has_gap,
+            },
+        )
     }
 
     /// Notes an item that the stream yields.
-    fn note(&mut self, item: &Poll<Option<Item>>, admitted: Admitted) {
+    fn note(&mut self, item: &Poll<Option<Item>>, admitted: DeliveryFilter) {
         self.last_verdicts = LastVerdicts::default();
         self.context.pipeline.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
@@ -324,8 +334,8 @@ impl Subscription {
                 self.check_events_at = Some(Instant::now());
             }
             // Leftovers are likely to fail again, so a probe goes on to the first record behind them.
-            Poll::Ready(Some(Ok(delivery))) if admitted.next_probe.is_some() && !delivery.is_new_leftover() => {
-                self.context.breaker.probed();
+            Poll::Ready(Some(Ok(delivery))) if admitted.next_probe_at.is_some() && !delivery.is_new_leftover() => {
+                self.context.breaker.on_probe_delivered();
                 // The shards take turns in a probe.
                 self.merge.set_aside();
             }
@@ -337,37 +347,38 @@ impl Subscription {
     fn poll_event(
         &mut self,
         now: Instant,
-        admitted: Admitted,
+        admitted: DeliveryFilter,
         hides: &mut impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
-        if self.context.events.take_news() {
+        if self.context.events.take_changed() {
             self.check_events_at = Some(now);
         }
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
         self.merge.carried.settle_handled(&self.shards, now);
-        let may_redeliver = admitted.redeliveries && !(self.has_redelivered && admitted.new && self.merge.has_page());
+        let may_redeliver =
+            admitted.allows_redeliveries && !(self.has_redelivered && admitted.allows_new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {
                 // It was logged when it happened.
-                Event::Error(error) | Event::DeferredError(_, error) if hides(&error) => {}
-                Event::DeferredError(at, error) => self.deferred_losses.push_back((at, error)),
+                SubscriptionEvent::Error(error) | SubscriptionEvent::DeferredError(_, error) if hides(&error) => {}
+                SubscriptionEvent::DeferredError(at, error) => self.deferred_losses.push_back((at, error)),
                 // `StreamRecreated` must precede the records, because a program may clear its state at that error.
-                Event::Error(
+                SubscriptionEvent::Error(
                     ref lost @ (KinesisError::CheckpointLost { ref shard, .. }
                     | KinesisError::ShardGone { ref shard, .. }),
                 ) if self.context.settings.yields_loss_last() => {
                     self.last_losses.entry(shard.clone()).or_insert_with(|| lost.clone());
                 }
-                Event::Error(error) => return Poll::Ready(Some(Err(error))),
-                Event::Redelivery(redelivery) => {
+                SubscriptionEvent::Error(error) => return Poll::Ready(Some(Err(error))),
+                SubscriptionEvent::Redelivery(redelivery) => {
                     if let Some(item) = self.redeliver(redelivery, now) {
                         self.has_redelivered = true;
                         return Poll::Ready(Some(item));
                     }
                 }
-                Event::End => {
+                SubscriptionEvent::End => {
                     self.merge.clear();
                     return Poll::Ready(None);
                 }
@@ -387,35 +398,44 @@ impl Subscription {
         let nacked = redelivery.record();
         let shard = self.shards.get(&nacked.shard)?;
         let (old, by) = match &redelivery {
-            Redelivery::Again(_) => match self.context.too_old(nacked.record.arrived_at, now) {
+            Redelivery::Retry(_) => match self.context.check_max_age(nacked.record.arrived_at, now) {
                 None => (None, Recipient::User),
                 old => (old, Recipient::Stream),
             },
-            Redelivery::Spent(_) => (None, Recipient::Stream),
+            Redelivery::Exhausted(_) => (None, Recipient::Stream),
         };
-        match (shard.dequeue(nacked.ticket, by, now), redelivery) {
-            (Permit::Granted(_, epoch), Redelivery::Again(nacked)) => {
+        match (shard.dequeue(nacked.record_id, by, now), redelivery) {
+            (DeliveryDecision::Granted(_, epoch), Redelivery::Retry(nacked)) => {
                 let Some(becomes) = old else { return Some(Ok(Delivery::again(shard, epoch, nacked))) };
-                let reason = self.context.expires(&shard.id, becomes, Some(&nacked.reason));
-                shard.nack(Nacked { reason, ..nacked }, Nack::TooOld(becomes));
+                let reason = self.context.report_too_old(&shard.id, becomes, Some(&nacked.reason));
+                shard.nack(NackedRecord { reason, ..nacked }, Nack::TooOld(becomes));
                 None
             }
-            (Permit::Granted(..), Redelivery::Spent(spent)) => Some(Err(self.give_up(shard, spent))),
-            (Permit::NotNow, redelivery) => {
-                shard.keep_for_later(redelivery, now);
+            (DeliveryDecision::Granted(..), Redelivery::Exhausted(spent)) => Some(Err(self.give_up(shard, spent))),
+            (DeliveryDecision::NotNow, redelivery) => {
+                shard.postpone_redelivery(redelivery, now);
                 None
             }
-            (Permit::Stale | Permit::PassedOver | Permit::Mismatch, _) => None,
+            (DeliveryDecision::Stale | DeliveryDecision::AlreadyAcked | DeliveryDecision::AckMarkMismatch, _) => None,
         }
     }
 
     /// Makes the error that carries a record whose attempts are spent.
-    fn give_up(&mut self, shard: Arc<Shard>, spent: Nacked) -> KinesisError {
-        let Nacked { ticket, shard: id, record, attempts, is_rejected: rejected, reason, refusal, settlement, .. } =
-            spent;
+    fn give_up(&mut self, shard: Arc<Shard>, spent: NackedRecord) -> KinesisError {
+        let NackedRecord {
+            record_id,
+            shard: id,
+            record,
+            attempts,
+            is_rejected: rejected,
+            reason,
+            dead_letter_error,
+            settlement,
+            ..
+        } = spent;
         let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), id));
-        let (reason, source) = (reason.to_string().into(), refusal.map(|failure| *failure));
-        let is_skipped = self.merge.carried.carry(shard, ticket, settlement, &reason);
+        let (reason, source) = (reason.to_string().into(), dead_letter_error.map(|failure| *failure));
+        let is_skipped = self.merge.carried.carry(shard, record_id, settlement, &reason);
         let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source, is_skipped };
         self.context.count_error(&error);
         error
@@ -444,7 +464,7 @@ impl FusedStream for Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.context.pipeline.abandonment.note_drop(self.end);
+        self.context.pipeline.abandonment.on_subscription_drop(self.end);
         // `handle` and the steps that write chunks live on with the last deliveries, so the close has a drain.
         let cause = if self.introduction.is_in_poll_of_ending() {
             CloseCause::InputMovedOn

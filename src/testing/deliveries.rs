@@ -17,15 +17,15 @@ use crate::{
     lease::{LeaseStore, MemoryLeaseStore, Take, Write},
     position::Checkpoint,
     state::{
-        context::{Identity, SubscriptionContext},
+        context::{SubscriptionContext, SubscriptionIdentity},
         lifecycle::CloseCause,
-        shard::{ClockReading, OpenCause, Permit, Shard, Shards},
+        shard::{ClockReading, DeliveryDecision, OpenCause, Shard, Shards},
     },
 };
 
 /// The names that deliveries and subscriptions of tests have where the test gives none.
-pub(super) fn identity(stream: &str) -> Identity {
-    Identity { consumer: "test".into(), stream: stream.into(), owner: "test".into() }
+pub(super) fn identity(stream: &str) -> SubscriptionIdentity {
+    SubscriptionIdentity { consumer: "test".into(), stream: stream.into(), owner: "test".into() }
 }
 
 impl TestRecord {
@@ -57,7 +57,7 @@ pub(super) fn deliver_all(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts)
     let mut generations = BTreeMap::new();
     let mut deliveries = Vec::new();
     for (index, record) in records.into_iter().enumerate() {
-        let shard = shards.get_or_open(&context, &record.shard);
+        let shard = shards.get_or_insert(&context, &record.shard);
         let generation = *generations.entry(record.shard.clone()).or_insert_with(|| take_lease(&shard, &store));
         deliveries.push(deliver(shard, generation, record, index));
     }
@@ -71,8 +71,8 @@ fn take_lease(shard: &Shard, store: &MemoryLeaseStore) -> u64 {
     let take = Take::new(context.lease_key(&shard.id), Arc::clone(&context.owner)).with_since(Some(0));
     let taken = store.take(&take).now_or_never();
     let Some(Ok(Write::Applied(lease))) = taken else { unreachable!("nobody else has this table in memory") };
-    shard.begin(&lease, None, Instant::now());
-    let opened = shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).and_then(|opened| opened.reading);
+    shard.start_lease_term(&lease, None, Instant::now());
+    let opened = shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).and_then(|opened| opened.opening);
     opened.map_or_else(|| unreachable!("the lease was just taken"), |opening| opening.generation)
 }
 
@@ -80,7 +80,7 @@ fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize)
     let (attempt, record) = (record.attempt, record.into_kept(index));
     let now = ClockReading::New(Instant::now());
     match shard.deliver(generation, &record.sequence_number.clone().into(), record.arrived_at, now) {
-        Permit::Granted(ticket, epoch) => Delivery::new(shard, ticket, epoch, record, attempt),
+        DeliveryDecision::Granted(record_id, epoch) => Delivery::new(shard, record_id, epoch, record, attempt),
         refused => unreachable!("the lease was just taken, and the shard has room: {refused:?}"),
     }
 }
@@ -88,7 +88,7 @@ fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize)
 /// Starts the renewer, which stores the checkpoints of commits. It works until the runtime ends.
 fn keep_leases(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
     let lifecycle = Arc::clone(&context.lifecycle);
-    let coordinator = tokio::spawn(async move { _ = lifecycle.closing().await });
+    let coordinator = tokio::spawn(async move { _ = lifecycle.wait_closing().await });
     tokio::spawn(async move {
         let renewer = pin!(renewer::run(Arc::clone(&context), shards, coordinator));
         // Declared last, so it is dropped first: the end of a test is no failure that the renewer should report.

@@ -29,7 +29,7 @@ use crate::{
         ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, SubscribeResponse,
     },
     position::Origin,
-    state::{context::SubscriptionContext, verdicts::RecordPlace},
+    state::{context::SubscriptionContext, verdicts::VerdictKey},
     types::id::ShardId,
     util::{clock, mutex::lock},
 };
@@ -59,7 +59,7 @@ impl ScriptedKinesis {
     /// # Panics
     ///
     /// Two records have the same place, or a record has an attempt.
-    pub(super) fn new(items: Vec<TestItem>) -> (Self, Vec<RecordPlace>) {
+    pub(super) fn new(items: Vec<TestItem>) -> (Self, Vec<VerdictKey>) {
         let places = places(items.iter().filter_map(|item| item.0.as_ref().ok()));
         let mut shards: BTreeMap<ShardId, Vec<Entry>> = BTreeMap::new();
         let mut records = 0..;
@@ -182,7 +182,7 @@ impl Entry {
 /// # Panics
 ///
 /// Two of them have the same place.
-pub(super) fn places<'a>(records: impl IntoIterator<Item = &'a TestRecord>) -> Vec<RecordPlace> {
+pub(super) fn places<'a>(records: impl IntoIterator<Item = &'a TestRecord>) -> Vec<VerdictKey> {
     let place = |(index, record): (usize, &TestRecord)| (record.shard.clone(), record.number(index));
     let places: Vec<_> = records.into_iter().enumerate().map(place).collect();
     let mut seen = HashSet::new();

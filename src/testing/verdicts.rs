@@ -7,7 +7,7 @@ use crate::{
     dead_letters::dead_letter::DeadLetter,
     state::{
         context::SubscriptionContext,
-        verdicts::{RecordPlace, Verdict},
+        verdicts::{Verdict, VerdictKey},
     },
 };
 
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Clone)]
 pub struct VerdictHandle {
     context: Arc<SubscriptionContext>,
-    place: RecordPlace,
+    place: VerdictKey,
 }
 
 impl VerdictHandle {
@@ -23,7 +23,7 @@ impl VerdictHandle {
     /// yet.
     #[must_use]
     pub fn get(&self) -> Verdict {
-        self.context.verdicts.of(&self.place).pop().unwrap_or(Verdict::Open)
+        self.context.verdicts.verdicts_for(&self.place).pop().unwrap_or(Verdict::Open)
     }
 }
 
@@ -39,14 +39,14 @@ impl fmt::Debug for VerdictHandle {
 pub struct Verdicts {
     context: Arc<SubscriptionContext>,
     kinesis: Arc<ScriptedKinesis>,
-    places: Vec<RecordPlace>,
+    places: Vec<VerdictKey>,
 }
 
 impl Verdicts {
     pub(super) fn new(
         context: Arc<SubscriptionContext>,
         kinesis: Arc<ScriptedKinesis>,
-        places: Vec<RecordPlace>,
+        places: Vec<VerdictKey>,
     ) -> Self {
         Self { context, kinesis, places }
     }
@@ -74,7 +74,7 @@ impl Verdicts {
     /// There is no such record.
     #[must_use]
     pub fn attempts(&self, index: usize) -> Vec<Verdict> {
-        self.context.verdicts.of(&self.places[index])
+        self.context.verdicts.verdicts_for(&self.places[index])
     }
 
     /// The dead letters that were written, in order. There are none unless the stream of a

@@ -14,7 +14,7 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::NackReason},
     delivery::{
         Delivery, TryMapError, commit_all,
-        step::{Assignment, Notice, Stage, ack_all, report_batch_nack, sink_positions},
+        step::{Assignment, Notice, ResequenceStage, ack_all, report_batch_nack, sink_positions},
     },
     error::KinesisError,
     types::{commit::Commit, sink_position::SinkPosition},
@@ -192,7 +192,9 @@ impl<T> Batch<T> {
 
     /// Whether the sink has stored a position beyond a record that it did not write. That ends the subscription.
     fn skips_failed(&self, stored: Option<&SinkPosition>) -> bool {
-        let Some(first) = self.deliveries.first().filter(|first| first.stage() == Stage::SINK) else { return false };
+        let Some(first) = self.deliveries.first().filter(|first| first.stage() == ResequenceStage::SINK) else {
+            return false;
+        };
         let shard = first.handle();
         let is_skipped =
             shard.take_failed_in_sink() && stored.is_some_and(|stored| stored.covers(&first.own_position()));

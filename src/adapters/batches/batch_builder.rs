@@ -21,7 +21,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, Buffered, FlushRequests, Notice, Panicked, ShardHandle, Stage, StoppedShards},
+        step::{Assignment, Buffered, FlushRequests, Notice, Panicked, ResequenceStage, ShardHandle, StoppedShards},
     },
 };
 
@@ -152,7 +152,7 @@ impl<T> BatchBuilder<T> {
                 return false;
             }
         };
-        if key.is_some() && delivery.stage() != Stage::SINK {
+        if key.is_some() && delivery.stage() != ResequenceStage::SINK {
             delivery.regroup();
         }
         let displaces = self.make_place(&delivery, key, 1, weight);
@@ -162,7 +162,7 @@ impl<T> BatchBuilder<T> {
 
     /// Adds the parts of a record. For a sink that stores positions, they stay together as far as their keys allow.
     pub(super) fn add_parts(&mut self, mut parts: Vec<Delivery<T>>) -> bool {
-        if parts.first().is_none_or(|first| first.stage() != Stage::SINK) {
+        if parts.first().is_none_or(|first| first.stage() != ResequenceStage::SINK) {
             return parts.into_iter().map(|part| self.add(part)).filter(|closes| *closes).count() > 0;
         }
         let mut groups = Vec::<(Option<KeyHash>, usize, Vec<_>)>::new();
@@ -320,7 +320,7 @@ impl<T> BatchBuilder<T> {
     fn place(&self, delivery: &Delivery<T>, key: Option<KeyHash>) -> Option<usize> {
         let takes = |waiting: &WaitingBatch<T>| {
             !waiting.is_closed
-                && (waiting.key == key || delivery.stage() == Stage::SINK)
+                && (waiting.key == key || delivery.stage() == ResequenceStage::SINK)
                 && (self.grouping == Grouping::Mixed || waiting.first().handle().shares_shard(delivery.handle()))
         };
         let last = Some(self.last).filter(|last| self.waiting.get(*last).is_some_and(takes));

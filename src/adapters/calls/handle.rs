@@ -21,7 +21,7 @@ use crate::{
     adapters::concurrent::key_order::QueueBy,
     delivery::{
         Delivery,
-        step::{Panic, StepInput, StepRole},
+        step::{PanicPayload, StepInput, StepRole},
     },
     error::KinesisError,
 };
@@ -38,7 +38,7 @@ pub struct Handle<S, T, F, Fut> {
     input: StepInput,
     /// The first error of the source that the library does not handle.
     error: Option<KinesisError>,
-    panic: Option<Panic>,
+    panic: Option<PanicPayload>,
 }
 
 #[pin_project]

@@ -43,7 +43,7 @@ impl<T> Retry<T> {
     }
 
     fn is_wanted(&self) -> bool {
-        self.held.delivery.as_ref().is_some_and(|held| held.handle().assignment().redelivers() && !is_void(held))
+        self.held.delivery.as_ref().is_some_and(|held| held.handle().assignment().allows_delivery() && !is_void(held))
     }
 
     /// Ends the wait. A delivery that is nacked keeps the attempts that it has spent.

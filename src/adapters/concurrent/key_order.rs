@@ -22,7 +22,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{BufferedDelivery, Outcome, OutcomeWatch, Panicked, Stage, TrackedOutcome},
+        step::{BufferedDelivery, OutcomeWatch, Panicked, RecordOutcome, ResequenceStage, TrackedOutcome},
     },
 };
 
@@ -98,7 +98,7 @@ impl<T> KeyOrder<T> {
         let of_shard = || self.hasher.hash_one((delivery.stream(), delivery.shard()));
         let queue = match &self.queue_by {
             QueueBy::Nothing => None,
-            QueueBy::ResequencedShard => (delivery.stage() > Stage::DELIVERED).then(of_shard),
+            QueueBy::ResequencedShard => (delivery.stage() > ResequenceStage::DELIVERED).then(of_shard),
             QueueBy::Key(key) => Some(key.of(delivery)?[0]),
             QueueBy::PartitionKey => delivery.partition_key_bytes().map(|key| self.hasher.hash_one(key)),
             QueueBy::Shard => Some(of_shard()),
@@ -127,10 +127,10 @@ impl<T> KeyOrder<T> {
         // No redelivery arrives after the end of the input.
         let (record, has_ended) = (settlement.record_key, self.blocked.is_some());
         let mut end = match settlement.outcome() {
-            Outcome::Delivered | Outcome::Settled => WorkEnd::Free,
-            Outcome::Redelivered if has_ended => WorkEnd::Free,
-            Outcome::Nacked | Outcome::Redelivered if !has_ended => WorkEnd::Back(record),
-            Outcome::Nacked | Outcome::Redelivered | Outcome::Lost => WorkEnd::Lost(record),
+            RecordOutcome::Delivered | RecordOutcome::Settled => WorkEnd::Free,
+            RecordOutcome::Redelivered if has_ended => WorkEnd::Free,
+            RecordOutcome::Nacked | RecordOutcome::Redelivered if !has_ended => WorkEnd::Back(record),
+            RecordOutcome::Nacked | RecordOutcome::Redelivered | RecordOutcome::Lost => WorkEnd::Lost(record),
         };
         match end {
             _ if self.parts == Parts::NoneSoFar => {}
@@ -139,13 +139,13 @@ impl<T> KeyOrder<T> {
                 end = WorkEnd::Back(record);
             }
             WorkEnd::Back(_) => {
-                self.awaited.insert(settlement.queue, Arc::clone(settlement));
+                self.awaited.insert(settlement.queue_id, Arc::clone(settlement));
                 self.has_new_wait = true;
             }
-            WorkEnd::Free | WorkEnd::Lost(_) => _ = self.awaited.remove(&settlement.queue),
+            WorkEnd::Free | WorkEnd::Lost(_) => _ = self.awaited.remove(&settlement.queue_id),
         }
-        let given_back = self.queues.done(settlement.queue, end).len();
-        if let Some(blocked) = self.blocked.as_mut().filter(|_| settlement.outcome() == Outcome::Nacked) {
+        let given_back = self.queues.done(settlement.queue_id, end).len();
+        if let Some(blocked) = self.blocked.as_mut().filter(|_| settlement.outcome() == RecordOutcome::Nacked) {
             *blocked += given_back;
         }
     }
@@ -153,10 +153,10 @@ impl<T> KeyOrder<T> {
     /// Whether a later part of this record was nacked in this queue, and has yet to come again. An earlier step may
     /// pass the parts of a redelivery on one by one.
     fn awaits_later_part(&self, finished: &TrackedOutcome) -> bool {
-        self.awaited.get(&finished.queue).is_some_and(|awaited| {
+        self.awaited.get(&finished.queue_id).is_some_and(|awaited| {
             awaited.record_key == finished.record_key
                 && awaited.part > finished.part
-                && matches!(awaited.outcome(), Outcome::Nacked | Outcome::Redelivered)
+                && matches!(awaited.outcome(), RecordOutcome::Nacked | RecordOutcome::Redelivered)
         })
     }
 
@@ -167,13 +167,14 @@ impl<T> KeyOrder<T> {
         }
         let ended = self.watch.take();
         for settlement in &ended {
-            if self.awaited.get(&settlement.queue).is_some_and(|awaited| awaited.record_key == settlement.record_key) {
-                self.awaited.remove(&settlement.queue);
+            if self.awaited.get(&settlement.queue_id).is_some_and(|awaited| awaited.record_key == settlement.record_key)
+            {
+                self.awaited.remove(&settlement.queue_id);
             }
-            if settlement.outcome() == Outcome::Settled {
-                self.queues.settled(settlement.queue, settlement.record_key);
+            if settlement.outcome() == RecordOutcome::Settled {
+                self.queues.settled(settlement.queue_id, settlement.record_key);
             } else {
-                drop(self.queues.lost(settlement.queue, settlement.record_key));
+                drop(self.queues.lost(settlement.queue_id, settlement.record_key));
             }
         }
         !ended.is_empty()

@@ -252,13 +252,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::delivery::step::Ticket;
+    use crate::delivery::step::RecordId;
 
     const NOTHING: [u64; 0] = [];
 
     /// A record of a shard and a generation of it.
     fn record_of(book: usize, generation: u64, offset: u64) -> RecordKey {
-        RecordKey { shard: book, ticket: Ticket::of(generation, offset) }
+        RecordKey { shard: book, record_id: RecordId::new(generation, offset) }
     }
 
     /// The record at this offset of the first generation of the first shard.

@@ -19,7 +19,7 @@ use super::{
     slot_turns::SlotTurns,
 };
 use crate::delivery::step::{
-    MOST_WAITING, Notice, RecordKey, ShardCount, ShardHandle, SharedLimitUsage, StoppedShards, Ticket, WatchedCalls,
+    MOST_WAITING, Notice, RecordId, RecordKey, ShardCount, ShardHandle, SharedLimitUsage, StoppedShards, WatchedCalls,
 };
 
 /// A shard counts as idle once the step has had no item of it for this long.
@@ -33,7 +33,7 @@ struct ShardSlots<I> {
     shard: ShardHandle,
     held: usize,
     /// The latest record that has had a slot. Generations begin at 1, so the first value precedes every record.
-    last_begun: Ticket,
+    last_begun: RecordId,
     queue: SlotQueue<I>,
     lead: Lead,
     watch: Option<WatchedCalls>,
@@ -152,7 +152,7 @@ impl<I> Slots<I> {
         self.shards[index.0] = Some(ShardSlots {
             shard: shard.clone(),
             held: 0,
-            last_begun: Ticket::first_of(0),
+            last_begun: RecordId::first_in(0),
             queue,
             lead: Lead::default(),
             watch: None,
@@ -214,7 +214,7 @@ impl<I> Slots<I> {
 
     /// Takes a slot for a record of this shard.
     #[inline]
-    pub(super) fn take(&mut self, index: ShardIndex, record: Ticket) {
+    pub(super) fn take(&mut self, index: ShardIndex, record: RecordId) {
         let Some(shard) = &mut self.shards[index.0] else { return };
         self.turns.note_change();
         self.taken += 1;
@@ -254,7 +254,7 @@ impl<I> Slots<I> {
     /// Takes the slot back that the call for this record has just freed, because its sink is overloaded.
     pub(super) fn take_back(&mut self, record: &ShardHandle) -> ShardIndex {
         let index = self.enter(record);
-        self.take(index, record.key().ticket);
+        self.take(index, record.key().record_id);
         // More slots would not help, so no warning may advise them.
         self.kept = KeptSlot::Unwanted;
         index
@@ -274,7 +274,7 @@ impl<I> Slots<I> {
     /// The latest record of this shard that has had a slot since the shard was last idle.
     pub(super) fn last_begun(&self, index: ShardIndex) -> Option<RecordKey> {
         let shard = self.shards[index.0].as_ref()?;
-        Some(RecordKey { ticket: shard.last_begun, ..shard.shard.key() })
+        Some(RecordKey { record_id: shard.last_begun, ..shard.shard.key() })
     }
 
     /// Notes a new item of the source, and whether the subscription was asked to hold back.

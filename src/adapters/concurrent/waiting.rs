@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::delivery::{
     Delivery,
-    step::{Assignment, BufferedDelivery, EarlierCalls, OutcomeWatch, ShardHandle, ShardStanding, TrackedOutcome},
+    step::{Assignment, AssignmentStatus, BufferedDelivery, EarlierCalls, OutcomeWatch, ShardHandle, TrackedOutcome},
 };
 
 /// The queue that a delivery keeps busy until it is released. None without a key.
@@ -66,9 +66,9 @@ impl<T> Ready<T> {
 
     /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing
     /// else would keep the later records of its shard behind it.
-    pub(super) fn stays(&self, standing: ShardStanding) -> bool {
+    pub(super) fn stays(&self, standing: AssignmentStatus) -> bool {
         standing.is_suspended
-            && standing.assignment.starts_work()
+            && standing.assignment.allows_new_work()
             && matches!(self.start, Start::Keyless)
             && !self.is_orphan
     }

@@ -22,8 +22,8 @@ use crate::{
     delivery::{
         AckSet, Delivery,
         step::{
-            GapWatch, Hold, Obstacle, Panicked, Place, ShardHandle, SinkId, Stage, StepId, Ticket, guarded,
-            wait_at_the_end,
+            BlockingRecord, GapWatch, Hold, Panicked, RecordId, RecordPosition, ResequenceStage, ShardHandle, SinkId,
+            StepId, guarded, wait_at_the_end,
         },
     },
     position::sink::coverage::{FoldDecision, FoldPredecessor, FoldWait, decide_fold},
@@ -64,7 +64,7 @@ pub(super) struct ShardFolds<A> {
     sealed: VecDeque<Fold<A>>,
     open: Option<Fold<A>>,
     /// The last record of the folds that were yielded.
-    yielded: Option<Ticket>,
+    yielded: Option<RecordId>,
     /// How many folds had only earlier records. All generations count together, because a seek keeps the epoch.
     stragglers: Arc<AtomicU64>,
     watch: GapWatch,
@@ -75,8 +75,8 @@ struct Fold<A> {
     value: A,
     acks: AckSet,
     weight: usize,
-    first: Ticket,
-    last: Ticket,
+    first: RecordId,
+    last: RecordId,
     /// When the fold began. For a sealed fold: when it was sealed, or last got a record.
     since: Instant,
 }
@@ -84,8 +84,8 @@ struct Fold<A> {
 /// What becomes of the first sealed fold.
 enum FoldReadiness {
     /// With the end of the settled records behind it, if the sink stores its position.
-    Complete(Option<Place>),
-    Waits(Obstacle),
+    Complete(Option<RecordPosition>),
+    Waits(BlockingRecord),
     Void,
 }
 
@@ -127,32 +127,32 @@ impl<A> ShardFolds<A> {
         self.open.as_ref().map(|fold| fold.since)
     }
 
-    fn goes_into_open_fold(&self, ticket: Ticket) -> bool {
-        !self.is_per_record && self.sealed.back().is_none_or(|fold| fold.last < ticket)
+    fn goes_into_open_fold(&self, record_id: RecordId) -> bool {
+        !self.is_per_record && self.sealed.back().is_none_or(|fold| fold.last < record_id)
     }
 
     /// Discards the fold for this record if it holds nothing yet. False if there is no such fold.
-    pub(super) fn discard_empty(&mut self, ticket: Ticket) -> bool {
-        if self.goes_into_open_fold(ticket) {
+    pub(super) fn discard_empty(&mut self, record_id: RecordId) -> bool {
+        if self.goes_into_open_fold(record_id) {
             return self.open.take_if(|fold| fold.acks.is_empty()).is_some();
         }
-        let at = self.sealed.partition_point(|fold| fold.last < ticket);
-        let is_empty = self.sealed.get(at).is_some_and(|fold| fold.last == ticket && fold.acks.is_empty());
+        let at = self.sealed.partition_point(|fold| fold.last < record_id);
+        let is_empty = self.sealed.get(at).is_some_and(|fold| fold.last == record_id && fold.acks.is_empty());
         is_empty && self.sealed.remove(at).is_some()
     }
 
     /// The fold for this record, and whether it is sealed. `init` makes the value of a new one.
-    fn fold_for(&mut self, ticket: Ticket, init: impl FnOnce() -> A) -> (&mut Fold<A>, bool) {
+    fn fold_for(&mut self, record_id: RecordId, init: impl FnOnce() -> A) -> (&mut Fold<A>, bool) {
         let sink = self.sink.unwrap_or_default();
         let new = || {
             let (value, acks) = (init(), AckSet::of_sink(sink));
-            Fold { value, acks, weight: 0, first: ticket, last: ticket, since: Instant::now() }
+            Fold { value, acks, weight: 0, first: record_id, last: record_id, since: Instant::now() }
         };
-        if self.goes_into_open_fold(ticket) {
+        if self.goes_into_open_fold(record_id) {
             return (self.open.get_or_insert_with(new), false);
         }
-        let at = self.sealed.partition_point(|fold| fold.last < ticket);
-        if self.is_per_record && self.sealed.get(at).is_none_or(|fold| fold.last != ticket) {
+        let at = self.sealed.partition_point(|fold| fold.last < record_id);
+        if self.is_per_record && self.sealed.get(at).is_none_or(|fold| fold.last != record_id) {
             self.sealed.insert(at, new());
         }
         self.sealed[at].since = Instant::now();
@@ -169,10 +169,10 @@ impl<A> ShardFolds<A> {
         init: impl FnOnce(&Delivery<T>) -> A,
         add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
     ) -> Result<bool, (Delivery<T>, Panicked)> {
-        let (ticket, has_open) = (delivery.handle().key().ticket, self.open.is_some());
+        let (record_id, has_open) = (delivery.handle().key().record_id, self.open.is_some());
         let folds = &mut *self;
         let added = guarded(step, &delivery, || {
-            let (fold, is_sealed) = Self::fold_for(folds, ticket, || init(&delivery));
+            let (fold, is_sealed) = Self::fold_for(folds, record_id, || init(&delivery));
             let weight = add(&mut fold.value, &delivery);
             (fold, is_sealed, weight)
         });
@@ -183,7 +183,7 @@ impl<A> ShardFolds<A> {
         match weight {
             Ok(weight) => {
                 fold.weight = fold.weight.saturating_add(weight);
-                (fold.first, fold.last) = (fold.first.min(ticket), fold.last.max(ticket));
+                (fold.first, fold.last) = (fold.first.min(record_id), fold.last.max(record_id));
                 fold.acks.insert(delivery);
             }
             Err(reason) => delivery.reject(reason),
@@ -197,8 +197,8 @@ impl<A> ShardFolds<A> {
 
     /// Discards the fold that holds an earlier attempt of this record. False if it has other records, too, so that the
     /// shard is read again.
-    pub(super) fn discard(&mut self, ticket: Ticket) -> bool {
-        let own = |fold: &Fold<A>| (fold.first, fold.last) == (ticket, ticket);
+    pub(super) fn discard(&mut self, record_id: RecordId) -> bool {
+        let own = |fold: &Fold<A>| (fold.first, fold.last) == (record_id, record_id);
         let sealed = self.sealed.iter().position(own).and_then(|at| self.sealed.remove(at));
         let Some(fold) = sealed.or_else(|| self.open.take_if(|fold| own(fold))) else {
             self.shard.rewind();
@@ -238,10 +238,10 @@ impl<A> ShardFolds<A> {
     }
 
     fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> FoldReadiness {
-        let (is_stored, redelivers) = (self.sink.is_some(), self.shard.assignment().redelivers());
-        let fate = |obstacle: &Obstacle, waited| {
+        let (is_stored, redelivers) = (self.sink.is_some(), self.shard.assignment().allows_delivery());
+        let fate = |obstacle: &BlockingRecord, waited| {
             let record = match obstacle.stage {
-                None if obstacle.sink == self.sink && obstacle.ticket <= fold.last => FoldPredecessor::InOwnSet,
+                None if obstacle.sink == self.sink && obstacle.record_id <= fold.last => FoldPredecessor::InOwnSet,
                 None => FoldPredecessor::InOtherSet,
                 Some(_) if !obstacle.is_nacked => FoldPredecessor::InFlight,
                 Some(_) if redelivers => FoldPredecessor::AwaitingRedelivery,
@@ -249,9 +249,9 @@ impl<A> ShardFolds<A> {
             };
             decide_fold(is_stored, record, waited)
         };
-        let passes = |obstacle: &Obstacle| fate(obstacle, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
+        let passes = |obstacle: &BlockingRecord| fate(obstacle, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
         let Ok(reach) = self.shard.reach(passes) else { return FoldReadiness::Void };
-        let Some(obstacle) = reach.obstacle_to(fold.last) else {
+        let Some(obstacle) = reach.blocker_for(fold.last) else {
             return FoldReadiness::Complete(self.sink.and(reach.last));
         };
         let waited = match ended {
@@ -266,10 +266,10 @@ impl<A> ShardFolds<A> {
         }
     }
 
-    fn wait(&mut self, obstacle: &Obstacle, now: Instant) {
+    fn wait(&mut self, obstacle: &BlockingRecord, now: Instant) {
         if let Some(sink) = self.sink {
             self.shard.note_waiting_sink(sink);
-            if obstacle.stage.is_some_and(|stage| stage < Stage::SINK) {
+            if obstacle.stage.is_some_and(|stage| stage < ResequenceStage::SINK) {
                 self.watch.report_wait(&self.shard, obstacle, now);
             }
         }
@@ -286,11 +286,11 @@ impl<A> ShardFolds<A> {
     }
 
     /// Turns a fold into its result. None if all its records were rejected.
-    fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<Place>) -> Option<Folded<A>> {
-        let (epoch, (ticket, number)) = acks.end(end)?;
-        let ordinal = if self.yielded < Some(ticket) {
-            self.yielded = Some(ticket);
-            ticket.ordinal()
+    fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<RecordPosition>) -> Option<Folded<A>> {
+        let (epoch, (record_id, number)) = acks.end(end)?;
+        let ordinal = if self.yielded < Some(record_id) {
+            self.yielded = Some(record_id);
+            record_id.ordinal()
         } else {
             // The last record of this fold may have ended an earlier fold. No generation has ordinals this low.
             self.stragglers.fetch_add(1, Relaxed) + 1

@@ -6,13 +6,13 @@ use tokio::time::Instant;
 
 use crate::delivery::{
     Delivery,
-    step::{Buffered, GapWatch, ShardHandle, Stage, Ticket},
+    step::{Buffered, GapWatch, RecordId, ResequenceStage, ShardHandle},
 };
 
 /// One lane of a resequencer. No handler has seen these records, so dropping it nacks them.
 pub(super) struct HeldRecords<T> {
     pub(super) shard: ShardHandle,
-    held: BTreeMap<Ticket, HeldRecord<T>>,
+    held: BTreeMap<RecordId, HeldRecord<T>>,
     /// [`ShardHandle::failed_parts`] at the last check.
     failed_parts: usize,
     watch: GapWatch,
@@ -22,7 +22,7 @@ pub(super) struct HeldRecords<T> {
 struct HeldRecord<T> {
     parts: Buffered<Vec<Delivery<T>>>,
     /// The least stage of the parts.
-    stage: Stage,
+    stage: ResequenceStage,
 }
 
 impl<T> HeldRecords<T> {
@@ -39,15 +39,15 @@ impl<T> HeldRecords<T> {
     }
 
     pub(super) fn hold(&mut self, delivery: Delivery<T>) {
-        let (ticket, stage) = (delivery.handle().key().ticket, delivery.stage());
-        let record = self.held.entry(ticket).or_insert_with(|| HeldRecord { parts: Buffered::default(), stage });
+        let (record_id, stage) = (delivery.handle().key().record_id, delivery.stage());
+        let record = self.held.entry(record_id).or_insert_with(|| HeldRecord { parts: Buffered::default(), stage });
         record.stage = record.stage.min(stage);
         record.parts.push(delivery);
     }
 
     /// Nacks the parts of a record. It is redelivered only once all of them are.
-    pub(super) fn release(&mut self, ticket: Ticket) {
-        self.held.remove(&ticket);
+    pub(super) fn release(&mut self, record_id: RecordId) {
+        self.held.remove(&record_id);
     }
 
     /// The first record, if it is whole and nothing is missing before it. Its parts have the order of their split.
@@ -55,7 +55,7 @@ impl<T> HeldRecords<T> {
         loop {
             let first = self.held.first_entry()?;
             match self.shard.gap(first.get().stage) {
-                Ok(Some(gap)) if gap.ticket <= *first.key() => return None,
+                Ok(Some(gap)) if gap.record_id <= *first.key() => return None,
                 // A part that failed in another branch may have left the record at its stage.
                 Ok(_) if !first.get().parts.records[0].has_failed_sibling() => {
                     let mut parts = first.remove().parts.take();
@@ -73,12 +73,12 @@ impl<T> HeldRecords<T> {
         if std::mem::replace(&mut self.failed_parts, failed_parts) != failed_parts {
             self.held.retain(|_, record| !record.parts.records[0].has_failed_sibling());
         }
-        let Some((ticket, first)) = self.held.first_key_value() else { return };
+        let Some((record_id, first)) = self.held.first_key_value() else { return };
         match self.shard.gap(first.stage) {
-            Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().redelivers() => {
-                drop(self.held.split_off(&gap.ticket));
+            Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().allows_delivery() => {
+                drop(self.held.split_off(&gap.record_id));
             }
-            Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.report_wait(&self.shard, &gap, now),
+            Ok(Some(gap)) if gap.record_id <= *record_id => self.watch.report_wait(&self.shard, &gap, now),
             Ok(_) | Err(_) => {}
         }
     }

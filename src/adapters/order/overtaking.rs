@@ -6,7 +6,7 @@ use foldhash::HashMap;
 
 use crate::delivery::{
     Delivery,
-    step::{Notice, Ticket},
+    step::{Notice, RecordId},
 };
 
 /// How many keys are remembered at least. An upstream step holds no more records of a shard by default.
@@ -15,8 +15,8 @@ const KEYS: usize = 10_000;
 /// The last record that has begun, for each recent key of each shard.
 #[derive(Debug, Default)]
 pub(crate) struct Overtaking {
-    recent: HashMap<(u64, usize), Ticket>,
-    earlier: HashMap<(u64, usize), Ticket>,
+    recent: HashMap<(u64, usize), RecordId>,
+    earlier: HashMap<(u64, usize), RecordId>,
     /// No step follows, so a whole record that comes again cannot have been nacked behind this step.
     pub(crate) is_last_step: bool,
 }
@@ -30,8 +30,8 @@ impl Overtaking {
         }
         let record = delivery.handle().key();
         let key = (key, record.shard);
-        let last = self.recent.insert(key, record.ticket).or_else(|| self.earlier.get(&key).copied());
-        if last.is_some_and(|last| record.ticket.shares_generation(last) && record.ticket < last) {
+        let last = self.recent.insert(key, record.record_id).or_else(|| self.earlier.get(&key).copied());
+        if last.is_some_and(|last| record.record_id.shares_generation(last) && record.record_id < last) {
             delivery.handle().report(Notice::Overtaken(delivery.sequence_number()));
         }
         if self.recent.len() >= KEYS {

@@ -1,6 +1,6 @@
 //! Puts deliveries back into the order of their shards, in whole records (A12).
 //!
-//! The resequencer stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that
+//! The resequencer stamps each arrival with a [`ResequenceStage`], and the shard's tracker says which record is the first that
 //! has not reached that stage. Records before this *gap* pass, and the others wait in their shard's lane, a
 //! [`HeldRecords`]. A record that is settled elsewhere, or nacked below, moves the gap without telling anybody. So
 //! while the resequencer holds records, it also checks on a timer.
@@ -20,7 +20,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{
         Delivery,
-        step::{Buffered, Intake, Stage, StageArrival, next_recheck, wait_at_the_end},
+        step::{Buffered, ResequenceStage, SinkIntake, StageArrival, next_recheck, wait_at_the_end},
     },
     util::timer::Timer,
 };
@@ -44,7 +44,7 @@ type LaneKey = (usize, u64);
 
 fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
     let record = delivery.handle().key();
-    (record.shard, record.ticket.generation())
+    (record.shard, record.record_id.generation())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub(crate) struct Resequencer<T> {
     /// The lanes whose first record may be able to pass.
     due: Vec<LaneKey>,
     source: Source,
-    intake: Intake,
+    intake: SinkIntake,
     /// The serial number of the shard whose subscription was last told of the intake.
     fed_by: Option<usize>,
     /// When a record was last held, and when to check the lanes. None before the next poll has read the clock.
@@ -86,7 +86,7 @@ impl<T> Resequencer<T> {
             lanes: BTreeMap::new(),
             due: Vec::new(),
             source: Source::Open,
-            intake: Intake::default(),
+            intake: SinkIntake::default(),
             fed_by: None,
             held_at: None,
             recheck_at: None,
@@ -121,7 +121,7 @@ impl<T> Resequencer<T> {
 
     /// Nacks the records of shards that are leaving.
     pub(crate) fn nack_leaving(&mut self) {
-        self.lanes.retain(|_, lane| lane.shard.assignment().starts_work());
+        self.lanes.retain(|_, lane| lane.shard.assignment().allows_new_work());
     }
 
     /// The next delivery in order. Errors pass at once.
@@ -156,14 +156,14 @@ impl<T> Resequencer<T> {
                 return Poll::Ready(Some(Ok(Passed::Parts(parts))));
             }
             if self.source == Source::Open {
-                self.intake.waits();
+                self.intake.mark_waiting();
                 match source.as_mut().poll_next(cx) {
                     Poll::Ready(Some(Err(error))) => {
-                        self.intake.stops();
+                        self.intake.mark_stopped();
                         return Poll::Ready(Some(Err(error)));
                     }
                     Poll::Ready(Some(Ok(mut delivery))) => {
-                        self.intake.took_item();
+                        self.intake.mark_item_taken();
                         let Some(arrival) = self.arrive(&mut delivery) else {
                             return Poll::Ready(Some(Ok(Passed::One(delivery))));
                         };
@@ -171,7 +171,7 @@ impl<T> Resequencer<T> {
                         continue;
                     }
                     Poll::Ready(None) => {
-                        self.intake.stops();
+                        self.intake.mark_stopped();
                         (self.source, self.recheck_at) = (Source::Ended(Instant::now()), None);
                         continue;
                     }
@@ -208,7 +208,7 @@ impl<T> Resequencer<T> {
         if self.fed_by.replace(shard) != Some(shard) {
             delivery.handle().note_intake(&self.intake);
         }
-        let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
+        let arrival = delivery.arrive(if self.feeds_sink { ResequenceStage::SINK } else { delivery.stage().next() });
         let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
         (arrival != StageArrival::Next || has_lane()).then_some(arrival)
     }
@@ -216,7 +216,7 @@ impl<T> Resequencer<T> {
     fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
         let key = lane_key(&delivery);
         if arrival == StageArrival::Void {
-            self.lanes.entry(key).and_modify(|lane| lane.release(delivery.handle().key().ticket));
+            self.lanes.entry(key).and_modify(|lane| lane.release(delivery.handle().key().record_id));
             delivery.nack_unseen();
         } else {
             self.lanes.entry(key).or_insert_with(|| HeldRecords::new(delivery.handle())).hold(delivery);

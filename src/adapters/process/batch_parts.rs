@@ -37,8 +37,9 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Assignment, Buffered, Hold, Nack, Notice, OverloadPause, Panic, RecordKey, RetryPlace, SinkId, Stage,
-            StepId, Waiter, ack_all, awaited, next_recheck, reason_of_panic, report_batch_halving, report_batch_nack,
+            Assignment, Buffered, Hold, Nack, Notice, OverloadPause, PanicPayload, RecordKey, ResequenceStage,
+            RetryPlace, SinkId, StepId, WaitingAdapter, ack_all, awaited, next_recheck, reason_of_panic,
+            report_batch_halving, report_batch_nack,
         },
     },
 };
@@ -199,7 +200,7 @@ impl<T> BatchParts<T> {
     /// Whether a part that begins with this item may get a call. A chunk is also written while its shards drain,
     /// because earlier steps may have reordered its records, and later records may be written already.
     fn may_call(&self, first: &Delivery<T>) -> bool {
-        self.kind == BatchKind::Chunk || first.handle().assignment().starts_work()
+        self.kind == BatchKind::Chunk || first.handle().assignment().allows_new_work()
     }
 
     /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
@@ -213,7 +214,7 @@ impl<T> BatchParts<T> {
         }
         let mut part = match self.retry.take() {
             Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
-            Some((failed, _)) if !failed.assignment().redelivers() => return self.give_up(failed),
+            Some((failed, _)) if !failed.assignment().allows_delivery() => return self.give_up(failed),
             Some((failed, Some(pause))) => {
                 self.retry = Some((failed, None));
                 self.retry_at = Some(Instant::now() + pause);
@@ -304,7 +305,7 @@ impl<T> BatchParts<T> {
         let since = *self.waits_since.insert(since.unwrap_or(now));
         let shard = part.deliveries.first()?.handle();
         shard.note_waiting_sink(sink);
-        shard.report_wait(&obstacle, Waiter::Sink, now);
+        shard.report_wait(&obstacle, WaitingAdapter::Sink, now);
         Some(next_recheck(since, now))
     }
 
@@ -358,8 +359,8 @@ impl<T> BatchParts<T> {
     pub(super) fn is_leaving(&self) -> bool {
         match (&self.answered, &self.retry) {
             (Some(_), _) => false,
-            (None, Some((failed, _))) => !failed.assignment().redelivers(),
-            (None, None) => self.next_record().is_some_and(|next| !next.handle().assignment().starts_work()),
+            (None, Some((failed, _))) => !failed.assignment().allows_delivery(),
+            (None, None) => self.next_record().is_some_and(|next| !next.handle().assignment().allows_new_work()),
         }
     }
 
@@ -402,7 +403,7 @@ impl<T> BatchParts<T> {
     }
 
     /// The handler has panicked with the part that it has. Resumes a panic that goes on (A15).
-    pub(super) fn panicked(&mut self, panic: Panic) {
+    pub(super) fn panicked(&mut self, panic: PanicPayload) {
         // A sink of the library catches the panics of the user's function itself: no record is to blame for others.
         let (Some(first), None) = (self.called.deliveries.first(), &self.trials) else { resume_unwind(panic) };
         let reason = reason_of_panic(first, self.called.deliveries.last(), panic);
@@ -475,11 +476,11 @@ impl<T> BatchParts<T> {
         let next = match &self.retry {
             Some((_, Some(_))) => None,
             // What this instance will not try again is given up at once.
-            Some((failed, None)) => Some(failed).filter(|failed| failed.assignment().redelivers()),
+            Some((failed, None)) => Some(failed).filter(|failed| failed.assignment().allows_delivery()),
             None => self.rest.last().map(|part| &part.records),
         };
         next.and_then(|part| part.deliveries.first())
-            .is_some_and(|first| first.handle().is_suspended() && first.handle().assignment().starts_work())
+            .is_some_and(|first| first.handle().is_suspended() && first.handle().assignment().allows_new_work())
     }
 
     /// Settles a part. There is an end for each record.
@@ -516,7 +517,9 @@ impl<T> BatchParts<T> {
         }
         // After the failures, so that these do not count towards an outage.
         self.call.succeeded(&done);
-        if let Some((last, _)) = kept.last().filter(|(last, _)| !done.is_empty() && last.stage() == Stage::SINK) {
+        if let Some((last, _)) =
+            kept.last().filter(|(last, _)| !done.is_empty() && last.stage() == ResequenceStage::SINK)
+        {
             last.handle().report(Notice::FailedInSink);
         }
         if let Acceptance::Limited { refused, first, reason, .. } = &acceptance {
@@ -632,7 +635,7 @@ fn cut<T>(part: &Batch<T>, items: usize) -> Option<usize> {
 
 /// Whether the sink stores the position of this part.
 fn is_for_position<T>(part: &Batch<T>) -> bool {
-    part.deliveries.first().is_some_and(|first| first.stage() == Stage::SINK)
+    part.deliveries.first().is_some_and(|first| first.stage() == ResequenceStage::SINK)
 }
 
 /// The records of a part, at their next attempt. Those that are too old by now go back to the stream, which gives them

@@ -10,7 +10,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, Buffered, RecordKey, ShardHandle, ShardStanding},
+        step::{Assignment, AssignmentStatus, Buffered, RecordKey, ShardHandle},
     },
 };
 
@@ -24,13 +24,13 @@ enum RowDecision {
 }
 
 /// Decides for a row whose shard has this standing. `earlier` says what has become of the shard's earlier rows.
-fn decide(standing: ShardStanding, earlier: RowDecision) -> RowDecision {
+fn decide(standing: AssignmentStatus, earlier: RowDecision) -> RowDecision {
     // The checkpoint cannot pass a row that was left, so the next owner would repeat the later rows.
     if standing.assignment == Assignment::Revoked || earlier == RowDecision::Leave {
         RowDecision::Leave
     } else if !standing.is_suspended {
         earlier
-    } else if standing.assignment.starts_work() {
+    } else if standing.assignment.allows_new_work() {
         RowDecision::SetAside
     } else {
         RowDecision::Leave
@@ -42,7 +42,7 @@ type Generation = (usize, u64);
 
 fn generation(shard: &ShardHandle) -> Generation {
     let key = shard.key();
-    (key.shard, key.ticket.generation())
+    (key.shard, key.record_id.generation())
 }
 
 /// One handle for each generation that has rows among these.
@@ -101,8 +101,10 @@ impl<T> ShardGate<T> {
     /// Removes the rows of shards that are draining or gone.
     pub(super) fn remove_leaving(&mut self, rows: &mut Vec<Delivery<T>>) {
         let shards = generations(rows).into_iter();
-        let leaving: HashSet<Generation> =
-            shards.filter(|(_, shard)| !shard.assignment().starts_work()).map(|(generation, _)| generation).collect();
+        let leaving: HashSet<Generation> = shards
+            .filter(|(_, shard)| !shard.assignment().allows_new_work())
+            .map(|(generation, _)| generation)
+            .collect();
         for row in rows.extract_if(.., |row| leaving.contains(&generation(row.handle()))) {
             self.leave(row);
         }
@@ -167,7 +169,7 @@ mod tests {
             (Draining, false, Leave, Leave),
         ];
         for row @ (assignment, is_suspended, earlier, expected) in table {
-            assert_eq!(decide(ShardStanding { assignment, is_suspended }, earlier), expected, "{row:?}");
+            assert_eq!(decide(AssignmentStatus { assignment, is_suspended }, earlier), expected, "{row:?}");
         }
     }
 }

@@ -81,7 +81,7 @@ impl Trials {
         };
         self.lacks_record = chosen.is_none();
         let (depth, shard) = chosen?;
-        if !shard.assignment().redelivers() || shard.is_suspended() {
+        if !shard.assignment().allows_delivery() || shard.is_suspended() {
             return None;
         }
         let key = shard.key();

@@ -33,7 +33,7 @@ use crate::{
     config::redelivery::NackReason,
     delivery::{
         Delivery,
-        step::{Buffered, OpenRead, Panic, StepId},
+        step::{Buffered, OpenRead, PanicPayload, StepId},
     },
 };
 
@@ -44,7 +44,7 @@ const JOBS_PER_THREAD: usize = 2;
 const MOST_SURPLUS: usize = 4;
 
 /// What the function has made of one payload.
-type Answer<U> = Result<Result<U, NackReason>, Panic>;
+type Answer<U> = Result<Result<U, NackReason>, PanicPayload>;
 
 type Answers<U> = oneshot::Receiver<Vec<Answer<U>>>;
 

@@ -16,7 +16,7 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Assignment, Buffered, MOST_WAITING, Notice, ShardHandle, StoppedShards, Ticket, leave_without_call,
+            Assignment, Buffered, MOST_WAITING, Notice, RecordId, ShardHandle, StoppedShards, leave_without_call,
             poll_scope,
         },
     },
@@ -29,7 +29,7 @@ struct ShardParts<U> {
     shard: ShardHandle,
     parts: Buffered<VecDeque<Delivery<U>>>,
     /// The latest record of which a part may have gone on.
-    last_begun: Ticket,
+    last_begun: RecordId,
     /// An earlier step has yielded a record although the shard was held back. The parts of one record mostly share a
     /// key, so a keyed step runs calls in parallel only if it gets to see those of several records.
     has_late_record: bool,
@@ -43,7 +43,7 @@ impl<U> ShardParts<U> {
             return;
         }
         for part in self.parts.take() {
-            if part.handle().key().ticket <= self.last_begun {
+            if part.handle().key().record_id <= self.last_begun {
                 self.parts.records.push_back(part);
             } else {
                 leave_without_call(part);
@@ -145,7 +145,7 @@ impl<U> HeldParts<U> {
             self.shards.push_back(ShardParts {
                 shard: shard.clone(),
                 parts: Buffered::default(),
-                last_begun: shard.key().ticket,
+                last_begun: shard.key().record_id,
                 has_late_record: false,
             });
             self.shards.len() - 1
@@ -185,7 +185,7 @@ impl<U> HeldParts<U> {
         self.shards.rotate_left(turn);
         let ShardParts { parts, last_begun, .. } = &mut self.shards[0];
         let part = parts.records.pop_front()?;
-        *last_begun = part.handle().key().ticket.max(*last_begun);
+        *last_begun = part.handle().key().record_id.max(*last_begun);
         self.len -= 1;
         if parts.records.is_empty() {
             self.shards.pop_front();
@@ -227,7 +227,7 @@ impl<U> HeldParts<U> {
             held.nack_unwanted();
             self.len += held.parts.records.len();
         }
-        self.release(|shard| !shard.assignment().starts_work());
+        self.release(|shard| !shard.assignment().allows_new_work());
     }
 
     /// Lets all parts follow an error of the input, which has overtaken them.

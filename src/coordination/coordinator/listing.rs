@@ -47,7 +47,7 @@ pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>)
         }
     };
     let lookups = stream::iter(shards).map(look_up).buffer_unordered(CALLS_AT_ONCE).filter_map(ready);
-    lookups.take_until(timeout(LOOKUP_TIMEOUT, context.lifecycle.closing())).collect().await
+    lookups.take_until(timeout(LOOKUP_TIMEOUT, context.lifecycle.wait_closing())).collect().await
 }
 
 /// Lists the shards, and checks the stream's creation time first if a failed call requested that. Reports a failure.
@@ -55,7 +55,7 @@ pub(super) async fn list(context: Arc<SubscriptionContext>, sightings: Sightings
     let created = if context.wakeups.take_stream_check() { created(&context).await } else { None };
     let shards = shards(&context, &sightings).await;
     match &shards {
-        Ok(_) => context.succeeded(SubscriptionWork::ListShards),
+        Ok(_) => context.on_work_succeeded(SubscriptionWork::ListShards),
         Err(error) if error.class() == ErrorClass::Fatal => context.fail(error.clone()),
         Err(error) => {
             context.log_error("the shards could not be listed", error);
@@ -69,7 +69,7 @@ pub(super) async fn list(context: Arc<SubscriptionContext>, sightings: Sightings
 async fn created(context: &SubscriptionContext) -> Option<i64> {
     let described = context.service.describe(&context.stream).await;
     if described.is_err() {
-        context.wakeups.check_stream();
+        context.wakeups.request_stream_check();
     }
     described.ok()?.created_at
 }
@@ -99,7 +99,7 @@ async fn list_all(context: &SubscriptionContext, sightings: &Sightings) -> Resul
     loop {
         let page = context.service.list(pages.next_request(&context.stream)).await?;
         let now = Instant::now();
-        context.service_clock.saw(page.service_time);
+        context.service_clock.on_response(page.service_time);
         lock(sightings).extend(page.shards.iter().map(|shard| (shard.id.clone(), now)));
         if pages.add(page, now)? {
             return Ok(pages.listed);

@@ -46,7 +46,7 @@ use crate::{
     },
     state::{
         context::SubscriptionContext,
-        shard::{Exit, OpenCause, OpenedGeneration, Shard, ShardOpening, Shards},
+        shard::{LeaveReason, OpenCause, OpenedGeneration, Shard, ShardOpening, Shards},
     },
     types::id::ShardId,
     util::clock::DualInstant,
@@ -117,8 +117,8 @@ impl Opener {
     }
 
     async fn open(&self, step: &Step) -> StepOutcome {
-        let shard = self.shards.get_or_open(&self.context, &step.shard.id);
-        shard.seen(&step.shard, None);
+        let shard = self.shards.get_or_insert(&self.context, &step.shard.id);
+        shard.update_from_listing(&step.shard, None);
         if let Some(take) = &step.take
             && let Err(outcome) = self.take(&shard, take, step).await
         {
@@ -127,14 +127,14 @@ impl Opener {
         // A take is never abandoned for a close, and the renewer releases all that was taken. All else can be.
         select! {
             biased;
-            _ = self.context.lifecycle.closing() => StepOutcome::Interrupted,
+            _ = self.context.lifecycle.wait_closing() => StepOutcome::Interrupted,
             outcome = self.open_held(&shard, step) => outcome,
         }
     }
 
     async fn take(&self, shard: &Shard, take: &Take, step: &Step) -> Result<(), StepOutcome> {
         let sent = DualInstant::now();
-        let lease = match self.context.answer("take", self.context.store.take(take)).await {
+        let lease = match self.context.call_store_with_timeout("take", self.context.store.take(take)).await {
             Ok(Write::Applied(lease)) => lease,
             Ok(Write::Refused(row)) => {
                 tracing::debug!(shard = %shard.id, "another instance wrote to the row first");
@@ -142,16 +142,16 @@ impl Opener {
                 return Err(StepOutcome::Refused { is_taken });
             }
             Err(error) => {
-                shard.report_store("taking the lease", error.clone());
+                shard.report_store_failure("taking the lease", error.clone());
                 return Err(StepOutcome::Unconfirmed(error));
             }
         };
-        self.context.succeeded(SubscriptionWork::WriteLeases);
+        self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
         self.context.pipeline.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
-        shard.begin(&lease, step.acks.as_ref(), sent.adjusted_for_suspension());
+        shard.start_lease_term(&lease, step.acks.as_ref(), sent.adjusted_for_suspension());
         // Somebody changed the checkpoint and not the counter. The next pass plans with the new one.
         if step.purpose == Purpose::Resume && lease.checkpoint.as_ref() != Some(&step.place.checkpoint) {
-            shard.leave(Exit::Drain { until: Instant::now() });
+            shard.leave(LeaveReason::Drain { until: Instant::now() });
             return Err(StepOutcome::Interrupted);
         }
         Ok(())
@@ -177,10 +177,10 @@ impl Opener {
         };
         if step.purpose == Purpose::BeginTentatively {
             // The take has not stored the place. The renewer keeps trying if this takes longer.
-            let stored = opened.progress.wait_for(|stored| stored.has_begun.then_some(()));
+            let stored = opened.progress.wait_for(|stored| stored.is_start_stored.then_some(()));
             let _ = timeout(self.context.settings.renew_interval, stored).await;
         }
-        if let Some((opening, plan)) = opened.reading.clone().zip(step.reader.clone()) {
+        if let Some((opening, plan)) = opened.opening.clone().zip(step.reader.clone()) {
             let reader = self.reader(shard, opening, (step, plan), placed).await;
             // It fails only if the subscription was dropped, and then no one needs the pages.
             let _ = self.opened.send(pages(reader));
@@ -192,7 +192,7 @@ impl Opener {
     /// find it later as well: with enhanced fan-out the service may refuse it for some seconds, and only the tip and
     /// the number of a record cannot wait.
     async fn find_place(&self, shard: &Shard, to: &Origin) -> Result<Option<place::Opened>, ServiceFailure> {
-        if self.context.push_consumer.get().is_some() && matches!(to, Origin::Horizon | Origin::Timestamp(_)) {
+        if self.context.fan_out_consumer.get().is_some() && matches!(to, Origin::Horizon | Origin::Timestamp(_)) {
             return Ok(None);
         }
         let mut throttles = 0;
@@ -254,9 +254,9 @@ impl Opener {
     }
 
     /// Waits until the row holds the place of a reset, and a little for the release of a lease that is not needed.
-    async fn stored(&self, OpenedGeneration { reading, progress }: OpenedGeneration, purpose: Purpose) -> StepOutcome {
+    async fn stored(&self, OpenedGeneration { opening, progress }: OpenedGeneration, purpose: Purpose) -> StepOutcome {
         if let Purpose::Reset(until) = purpose {
-            match timeout_at(until, progress.wait_for(|stored| stored.has_begun.then_some(()))).await {
+            match timeout_at(until, progress.wait_for(|stored| stored.is_start_stored.then_some(()))).await {
                 Ok(Some(())) => {}
                 Ok(None) => return StepOutcome::Interrupted,
                 Err(_) => {
@@ -265,7 +265,7 @@ impl Opener {
                 }
             }
         }
-        if reading.is_none() {
+        if opening.is_none() {
             // The renewer keeps trying if this takes longer.
             let _ = timeout(self.context.settings.renew_interval, progress.wait_for(|_| None::<()>)).await;
         }
@@ -281,7 +281,7 @@ impl Opener {
 
     async fn release(&self, SentTake { take, acks, .. }: SentTake) {
         let sent = DualInstant::now();
-        let lease = match self.context.answer("take", self.context.store.take(&take)).await {
+        let lease = match self.context.call_store_with_timeout("take", self.context.store.take(&take)).await {
             Ok(Write::Applied(lease)) => lease,
             Ok(Write::Refused(Some(row))) if was_left_by(&take, &row) => row,
             Ok(Write::Refused(_)) => return,
@@ -292,8 +292,8 @@ impl Opener {
                 );
             }
         };
-        let shard = self.shards.get_or_open(&self.context, &take.key.shard);
-        shard.begin(&lease, acks.as_ref(), sent.adjusted_for_suspension());
-        shard.leave(Exit::Drain { until: Instant::now() });
+        let shard = self.shards.get_or_insert(&self.context, &take.key.shard);
+        shard.start_lease_term(&lease, acks.as_ref(), sent.adjusted_for_suspension());
+        shard.leave(LeaveReason::Drain { until: Instant::now() });
     }
 }

@@ -25,9 +25,9 @@ pub(super) async fn ask(context: &SubscriptionContext, rows: Vec<Lease>) {
 async fn ask_for(context: &SubscriptionContext, mut row: Lease) {
     let shard_id = row.key.shard.clone();
     for _ in 0..TRIES {
-        match context.answer("ask", context.store.ask(&row.key, row.seen(), &context.owner)).await {
+        match context.call_store_with_timeout("ask", context.store.ask(&row.key, row.seen(), &context.owner)).await {
             Ok(Write::Applied(())) => {
-                context.succeeded(SubscriptionWork::WriteLeases);
+                context.on_work_succeeded(SubscriptionWork::WriteLeases);
                 let owner = row.owner.as_deref().map(truncate);
                 return tracing::info!(shard = %shard_id, owner = owner.as_deref(), "requested the shard");
             }
@@ -54,7 +54,9 @@ async fn ask_for(context: &SubscriptionContext, mut row: Lease) {
 /// Takes back what this instance asked for and did not get, because it closes. A shard that its owner releases from
 /// now on is free for all at once.
 pub(super) async fn withdraw(context: &SubscriptionContext) {
-    let rows = match context.answer("read_leases", context.store.read_leases(&context.consumer, &context.stream)).await
+    let rows = match context
+        .call_store_with_timeout("read_leases", context.store.read_leases(&context.consumer, &context.stream))
+        .await
     {
         Ok(leases) => leases.rows,
         Err(error) => {
@@ -67,7 +69,7 @@ pub(super) async fn withdraw(context: &SubscriptionContext) {
 
 async fn withdraw_ask(context: &SubscriptionContext, mut row: Lease) {
     for _ in 0..TRIES {
-        match context.answer("withdraw_ask", context.store.withdraw_ask(&row.key, row.seen())).await {
+        match context.call_store_with_timeout("withdraw_ask", context.store.withdraw_ask(&row.key, row.seen())).await {
             // The owner wrote meanwhile.
             Ok(Write::Refused(Some(newer))) if newer.wanted_by == row.wanted_by => row = newer,
             Ok(Write::Applied(()) | Write::Refused(_)) => return,
@@ -90,11 +92,13 @@ pub(super) async fn end(context: &SubscriptionContext, rows: Vec<Lease>) {
         let take = take.with_parents(row.parents).with_stream_created(row.stream_created);
         if let Ok(Err(failure)) = timeout(context.settings.renew_interval, place).await
             && failure.kind() == FailureKind::NotFound
-            && let Ok(Write::Applied(taken)) = context.answer("take", context.store.take(&take)).await
+            && let Ok(Write::Applied(taken)) = context.call_store_with_timeout("take", context.store.take(&take)).await
         {
             let held = Held::new(taken.key, take.owner, taken.epoch);
-            _ = context.answer("checkpoint", context.store.checkpoint(&held, &Checkpoint::ShardEnd)).await;
-            _ = context.answer("release", context.store.release(&held)).await;
+            _ = context
+                .call_store_with_timeout("checkpoint", context.store.checkpoint(&held, &Checkpoint::ShardEnd))
+                .await;
+            _ = context.call_store_with_timeout("release", context.store.release(&held)).await;
         }
     };
     stream::iter(rows).for_each_concurrent(CALLS_AT_ONCE, end).await;
@@ -103,7 +107,8 @@ pub(super) async fn end(context: &SubscriptionContext, rows: Vec<Lease>) {
 /// Deletes these rows. The pass after the next listing tries again where that fails.
 pub(super) async fn delete(context: &SubscriptionContext, rows: Vec<Lease>) {
     let delete = |row: Lease| async move {
-        if let Err(error) = context.answer("delete", context.store.delete(&row.key, row.seen())).await {
+        if let Err(error) = context.call_store_with_timeout("delete", context.store.delete(&row.key, row.seen())).await
+        {
             tracing::debug!(error = %ErrorChain(&error), "the row of a removed shard was not deleted");
         }
     };

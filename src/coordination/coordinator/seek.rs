@@ -70,7 +70,7 @@ impl Beginning {
         let described =
             async || timeout(CLOCK_LIMIT, context.service.describe(&context.stream)).await.ok()?.ok()?.service_time;
         let told = if needs_present { described().await } else { None };
-        context.service_clock.saw(told);
+        context.service_clock.on_response(told);
         let present = told.map_or_else(|| self.present(), |told| ServiceNow::new(Some(told.0), clock::unix_millis()));
         let position = present.clamp_future("position", present.resolve(asked))?;
         let wait = present.time_until(&position);
@@ -78,7 +78,7 @@ impl Beginning {
             sleep(wait).await;
         }
         // No time that was counted on: a clock that runs fast would move the tip past records.
-        let passed = ServiceNow::new(context.service_clock.told(), clock::unix_millis()).at_least;
+        let passed = ServiceNow::new(context.service_clock.last_reported(), clock::unix_millis()).at_least;
         Ok(ResolvedStart::new(position, false, tip_timestamp(passed)))
     }
 }

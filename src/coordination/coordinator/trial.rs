@@ -41,21 +41,21 @@ pub(super) async fn try_read(context: Arc<SubscriptionContext>, shard: ShardId) 
         Err(_) => Err(format!("no answer within {TRIAL_LIMIT:?}")),
     };
     match shown {
-        Ok(Trial::Read) => context.read_health.good_read(),
-        Ok(Trial::Accepted) => context.read_health.may_read(),
+        Ok(Trial::Read) => context.read_health.on_read_success(),
+        Ok(Trial::Accepted) => context.read_health.on_empty_probe_success(),
         Err(error) => {
             tracing::warn!(%shard, error, "this instance still cannot read");
-            return context.read_health.gave_up(Instant::now());
+            return context.read_health.on_read_failure(Instant::now());
         }
     }
     tracing::info!(%shard, "this instance may be able to read again");
-    context.wakeups.pass_now();
+    context.wakeups.request_pass();
 }
 
 /// Tries what a reader would do. A real subscription would take the shard from the instance that reads it, so with
 /// enhanced fan-out this only asks.
 async fn trial(context: &SubscriptionContext, shard: &ShardId) -> Result<Trial, ServiceFailure> {
-    if let Some(used) = context.push_consumer.get() {
+    if let Some(used) = context.fan_out_consumer.get() {
         let mut asked = context.service.subscribe_dry_run(&used.arn, shard).await;
         let is_missing = asked
             .as_ref()
@@ -64,7 +64,7 @@ async fn trial(context: &SubscriptionContext, shard: &ShardId) -> Result<Trial, 
             // Readers look for a consumer that was registered again. This instance has none.
             match consumer::replaced(context, &used).await {
                 Ok(true) => {
-                    if let Some(new) = context.push_consumer.get() {
+                    if let Some(new) = context.fan_out_consumer.get() {
                         asked = context.service.subscribe_dry_run(&new.arn, shard).await;
                     }
                 }
@@ -80,5 +80,5 @@ async fn trial(context: &SubscriptionContext, shard: &ShardId) -> Result<Trial, 
     let placed = context.service.get_shard_iterator(&context.stream, shard, &Origin::Latest).await?;
     context.service.read(&context.stream, &placed.iterator, 1).await?;
     // Readers still try enhanced fan-out first.
-    Ok(if context.push_consumer.get().is_some() { Trial::Accepted } else { Trial::Read })
+    Ok(if context.fan_out_consumer.get().is_some() { Trial::Accepted } else { Trial::Read })
 }

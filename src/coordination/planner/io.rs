@@ -21,7 +21,7 @@ use crate::{
         start::{OpeningPosition, ResolvedStart},
     },
     reading::reader::SinkDecides,
-    state::{service::siblings::Shares, shard::ShardView},
+    state::{service::siblings::LeaseShares, shard::ShardView},
     types::id::ShardId,
 };
 
@@ -72,7 +72,7 @@ pub(crate) struct Local {
     pub(crate) pause: Option<Duration>,
     pub(crate) is_trial_due: bool,
     /// The shares of the other streams of this consumer that this instance reads, together (E7).
-    pub(crate) elsewhere: Shares,
+    pub(crate) elsewhere: LeaseShares,
     /// The time from which their routine passes count their interval.
     pub(crate) cadence: Option<Instant>,
     /// The work that fails at present.

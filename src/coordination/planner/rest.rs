@@ -71,7 +71,7 @@ pub(super) fn is_undisturbed(scene: Scene<'_>) -> bool {
     let is_steady = |row: &Lease| {
         let (shard, view) = (&row.key.shard, local.of(&row.key.shard));
         let is_renewed = if table.is_in_my_name(row) {
-            view.is_working() && view.held_until(row.epoch).is_some_and(|until| until > table.read_at)
+            view.counts_toward_max_leases() && view.held_until(row.epoch).is_some_and(|until| until > table.read_at)
         } else {
             table.is_elsewhere(shard) && !table.is_late(shard)
         };

@@ -16,14 +16,14 @@ use crate::{
         Checkpoint,
         sink::lineage_snapshot::{LineageSnapshot, ShardSnapshot},
     },
-    state::context::Identity,
+    state::context::SubscriptionIdentity,
     types::id::ShardId,
 };
 
 /// What the planner knows between two inputs.
 #[derive(Debug)]
 pub(super) struct Knowledge {
-    pub(super) identity: Identity,
+    pub(super) identity: SubscriptionIdentity,
     pub(super) settings: Settings,
     pub(super) stream: StreamState,
     pub(super) table: LeaseTable,
@@ -39,7 +39,7 @@ impl Knowledge {
 /// See the module.
 #[derive(Clone, Copy)]
 pub(super) struct Scene<'a> {
-    pub(super) identity: &'a Identity,
+    pub(super) identity: &'a SubscriptionIdentity,
     pub(super) settings: &'a Settings,
     pub(super) stream: &'a StreamState,
     pub(super) table: &'a LeaseTable,
@@ -49,7 +49,7 @@ pub(super) struct Scene<'a> {
 impl Scene<'_> {
     /// The take of a row as it was seen. It stores `place` in the same step, if that is a time.
     pub(super) fn take(&self, shard: &ListedShard, place: Option<&Checkpoint>) -> Take {
-        let Identity { consumer, stream, owner } = self.identity;
+        let SubscriptionIdentity { consumer, stream, owner } = self.identity;
         let row = self.table.row(&shard.id);
         let since = if let Some(Checkpoint::Since(millis)) = place { Some(*millis) } else { None };
         // A row that the KCL has no progress in can say LATEST. If the KCL continued there after this library, it would
@@ -109,7 +109,7 @@ impl Scene<'_> {
             ShardVerdict::Done => !local.of(shard).is_held(),
             // Above it is a shard that is ready or unreadable, and that one decides. If that one stopped, nothing below
             // it is read. But another instance may have reopened the parent of a shard that is being read.
-            ShardVerdict::Waits(_) => !local.of(shard).is_working(),
+            ShardVerdict::Waits(_) => !local.of(shard).counts_toward_max_leases(),
             ShardVerdict::Ready(_) => local.of(shard).is_at_tip() || table.is_elsewhere(shard),
             // Nobody can tell how far it was read.
             ShardVerdict::Unreadable => false,

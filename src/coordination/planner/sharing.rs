@@ -24,7 +24,7 @@ use super::{io::Action, scene::Scene, table::LeaseTable};
 use crate::{
     coordination::balance::{Balance, BalanceBy, HandOverRequest, HeldShard, load_of},
     lease::Lease,
-    state::service::siblings::{Share, Shares},
+    state::service::siblings::{LeaseShare, LeaseShares},
     types::id::ShardId,
 };
 
@@ -44,7 +44,7 @@ pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = Action> {
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
     /// After the last pass, with what that has asked for.
-    pub(super) shares: Shares,
+    pub(super) shares: LeaseShares,
     imbalance: Imbalance,
 }
 
@@ -91,8 +91,8 @@ impl Sharing {
         // have been released since the rows were read.
         let given: BTreeSet<&ShardId> =
             held.iter().filter(|held| *held.owner == *table.me).map(|held| held.shard).collect();
-        let own = local.shards.iter().filter(|(shard, view)| view.is_share() && !given.contains(shard));
-        let own = own.fold(Share::default(), |own, (shard, _)| own + Share { leases: 1, load: load(shard) });
+        let own = local.shards.iter().filter(|(shard, view)| view.counts_toward_share() && !given.contains(shard));
+        let own = own.fold(LeaseShare::default(), |own, (shard, _)| own + LeaseShare { leases: 1, load: load(shard) });
         let mut balance = Balance::new(&table.me, own, &held, &local.elsewhere);
 
         let is_uneven = is_weighed && balance.next_move(UNEVEN, most).is_some();

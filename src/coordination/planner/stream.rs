@@ -140,11 +140,12 @@ impl StreamState {
         let rows = rows.map(|row| (&row.key.shard, Progress::from(row.checkpoint.as_ref())));
         // This instance knows the shards that it reads itself.
         let spoilt = table.unreadable.iter().map(|row| &row.key.shard);
-        let spoilt = spoilt
-            .map(|shard| (shard, if local.of(shard).can_move() { Progress::Begun } else { Progress::Unreadable }));
+        let spoilt = spoilt.map(|shard| {
+            (shard, if local.of(shard).can_reposition() { Progress::Begun } else { Progress::Unreadable })
+        });
         let is_unread = |(shard, epoch): &(&ShardId, &u64)| {
             let is_untouched = table.row(shard).is_none_or(|row| row.epoch <= **epoch);
-            self.shards.is_takeable(shard) && (is_untouched || local.of(shard).is_share())
+            self.shards.is_takeable(shard) && (is_untouched || local.of(shard).counts_toward_share())
         };
         let reopened = self.reopened.iter().filter(is_unread).map(|(shard, _)| (shard, Progress::Open));
         let progress =

@@ -64,7 +64,7 @@ impl Takes {
         let family = LazyCell::new(|| Arc::new(scene.family()));
         for shard in stream.shards.takeable().filter(|shard| !local.of(&shard.id).is_held()) {
             let Some(ShardVerdict::Ready(ancestry)) = verdicts.get(&shard.id) else { continue };
-            if local.of(&shard.id).gave_up() {
+            if local.of(&shard.id).reader_gave_up() {
                 self.has_given_up = true;
             } else if !table.holder(&shard.id).is_free() {
                 self.would_take.insert(shard.id.clone());
@@ -89,8 +89,11 @@ impl Takes {
         for (id, place, until) in due {
             let Some(shard) = stream.shards.get(&id).filter(|shard| self.is_fresh(scene, shard)) else { continue };
             let view = local.of(&id);
-            let may_read =
-                if view.is_held() { view.can_move() } else { !view.gave_up() && !leaves_to_others(scene, &id, pause) };
+            let may_read = if view.is_held() {
+                view.can_reposition()
+            } else {
+                !view.reader_gave_up() && !leaves_to_others(scene, &id, pause)
+            };
             let is_ready = matches!(verdicts.get(&id), Some(ShardVerdict::Ready(_))) && !place.checkpoint.is_end();
             let reader = ReaderPlan {
                 sink: SinkDecides::Nothing,
@@ -130,7 +133,7 @@ impl Takes {
 
     /// The steps within `max_leases`, and how many shards stay without an owner for lack of room.
     pub(super) fn steps(&mut self, scene: Scene<'_>) -> (Vec<Step>, usize) {
-        let mut room = scene.settings.max_leases.saturating_sub(scene.local.count(ShardView::is_working));
+        let mut room = scene.settings.max_leases.saturating_sub(scene.local.count(ShardView::counts_toward_max_leases));
         let needs_room = |step: &Step| step.take.is_some() && step.reader.is_some();
         let wanted = self.candidates.iter().filter(|candidate| needs_room(&candidate.step)).count();
         if wanted > room {
@@ -183,7 +186,7 @@ fn ready(
         take: Some(scene.take(shard, (purpose == Purpose::Begin).then_some(&place.checkpoint))),
         place,
         moved,
-        acks: checkpoint.and(table.row(id)).and_then(ack_mark::of_last_owner),
+        acks: checkpoint.and(table.row(id)).and_then(ack_mark::from_last_owner),
         purpose,
         reader: Some(reader),
     };

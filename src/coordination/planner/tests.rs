@@ -18,7 +18,7 @@ struct Driven {
 impl Driven {
     fn new(forced: Position) -> Self {
         let now = Instant::now();
-        let identity = Identity { consumer: "c".into(), stream: "s".into(), owner: "me".into() };
+        let identity = SubscriptionIdentity { consumer: "c".into(), stream: "s".into(), owner: "me".into() };
         let [initial, forced] = [Position::Latest, forced].map(|position| ResolvedStart::new(position, false, 9));
         let starts = Starts { created: None, initial, forced: Some(forced) };
         let mut planner = Planner::new(identity, Settings::default(), starts, now);

@@ -59,7 +59,7 @@ impl UnreadableRows {
 /// The error about a shard that its unreadable row holds back.
 pub(super) fn held_back(Scene { identity, stream, table, local, .. }: Scene<'_>) -> Option<KinesisError> {
     let is_held_back =
-        |row: &&UnreadableLease| stream.shards.has(&row.key.shard) && !local.of(&row.key.shard).can_move();
+        |row: &&UnreadableLease| stream.shards.has(&row.key.shard) && !local.of(&row.key.shard).can_reposition();
     table.unreadable.iter().find(is_held_back).map(|row| error_of(&identity.stream, row))
 }
 

@@ -122,7 +122,7 @@ impl Hold {
     pub(crate) fn stop_shard(&mut self, shard: &ShardHandle, stopped: &StoppedShards) {
         self.backpressure.get_or_insert_with(|| {
             // Only `split_each` needs the list, so other pipelines do not pay for it.
-            let is_split = shard.state.context.pipeline.is_split.load(Ordering::Relaxed);
+            let is_split = shard.state.context.pipeline.has_split_each.load(Ordering::Relaxed);
             AppliedBackpressure::new(shard, is_split.then(|| stopped.clone()))
         });
     }
@@ -203,7 +203,7 @@ impl OpenRead {
 impl Drop for OpenRead {
     fn drop(&mut self) {
         if self.0.pipeline.pending_work.fetch_sub(1, Ordering::Release) == 1 {
-            self.0.events.nudge();
+            self.0.events.wake();
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     delivery::{delivered_record::FailureScope, record::Delivery},
     state::{
         progress::assignment::Assignment,
-        watchdog::failed_records::{FailedBatch, Setback},
+        watchdog::failed_records::{AttemptFailure, FailedBatch},
     },
 };
 
@@ -29,8 +29,9 @@ pub(crate) fn report_batch_halving<T>(deliveries: &[Delivery<T>], reason: &NackR
     if is_in_batch {
         log_range(deliveries, reason);
     }
-    let setback = Setback { part: first.acker.delivered.part_id(), is_in_batch, ..Setback::without_pause(reason) };
-    first.handle().state.attempt_failed(first.handle().ticket, &setback, false);
+    let setback =
+        AttemptFailure { part: first.acker.delivered.part_id(), is_in_batch, ..AttemptFailure::without_delay(reason) };
+    first.handle().state.on_attempt_failed(first.handle().ticket, &setback, false);
 }
 
 /// False if the deliveries are one record, or the parts of one record.
@@ -57,5 +58,5 @@ fn log_range<T>(deliveries: &[Delivery<T>], reason: &NackReason) {
         first: first.sequence_number(),
         last: last.sequence_number(),
     };
-    shard.state.batch_failed(batch, reason);
+    shard.state.log_batch_failure(batch, reason);
 }

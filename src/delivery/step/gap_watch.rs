@@ -12,8 +12,8 @@ use crate::{
     },
     delivery::{shard_handle::ShardHandle, step::poll_scope},
     state::{
-        progress::tracker::{Obstacle, Ticket},
-        watchdog::waits::Waiter,
+        progress::tracker::{BlockingRecord, RecordId},
+        watchdog::waits::WaitingAdapter,
     },
 };
 
@@ -34,7 +34,7 @@ pub(crate) struct GapWatch(Option<GapProbes>);
 
 #[derive(Debug)]
 struct GapProbes {
-    gap: Ticket,
+    gap: RecordId,
     next_at: Instant,
     size: usize,
     admitted: usize,
@@ -42,20 +42,20 @@ struct GapProbes {
 
 impl GapWatch {
     /// Tells the watchdog that the gap is still there, and probes if it is time.
-    pub(crate) fn report_wait(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
+    pub(crate) fn report_wait(&mut self, shard: &ShardHandle, gap: &BlockingRecord, now: Instant) {
         // While a later step is full or has stopped the shard, the missing record is held back on purpose.
         if poll_scope::is_shard_held_back(shard) {
             return;
         }
-        shard.report_wait(gap, Waiter::Resequencer, now);
-        self.0.take_if(|probes| probes.gap != gap.ticket);
+        shard.report_wait(gap, WaitingAdapter::Resequencer, now);
+        self.0.take_if(|probes| probes.gap != gap.record_id);
         let next_at = now + FIRST_GAP_PROBE_DELAY;
-        let probes = self.0.get_or_insert(GapProbes { gap: gap.ticket, next_at, size: 1, admitted: 0 });
+        let probes = self.0.get_or_insert(GapProbes { gap: gap.record_id, next_at, size: 1, admitted: 0 });
         if gap.is_nacked {
             (probes.next_at, probes.size) = (next_at, 1);
         }
         let records = probes.size.min(shard.settings().max_in_flight - probes.admitted);
-        if now >= probes.next_at && records > 0 && shard.state.probe(gap.ticket.generation(), records) {
+        if now >= probes.next_at && records > 0 && shard.state.allow_probes(gap.record_id.generation(), records) {
             probes.admitted += records;
             (probes.next_at, probes.size) = (now + GAP_PROBE_INTERVAL, MAX_PROBE_RECORDS.min(2 * records));
         }

@@ -14,9 +14,9 @@ use crate::{
     state::{
         failures::{
             nack::Nack,
-            panics::{Panic, PanickedCall, survive},
+            panics::{PanicPayload, PanickedCall, handle_panic},
         },
-        progress::stage::{Stage, StepId},
+        progress::stage::{ResequenceStage, StepId},
     },
     types::extended_sequence_number::ExtendedSequenceNumber,
     util::mutex::lock,
@@ -41,10 +41,10 @@ impl Panicked {
 /// Nacks a delivery that no sink has taken. Its next attempt is no repeat, even if it has the stage of a sink (Z4).
 pub(crate) fn nack_untaken<T>(delivery: Delivery<T>, nack: impl FnOnce(Delivery<T>)) {
     let is_folded = delivery.acker.split_record().is_some_and(|split| lock(&split.verdicts).is_folded);
-    let (shard, is_before_sink) = (delivery.handle().clone(), delivery.stage() == Stage::SINK && !is_folded);
+    let (shard, is_before_sink) = (delivery.handle().clone(), delivery.stage() == ResequenceStage::SINK && !is_folded);
     nack(delivery);
     if is_before_sink {
-        shard.state.take_repeat(shard.ticket);
+        shard.state.take_reached_sink(shard.ticket);
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn guarded<T, R>(step: StepId, delivery: &Delivery<T>, call: impl FnO
 
 /// The reason of a call that has panicked, for a delivery or for a batch up to `last`. Resumes a panic that goes on.
 #[cold]
-pub(crate) fn reason_of_panic<T>(first: &Delivery<T>, last: Option<&Delivery<T>>, panic: Panic) -> NackReason {
+pub(crate) fn reason_of_panic<T>(first: &Delivery<T>, last: Option<&Delivery<T>>, panic: PanicPayload) -> NackReason {
     let last = last.filter(|last| last.handle().key() != first.handle().key()).map(Delivery::extended_sequence_number);
     survive_in(first.handle(), first.extended_sequence_number(), last, panic)
 }
@@ -72,10 +72,19 @@ fn survive_in(
     shard: &ShardHandle,
     first: ExtendedSequenceNumber,
     last: Option<ExtendedSequenceNumber>,
-    panic: Panic,
+    panic: PanicPayload,
 ) -> NackReason {
     let context = &shard.state.context;
-    survive(context, PanickedCall { shard: shard.id(), first, last, is_broken: context.breaker.is_broken() }, panic)
+    handle_panic(
+        context,
+        PanickedCall {
+            shard: shard.id(),
+            first,
+            last,
+            panics_for_every_record: context.breaker.panics_for_every_record(),
+        },
+        panic,
+    )
 }
 
 /// Drops calls, or lets unwanted ones run out, while their subscription may still run. The deliveries that they drop
@@ -131,7 +140,7 @@ impl OwningCall {
     }
 
     #[cold]
-    fn fail(&self, panic: Panic) {
+    fn fail(&self, panic: PanicPayload) {
         let dropped = DROPPED.take();
         let reason = survive_in(&self.shard, self.number.clone(), None, panic);
         for mut acker in dropped {

@@ -24,7 +24,7 @@ use crate::{
     error::KinesisError,
     state::{
         context::SubscriptionContext,
-        lifecycle::{CloseCause, input_end::AnnouncedEnd},
+        lifecycle::{CloseCause, input_end::InputEndGuard},
         progress::stage::StepId,
         waiting_shards::ShardWait,
         watchdog::chunk_calls::CallLimit,
@@ -169,7 +169,7 @@ impl StepInput {
 
     /// The blocked shards that may be waiting for a chunk of this many items.
     pub(crate) fn shard_waits(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
-        self.contexts().flat_map(|context| context.pipeline.waiting_shards.waits(chunk_len, now)).collect()
+        self.contexts().flat_map(|context| context.pipeline.waiting_shards.waiting_for_chunk(chunk_len, now)).collect()
     }
 
     /// For `process_chunks`: how long it waits for its calls once its input has ended, or `has_failed`. None if it
@@ -180,7 +180,7 @@ impl StepInput {
             let can_settle = self.contexts().any(|context| context.lifecycle.can_settle());
             return self.rule.limit(Awaited::BatchesAfterError { can_settle }, drain, false);
         }
-        let is_requested = self.contexts().any(|context| context.lifecycle.request().is_some());
+        let is_requested = self.contexts().any(|context| context.lifecycle.close_request().is_some());
         let is_running = self.contexts().any(|context| context.lifecycle.is_running());
         // A requested close has a deadline of its own.
         if is_requested && !is_running {
@@ -224,12 +224,12 @@ impl StepInput {
     fn add_source(&mut self, context: &Arc<SubscriptionContext>, is_polled: bool) {
         // A sink may outlive any number of subscriptions. Only `handle` needs their reports.
         if self.role == StepRole::Handles {
-            context.pipeline.is_handled.store(true, Relaxed);
+            context.pipeline.ends_in_handle.store(true, Relaxed);
         } else {
             self.sources.retain(|source| !source.context.lifecycle.is_over());
         }
         if self.role == StepRole::ProcessesChunks {
-            context.pipeline.is_processed_in_chunks.store(true, Relaxed);
+            context.pipeline.ends_in_process_chunks.store(true, Relaxed);
         }
         self.sources.push(Source::new(context, is_polled));
         self.registered = None;
@@ -261,13 +261,13 @@ impl StepInput {
     /// Whether a function fails for every record (B3), after an end of the input that may be a request to stop.
     pub(crate) fn is_stopping_in_outage(&self) -> bool {
         let owes_retries = self.rule.has_length && self.role != StepRole::Handles;
-        !owes_retries && !self.is_open() && self.handled().any(|context| context.breaker.fails_all())
+        !owes_retries && !self.is_open() && self.handled().any(|context| context.breaker.fails_every_record())
     }
 
     /// Tells the later steps up to `handle` that the input has ended, and how many items this step still has.
     pub(crate) fn announce_end(&mut self, items: usize) {
         for source in self.sources.iter_mut().filter(|source| self.role != StepRole::Handles && source.feeds_handle()) {
-            source.announced_end = Some(AnnouncedEnd::new(&source.context.pipeline.input_end, items));
+            source.announced_end = Some(InputEndGuard::new(&source.context.pipeline.input_end, items));
         }
     }
 
@@ -338,7 +338,7 @@ impl StepInput {
     /// The `items` of this step plus those of the earlier steps, and the subscription that has most of them.
     fn left(&self, items: usize) -> Option<(&SubscriptionContext, usize)> {
         self.handled()
-            .map(|context| (context, items + context.pipeline.input_end.items()))
+            .map(|context| (context, items + context.pipeline.input_end.pending_items()))
             .max_by_key(|(_, left)| *left)
     }
 
@@ -349,8 +349,8 @@ impl StepInput {
         if self.contexts().all(|context| context.lifecycle.is_running()) {
             return false;
         }
-        let mut requests = self.contexts().filter_map(|context| context.lifecycle.request());
-        requests.any(|request| request.until <= Instant::now() && (request.is_signal || !self.may_be_channel))
+        let mut requests = self.contexts().filter_map(|context| context.lifecycle.close_request());
+        requests.any(|request| request.deadline <= Instant::now() && (request.is_signal || !self.may_be_channel))
             && !self.contexts().any(|context| context.lifecycle.can_settle())
     }
 
@@ -376,7 +376,7 @@ impl StepInput {
         }
         if !has_calls {
             // No report counts the deliveries of a shard that has left, and the call for one of them may hang.
-            let mut requests = self.contexts().filter_map(|context| context.lifecycle.request());
+            let mut requests = self.contexts().filter_map(|context| context.lifecycle.close_request());
             return if requests.any(|request| request.is_signal) { Poll::Ready(()) } else { Poll::Pending };
         }
         self.warn_of_cancelled_calls();

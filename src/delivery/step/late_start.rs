@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
     state::progress::{
-        assignment::{Assignment, ShardStanding},
+        assignment::{Assignment, AssignmentStatus},
         settlement::RecordKey,
-        tracker::Ticket,
+        tracker::RecordId,
     },
     util::mutex::lock,
 };
@@ -21,7 +21,7 @@ use crate::{
 pub(crate) enum Moment<'a> {
     /// The record has waited, and now gets a slot of the step with these frontiers. The standing is that of its
     /// shard right now.
-    Slot(&'a mut Frontiers, ShardStanding),
+    Slot(&'a mut Frontiers, AssignmentStatus),
     /// The call is polled for the first time, which comes late if other calls block the thread. The subscription
     /// `was_running` if it had not begun to close when the call got its slot.
     FirstPoll { was_running: bool },
@@ -34,9 +34,9 @@ pub(crate) fn admit_start(shard: &ShardHandle, moment: Moment<'_>) -> bool {
         Moment::Slot(frontiers, standing) => !standing.is_suspended && frontiers.admit(shard, standing.assignment),
         Moment::FirstPoll { .. } if shard.is_running() => true,
         Moment::FirstPoll { was_running } => {
-            let is_asked_meanwhile = was_running && shard.state.context.lifecycle.request().is_some();
-            let is_before = |left: Ticket| left.shares_generation(shard.ticket) && left < shard.ticket;
-            shard.can_settle() && !is_asked_meanwhile && !lock(&shard.state.first_left).is_some_and(is_before)
+            let is_asked_meanwhile = was_running && shard.state.context.lifecycle.close_request().is_some();
+            let is_before = |left: RecordId| left.shares_generation(shard.ticket) && left < shard.ticket;
+            shard.can_settle() && !is_asked_meanwhile && !lock(&shard.state.first_unstarted).is_some_and(is_before)
         }
     };
     if !starts {
@@ -53,8 +53,8 @@ pub(crate) fn leave_without_call<T>(delivery: Delivery<T>) {
 
 /// After a request to close, the checkpoint cannot pass a record that is left without a call.
 fn note_left(shard: &ShardHandle) {
-    if shard.state.context.lifecycle.request().is_some() {
-        let mut first = lock(&shard.state.first_left);
+    if shard.state.context.lifecycle.close_request().is_some() {
+        let mut first = lock(&shard.state.first_unstarted);
         *first = Some(first.map_or(shard.ticket, |first| first.min(shard.ticket)));
     }
 }
@@ -81,7 +81,7 @@ impl Frontiers {
 
     #[inline]
     fn admit(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
-        if !assignment.starts_work() {
+        if !assignment.allows_new_work() {
             return self.admit_while_leaving(shard, assignment);
         }
         self.advance_to(shard.key());

@@ -62,14 +62,14 @@ impl Overload {
         self.pauses = self.pauses.saturating_add(1);
         self.reason = reason.clone();
         let until = now + draw_pause(self.first_pause, self.pauses, asked, &context.breaker.jitter);
-        let record = RefusedRecord { ticket: first.ticket, since: self.since, due_at: until, reason };
+        let record = RefusedRecord { record_id: first.ticket, since: self.since, due_at: until, reason };
         lock(&context.watchdog.overloads).insert(self.id, record);
         OverloadPause { until, turn_at: self.turn_at.max(now + asked) }
     }
 
     /// Tells the watchdog that the pause still lasts. The spacing of a step can keep a batch beyond its own pause.
     pub(crate) fn extend_pause(&self, now: Instant) {
-        lock(&self.shard.state.context.watchdog.overloads).extend_pause(self.id, now);
+        lock(&self.shard.state.context.watchdog.overloads).extend_backoff(self.id, now);
     }
 
     /// Makes the next pause as short as the first one.
@@ -89,13 +89,13 @@ impl Overload {
 
     /// Notes that the sink has accepted the item, or some of the batch.
     pub(crate) fn accepted(self, now: Instant) {
-        lock(&self.shard.state.context.watchdog.overloads).accepted(now - self.since, now);
+        lock(&self.shard.state.context.watchdog.overloads).on_accepted(now - self.since, now);
     }
 
     /// Whether the shard allows no further call for now: it is leaving or paused, or its lease is in doubt.
     pub(crate) fn is_interrupted(&self) -> bool {
         let standing = self.shard.standing();
-        standing.is_suspended || !standing.assignment.starts_work()
+        standing.is_suspended || !standing.assignment.allows_new_work()
     }
 
     /// Gives a refused delivery up if it exceeds `max_age` by now, and otherwise returns it.
@@ -103,8 +103,8 @@ impl Overload {
         let delivered = &mut delivery.acker.delivered;
         let shard = &delivered.handle.state;
         let context = &shard.context;
-        let Some(becomes) = context.too_old(delivered.record.arrived_at, now) else { return Some(delivery) };
-        let reason = context.expires(&shard.id, becomes, Some(&self.reason));
+        let Some(becomes) = context.check_max_age(delivered.record.arrived_at, now) else { return Some(delivery) };
+        let reason = context.report_too_old(&shard.id, becomes, Some(&self.reason));
         delivered.nack(Nack::TooOld(becomes), reason, RetryPlace::Stream);
         None
     }
@@ -119,7 +119,7 @@ impl Drop for Overload {
 impl<T> Delivery<T> {
     /// Whether the record exceeds `max_age`.
     pub(crate) fn is_too_old(&self, now: Instant) -> bool {
-        self.handle().state.context.too_old(self.acker.delivered.record.arrived_at, now).is_some()
+        self.handle().state.context.check_max_age(self.acker.delivered.record.arrived_at, now).is_some()
     }
 
     /// Takes the current attempt back, for a refused item that is retried together with failed ones.

@@ -163,8 +163,8 @@ impl Introduction {
         if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(*asker)) {
             self.0 = Some(asker);
             // The first item may be an error that carries a record (Z7).
-            context.pipeline.is_handled.fetch_or(asker.is_for_handle, Relaxed);
-            context.pipeline.is_processed_in_chunks.fetch_or(asker.last_role == StepRole::ProcessesChunks, Relaxed);
+            context.pipeline.ends_in_handle.fetch_or(asker.is_for_handle, Relaxed);
+            context.pipeline.ends_in_process_chunks.fetch_or(asker.last_role == StepRole::ProcessesChunks, Relaxed);
             LISTS.with_borrow_mut(|lists| lists.answers.push((asker.step, Arc::clone(context))));
         }
     }

@@ -17,7 +17,7 @@ use crate::{
     error::{KinesisError, service::StoreError},
     state::{
         context::SubscriptionContext,
-        lifecycle::{CloseCause, input_end::AnnouncedEnd},
+        lifecycle::{CloseCause, input_end::InputEndGuard},
     },
     types::close_report::CloseReport,
     util::stopwatch::StopwatchGuard,
@@ -34,7 +34,7 @@ pub(super) struct Source {
     pub(super) drain: Fuse<Wait<()>>,
     /// The step's polls reach the subscription. Otherwise its input may be a mere chunk of the deliveries.
     pub(super) is_polled: bool,
-    pub(super) announced_end: Option<AnnouncedEnd>,
+    pub(super) announced_end: Option<InputEndGuard>,
     /// Set while the step lacks a slot.
     pub(super) saturation: Option<StopwatchGuard>,
     pub(super) open_read: Option<OpenRead>,
@@ -46,9 +46,9 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn new(context: &Arc<SubscriptionContext>, is_polled: bool) -> Self {
         let lifecycle = Arc::clone(&context.lifecycle);
-        let report = maybe_done::<Wait<_>>(Box::pin(async move { lifecycle.over().await }));
+        let report = maybe_done::<Wait<_>>(Box::pin(async move { lifecycle.wait_over().await }));
         let lifecycle = Arc::clone(&context.lifecycle);
-        let drain: Wait<()> = Box::pin(async move { lifecycle.request_expires().await });
+        let drain: Wait<()> = Box::pin(async move { lifecycle.wait_request_deadline().await });
         Self {
             context: Arc::clone(context),
             report,
@@ -70,7 +70,7 @@ impl Source {
 
     /// Whether the subscription runs, and the step stands between it and a `handle`.
     pub(super) fn feeds_handle(&self) -> bool {
-        self.is_polled && self.context.lifecycle.is_running() && self.context.pipeline.is_handled.load(Relaxed)
+        self.is_polled && self.context.lifecycle.is_running() && self.context.pipeline.ends_in_handle.load(Relaxed)
     }
 
     /// None until the subscription is over.
@@ -97,12 +97,12 @@ impl Source {
     pub(super) fn is_used_up(&self) -> bool {
         let Some(report) = self.report() else { return false };
         let is_dropped = matches!(self.context.lifecycle.cause(), Some(CloseCause::InputMovedOn));
-        report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.request().is_none()
+        report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.close_request().is_none()
     }
 
     /// Fails if the subscription has ended without its work done and stored.
     pub(super) fn outcome(&self) -> Result<(), KinesisError> {
-        if let Some(error) = self.context.ended_by.get() {
+        if let Some(error) = self.context.fatal_error.get() {
             return Err(error.clone());
         }
         let Some(report) = self.report() else { return Ok(()) };

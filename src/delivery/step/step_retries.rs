@@ -3,21 +3,21 @@
 use crate::{
     config::redelivery::NackReason,
     delivery::{delivered_record::PauseKind, record::Delivery, step::overload::Overload},
-    state::{failures::evidence::FailureHistory, watchdog::failed_records::Setback},
+    state::{failures::evidence::FailureHistory, watchdog::failed_records::AttemptFailure},
 };
 
 impl<T> Delivery<T> {
     /// Tells the watchdog of a failed call that began with this delivery, and after which it is not nacked.
     pub(crate) fn call_failed(&self, reason: &NackReason) {
-        let setback = Setback { part: self.acker.delivered.part_id(), ..Setback::without_pause(reason) };
-        self.handle().state.attempt_failed(self.handle().ticket, &setback, false);
+        let setback = AttemptFailure { part: self.acker.delivered.part_id(), ..AttemptFailure::without_delay(reason) };
+        self.handle().state.on_attempt_failed(self.handle().ticket, &setback, false);
     }
 
     /// Tells the watchdog that a call has succeeded for a part that may have failed in the same step. The failures of a
     /// whole record end when it is settled.
     pub(crate) fn recovered(&self) {
         if let Some(part) = self.acker.delivered.part_id() {
-            self.handle().state.part_recovered(self.handle().ticket, part);
+            self.handle().state.on_part_recovered(self.handle().ticket, part);
             self.acker.delivered.note_recovery();
         }
     }
@@ -64,7 +64,7 @@ impl BeforeRetries {
         }
         let delivered = &mut *delivery.acker.delivered;
         if let Some(history) = delivered.history {
-            delivered.handle.state.context.breaker.recovered(history);
+            delivered.handle.state.context.breaker.on_record_recovered(history);
         }
         (delivered.attempts, delivered.is_redelivery) = (self.attempts, self.is_redelivery);
         delivered.history = self.history;

@@ -13,19 +13,19 @@ pub(crate) struct WatchedCalls(Arc<Shard>);
 
 impl WatchedCalls {
     pub(crate) fn of(shard: &ShardHandle) -> Self {
-        shard.state.calls.step_begins();
+        shard.state.calls.on_step_started();
         Self(Arc::clone(&shard.state))
     }
 
     #[inline]
     pub(crate) fn one_has_ended(&self) {
-        self.0.calls.call_ends();
+        self.0.calls.on_call_ended();
     }
 }
 
 impl Drop for WatchedCalls {
     fn drop(&mut self) {
-        self.0.calls.step_ends();
+        self.0.calls.on_step_ended();
     }
 }
 
@@ -38,7 +38,7 @@ pub(super) struct WatchedChunkCall {
 
 impl WatchedChunkCall {
     pub(super) fn begin(context: &Arc<SubscriptionContext>, limit: CallLimit) -> Self {
-        Self { context: Arc::clone(context), number: context.watchdog.chunk_calls.begin(limit) }
+        Self { context: Arc::clone(context), number: context.watchdog.chunk_calls.start(limit) }
     }
 }
 

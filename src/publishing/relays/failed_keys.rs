@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     delivery::relayed::{PartRank, SourcePlace},
-    state::progress::tracker::Ticket,
+    state::progress::tracker::RecordId,
 };
 
 /// See the module. The keys are ordered by a random hash, so no result may depend on their order.
@@ -19,12 +19,12 @@ pub(super) struct FailedKeys<T>(BTreeMap<u64, FailedKey<T>>);
 #[derive(Debug)]
 struct FailedKey<T> {
     /// The records that were nacked, and have not come back.
-    missing: BTreeMap<Ticket, MissingRecord>,
+    missing: BTreeMap<RecordId, MissingRecord>,
     waiting: BTreeMap<WaitOrder, T>,
 }
 
 /// The place of a record in its shard, and then the order of arrival among its parts.
-pub(super) type WaitOrder = (Ticket, u64);
+pub(super) type WaitOrder = (RecordId, u64);
 
 #[derive(Debug)]
 struct MissingRecord {
@@ -97,7 +97,7 @@ impl<T> FailedKeys<T> {
     }
 
     /// Stops waiting for the records that will not come back. Returns those that have waited for them, in order.
-    pub(super) fn forget(&mut self, is_gone: impl Fn(Ticket) -> bool) -> Vec<T> {
+    pub(super) fn forget(&mut self, is_gone: impl Fn(RecordId) -> bool) -> Vec<T> {
         let mut free = BTreeMap::new();
         self.0.retain(|_, key| {
             while key.missing.keys().next().is_some_and(|first| is_gone(*first)) {

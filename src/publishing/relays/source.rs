@@ -160,7 +160,7 @@ impl RelaySource {
         self.direct_held_back(suspended, departures);
         let freed = match self.behind_failure {
             _ if stops_waiting => self.failed_keys.forget(|_| true),
-            BehindFailure::Wait => self.failed_keys.forget(|ticket| self.lease.is_settled(ticket)),
+            BehindFailure::Wait => self.failed_keys.forget(|record_id| self.lease.is_settled(record_id)),
             _ => self.failed_keys.take_waiting(),
         };
         self.direct_held_back(freed, departures);

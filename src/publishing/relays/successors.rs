@@ -27,7 +27,7 @@ impl SuccessorSearch {
     pub(in crate::publishing) async fn run(self) -> Vec<SourceId> {
         let mut taken = Vec::new();
         for (subscription, released) in self.0 {
-            let Ok(leases) = subscription.leases_of(&subscription.stream).await else { continue };
+            let Ok(leases) = subscription.read_leases_for_stream(&subscription.stream).await else { continue };
             let rows: BTreeMap<_, _> = leases.rows.iter().map(|row| (&row.key.shard, row)).collect();
             for (id, lease) in released {
                 if rows.get(&lease.shard).is_some_and(|row| lease.is_continued_in(row)) {

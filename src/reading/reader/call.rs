@@ -32,14 +32,14 @@ impl Reader {
         let forecast =
             self.refused_bytes.map_or_else(|| self.size().forecast(), |page_bytes| Forecast::Behind { page_bytes });
         let mut grant = self.context.budget.admit(forecast).await;
-        if self.shard.try_room(self.opening.generation, Instant::now()) != Ok(true) {
+        if self.shard.can_deliver(self.opening.generation, Instant::now()) != Ok(true) {
             // The shard reached a bound while the read waited.
             return ReadStep::Again;
         }
         if self.placed_at.elapsed() >= ITERATOR_LIFE {
             // It expired while the read waited for room. A new one keeps the turn.
             self.cursor = Cursor::Lost;
-            self.context.wakeups.check_stream();
+            self.context.wakeups.request_stream_check();
             let step = holding(Some(&mut grant), self.find_place()).await;
             let Cursor::At(Place::Iterator(new)) = &self.cursor else { return step };
             iterator.clone_from(new);
@@ -47,8 +47,8 @@ impl Reader {
         let limit = self.size().records(grant.byte_cap());
         let sent_at = Instant::now();
         self.pace.read_sent(sent_at);
-        self.told = self.context.service_clock.told();
-        self.shard.count(|counts| counts.asked(sent_at, true));
+        self.told = self.context.service_clock.last_reported();
+        self.shard.update_counts(|counts| counts.on_call_sent(sent_at, true));
         let span = traces::receive(&self.shard, self.opening.epoch);
         // The read after a refusal is never refused. That read has reserved all that it may bring, unless the budget
         // has cut the reservation.
@@ -64,7 +64,7 @@ impl Reader {
             }
             Ok(response) => response,
         };
-        traces::received(&span, &response);
+        traces::record_receive_result(&span, &response);
         self.context.meter.record_read(sent_at.elapsed(), response.is_ok());
         match response {
             Ok(fetched) => {
@@ -92,8 +92,8 @@ impl Reader {
     /// fewer records and waits for room for all these bytes.
     fn read_again_with_room(&mut self, limit: u32, bytes: usize) -> ReadStep {
         tracing::debug!(bytes, "a response is far larger than expected, so it is read again once there is room");
-        self.shard.note_refused_page(limit, bytes);
-        self.shard.count(ShardCounts::end_silence);
+        self.shard.record_refused_page(limit, bytes);
+        self.shard.update_counts(ShardCounts::clear_unanswered);
         self.forecast = Forecast::Behind { page_bytes: bytes };
         self.refused_bytes = Some(bytes);
         self.read_done(Some(limit), ReadOutcome::Page { bytes, lag: Some(Duration::ZERO) });
@@ -103,19 +103,19 @@ impl Reader {
     fn size(&self) -> ReadSize {
         ReadSize {
             forecast: self.forecast,
-            record_bytes: self.shard.record_bytes(),
+            record_bytes: self.shard.mean_record_bytes(),
             share: self.context.budget.page_share(),
             reads_per_second: self.context.settings.reads_per_second,
             round_trip: self.pace.round_trip(),
             limit: self.context.read_limit(),
             fit: self.shard.records_that_fit(),
-            halvings: self.shard.halvings.load(Ordering::Relaxed),
+            halvings: self.shard.read_limit_halvings.load(Ordering::Relaxed),
         }
     }
 
     /// Changes how many records the next reads ask for. Only the reader of a shard does.
     fn change_halvings(&self, change: impl FnOnce(u32) -> u32) {
-        let halvings = &self.shard.halvings;
+        let halvings = &self.shard.read_limit_halvings;
         halvings.store(change(halvings.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
 

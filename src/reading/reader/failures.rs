@@ -21,7 +21,7 @@ use crate::{
         pacing::ReadOutcome,
         quiet::QuietStretch,
     },
-    state::{service::retention::Unavailable, shard::Exit},
+    state::{service::retention::RetentionUnavailable, shard::LeaveReason},
     status::warnings::{WarningCause, log_failure},
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
     util::backoff::exponential_backoff,
@@ -45,7 +45,7 @@ impl Reader {
     pub(super) fn handle_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         let outcome = match failure.kind() {
             FailureKind::Throttled => {
-                self.shard.count(|counts| counts.throttled(failure));
+                self.shard.update_counts(|counts| counts.record_throttle(failure));
                 ReadOutcome::Throttled
             }
             FailureKind::IteratorExpired => self.expired(failure),
@@ -70,8 +70,8 @@ impl Reader {
     fn expired(&mut self, failure: ServiceFailure) -> ReadOutcome {
         self.cursor = Cursor::Lost;
         // Iterators of a deleted stream may expire like this, too.
-        self.context.wakeups.check_stream();
-        self.shard.count(|counts| counts.expired_iterators += 1);
+        self.context.wakeups.request_stream_check();
+        self.shard.update_counts(|counts| counts.expired_iterators += 1);
         self.expired = self.expired.saturating_add(1);
         if self.expired > EXPIRED_IN_SILENCE {
             self.report(failure, self.expired, false);
@@ -89,7 +89,7 @@ impl Reader {
     /// shard again after a pause.
     pub(super) fn doubt_end(&mut self, action: Action) -> ReadStep {
         self.cursor = Cursor::Lost;
-        self.context.wakeups.check_stream_now();
+        self.context.wakeups.request_stream_check_now();
         self.pace.read_done(Instant::now(), ReadOutcome::Failed(self.unconfirmed_ends.count()));
         if let Some(failures) = self.unconfirmed_ends.failures() {
             let problem = "the response ends the shard without children, but the shard is listed as open";
@@ -104,7 +104,7 @@ impl Reader {
         // A reader that is about to poll instead needs nobody else.
         let polls_soon = self.may_poll() && self.last_subscription.refusals.is_refused();
         let surroundings = Surroundings {
-            others_in_sight: !polls_soon && self.context.gauges.others_in_sight.load(Ordering::Relaxed),
+            others_in_sight: !polls_soon && self.context.gauges.has_live_peers.load(Ordering::Relaxed),
             open_deliveries: self.shard.has_unsettled(),
         };
         let next = match self.failed_calls.fail(sent_at, now, surroundings) {
@@ -124,7 +124,7 @@ impl Reader {
         if let FailureKind::NotFound | FailureKind::Rejected | FailureKind::InvalidPosition = kind
             && (is_first || gives_up)
         {
-            self.context.wakeups.check_stream_now();
+            self.context.wakeups.request_stream_check_now();
         }
         // A listing shows before the next attempt whether the shard or the whole stream is gone, and the next attempt
         // shows whether the checkpoint is.
@@ -142,9 +142,9 @@ impl Reader {
             }
             AfterFailure::GiveUp => {
                 let (generation, until) = (self.opening.generation, now + self.context.settings.drain_timeout);
-                self.shard.leave(Exit::ReaderGaveUp { generation, until });
-                self.context.gauges.given_up.fetch_add(1, Ordering::Relaxed);
-                self.context.read_health.gave_up(now);
+                self.shard.leave(LeaveReason::ReaderGaveUp { generation, until });
+                self.context.gauges.leases_given_up.fetch_add(1, Ordering::Relaxed);
+                self.context.read_health.on_read_failure(now);
                 ReadStep::Stopped
             }
         }
@@ -152,7 +152,7 @@ impl Reader {
 
     /// Continues at the oldest record, because the position leads nowhere. That is no loss for a job that is in time.
     fn leave_dead_end(&mut self, source: Option<ServiceFailure>) {
-        let now = self.context.service_clock.at_least(Instant::now());
+        let now = self.context.service_clock.lower_bound(Instant::now());
         let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(SHORTEST_RETENTION);
         if self.has_read || !now.is_some_and(|now| self.expired_position.has_missed_nothing(now, millis(retention))) {
             return self.lose_checkpoint(source);
@@ -165,9 +165,9 @@ impl Reader {
     fn restart(&mut self) {
         self.resume = Origin::Horizon;
         self.forget_place();
-        self.shard.restart(self.opening.generation);
+        self.shard.restart_at_oldest(self.opening.generation);
         // The checkpoint may be that of a deleted stream of the same name.
-        self.context.wakeups.check_stream_now();
+        self.context.wakeups.request_stream_check_now();
     }
 
     /// Continues at the oldest available record, and reports that the checkpoint is lost.
@@ -179,8 +179,8 @@ impl Reader {
         let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
         let lost = KinesisError::CheckpointLost { stream, shard, checkpoint, source };
         tracing::error!(error = %ErrorChain(&lost), "a checkpoint is lost");
-        self.context.note_loss(&lost);
-        self.shard.count(|counts| counts.last_error = Some((lost.clone(), Instant::now())));
+        self.context.record_loss(&lost);
+        self.shard.update_counts(|counts| counts.last_error = Some((lost.clone(), Instant::now())));
         self.loss = CheckpointLoss::Unreported(Box::new(lost));
     }
 
@@ -189,14 +189,14 @@ impl Reader {
     pub(super) async fn report_loss(&mut self) {
         let CheckpointLoss::Unreported(lost) = &self.loss else { return };
         if !self.has_only_sink() {
-            let is_stored = self.shard.restart_is_stored(self.opening.generation);
+            let is_stored = self.shard.wait_restart_stored(self.opening.generation);
             _ = timeout(self.context.settings.renew_interval, is_stored).await;
         } else if !self.context.settings.yields_loss_last() {
             return self.report_loss_after_progress();
         } else if !self.names_a_record() {
             return;
         }
-        self.context.events.error(Some(self.shard.id.clone()), KinesisError::clone(lost));
+        self.context.events.push_error(Some(self.shard.id.clone()), KinesisError::clone(lost));
         self.loss = CheckpointLoss::Reported;
     }
 
@@ -204,12 +204,12 @@ impl Reader {
     fn report_loss_after_progress(&mut self) {
         let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.loss, CheckpointLoss::Reported) else { return };
         let shard = Arc::clone(&self.shard);
-        let next = shard.next_ticket(self.opening.generation);
+        let next = shard.next_record_id(self.opening.generation);
         tokio::spawn(async move {
             if let Some(next) = next {
-                shard.passed(next).await;
+                shard.wait_settled_through(next).await;
             }
-            shard.context.events.error(Some(shard.id.clone()), *lost);
+            shard.context.events.push_error(Some(shard.id.clone()), *lost);
         });
     }
 
@@ -228,13 +228,13 @@ impl Reader {
     /// Whether a page continues where the reader was (H7). If not, the page is void, and the shard is opened again.
     pub(super) async fn check_continuity(&mut self, arrival: &Arrival) -> bool {
         let context = Arc::clone(&self.context);
-        let now = context.service_clock.at_least(Instant::now());
+        let now = context.service_clock.lower_bound(Instant::now());
         let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
         let page = PageTimes { records: &arrival.records, is_at_tip: arrival.behind == Some(Duration::ZERO), now };
         let has_no_history = self.has_only_sink() && !self.expired_position.knows_last_stop();
         let judge = |retention| match (
             self.expired_position.judge(&self.resume, page, millis(retention)),
-            context.stop.get(),
+            context.stop_point.get(),
         ) {
             (Continuity::Lost, Some(stop)) if has_no_history && is_usual_for_job(page, stop, millis(retention)) => {
                 Continuity::Unknown
@@ -305,7 +305,7 @@ impl Reader {
         match context.retention.read(&*context.service, &context.stream).await {
             Ok(retention) if self.stuck_iterator.is_stuck(retention, Instant::now()) => self.leave_dead_end(None),
             Ok(_) => {}
-            Err(Unavailable) => self.stuck_iterator.postpone(Instant::now()),
+            Err(RetentionUnavailable) => self.stuck_iterator.postpone(Instant::now()),
         }
     }
 

@@ -71,13 +71,13 @@ impl Reader {
             Continue(grant) => grant,
             Break(step) => return step,
         };
-        self.shard.count(|counts| counts.asked(Instant::now(), true));
+        self.shard.update_counts(|counts| counts.on_call_sent(Instant::now(), true));
         let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return ReadStep::Again };
         let event = holding(grant.as_mut(), feed.next()).await;
         let (began, had_events) = (feed.began(), feed.had_events());
         match event {
             Some(Ok(mut pushed)) => {
-                self.shard.count(ShardCounts::end_silence);
+                self.shard.update_counts(ShardCounts::clear_unanswered);
                 self.note_heartbeat(&pushed, sent_at);
                 let grant = self.fill_page(&mut pushed, grant, has_waited).await;
                 self.pushed(pushed, began, grant).await
@@ -105,11 +105,11 @@ impl Reader {
         let mut held = None;
         loop {
             let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return Break(ReadStep::Again) };
-            self.shard.count(|counts| counts.asked(Instant::now(), true));
+            self.shard.update_counts(|counts| counts.on_call_sent(Instant::now(), true));
             let Some(bytes) = holding(held.as_mut(), feed.announced()).await else { return Continue(held) };
-            self.shard.count(ShardCounts::end_silence);
+            self.shard.update_counts(ShardCounts::clear_unanswered);
             let mut grant = self.admit(bytes, held).await;
-            if self.shard.try_room(self.opening.generation, Instant::now()) != Ok(true) {
+            if self.shard.can_deliver(self.opening.generation, Instant::now()) != Ok(true) {
                 // The shard reached a bound while the event waited.
                 return Break(ReadStep::Again);
             }
@@ -148,7 +148,7 @@ impl Reader {
         };
         if has_waited && let Cursor::At(Place::Feed(feed)) = &mut self.cursor {
             let joined = small_events::join_queued(pushed, feed, &mut grant).await;
-            self.shard.count(|counts| counts.reads += joined as u64);
+            self.shard.update_counts(|counts| counts.reads += joined as u64);
         }
         Some(grant)
     }
@@ -159,8 +159,8 @@ impl Reader {
         const LEAST_WAIT: Duration = Duration::from_millis(50);
         let is_idle = pushed.records.is_empty() && pushed.millis_behind == 0 && pushed.continuation.is_some();
         let is_fresh = is_idle && waited_since.elapsed() >= LEAST_WAIT;
-        if let Some(time) = self.context.service_clock.at_least(waited_since).filter(|_| is_fresh) {
-            self.shard.idle_at(self.opening.generation, time);
+        if let Some(time) = self.context.service_clock.lower_bound(waited_since).filter(|_| is_fresh) {
+            self.shard.on_idle_read(self.opening.generation, time);
         }
     }
 
@@ -222,7 +222,7 @@ impl Reader {
             Refusal::Expected => self.subscribe_again(),
             Refusal::Lasting if self.may_poll() => self.poll_instead(&failure),
             _ if failure.kind() == FailureKind::Throttled && failure.action() == Action::SubscribeToShard => {
-                self.shard.count(|counts| counts.throttled(failure));
+                self.shard.update_counts(|counts| counts.record_throttle(failure));
                 self.subscribe_again()
             }
             // The consumer is gone, and cannot be registered again: the stream may have too many.
@@ -238,7 +238,7 @@ impl Reader {
 
     /// Whether the readers have another consumer now, because theirs was deregistered.
     async fn look_for_consumer(&self) -> Result<bool, ServiceFailure> {
-        match self.context.push_consumer.get() {
+        match self.context.fan_out_consumer.get() {
             Some(used) => consumer::replaced(&self.context, &used).await,
             None => Ok(true),
         }
@@ -250,7 +250,7 @@ impl Reader {
 
     /// Has all readers of the subscription poll from now on.
     fn poll_instead(&mut self, failure: &ServiceFailure) -> ReadStep {
-        if self.context.push_consumer.poll_instead() {
+        if self.context.fan_out_consumer.switch_to_polling() {
             tracing::warn!(
                 error = %ErrorChain(failure),
                 "the service keeps refusing enhanced fan-out, so the subscription polls until it ends"

@@ -55,14 +55,14 @@ impl Reader {
     pub(super) async fn received(&mut self, arrival: Arrival, grant: Option<ReadGrant>) -> ReadStep {
         let may_show_expiry = !arrival.records.is_empty() || !self.read_since_placed;
         if may_show_expiry && !self.check_continuity(&arrival).await {
-            self.shard.count(ShardCounts::end_silence);
+            self.shard.update_counts(ShardCounts::clear_unanswered);
             self.last_subscription.began = arrival.limit.is_none().then_some(arrival.asked_at);
             let lag = Some(arrival.behind.unwrap_or_default());
             self.read_done(arrival.limit, ReadOutcome::Page { bytes: arrival.records.bytes(), lag });
             return ReadStep::Again;
         }
         let (facts, Arrival { mut records, next, behind, limit, asked_at }) = self.cut_at_stop(arrival);
-        let stop = self.context.stop.get();
+        let stop = self.context.stop_point.get();
         let (is_at_tip, has_read_all) = (facts.is_at_tip(), facts.has_read_all(stop));
         self.has_ended = facts.has_ended_now();
         self.cursor = match facts.next(stop) {
@@ -81,7 +81,7 @@ impl Reader {
         let (bytes, held_bytes) = (records.bytes(), held_bytes(&records));
         let last = records.last_sequence_number().map(SequenceNumber::from);
         remove_settled(&mut records, &self.resume);
-        self.shard.count(|counts| counts.answered(Instant::now(), records.bytes(), behind));
+        self.shard.update_counts(|counts| counts.record_read(Instant::now(), records.bytes(), behind));
         if limit.is_some() {
             self.context.budget.record_response(self.forecast, held_bytes);
             self.forecast = self.forecast.after_response(held_bytes, is_at_tip, Instant::now());
@@ -89,7 +89,7 @@ impl Reader {
         let (Some(last), Some(mut grant)) = (last, grant) else {
             self.read_done(limit, behind.filter(|_| !is_at_tip).map_or(ReadOutcome::Empty, ReadOutcome::Gap));
             if is_at_tip {
-                self.shard.check_end_of_acks(self.opening.generation);
+                self.shard.discard_unmatched_acks(self.opening.generation);
             }
             self.note_idle(&facts);
             self.suspect_position(behind).await;
@@ -135,12 +135,12 @@ impl Reader {
         }
         // After the end of a shard, the records of that time are in its children.
         if let Some(time) = facts.shows.filter(|_| matches!(self.cursor, Cursor::At(_) | Cursor::Tip(_))) {
-            self.shard.idle_at(self.opening.generation, time);
+            self.shard.on_idle_read(self.opening.generation, time);
             self.expired_position.at_tip(time);
         }
         let told = self.told.filter(|_| facts.fill == Fill::Empty);
         if let Some(until) = told.and_then(|told| self.quiet.found_empty(told)) {
-            self.shard.quiet_until(self.opening.generation, until);
+            self.shard.set_quiet_until(self.opening.generation, until);
         }
     }
 
@@ -148,30 +148,31 @@ impl Reader {
     fn note_good_read(&mut self) {
         (self.failed_calls, self.expired, self.placed_at) = (FailedCalls::default(), 0, Instant::now());
         self.unconfirmed_ends = UnconfirmedEnds::default();
-        self.context.read_health.good_read();
-        self.context.succeeded(SubscriptionWork::ReadShards);
+        self.context.read_health.on_read_success();
+        self.context.on_work_succeeded(SubscriptionWork::ReadShards);
         self.shard.set_not_found(false);
     }
 
     /// What is known about the page, and the page without the records from the stop on.
     fn cut_at_stop(&self, mut arrival: Arrival) -> (PageFacts, Arrival) {
         let Arrival { records, next, behind, limit, asked_at } = &mut arrival;
-        let fill = match self.context.stop.get().and_then(|stop| stop.cut_index(&self.shard.id, records.positions())) {
-            Some(kept) => {
-                records.truncate(kept);
-                Fill::Cut
-            }
-            None if records.is_empty() => Fill::Empty,
-            None if limit.is_some_and(|limit| records.len() >= limit as usize) => Fill::Full,
-            None => Fill::Partial,
-        };
+        let fill =
+            match self.context.stop_point.get().and_then(|stop| stop.cut_index(&self.shard.id, records.positions())) {
+                Some(kept) => {
+                    records.truncate(kept);
+                    Fill::Cut
+                }
+                None if records.is_empty() => Fill::Empty,
+                None if limit.is_some_and(|limit| records.len() >= limit as usize) => Fill::Full,
+                None => Fill::Partial,
+            };
         let link = match next {
             Cursor::End(children) if children.is_empty() => Link::Missing,
             Cursor::End(_) => Link::Children,
             Cursor::At(_) | Cursor::Lost | Cursor::Tip(_) => Link::Place,
         };
         let clock = &self.context.service_clock;
-        let (shows, now) = (clock.at_least(*asked_at), clock.at_least(Instant::now()));
+        let (shows, now) = (clock.lower_bound(*asked_at), clock.lower_bound(Instant::now()));
         let (next_shows, is_closed) = (if limit.is_some() { now } else { shows }, self.shard.view().is_closed());
         (
             PageFacts { link, fill, behind: *behind, is_closed, has_ended: self.has_ended, shows, next_shows, now },
@@ -186,7 +187,8 @@ impl Reader {
             AggregateMode::Deliver => page.deaggregated(settled, None),
             AggregateMode::DiscardForeign => {
                 let (context, of_shard) = (&self.context, self.shard.view().hash_keys());
-                let own = context.distribution.filter(&*context.service, &context.stream, &page, of_shard).await;
+                let own =
+                    context.distribution.hash_key_filter(&*context.service, &context.stream, &page, of_shard).await;
                 page.deaggregated(settled, own)
             }
         }
@@ -201,14 +203,14 @@ impl Reader {
 
     /// Prepares the shard for the records of a page, before any of them is delivered (R13).
     async fn prepare(&mut self, first: SequenceNumber, settled: u64, count: usize) -> Result<(), GenerationOver> {
-        self.shard.fetched(self.opening.generation, count)?;
+        self.shard.on_fetched(self.opening.generation, count)?;
         if !self.has_read {
             // The oldest record is about to expire, and the next start would lose its checkpoint once more.
             let place = match self.loss {
                 CheckpointLoss::None => Checkpoint::before(&ExtendedSequenceNumber::new(first, settled)),
                 CheckpointLoss::Unreported(_) | CheckpointLoss::Reported => Checkpoint::Since(0),
             };
-            self.shard.store_first(self.opening.generation, place).await?;
+            self.shard.store_first_checkpoint(self.opening.generation, place).await?;
             self.has_read = true;
         }
         Ok(())

@@ -28,7 +28,7 @@ use crate::{
     reading::expired_position::ExpiredPosition,
     state::{
         shard::ShardCounts,
-        sink_calls::{SinkCalls, of_this_stream},
+        sink_calls::{SinkCalls, discard_deleted_stream_end},
     },
     types::id::ShardId,
     util::backoff::exponential_backoff,
@@ -91,21 +91,21 @@ impl Reader {
 
     /// Asks the sink once, if it was not asked yet.
     pub(super) async fn ask_sink(&mut self) -> Asked {
-        let (Some(question), Some(calls)) = (self.question.clone(), SinkCalls::of(&self.shard)) else {
+        let (Some(question), Some(calls)) = (self.question.clone(), SinkCalls::for_shard(&self.shard)) else {
             return Asked::Answered;
         };
-        self.shard.count(|counts| counts.asked(Instant::now(), false));
+        self.shard.update_counts(|counts| counts.on_call_sent(Instant::now(), false));
         // The questions are rare, and their future is large.
         match Box::pin(self.inquire(&calls, &question)).await {
             Ok(asked) => {
                 self.question.take_if(|_| asked == Asked::Answered);
-                self.shard.count(ShardCounts::placed);
+                self.shard.update_counts(ShardCounts::on_position_resolved);
                 asked
             }
             Err(source) => {
                 let failures = question.failures.saturating_add(1);
                 self.question.iter_mut().for_each(|question| question.failures = failures);
-                self.shard.sink_failed(self.opening.epoch, failures, source);
+                self.shard.report_resume_failure(self.opening.epoch, failures, source);
                 Asked::Failed
             }
         }
@@ -121,12 +121,12 @@ impl Reader {
         let claim = calls.claim(epoch).await?;
         if let Some(held) = claim.conflicting_epoch(epoch) {
             log_overtaken(epoch, held);
-            self.shard.overtaken_in_sink(generation, held);
+            self.shard.on_fenced_by_sink(generation, held);
             return Ok(Asked::Left);
         }
-        self.shard.claimed_in_sink(epoch, &claim.progress);
+        self.shard.on_sink_claimed(epoch, &claim.progress);
         let SinkDecides::Beginning(family, ancestry) = &question.decides else { return Ok(Asked::Answered) };
-        let (id, claim) = (self.shard.id.clone(), of_this_stream(claim, family));
+        let (id, claim) = (self.shard.id.clone(), discard_deleted_stream_end(claim, family));
         let (mut row, mut marks) = (family.shard(&id).checkpoint.clone(), family.shard(&id).marks.clone());
         if is_forgotten {
             (row, marks.started_at) = (Some(Checkpoint::Since(0)), Some(0));
@@ -139,21 +139,23 @@ impl Reader {
             (family.start_context(&id, *ancestry), AncestorReport::default(), OtherSinkRows::default());
         let mut is_finished = false;
         if !records.has_started() {
-            elsewhere = calls.elsewhere().await?;
+            elsewhere = calls.query_other_rows().await?;
             let own_time = records
                 .checkpoint
                 .unwrap_or(&setup.initial)
                 .time()
                 .filter(|_| setup.initial_kind == InitialKind::Relative);
             setup.earlier_start = elsewhere.started_at.filter(|began| Some(*began) < own_time);
-            let mut answers = SinkResponses { earlier_start: setup.earlier_start, ..calls.answers() };
+            let mut answers = SinkResponses { earlier_start: setup.earlier_start, ..calls.empty_responses() };
             answers.shards.insert(id.clone(), claim);
-            ancestors = calls.gather(family, &mut answers, |answers| family.check_ancestors(&id, answers)).await?;
+            ancestors =
+                calls.query_until_decided(family, &mut answers, |answers| family.check_ancestors(&id, answers)).await?;
             setup.lineage_start = ancestors.lineage_start;
             self.check_spelling(calls, family, &answers).await?;
             if is_forgotten && records.reposition().is_none() {
-                is_finished =
-                    calls.gather(family, &mut answers, |answers| family.has_started_descendant(&id, answers)).await?;
+                is_finished = calls
+                    .query_until_decided(family, &mut answers, |answers| family.has_started_descendant(&id, answers))
+                    .await?;
             }
         }
         let mut opening = OpeningDecision::new(records, setup);
@@ -174,15 +176,16 @@ impl Reader {
             if opening.context.earlier_start.is_none() {
                 _ = self.shard.resume(generation, opening.lease_update());
             }
-            self.shard.await_ancestors(generation, ancestors.unfinished);
+            self.shard.release_for_ancestors(generation, ancestors.unfinished);
             return Ok(Asked::Left);
         }
         if let Some(note) = opening
             .initial_position_update(&self.shard.id, epoch, family.stream_created)
             .filter(|_| family.is_built_in_sink)
         {
-            let stored = calls.note(&note).await?.ok_or("the sink no longer holds the claim of this instance")?;
-            self.shard.claimed_in_sink(epoch, &stored);
+            let stored =
+                calls.update_position(&note).await?.ok_or("the sink no longer holds the claim of this instance")?;
+            self.shard.on_sink_claimed(epoch, &stored);
         }
         ancestors.lost.into_iter().for_each(|shard| self.report_gone(shard));
         warn_of_nothing_to_adopt(&opening, family);
@@ -204,7 +207,7 @@ impl Reader {
         family: &LineageSnapshot,
         answers: &SinkResponses,
     ) -> Result<(), SinkError> {
-        let Some(former) = calls.former_spelling(family, answers).await? else { return Ok(()) };
+        let Some(former) = calls.find_stream_alias(family, answers).await? else { return Ok(()) };
         let problem = format!(
             "the sink has this consumer's progress under {former:?}, so rows would be skipped or written twice. Give \
              the stream in that way, or use another consumer name"
@@ -227,9 +230,10 @@ impl Reader {
         {
             return Ok(false);
         }
-        let mut answers = calls.survey(family).await?;
-        let is_forgotten = calls.gather(family, &mut answers, |answers| family.is_start_lost(id, answers)).await?;
-        self.shard.confirm_beginning(self.opening.generation, setup.initial.time().filter(|_| is_forgotten)).await;
+        let mut answers = calls.query_rowless_shard(family).await?;
+        let is_forgotten =
+            calls.query_until_decided(family, &mut answers, |answers| family.is_start_lost(id, answers)).await?;
+        self.shard.confirm_start(self.opening.generation, setup.initial.time().filter(|_| is_forgotten)).await;
         Ok(is_forgotten)
     }
 
@@ -240,7 +244,7 @@ impl Reader {
             return;
         }
         if sources.has_started() || context.lineage_start == Some(0) {
-            self.shard.take_doubt();
+            self.shard.take_in_doubt_until();
         }
         match (reason, sources.checkpoint) {
             _ if start.is_end() => self.cursor = Cursor::End(Vec::new()),
@@ -267,7 +271,7 @@ impl Reader {
     /// Ends the subscription if the first record shows that the initial position would have skipped it, and nobody
     /// knows whether the sink is owed it.
     pub(super) fn refuses_first(&self, arrived_at: Option<i64>) -> bool {
-        let is_refused = self.shard.take_doubt().is_some_and(|until| arrived_at < Some(until));
+        let is_refused = self.shard.take_in_doubt_until().is_some_and(|until| arrived_at < Some(until));
         if is_refused {
             let problem = format!(
                 "shard {} has records from before this start. The sink has been used, but has no position there, and \

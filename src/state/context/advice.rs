@@ -38,14 +38,14 @@ pub(super) struct GivenAdvice {
 }
 
 /// Whether this is the first time that this advice is due.
-fn is_first(given: &AtomicBool) -> bool {
-    !given.swap(true, Ordering::Relaxed)
+fn is_first_time(is_logged: &AtomicBool) -> bool {
+    !is_logged.swap(true, Ordering::Relaxed)
 }
 
 /// Logs a line at this level, with the stream and the consumer of a context, unless this advice was given before.
 macro_rules! log_once {
     ($context:ident.$advice:ident => $level:ident, $($line:tt)+) => {
-        if is_first(&$context.given_advice.$advice) {
+        if is_first_time(&$context.given_advice.$advice) {
             tracing::$level!(stream = %$context.stream, consumer = %$context.consumer, $($line)+);
         }
     };
@@ -111,7 +111,7 @@ impl SubscriptionContext {
     }
 
     /// Warns, once per subscription, that batches of this size cannot fill (A5).
-    pub(crate) fn warn_of_small_bound(&self, size: usize) {
+    pub(crate) fn warn_of_small_max_in_flight(&self, size: usize) {
         log_once!(
             self.small_bound => warn, size, max_in_flight = self.settings.max_in_flight,
             "batches can go out less than full: set `max_in_flight` to at least twice their size, so that one is \
@@ -120,7 +120,7 @@ impl SubscriptionContext {
     }
 
     /// Warns, once per subscription, that a step with few slots keeps one of them from a busy shard (B10).
-    pub(crate) fn warn_of_kept_slot(&self, shard: &ShardId, n: usize) {
+    pub(crate) fn warn_of_reserved_slot(&self, shard: &ShardId, n: usize) {
         log_once!(
             self.kept_slot => warn, %shard, n,
             "a slot is kept for other shards while records of this shard wait: raise `n` of `handle`, \
@@ -139,7 +139,7 @@ impl SubscriptionContext {
 
     /// Warns, once per subscription, that a step has outlived it and could not finish so many records (B12).
     pub(crate) fn warn_of_dropped_subscription(&self, left: usize) {
-        if left > 0 && is_first(&self.given_advice.cut_off) {
+        if left > 0 && is_first_time(&self.given_advice.cut_off) {
             tracing::warn!(
                 stream = %self.stream, consumer = %self.consumer, left,
                 "the subscription was dropped before its records were settled: the drop has closed it, and the next \
@@ -224,7 +224,7 @@ impl SubscriptionContext {
 
     /// Warns, once per subscription, that commits cost many writes, unless the user has chosen their rate (A4).
     pub(crate) fn warn_of_many_writes(&self, shard: &ShardId, per_second: u64) {
-        if self.settings.min_commit_interval.is_zero() && is_first(&self.given_advice.many_writes) {
+        if self.settings.min_commit_interval.is_zero() && is_first_time(&self.given_advice.many_writes) {
             tracing::warn!(
                 stream = %self.stream, consumer = %self.consumer, %shard, per_second,
                 "commits keep writing to the lease store many times a second: use `ack`, or set `min_commit_interval` \
@@ -234,20 +234,20 @@ impl SubscriptionContext {
     }
 
     /// Warns, once per subscription, that records are older than `max_age`, and what becomes of them (A8).
-    pub(crate) fn warn_of_old(&self, shard: &ShardId, becomes: TooOld) {
-        if is_first(&self.given_advice.old_records) {
+    pub(crate) fn warn_of_too_old(&self, shard: &ShardId, action: TooOld) {
+        if is_first_time(&self.given_advice.old_records) {
             let max_age = self.settings.max_age.limit.unwrap_or_default();
-            let what = if becomes == TooOld::Skip { "are passed over" } else { "become dead letters" };
+            let consequence = if action == TooOld::Skip { "are passed over" } else { "become dead letters" };
             tracing::warn!(
                 stream = %self.stream, consumer = %self.consumer, %shard, ?max_age,
-                "records are older than `max_age` and {what}; `too_old` in `stats()` counts them (logged once)"
+                "records are older than `max_age` and {consequence}; `too_old` in `stats()` counts them (logged once)"
             );
         }
     }
 
     /// Says, once per subscription, that a record was nacked without a reason. That may be routine, so it is no
     /// warning.
-    pub(crate) fn advise_a_reason(&self, shard: &ShardId) {
+    pub(crate) fn log_missing_nack_reason(&self, shard: &ShardId) {
         log_once!(
             self.no_reason => info, %shard,
             "a record was given back without a reason: use `nack_because`, so that log, health and dead letters say \
@@ -257,24 +257,24 @@ impl SubscriptionContext {
 
     /// Warns that a delivery was dropped unsettled, and what becomes of its record (A2, A7): once per subscription for
     /// handlers that panicked, and once for those that forgot to settle.
-    pub(crate) fn warn_of_drop(
+    pub(crate) fn warn_of_dropped_delivery(
         &self,
         shard: &ShardId,
         sequence_number: &SequenceNumber,
         is_panic: bool,
-        becomes: &str,
+        consequence: &str,
     ) {
         let (stream, consumer) = (&self.stream, &self.consumer);
-        if is_panic && is_first(&self.given_advice.panicked) {
+        if is_panic && is_first_time(&self.given_advice.panicked) {
             tracing::error!(
                 %stream, %consumer, %shard, %sequence_number,
-                "a handler panicked, and the delivery that it held {becomes}: the message of the panic says where \
+                "a handler panicked, and the delivery that it held {consequence}: the message of the panic says where \
                  (logged once)"
             );
-        } else if !is_panic && is_first(&self.given_advice.dropped) {
+        } else if !is_panic && is_first_time(&self.given_advice.dropped) {
             tracing::warn!(
                 %stream, %consumer, %shard,
-                "a delivery was dropped without being settled and {becomes}: that is expected after an error. \
+                "a delivery was dropped without being settled and {consequence}: that is expected after an error. \
                  If the record is done, call `commit` or `ack` on it, and filter with `filter_acking`. \
                  `ack_on_drop` also ends this warning, but loses the records of a write that ends in `?` or is \
                  cancelled (logged once)"

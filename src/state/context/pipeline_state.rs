@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::state::{
-    lifecycle::{abandonment::Abandonment, input_end::InputEnd},
-    progress::intake::IntakeWatch,
+    lifecycle::{abandoned_deliveries::AbandonedDeliveries, input_end::InputEnd},
+    progress::intake::SinkIntakeWatch,
     waiting_shards::WaitingShards,
 };
 
@@ -27,14 +27,14 @@ pub(crate) struct PipelineState {
     /// The last lease that was taken ends with the process.
     pub(crate) leases_in_memory: AtomicBool,
     /// The pipeline ends in `handle`.
-    pub(crate) is_handled: AtomicBool,
+    pub(crate) ends_in_handle: AtomicBool,
     /// The pipeline ends in `process_chunks`.
-    pub(crate) is_processed_in_chunks: AtomicBool,
-    pub(crate) abandonment: Abandonment,
+    pub(crate) ends_in_process_chunks: AtomicBool,
+    pub(crate) abandonment: AbandonedDeliveries,
     pub(crate) waiting_shards: WaitingShards,
     pub(crate) input_end: Arc<InputEnd>,
     /// The pipeline has a `split_each`.
-    pub(crate) is_split: AtomicBool,
+    pub(crate) has_split_each: AtomicBool,
     /// A record was settled that only its error carries.
     pub(crate) has_skipped_a_record: AtomicBool,
     /// An error has overtaken parts that `split_each` held back.
@@ -46,7 +46,7 @@ pub(crate) struct PipelineState {
     /// The last stage of the pipeline that a delivery has reached.
     pub(super) last_stage: AtomicU8,
     /// The intake of the resequencer that a delivery has reached last.
-    pub(super) intake: Mutex<Option<IntakeWatch>>,
+    pub(super) intake: Mutex<Option<SinkIntakeWatch>>,
     /// The number of the stream's last request to flush.
     pub(crate) flush_request: AtomicU64,
     /// The serial number of the shard whose set last moved a checkpoint, and when. None if that shard has failed since.
@@ -57,6 +57,6 @@ impl PipelineState {
     /// Whether the last step promises to lose no record that is given up: a drain waits for dead letters (A7), and a
     /// record that an error carries stays unsettled until the program has handled the error (Z7).
     pub(crate) fn protects_given_up_records(&self) -> bool {
-        self.is_handled.load(Ordering::Relaxed) || self.is_processed_in_chunks.load(Ordering::Relaxed)
+        self.ends_in_handle.load(Ordering::Relaxed) || self.ends_in_process_chunks.load(Ordering::Relaxed)
     }
 }

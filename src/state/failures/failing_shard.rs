@@ -5,7 +5,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::state::failures::evidence::{Function, Success, Tick};
+use crate::state::failures::evidence::{FailureTick, ObservedSuccess, UserFunction};
 
 /// How long the shard has to keep failing.
 const MIN_DURATION: Duration = Duration::from_secs(10);
@@ -13,7 +13,7 @@ const MIN_DURATION: Duration = Duration::from_secs(10);
 /// Where an `unavailable` answer comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FailureSource {
-    pub(crate) function: Function,
+    pub(crate) function: UserFunction,
     /// The serial number of the shard.
     pub(crate) shard: usize,
     /// The shard's count of acks, so that an ack starts a new run.
@@ -24,29 +24,30 @@ pub(crate) struct FailureSource {
 #[derive(Debug)]
 struct UnavailableRun {
     source: FailureSource,
-    first: Tick,
+    first_failure: FailureTick,
     since: Instant,
     works_for_others: bool,
 }
 
 /// Tracks whether the `unavailable` answers of a subscription all concern one shard.
 #[derive(Debug, Default)]
-pub(crate) struct FailingShard(Option<UnavailableRun>);
+pub(crate) struct FailingShardDetector(Option<UnavailableRun>);
 
-impl FailingShard {
+impl FailingShardDetector {
     /// Records an `unavailable` answer. Returns whether the function keeps failing for only this shard.
-    pub(crate) fn unavailable(&mut self, source: FailureSource, tick: Tick, now: Instant) -> bool {
+    pub(crate) fn on_unavailable(&mut self, source: FailureSource, tick: FailureTick, now: Instant) -> bool {
         self.0.take_if(|run| run.source != source);
-        let run = self.0.get_or_insert(UnavailableRun { source, first: tick, since: now, works_for_others: false });
+        let run =
+            self.0.get_or_insert(UnavailableRun { source, first_failure: tick, since: now, works_for_others: false });
         run.works_for_others && now - run.since >= MIN_DURATION
     }
 
     /// Records a success for the shard with this serial number.
-    pub(crate) fn succeeded(&mut self, shard: usize, success: Success) {
+    pub(crate) fn on_success(&mut self, shard: usize, success: ObservedSuccess) {
         let Some(run) = &mut self.0 else { return };
-        match success.of(run.source.function) {
+        match success.start_tick_for(run.source.function) {
             Some(_) if shard == run.source.shard => self.0 = None,
-            Some(began) => run.works_for_others |= began >= run.first,
+            Some(start_tick) => run.works_for_others |= start_tick >= run.first_failure,
             None => {}
         }
     }
@@ -61,15 +62,16 @@ mod tests {
     enum Event {
         /// A second, a shard, and its acks.
         Failure(u64, usize, u64),
-        Success(usize, Success),
+        Success(usize, ObservedSuccess),
     }
 
     // B2
     #[test]
     fn a_shard_fails_alone_if_it_keeps_failing_while_a_later_call_for_another_succeeds() {
-        let [function, other_step] = [StepId::unique(), StepId::unique()].map(Function::Step);
+        let [function, other_step] = [StepId::unique(), StepId::unique()].map(UserFunction::Step);
         let fails = |second| Event::Failure(second, 0, 0);
-        let success = |shard, function, began| Event::Success(shard, Success::Of(function, Tick(began)));
+        let success =
+            |shard, function, began| Event::Success(shard, ObservedSuccess::Call(function, FailureTick(began)));
         let other_shard = success(1, function, 1);
         let table: [(&str, &[Event], bool); 8] = [
             ("another shard succeeds", &[other_shard, fails(10)], true),
@@ -82,14 +84,15 @@ mod tests {
             ("two shards fail", &[other_shard, Event::Failure(5, 1, 0), fails(6), fails(60)], false),
         ];
         for (name, events, expected) in table {
-            let (mut failing, start, mut fails_alone) = (FailingShard::default(), Instant::now(), false);
+            let (mut failing, start, mut fails_alone) = (FailingShardDetector::default(), Instant::now(), false);
             for event in [fails(0)].iter().chain(events) {
                 match *event {
                     Event::Failure(second, shard, acked) => {
                         let now = start + Duration::from_secs(second);
-                        fails_alone = failing.unavailable(FailureSource { function, shard, acked }, Tick(1), now);
+                        fails_alone =
+                            failing.on_unavailable(FailureSource { function, shard, acked }, FailureTick(1), now);
                     }
-                    Event::Success(shard, success) => failing.succeeded(shard, success),
+                    Event::Success(shard, success) => failing.on_success(shard, success),
                 }
             }
             assert_eq!(fails_alone, expected, "{name}");

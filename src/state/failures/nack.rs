@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::{
     config::{max_age::TooOld, redelivery::MAX_REDELIVERY_DELAY, settings::Settings},
-    state::{failures::streak::Symptom, progress::assignment::Assignment},
+    state::{failures::streak::FailureSymptom, progress::assignment::Assignment},
 };
 
 /// Why a record is not acknowledged.
@@ -36,25 +36,25 @@ pub(crate) enum Nack {
     /// The record is older than `max_age` (A8).
     TooOld(TooOld),
     /// The write of the record's dead letter has failed, and may succeed later.
-    LetterFailed,
+    DeadLetterFailed,
     /// The destination will never accept the record's dead letter.
-    LetterRefused,
+    DeadLetterRefused,
 }
 
 impl Nack {
     /// The pause that was asked for.
-    pub(crate) fn pause(self) -> Option<Duration> {
-        if let Self::Retry(pause) = self { pause } else { None }
+    pub(crate) fn requested_delay(self) -> Option<Duration> {
+        if let Self::Retry(delay) = self { delay } else { None }
     }
 
     /// What the failure says about its cause. None if no attempt has failed, or if the record gets no other.
-    pub(crate) fn symptom(self) -> Option<Symptom> {
+    pub(crate) fn symptom(self) -> Option<FailureSymptom> {
         match self {
-            Self::Retry(_) | Self::Dropped => Some(Symptom::Error),
-            Self::TimedOut => Some(Symptom::Timeout),
-            Self::Panicked => Some(Symptom::Panic),
-            Self::Unavailable => Some(Symptom::Declared),
-            Self::Reject | Self::Unseen | Self::TooOld(_) | Self::LetterFailed | Self::LetterRefused => None,
+            Self::Retry(_) | Self::Dropped => Some(FailureSymptom::Error),
+            Self::TimedOut => Some(FailureSymptom::Timeout),
+            Self::Panicked => Some(FailureSymptom::Panic),
+            Self::Unavailable => Some(FailureSymptom::Unavailable),
+            Self::Reject | Self::Unseen | Self::TooOld(_) | Self::DeadLetterFailed | Self::DeadLetterRefused => None,
         }
     }
 }
@@ -92,28 +92,33 @@ impl Disposition {
 /// What becomes of a record after the attempts that count, while its shard is delivered (A7, A8).
 pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {
     let retries = &settings.retries;
-    let is_spent = retries.max_attempts.is_some_and(|most| attempts >= most);
+    let is_exhausted = retries.max_attempts.is_some_and(|max_attempts| attempts >= max_attempts);
     let may_retry = nack.symptom().is_some() || nack == Nack::Unseen;
     match nack {
-        _ if may_retry && !is_spent => Disposition::Redeliver(
-            nack.pause().map_or_else(|| retries.backoff(attempts), |pause| pause.min(MAX_REDELIVERY_DELAY)),
+        _ if may_retry && !is_exhausted => Disposition::Redeliver(
+            nack.requested_delay().map_or_else(|| retries.backoff(attempts), |delay| delay.min(MAX_REDELIVERY_DELAY)),
         ),
         Nack::TooOld(TooOld::Skip) => Disposition::Skip,
-        Nack::LetterRefused => Disposition::Error,
+        Nack::DeadLetterRefused => Disposition::Error,
         _ if retries.has_dead_letters() => Disposition::DeadLetter,
         _ => Disposition::Error,
     }
 }
 
-/// What becomes of a record under this assignment, if `local` is what [`decide`] says (B1). `awaits_letters`: a drain
+/// What becomes of a record under this assignment, if `local` is what [`decide`] says (B1). `drain_awaits_dead_letters`: a drain
 /// waits for dead letters.
-pub(crate) fn under(shard: Assignment, nack: Nack, local: Disposition, awaits_letters: bool) -> Disposition {
-    match local {
-        _ if shard == Assignment::Revoked => Disposition::Stale,
-        _ if shard.redelivers() => local,
-        Disposition::Skip => local,
-        Disposition::DeadLetter if awaits_letters && nack != Nack::Dropped => local,
-        _ => Disposition::NextOwner { is_given_up: !local.is_retry() },
+pub(crate) fn apply_assignment(
+    assignment: Assignment,
+    nack: Nack,
+    decided: Disposition,
+    awaits_dead_letters: bool,
+) -> Disposition {
+    match decided {
+        _ if assignment == Assignment::Revoked => Disposition::Stale,
+        _ if assignment.allows_delivery() => decided,
+        Disposition::Skip => decided,
+        Disposition::DeadLetter if awaits_dead_letters && nack != Nack::Dropped => decided,
+        _ => Disposition::NextOwner { is_given_up: !decided.is_retry() },
     }
 }
 
@@ -169,14 +174,15 @@ mod tests {
             (Nack::Reject, 1, false, [Error, GIVEN_UP, GIVEN_UP]),
             (Nack::TooOld(TooOld::DeadLetter), 0, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (Nack::TooOld(TooOld::Skip), 0, true, [Skip, Skip, Skip]),
-            (Nack::LetterFailed, 1, true, [DeadLetter, GIVEN_UP, DeadLetter]),
-            (Nack::LetterRefused, 1, true, [Error, GIVEN_UP, GIVEN_UP]),
+            (Nack::DeadLetterFailed, 1, true, [DeadLetter, GIVEN_UP, DeadLetter]),
+            (Nack::DeadLetterRefused, 1, true, [Error, GIVEN_UP, GIVEN_UP]),
         ];
         for (nack, attempts, has_dead_letters, [here, draining, resumed]) in table {
             for (is_resumed, leaving) in [(false, draining), (true, resumed)] {
                 let local = decide(nack, attempts, &settings(Some(3), has_dead_letters));
                 assert_eq!(
-                    [Active, Exhausted, Finishing, Draining, Revoked].map(|of| under(of, nack, local, is_resumed)),
+                    [Active, Exhausted, Finishing, Draining, Revoked]
+                        .map(|of| apply_assignment(of, nack, local, is_resumed)),
                     [here, here, leaving, leaving, Stale],
                     "{nack:?}, attempt {attempts}, dead letters: {has_dead_letters}, resume_from: {is_resumed}"
                 );

@@ -12,7 +12,7 @@ use crate::{
 const LOG_TARGET: &str = "kinesis_stream::state::panics";
 
 /// The payload of a panic.
-pub(crate) type Panic = Box<dyn Any + Send>;
+pub(crate) type PanicPayload = Box<dyn Any + Send>;
 
 /// A call that has panicked.
 #[derive(Debug)]
@@ -23,29 +23,29 @@ pub(crate) struct PanickedCall<'a> {
     /// The last record of a call with several.
     pub(crate) last: Option<ExtendedSequenceNumber>,
     /// The function panics for every record.
-    pub(crate) is_broken: bool,
+    pub(crate) panics_for_every_record: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AfterPanic {
-    FailedCall,
+enum PanicAction {
+    FailCall,
     /// The panic goes on, because its record could never be given up.
-    LacksSettings,
+    RethrowUnconfigured,
     /// The panic goes on, because only a new process can work again.
-    Broken,
+    RethrowBroken,
 }
 
-fn after_panic(retries: &RetrySettings, is_broken: bool) -> AfterPanic {
+fn panic_action(retries: &RetrySettings, panics_for_every_record: bool) -> PanicAction {
     if retries.max_attempts.is_none() || !retries.has_dead_letters() {
-        AfterPanic::LacksSettings
-    } else if is_broken {
-        AfterPanic::Broken
+        PanicAction::RethrowUnconfigured
+    } else if panics_for_every_record {
+        PanicAction::RethrowBroken
     } else {
-        AfterPanic::FailedCall
+        PanicAction::FailCall
     }
 }
 
-fn reason(panic: &Panic) -> NackReason {
+fn panic_reason(panic: &PanicPayload) -> NackReason {
     let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     NackReason::from_message(format_args!("panicked: {}", message.unwrap_or("its payload is no text")))
 }
@@ -56,19 +56,20 @@ fn reason(panic: &Panic) -> NackReason {
 ///
 /// Resumes the panic if it is to go on.
 #[cold]
-pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, panic: Panic) -> NackReason {
-    let (after, reason) = (after_panic(&context.settings.retries, call.is_broken), reason(&panic));
+pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>, panic: PanicPayload) -> NackReason {
+    let (action, reason) =
+        (panic_action(&context.settings.retries, call.panics_for_every_record), panic_reason(&panic));
     // A batch is halved until its record is found.
-    if after == AfterPanic::FailedCall && call.last.is_some() {
+    if action == PanicAction::FailCall && call.last.is_some() {
         return reason;
     }
-    let message = match after {
-        AfterPanic::FailedCall => "a function panicked: its call has failed, and is repeated as after an error",
-        AfterPanic::LacksSettings => {
+    let message = match action {
+        PanicAction::FailCall => "a function panicked: its call has failed, and is repeated as after an error",
+        PanicAction::RethrowUnconfigured => {
             "a function panicked, and the panic goes on: set `max_attempts` and `dead_letter`, so that a panic costs \
              only its record"
         }
-        AfterPanic::Broken => {
+        PanicAction::RethrowBroken => {
             "a function panicked, and the process is broken: ten records have panicked and no later call has \
              succeeded, as after a poisoned lock. The panic goes on"
         }
@@ -82,7 +83,7 @@ pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, pan
             last_of_batch = call.last.map(tracing::field::display), error = ?reason.redacted(), "{message}"
         );
     }
-    if after != AfterPanic::FailedCall {
+    if action != PanicAction::FailCall {
         resume_unwind(panic);
     }
     reason
@@ -96,10 +97,10 @@ mod tests {
     #[test]
     fn a_panic_is_a_failed_call_only_if_its_record_can_be_given_up_and_the_process_works() {
         let table = [
-            (Some(5), true, false, AfterPanic::FailedCall),
-            (Some(5), true, true, AfterPanic::Broken),
-            (Some(5), false, false, AfterPanic::LacksSettings),
-            (None, true, false, AfterPanic::LacksSettings),
+            (Some(5), true, false, PanicAction::FailCall),
+            (Some(5), true, true, PanicAction::RethrowBroken),
+            (Some(5), false, false, PanicAction::RethrowUnconfigured),
+            (None, true, false, PanicAction::RethrowUnconfigured),
         ];
         for row @ (max_attempts, has_dead_letters, is_broken, expected) in table {
             let retries = RetrySettings {
@@ -107,15 +108,15 @@ mod tests {
                 dead_letter: has_dead_letters.then(|| "dead".into()),
                 ..RetrySettings::default()
             };
-            assert_eq!(after_panic(&retries, is_broken), expected, "{row:?}");
+            assert_eq!(panic_action(&retries, is_broken), expected, "{row:?}");
         }
     }
 
     // A15
     #[test]
     fn the_reason_has_the_message_of_the_panic() {
-        let panics: [Panic; 3] = [Box::new("a bug"), Box::new(String::from("a bug")), Box::new(7)];
-        let reasons = panics.map(|panic| reason(&panic).to_string());
+        let panics: [PanicPayload; 3] = [Box::new("a bug"), Box::new(String::from("a bug")), Box::new(7)];
+        let reasons = panics.map(|panic| panic_reason(&panic).to_string());
         assert_eq!(reasons, ["panicked: a bug", "panicked: a bug", "panicked: its payload is no text"]);
     }
 }

@@ -11,89 +11,89 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::timing::{INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF, MAX_PROBE_RECORDS},
-    state::failures::evidence::Tick,
+    state::failures::evidence::FailureTick,
 };
 
 /// Which records the stream may deliver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Admitted {
-    pub(crate) new: bool,
-    pub(crate) redeliveries: bool,
+pub(crate) struct DeliveryFilter {
+    pub(crate) allows_new: bool,
+    pub(crate) allows_redeliveries: bool,
     /// None if the breaker is closed.
-    pub(crate) next_probe: Option<Instant>,
+    pub(crate) next_probe_at: Option<Instant>,
 }
 
-impl Admitted {
-    pub(super) const ALL: Self = Self { new: true, redeliveries: true, next_probe: None };
+impl DeliveryFilter {
+    pub(super) const ALL: Self = Self { allows_new: true, allows_redeliveries: true, next_probe_at: None };
 }
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Probes {
-    pauses: ExponentialBackoff,
+pub(super) struct OutageProbes {
+    backoff: ExponentialBackoff,
     next_at: Instant,
     /// The records of the current probe, and how many of them are not delivered yet.
     size: usize,
-    left: usize,
+    remaining: usize,
     has_failed: bool,
     turn: u64,
     /// When the current probe began. None before the first one.
-    began: Option<Tick>,
+    start_tick: Option<FailureTick>,
     /// When the handler said that the sink is unavailable, if that was the last failure.
     declared_at: Option<Instant>,
 }
 
-impl Probes {
+impl OutageProbes {
     pub(super) fn new(seed: u64, now: Instant) -> Self {
         // Jitter adds up to the pause itself.
-        let pauses =
+        let backoff =
             ExponentialBuilder::new().with_min_delay(INITIAL_OUTAGE_BACKOFF).with_max_delay(MAX_OUTAGE_BACKOFF / 2);
-        let mut pauses = pauses.without_max_times().with_jitter().with_jitter_seed(seed).build();
-        let next_at = now + pauses.next().unwrap_or(MAX_OUTAGE_BACKOFF);
-        Self { pauses, next_at, size: 1, left: 0, has_failed: true, turn: 0, began: None, declared_at: None }
+        let mut backoff = backoff.without_max_times().with_jitter().with_jitter_seed(seed).build();
+        let next_at = now + backoff.next().unwrap_or(MAX_OUTAGE_BACKOFF);
+        Self { backoff, next_at, size: 1, remaining: 0, has_failed: true, turn: 0, start_tick: None, declared_at: None }
     }
 
     /// Notes a failure. Returns the time until the next probe.
-    pub(super) fn failed(&mut self, is_declared: bool, now: Instant) -> Duration {
+    pub(super) fn on_failure(&mut self, is_declared: bool, now: Instant) -> Duration {
         self.has_failed = true;
         self.declared_at = is_declared.then_some(now);
         self.next_at - now
     }
 
-    pub(super) fn admitted(&mut self, clock: Tick, now: Instant) -> Admitted {
+    pub(super) fn delivery_filter(&mut self, clock: FailureTick, now: Instant) -> DeliveryFilter {
         let is_declared = self.declared_at.is_some();
         if now >= self.next_at {
-            self.begin(if is_declared { 1 } else { MAX_PROBE_RECORDS }, now);
-            self.began = Some(clock);
+            self.start_next(if is_declared { 1 } else { MAX_PROBE_RECORDS }, now);
+            self.start_tick = Some(clock);
         }
         let takes_new = if is_declared { self.turn.is_multiple_of(4) } else { !self.turn.is_multiple_of(2) };
         // After the longest pause, no failed record is left to probe with.
-        let has_no_other = self.declared_at.is_some_and(|at| now - at > MAX_OUTAGE_BACKOFF);
-        Admitted {
-            new: self.left > 0 && (takes_new || has_no_other),
-            redeliveries: self.left > 0 && !takes_new,
-            next_probe: Some(self.next_at),
+        let has_no_redeliveries = self.declared_at.is_some_and(|at| now - at > MAX_OUTAGE_BACKOFF);
+        DeliveryFilter {
+            allows_new: self.remaining > 0 && (takes_new || has_no_redeliveries),
+            allows_redeliveries: self.remaining > 0 && !takes_new,
+            next_probe_at: Some(self.next_at),
         }
     }
 
     /// Whether a call that began at this tick is one of the current probe.
-    pub(super) fn includes(&self, began: Tick) -> bool {
-        self.began.is_some_and(|probe| probe <= began)
+    pub(super) fn includes(&self, start_tick: FailureTick) -> bool {
+        self.start_tick.is_some_and(|probe| probe <= start_tick)
     }
 
     /// Notes that the stream has delivered a record of the current probe.
-    pub(super) fn probed(&mut self) {
-        self.left = self.left.saturating_sub(1);
+    pub(super) fn on_delivered(&mut self) {
+        self.remaining = self.remaining.saturating_sub(1);
     }
 
     /// Begins the next probe. After a failed one it has at most `largest` records.
-    fn begin(&mut self, largest: usize, now: Instant) {
-        let grown = if self.left == 0 { self.size.saturating_mul(2) } else { self.size };
-        self.size = if self.has_failed { grown.min(largest) } else { grown };
-        self.left = self.size;
+    fn start_next(&mut self, max_size: usize, now: Instant) {
+        let grown = if self.remaining == 0 { self.size.saturating_mul(2) } else { self.size };
+        self.size = if self.has_failed { grown.min(max_size) } else { grown };
+        self.remaining = self.size;
         self.has_failed = false;
         self.turn += 1;
-        self.next_at = now + self.pauses.next().unwrap_or(MAX_OUTAGE_BACKOFF);
+        self.next_at = now + self.backoff.next().unwrap_or(MAX_OUTAGE_BACKOFF);
     }
 }
 
@@ -104,18 +104,20 @@ mod tests {
     /// The sizes of the first probes, and the pauses before them. If each fails, `verdict` says whether as declared.
     fn probes(seed: u64, verdict: Option<bool>) -> (Vec<usize>, Vec<Duration>) {
         let mut now = Instant::now();
-        let mut probes = Probes::new(seed, now);
-        probes.failed(true, now);
+        let mut probes = OutageProbes::new(seed, now);
+        probes.on_failure(true, now);
         let probe = |_| {
-            let pause = probes.admitted(Tick(1), now).next_probe.unwrap() - now;
+            let pause = probes.delivery_filter(FailureTick(1), now).next_probe_at.unwrap() - now;
             now += pause;
             let mut size = 0;
-            while probes.admitted(Tick(1), now).new || probes.admitted(Tick(1), now).redeliveries {
-                probes.probed();
+            while probes.delivery_filter(FailureTick(1), now).allows_new
+                || probes.delivery_filter(FailureTick(1), now).allows_redeliveries
+            {
+                probes.on_delivered();
                 size += 1;
             }
             if let Some(is_declared) = verdict {
-                probes.failed(is_declared, now);
+                probes.on_failure(is_declared, now);
             }
             (size, pause)
         };

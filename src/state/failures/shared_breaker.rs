@@ -17,11 +17,11 @@ use crate::{
         settings::Settings,
     },
     state::failures::{
-        breaker::{Breaker, Excuse, FailedAttempt},
-        drawn_pauses::DrawnPauses,
-        evidence::{FailureHistory, Success, Tick},
-        probes::Admitted,
-        streak::Symptom,
+        breaker::{AttemptExemption, Breaker, FailedAttempt},
+        evidence::{FailureHistory, FailureTick, ObservedSuccess},
+        jittered_backoff::JitteredBackoff,
+        probes::DeliveryFilter,
+        streak::FailureSymptom,
     },
     status::{stall::OutageKind, stats::SinkFailure},
     util::{backoff::Jitter, mutex::lock},
@@ -39,7 +39,7 @@ pub(crate) struct SharedBreaker {
     breaker: Mutex<Breaker>,
     /// For the pauses before retries.
     pub(crate) jitter: Jitter,
-    pauses: Mutex<DrawnPauses>,
+    backoff: Mutex<JitteredBackoff>,
 }
 
 impl SharedBreaker {
@@ -52,14 +52,14 @@ impl SharedBreaker {
             clock: AtomicU64::new(0),
             breaker: Mutex::new(breaker),
             jitter: Jitter::new(seed),
-            pauses: Mutex::default(),
+            backoff: Mutex::default(),
         }
     }
 
     /// The tick of a call that begins now.
     #[inline]
-    pub(crate) fn now(&self) -> Tick {
-        Tick(self.clock.load(Relaxed))
+    pub(crate) fn current_tick(&self) -> FailureTick {
+        FailureTick(self.clock.load(Relaxed))
     }
 
     #[inline]
@@ -67,25 +67,25 @@ impl SharedBreaker {
         self.awaits_success.load(Relaxed)
     }
 
-    pub(crate) fn failed(
+    pub(crate) fn on_failure(
         &self,
         attempt: FailedAttempt,
         history: &mut Option<FailureHistory>,
         reason: &NackReason,
-    ) -> Option<Excuse> {
-        self.change(|breaker| breaker.failed(attempt, history, reason, Instant::now()))
+    ) -> Option<AttemptExemption> {
+        self.update(|breaker| breaker.on_failure(attempt, history, reason, Instant::now()))
     }
 
-    /// See [`DrawnPauses::after`].
-    pub(crate) fn draw_pause(&self, attempts: u32, retries: &RetrySettings, retries_help: bool) -> Duration {
-        lock(&self.pauses).after(attempts, (retries, &self.jitter), retries_help, Instant::now())
+    /// See [`JitteredBackoff::delay_after`].
+    pub(crate) fn jittered_delay(&self, attempts: u32, retries: &RetrySettings, has_recent_recovery: bool) -> Duration {
+        lock(&self.backoff).delay_after(attempts, (retries, &self.jitter), has_recent_recovery, Instant::now())
     }
 
-    pub(crate) fn succeeded(&self, success: Success) -> Option<Duration> {
-        self.change(|breaker| breaker.succeeded(success, Instant::now()))
+    pub(crate) fn on_success(&self, success: ObservedSuccess) -> Option<Duration> {
+        self.update(|breaker| breaker.on_success(success, Instant::now()))
     }
 
-    fn change<R>(&self, change: impl FnOnce(&mut Breaker) -> R) -> R {
+    fn update<R>(&self, change: impl FnOnce(&mut Breaker) -> R) -> R {
         let mut breaker = lock(&self.breaker);
         let result = change(&mut breaker);
         self.awaits_success.store(breaker.awaits_success(), Relaxed);
@@ -93,23 +93,23 @@ impl SharedBreaker {
         result
     }
 
-    pub(crate) fn review(&self, history: &mut Option<FailureHistory>) {
+    pub(crate) fn refresh_history(&self, history: &mut Option<FailureHistory>) {
         if let Some(history) = history {
-            lock(&self.breaker).review(history);
+            lock(&self.breaker).refresh_history(history);
         }
     }
 
-    pub(crate) fn recovered(&self, history: FailureHistory) {
-        lock(&self.breaker).recovered(history);
+    pub(crate) fn on_record_recovered(&self, history: FailureHistory) {
+        lock(&self.breaker).on_record_recovered(history);
     }
 
-    pub(crate) fn suspects(&self, history: FailureHistory) -> bool {
-        lock(&self.breaker).suspects(history)
+    pub(crate) fn is_suspected_poison(&self, history: FailureHistory) -> bool {
+        lock(&self.breaker).is_suspected_poison(history)
     }
 
     #[inline]
-    pub(crate) fn admitted(&self, now: Instant) -> Admitted {
-        if self.awaits_success() { lock(&self.breaker).admitted(now) } else { Admitted::ALL }
+    pub(crate) fn delivery_filter(&self, now: Instant) -> DeliveryFilter {
+        if self.awaits_success() { lock(&self.breaker).delivery_filter(now) } else { DeliveryFilter::ALL }
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -120,23 +120,23 @@ impl SharedBreaker {
         if self.awaits_success() { lock(&self.breaker).outage() } else { None }
     }
 
-    pub(crate) fn fails_all(&self) -> bool {
-        lock(&self.breaker).fails_all()
+    pub(crate) fn fails_every_record(&self) -> bool {
+        lock(&self.breaker).fails_every_record()
     }
 
-    pub(crate) fn passing_over(&self) {
-        lock(&self.breaker).passing_over(Instant::now());
+    pub(crate) fn on_skipping_acked_records(&self) {
+        lock(&self.breaker).on_skipping_acked_records(Instant::now());
     }
 
-    pub(crate) fn is_broken(&self) -> bool {
-        lock(&self.breaker).is_broken(Instant::now())
+    pub(crate) fn panics_for_every_record(&self) -> bool {
+        lock(&self.breaker).panics_for_every_record(Instant::now())
     }
 
-    pub(crate) fn probed(&self) {
-        lock(&self.breaker).probed();
+    pub(crate) fn on_probe_delivered(&self) {
+        lock(&self.breaker).on_probe_delivered();
     }
 
-    pub(crate) fn failure(&self, has_unsettled: bool) -> Option<(SinkFailure, Symptom)> {
-        lock(&self.breaker).failure(has_unsettled, Instant::now())
+    pub(crate) fn sink_failure(&self, has_unsettled: bool) -> Option<(SinkFailure, FailureSymptom)> {
+        lock(&self.breaker).sink_failure(has_unsettled, Instant::now())
     }
 }

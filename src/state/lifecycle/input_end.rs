@@ -12,20 +12,20 @@ use std::sync::{
 /// The counters are `Relaxed` because each is read on its own: they publish no other data and guard no wake-up.
 #[derive(Debug, Default)]
 pub(crate) struct InputEnd {
-    steps: AtomicUsize,
-    items: AtomicUsize,
+    ended_steps: AtomicUsize,
+    pending_items: AtomicUsize,
     busy_polls: AtomicUsize,
 }
 
 impl InputEnd {
     #[inline]
     pub(crate) fn is_announced(&self) -> bool {
-        self.steps.load(Relaxed) > 0
+        self.ended_steps.load(Relaxed) > 0
     }
 
     /// How many items those steps still have.
-    pub(crate) fn items(&self) -> usize {
-        self.items.load(Relaxed)
+    pub(crate) fn pending_items(&self) -> usize {
+        self.pending_items.load(Relaxed)
     }
 
     /// Changes for as long as one of those steps has items and is polled.
@@ -36,23 +36,23 @@ impl InputEnd {
 
 /// The announcement of one step. Dropping it withdraws it, because the program may read on with another pipeline.
 #[derive(Debug)]
-pub(crate) struct AnnouncedEnd {
+pub(crate) struct InputEndGuard {
     end: Arc<InputEnd>,
     items: usize,
 }
 
-impl AnnouncedEnd {
+impl InputEndGuard {
     pub(crate) fn new(end: &Arc<InputEnd>, items: usize) -> Self {
-        end.steps.fetch_add(1, Relaxed);
-        end.items.fetch_add(items, Relaxed);
+        end.ended_steps.fetch_add(1, Relaxed);
+        end.pending_items.fetch_add(items, Relaxed);
         end.busy_polls.fetch_add(usize::from(items > 0), Relaxed);
         Self { end: Arc::clone(end), items }
     }
 }
 
-impl Drop for AnnouncedEnd {
+impl Drop for InputEndGuard {
     fn drop(&mut self) {
-        self.end.steps.fetch_sub(1, Relaxed);
-        self.end.items.fetch_sub(self.items, Relaxed);
+        self.end.ended_steps.fetch_sub(1, Relaxed);
+        self.end.pending_items.fetch_sub(self.items, Relaxed);
     }
 }

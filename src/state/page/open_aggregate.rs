@@ -19,16 +19,16 @@ pub(super) struct OpenAggregate {
     user_records: UserRecords,
     /// The sub-sequence number of the next entry, and how many entries are left.
     next: u64,
-    left: u64,
+    remaining: u64,
 }
 
 /// How many entries an aggregated record has, with this many user records.
-pub(super) fn entries(user_records: u64) -> u64 {
+pub(super) fn entry_count(user_records: u64) -> u64 {
     user_records.max(1)
 }
 
 /// Whether a user record of this aggregated record does not belong to these hash keys.
-pub(super) fn has_foreign(record: &RecordView, hash_keys: ShardHashRange) -> bool {
+pub(super) fn has_foreign_records(record: &RecordView, hash_keys: ShardHashRange) -> bool {
     UserRecords::new(&record.data)
         .any(|user| !hash_keys.contains_record(&user.partition_key, user.explicit_hash_key.as_deref()))
 }
@@ -41,7 +41,7 @@ impl OpenAggregate {
             arrived_at: record.arrived_at,
             user_records: UserRecords::new(&record.data),
             next: first,
-            left: entries(user_records).saturating_sub(first),
+            remaining: entry_count(user_records).saturating_sub(first),
         };
         (0..first).for_each(|_| drop(open.user_records.next()));
         open
@@ -51,16 +51,16 @@ impl OpenAggregate {
         ExtendedSequenceNumber::new(self.sequence_number.clone(), self.next)
     }
 
-    pub(super) fn left(&self) -> u64 {
-        self.left
+    pub(super) fn remaining(&self) -> u64 {
+        self.remaining
     }
 
     /// The next entry. A user record is foreign if it does not belong to these hash keys.
     pub(super) fn take(&mut self, hash_keys: Option<ShardHashRange>) -> PageEntry {
         let sub_sequence_number = self.next;
         self.next += 1;
-        self.left = self.left.saturating_sub(1);
-        let Some(user_record) = self.user_records.next() else { return PageEntry::Nothing };
+        self.remaining = self.remaining.saturating_sub(1);
+        let Some(user_record) = self.user_records.next() else { return PageEntry::EmptyAggregate };
         let explicit_hash_key = user_record.explicit_hash_key;
         if hash_keys.is_some_and(|keys| !keys.contains_record(&user_record.partition_key, explicit_hash_key.as_deref()))
         {

@@ -17,7 +17,7 @@ pub(crate) enum PageEntry {
     /// An aggregated record that is not split into its user records (R12).
     Aggregated { record: RetainedRecord, lacks_keys: bool },
     /// An aggregated record without user records.
-    Nothing,
+    EmptyAggregate,
     /// A user record that belongs to another shard, and that the subscription discards.
     Foreign,
 }

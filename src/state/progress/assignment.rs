@@ -18,18 +18,18 @@ pub(crate) enum Assignment {
 impl Assignment {
     /// Whether this instance delivers the records of the generation, and redelivers those that are nacked.
     #[inline]
-    pub(crate) fn redelivers(self) -> bool {
+    pub(crate) fn allows_delivery(self) -> bool {
         self <= Self::Exhausted
     }
 
     /// Whether work on a delivered record may start (B1).
     #[inline]
-    pub(crate) fn starts_work(self) -> bool {
+    pub(crate) fn allows_new_work(self) -> bool {
         self <= Self::Finishing
     }
 
     /// What the assignment of a lease means in a subscription that may be closing, or may have reached its stop.
-    pub(crate) fn within(self, is_running: bool, reached_stop: bool) -> Self {
+    pub(crate) fn with_lifecycle(self, is_running: bool, reached_stop: bool) -> Self {
         match self {
             Self::Revoked => self,
             Self::Active | Self::Exhausted if is_running => self,
@@ -41,7 +41,7 @@ impl Assignment {
 
 /// What a step has to know of a shard before it starts a record that has waited.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ShardStanding {
+pub(crate) struct AssignmentStatus {
     pub(crate) assignment: Assignment,
     /// No work may start for now, although the generation is not revoked: the shard is paused (B4), or its lease has
     /// expired, so that another instance may have the record (E3).
@@ -63,7 +63,8 @@ mod tests {
             (Revoked, [Revoked, Revoked, Revoked]),
         ];
         for (lease, expected) in table {
-            let found = [(true, false), (false, false), (false, true)].map(|(runs, stop)| lease.within(runs, stop));
+            let found =
+                [(true, false), (false, false), (false, true)].map(|(runs, stop)| lease.with_lifecycle(runs, stop));
             assert_eq!(found, expected, "{lease:?}");
         }
     }
@@ -72,7 +73,7 @@ mod tests {
     #[test]
     fn redeliveries_end_before_work_does() {
         let all = [Active, Exhausted, Finishing, Draining, Revoked];
-        assert_eq!(all.map(super::Assignment::redelivers), [true, true, false, false, false]);
-        assert_eq!(all.map(super::Assignment::starts_work), [true, true, true, false, false]);
+        assert_eq!(all.map(super::Assignment::allows_delivery), [true, true, false, false, false]);
+        assert_eq!(all.map(super::Assignment::allows_new_work), [true, true, true, false, false]);
     }
 }

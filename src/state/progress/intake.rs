@@ -12,50 +12,50 @@ const STOPPED: u64 = 0;
 
 /// Counts the polls that a resequencer makes of its input. The count is odd while it waits for an item.
 #[derive(Debug, Default)]
-pub(crate) struct Intake {
+pub(crate) struct SinkIntake {
     polls: u64,
     shared: Arc<AtomicU64>,
 }
 
-impl Intake {
+impl SinkIntake {
     #[inline]
-    pub(crate) fn waits(&mut self) {
+    pub(crate) fn mark_waiting(&mut self) {
         self.polls += 2;
         self.shared.store(self.polls - 1, Ordering::Relaxed);
     }
 
     #[inline]
-    pub(crate) fn took_item(&self) {
+    pub(crate) fn mark_item_taken(&self) {
         self.shared.store(self.polls, Ordering::Relaxed);
     }
 
-    pub(crate) fn stops(&self) {
+    pub(crate) fn mark_stopped(&self) {
         self.shared.store(STOPPED, Ordering::Relaxed);
     }
 
     /// Returns a watch on this intake. Call this on the task that polls.
-    pub(crate) fn watch(&self) -> IntakeWatch {
-        IntakeWatch { shared: Arc::downgrade(&self.shared), task: task::try_id() }
+    pub(crate) fn watch(&self) -> SinkIntakeWatch {
+        SinkIntakeWatch { shared: Arc::downgrade(&self.shared), task: task::try_id() }
     }
 }
 
-/// The subscription's view of an [`Intake`].
+/// The subscription's view of an [`SinkIntake`].
 #[derive(Clone, Debug)]
-pub(crate) struct IntakeWatch {
+pub(crate) struct SinkIntakeWatch {
     shared: Weak<AtomicU64>,
     task: Option<task::Id>,
 }
 
-impl IntakeWatch {
+impl SinkIntakeWatch {
     /// None if the resequencer was dropped.
-    pub(crate) fn count(&self) -> Option<u64> {
+    pub(crate) fn poll_count(&self) -> Option<u64> {
         self.shared.upgrade().map(|count| count.load(Ordering::Relaxed))
     }
 
     /// Whether the sink waits for input, or has taken more since it had this count. A sink that was dropped has a
     /// successor only if its own task polls the subscription.
-    pub(crate) fn takes_input(&self, earlier: Option<u64>) -> bool {
-        match self.count() {
+    pub(crate) fn is_taking_input(&self, earlier: Option<u64>) -> bool {
+        match self.poll_count() {
             None => self.task == task::try_id(),
             Some(count) => count % 2 == 1 || count != STOPPED && Some(count) != earlier,
         }
@@ -69,21 +69,21 @@ mod tests {
     // Z7
     #[tokio::test]
     async fn a_sink_takes_input_while_it_waits_or_once_it_has_taken_an_item() {
-        let mut intake = Intake::default();
+        let mut intake = SinkIntake::default();
         let watch = intake.watch();
-        intake.waits();
-        assert!(watch.takes_input(watch.count()));
-        intake.took_item();
-        let busy = watch.count();
-        assert!(!watch.takes_input(busy));
-        intake.waits();
-        intake.took_item();
-        assert!(watch.takes_input(busy));
-        intake.waits();
-        intake.stops();
-        assert!(!watch.takes_input(busy));
+        intake.mark_waiting();
+        assert!(watch.is_taking_input(watch.poll_count()));
+        intake.mark_item_taken();
+        let busy = watch.poll_count();
+        assert!(!watch.is_taking_input(busy));
+        intake.mark_waiting();
+        intake.mark_item_taken();
+        assert!(watch.is_taking_input(busy));
+        intake.mark_waiting();
+        intake.mark_stopped();
+        assert!(!watch.is_taking_input(busy));
         drop(intake);
-        assert!(watch.takes_input(busy));
-        assert!(!tokio::spawn(async move { watch.takes_input(busy) }).await.unwrap());
+        assert!(watch.is_taking_input(busy));
+        assert!(!tokio::spawn(async move { watch.is_taking_input(busy) }).await.unwrap());
     }
 }

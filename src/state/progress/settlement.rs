@@ -18,7 +18,7 @@ use std::{
 use futures::task::AtomicWaker;
 
 use crate::{
-    state::progress::tracker::Ticket,
+    state::progress::tracker::RecordId,
     util::{
         atomics::{AtomicBool, AtomicU8},
         mutex::lock,
@@ -30,25 +30,25 @@ use crate::{
 pub(crate) struct RecordKey {
     /// The serial number of the shard's state.
     pub(crate) shard: usize,
-    pub(crate) ticket: Ticket,
+    pub(crate) record_id: RecordId,
 }
 
 impl RecordKey {
     /// Whether this record precedes the other record in the same shard.
     pub(crate) fn precedes(&self, other: &Self) -> bool {
-        self.shard == other.shard && self.ticket < other.ticket
+        self.shard == other.shard && self.record_id < other.record_id
     }
 
     /// Whether both records belong to the same generation of the same shard.
     pub(crate) fn shares_generation(&self, other: &Self) -> bool {
-        self.shard == other.shard && self.ticket.generation() == other.ticket.generation()
+        self.shard == other.shard && self.record_id.generation() == other.record_id.generation()
     }
 }
 
 /// What has happened to a record so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Outcome {
+pub(crate) enum RecordOutcome {
     /// Delivered, and not settled.
     Delivered,
     /// Nacked, and waiting for a redelivery.
@@ -60,7 +60,7 @@ pub(crate) enum Outcome {
     Lost,
 }
 
-impl Outcome {
+impl RecordOutcome {
     const ALL: [Self; 5] = [Self::Delivered, Self::Nacked, Self::Redelivered, Self::Settled, Self::Lost];
 
     /// Whether the record was nacked earlier, so that a key queue may be waiting for it.
@@ -107,22 +107,22 @@ pub(crate) struct TrackedOutcome {
     /// Weak, because the watch holds the records that have ended until its owner takes them.
     watch: Weak<WatchInner>,
     /// The key queue of the record.
-    pub(crate) queue: u64,
+    pub(crate) queue_id: u64,
     pub(crate) record_key: RecordKey,
     /// Orders the parts of a record. 0 for a whole record.
     pub(crate) part: u64,
     outcome: AtomicU8,
     /// The entry of another watch on the same record.
-    below: Option<Arc<Self>>,
+    next_entry: Option<Arc<Self>>,
 }
 
 impl TrackedOutcome {
-    pub(crate) fn outcome(&self) -> Outcome {
-        Outcome::ALL[usize::from(self.outcome.load(Ordering::Acquire))]
+    pub(crate) fn outcome(&self) -> RecordOutcome {
+        RecordOutcome::ALL[usize::from(self.outcome.load(Ordering::Acquire))]
     }
 
     /// A record is in one place at a time, so one thread at a time changes its outcome.
-    fn set(self: &Arc<Self>, outcome: Outcome) {
+    fn set(self: &Arc<Self>, outcome: RecordOutcome) {
         let before = self.outcome();
         self.outcome.store(outcome as u8, Ordering::Release);
         if before.is_awaited()
@@ -138,18 +138,18 @@ impl TrackedOutcome {
 
 /// Tells a keyed step the outcome of one record. Dropping a settlement means that its record is lost.
 #[derive(Debug)]
-pub(crate) struct Settlement(Arc<TrackedOutcome>, Option<Box<PartSettlements>>);
+pub(crate) struct SettlementNotifier(Arc<TrackedOutcome>, Option<Box<PartNotifiers>>);
 
 /// The settlements of parts that failed. From then on they follow the whole record.
 #[derive(Debug, Default)]
-struct PartSettlements(Vec<Settlement>);
+struct PartNotifiers(Vec<SettlementNotifier>);
 
-impl Settlement {
+impl SettlementNotifier {
     /// Attaches an entry for this watch, above the entries of other watches, unless this watch has one already.
     pub(crate) fn attach(
         settlement: &mut Option<Self>,
         watch: &OutcomeWatch,
-        queue: u64,
+        queue_id: u64,
         record_key: RecordKey,
         part: u64,
     ) -> Arc<TrackedOutcome> {
@@ -157,13 +157,19 @@ impl Settlement {
             settlement.iter().flat_map(Self::entries).find(|entry| entry.watch.as_ptr() == Arc::as_ptr(&watch.0));
         if let Some(entry) = attached {
             // The record's redelivery is here, so nothing waits for it any more.
-            entry.outcome.store(Outcome::Delivered as u8, Ordering::Release);
+            entry.outcome.store(RecordOutcome::Delivered as u8, Ordering::Release);
             return Arc::clone(entry);
         }
-        let below = settlement.as_ref().map(|settlement| Arc::clone(&settlement.0));
-        let outcome = AtomicU8::new(Outcome::Delivered as u8);
-        let entry =
-            Arc::new(TrackedOutcome { watch: Arc::downgrade(&watch.0), queue, record_key, part, outcome, below });
+        let next_entry = settlement.as_ref().map(|settlement| Arc::clone(&settlement.0));
+        let outcome = AtomicU8::new(RecordOutcome::Delivered as u8);
+        let entry = Arc::new(TrackedOutcome {
+            watch: Arc::downgrade(&watch.0),
+            queue_id,
+            record_key,
+            part,
+            outcome,
+            next_entry,
+        });
         match settlement {
             Some(settlement) => settlement.0 = Arc::clone(&entry),
             None => *settlement = Some(Self(Arc::clone(&entry), None)),
@@ -172,45 +178,45 @@ impl Settlement {
     }
 
     /// Adds the settlements of failed parts to that of their record, and forgets earlier ones for which nobody waits.
-    pub(crate) fn adopt(whole: &mut Option<Self>, mut parts: Vec<Self>) {
+    pub(crate) fn adopt_parts(whole: &mut Option<Self>, mut parts: Vec<Self>) {
         *whole = whole.take().or_else(|| parts.pop());
         let Some(whole) = whole.as_mut().filter(|_| !parts.is_empty()) else { return };
         let adopted = &mut whole.1.get_or_insert_default().0;
         for unused in adopted.extract_if(.., |part| part.entries().all(|entry| Arc::strong_count(entry) == 1)) {
-            unused.0.outcome.store(Outcome::Settled as u8, Ordering::Release);
+            unused.0.outcome.store(RecordOutcome::Settled as u8, Ordering::Release);
         }
         adopted.append(&mut parts);
     }
 
     /// The record is nacked.
-    pub(crate) fn nacked(&self) {
-        self.set(Outcome::Nacked);
+    pub(crate) fn mark_nacked(&self) {
+        self.set(RecordOutcome::Nacked);
     }
 
     /// The record is redelivered.
-    pub(crate) fn redelivered(&self) {
-        self.set(Outcome::Redelivered);
+    pub(crate) fn mark_redelivered(&self) {
+        self.set(RecordOutcome::Redelivered);
     }
 
     /// The record is settled.
-    pub(crate) fn settled(self) {
-        self.set(Outcome::Settled);
+    pub(crate) fn mark_settled(self) {
+        self.set(RecordOutcome::Settled);
     }
 
     fn entries(&self) -> impl Iterator<Item = &Arc<TrackedOutcome>> {
-        std::iter::successors(Some(&self.0), |entry| entry.below.as_ref())
+        std::iter::successors(Some(&self.0), |entry| entry.next_entry.as_ref())
     }
 
-    fn set(&self, outcome: Outcome) {
+    fn set(&self, outcome: RecordOutcome) {
         self.entries().for_each(|entry| entry.set(outcome));
         self.1.iter().flat_map(|parts| &parts.0).for_each(|part| part.set(outcome));
     }
 }
 
-impl Drop for Settlement {
+impl Drop for SettlementNotifier {
     fn drop(&mut self) {
-        if self.0.outcome() != Outcome::Settled {
-            self.set(Outcome::Lost);
+        if self.0.outcome() != RecordOutcome::Settled {
+            self.set(RecordOutcome::Lost);
         }
     }
 }
@@ -220,11 +226,11 @@ mod tests {
     use super::*;
 
     fn record_key(offset: u64) -> RecordKey {
-        RecordKey { shard: 1, ticket: Ticket::of(1, offset) }
+        RecordKey { shard: 1, record_id: RecordId::new(1, offset) }
     }
 
-    fn ended(watch: &OutcomeWatch) -> Vec<(u64, Outcome)> {
-        watch.take().iter().map(|entry| (entry.queue, entry.outcome())).collect()
+    fn ended(watch: &OutcomeWatch) -> Vec<(u64, RecordOutcome)> {
+        watch.take().iter().map(|entry| (entry.queue_id, entry.outcome())).collect()
     }
 
     // A7
@@ -233,30 +239,30 @@ mod tests {
         let watch = OutcomeWatch::default();
         let attached = |queue| {
             let mut settlement = None;
-            Settlement::attach(&mut settlement, &watch, queue, record_key(queue), 0);
+            SettlementNotifier::attach(&mut settlement, &watch, queue, record_key(queue), 0);
             settlement.unwrap()
         };
-        attached(0).settled();
+        attached(0).mark_settled();
         drop(attached(1));
         assert_eq!(ended(&watch), []);
         for (queue, settles) in [(2, true), (3, false)] {
             let settlement = attached(queue);
-            settlement.nacked();
-            settlement.redelivered();
-            settlement.nacked();
-            settlement.redelivered();
+            settlement.mark_nacked();
+            settlement.mark_redelivered();
+            settlement.mark_nacked();
+            settlement.mark_redelivered();
             assert_eq!(ended(&watch), []);
             if settles {
-                settlement.settled();
+                settlement.mark_settled();
             } else {
                 drop(settlement);
             }
-            assert_eq!(ended(&watch), [(queue, if settles { Outcome::Settled } else { Outcome::Lost })]);
+            assert_eq!(ended(&watch), [(queue, if settles { RecordOutcome::Settled } else { RecordOutcome::Lost })]);
         }
         let lost = attached(4);
-        lost.nacked();
+        lost.mark_nacked();
         drop(lost);
-        assert_eq!(ended(&watch), [(4, Outcome::Lost)]);
+        assert_eq!(ended(&watch), [(4, RecordOutcome::Lost)]);
     }
 
     // A7
@@ -264,25 +270,31 @@ mod tests {
     fn several_watches_track_one_record_with_one_entry_each() {
         let (one, other) = (OutcomeWatch::default(), OutcomeWatch::default());
         let mut settlement = None;
-        let first = Settlement::attach(&mut settlement, &one, 1, record_key(0), 0);
-        let second = Settlement::attach(&mut settlement, &other, 2, record_key(0), 0);
+        let first = SettlementNotifier::attach(&mut settlement, &one, 1, record_key(0), 0);
+        let second = SettlementNotifier::attach(&mut settlement, &other, 2, record_key(0), 0);
         for (watch, entry) in [(&one, &first), (&other, &second)] {
-            assert!(Arc::ptr_eq(entry, &Settlement::attach(&mut settlement, watch, entry.queue, record_key(0), 0)));
+            assert!(Arc::ptr_eq(
+                entry,
+                &SettlementNotifier::attach(&mut settlement, watch, entry.queue_id, record_key(0), 0)
+            ));
         }
         let settlement = settlement.unwrap();
-        settlement.nacked();
-        assert_eq!((first.outcome(), second.outcome()), (Outcome::Nacked, Outcome::Nacked));
-        settlement.settled();
-        assert_eq!((ended(&one), ended(&other)), (vec![(1, Outcome::Settled)], vec![(2, Outcome::Settled)]));
+        settlement.mark_nacked();
+        assert_eq!((first.outcome(), second.outcome()), (RecordOutcome::Nacked, RecordOutcome::Nacked));
+        settlement.mark_settled();
+        assert_eq!(
+            (ended(&one), ended(&other)),
+            (vec![(1, RecordOutcome::Settled)], vec![(2, RecordOutcome::Settled)])
+        );
     }
 
     #[test]
     fn a_watch_that_is_dropped_frees_the_records_that_it_has_not_taken() {
         let (watch, mut settlement) = (OutcomeWatch::default(), None);
-        let entry = Arc::downgrade(&Settlement::attach(&mut settlement, &watch, 1, record_key(0), 0));
+        let entry = Arc::downgrade(&SettlementNotifier::attach(&mut settlement, &watch, 1, record_key(0), 0));
         let settlement = settlement.unwrap();
-        settlement.nacked();
-        settlement.settled();
+        settlement.mark_nacked();
+        settlement.mark_settled();
         assert!(entry.upgrade().is_some());
         drop(watch);
         assert!(entry.upgrade().is_none());

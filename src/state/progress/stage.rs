@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// How many resequencers a delivery has reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Stage(pub(in crate::state) u8);
+pub(crate) struct ResequenceStage(pub(in crate::state) u8);
 
-impl Stage {
+impl ResequenceStage {
     /// The delivery has reached no resequencer.
     pub(crate) const DELIVERED: Self = Self(0);
     /// The delivery has reached a sink that stores positions. No step follows that could nack it.

@@ -25,8 +25,8 @@ use crate::{
     error::{ErrorClass, KinesisError, service::ServiceFailure, work::SubscriptionWork},
     state::{
         failures::evidence::FailureHistory,
-        progress::{settlement::Settlement, tracker::Ticket},
-        queues::shard_queue::{OfShard, ShardQueue},
+        progress::{settlement::SettlementNotifier, tracker::RecordId},
+        queues::shard_queue::{ShardQueue, ShardScoped},
     },
     types::{id::ShardId, record::RetainedRecord},
     util::{atomics::AtomicBool, mutex::lock},
@@ -34,8 +34,8 @@ use crate::{
 
 /// A record that was nacked.
 #[derive(Debug)]
-pub(crate) struct Nacked {
-    pub(crate) ticket: Ticket,
+pub(crate) struct NackedRecord {
+    pub(crate) record_id: RecordId,
     pub(crate) shard: ShardId,
     pub(crate) record: RetainedRecord,
     /// How often the record was delivered.
@@ -45,9 +45,9 @@ pub(crate) struct Nacked {
     /// Why the record was nacked the last time.
     pub(crate) reason: NackReason,
     /// Why the record's dead letter will never be written.
-    pub(crate) refusal: Option<Box<ServiceFailure>>,
+    pub(crate) dead_letter_error: Option<Box<ServiceFailure>>,
     /// Tells `buffer_by_key` the outcome of the record.
-    pub(crate) settlement: Option<Settlement>,
+    pub(crate) settlement: Option<SettlementNotifier>,
     /// Counts the bytes of the record while it waits.
     pub(crate) _counted: WaitingBytesGuard,
 }
@@ -56,22 +56,22 @@ pub(crate) struct Nacked {
 #[derive(Debug)]
 pub(crate) enum Redelivery {
     /// The record is redelivered.
-    Again(Nacked),
+    Retry(NackedRecord),
     /// The record has used up its attempts, so the stream yields it as an error.
-    Spent(Nacked),
+    Exhausted(NackedRecord),
 }
 
-impl OfShard for Nacked {
+impl ShardScoped for NackedRecord {
     fn shard(&self) -> &ShardId {
         &self.shard
     }
 
     fn generation(&self) -> u64 {
-        self.ticket.generation()
+        self.record_id.generation()
     }
 }
 
-impl OfShard for Redelivery {
+impl ShardScoped for Redelivery {
     fn shard(&self) -> &ShardId {
         self.record().shard()
     }
@@ -82,34 +82,34 @@ impl OfShard for Redelivery {
 }
 
 impl Redelivery {
-    pub(crate) fn record(&self) -> &Nacked {
-        let (Self::Again(nacked) | Self::Spent(nacked)) = self;
+    pub(crate) fn record(&self) -> &NackedRecord {
+        let (Self::Retry(nacked) | Self::Exhausted(nacked)) = self;
         nacked
     }
 }
 
 /// The errors and redeliveries that wait for the stream to yield them.
 #[derive(Debug, Default)]
-pub(crate) struct Events {
+pub(crate) struct SubscriptionEvents {
     /// Something changed since the stream last looked. The stream checks it for every record, so it is outside the
     /// lock.
     ///
     /// A stale `false` loses no wake-up. The stream checks the flag again after `register`, which synchronizes with
     /// `wake`: either the stream sees the flag, or the writer sees the waker.
-    news: AtomicBool,
+    changed: AtomicBool,
     waker: AtomicWaker,
-    contents: Mutex<EventQueue>,
+    queue: Mutex<EventQueue>,
 }
 
 #[derive(Debug, Default)]
 struct EventQueue {
     /// At most one error per shard and rank, and one for the whole stream (no shard).
-    errors: BTreeMap<(Option<ShardId>, Rank), KinesisError>,
+    errors: BTreeMap<(Option<ShardId>, ErrorPriority), KinesisError>,
     /// Errors, each with the time before which the stream does not yield it.
     deferred_errors: VecDeque<(Instant, KinesisError)>,
     /// Ordered by due time, then by arrival.
-    waiting: ShardQueue<(Instant, u64), Redelivery>,
-    arrivals: u64,
+    redeliveries: ShardQueue<(Instant, u64), Redelivery>,
+    last_sequence: u64,
     fatal: Option<KinesisError>,
     /// Nothing more will be read: the stream ends once it has delivered everything.
     finishing: bool,
@@ -118,30 +118,30 @@ struct EventQueue {
 
 /// Errors of one shard and one rank take each other's place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+enum ErrorPriority {
     CheckpointLost,
     ShardGone,
     OtherLoss,
     Lasting(Option<SubscriptionWork>),
     /// The newest error of this rank stays. In all other ranks, the first error stays.
-    Passing,
+    Transient,
 }
 
-impl Rank {
-    fn of(error: &KinesisError) -> Self {
+impl ErrorPriority {
+    fn for_error(error: &KinesisError) -> Self {
         match error {
             KinesisError::CheckpointLost { .. } => Self::CheckpointLost,
             KinesisError::ShardGone { .. } => Self::ShardGone,
             KinesisError::Lasting { source, .. } => Self::Lasting(source.interrupted_work().map(|(work, _)| work)),
             other if other.class() == ErrorClass::Loss => Self::OtherLoss,
-            _ => Self::Passing,
+            _ => Self::Transient,
         }
     }
 }
 
 /// What the stream takes from the events.
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum SubscriptionEvent {
     /// An error to yield.
     Error(KinesisError),
     /// An error to yield at this time. A tolerant stream hides it at once.
@@ -152,61 +152,61 @@ pub(crate) enum Event {
     End,
 }
 
-impl Events {
+impl SubscriptionEvents {
     /// Adds an error about one shard, or about the stream.
-    pub(crate) fn error(&self, shard: Option<ShardId>, error: KinesisError) {
-        self.change(|contents| {
-            let rank = Rank::of(&error);
-            match contents.errors.entry((shard, rank)) {
-                Entry::Occupied(_) if rank != Rank::Passing => {}
+    pub(crate) fn push_error(&self, shard: Option<ShardId>, error: KinesisError) {
+        self.update(|queue| {
+            let priority = ErrorPriority::for_error(&error);
+            match queue.errors.entry((shard, priority)) {
+                Entry::Occupied(_) if priority != ErrorPriority::Transient => {}
                 entry => drop(entry.insert_entry(error)),
             }
         });
     }
 
     /// Adds an error that the stream does not yield before this time.
-    pub(crate) fn deferred_error(&self, at: Instant, error: KinesisError) {
-        self.change(|contents| contents.deferred_errors.push_back((at, error)));
+    pub(crate) fn push_deferred_error(&self, at: Instant, error: KinesisError) {
+        self.update(|queue| queue.deferred_errors.push_back((at, error)));
     }
 
     /// Sets the last error: the subscription ends after it. The first one counts.
-    pub(crate) fn fatal(&self, error: KinesisError) {
-        self.change(|contents| {
-            contents.fatal.get_or_insert(error);
-            contents.ended = true;
+    pub(crate) fn set_fatal_error(&self, error: KinesisError) {
+        self.update(|queue| {
+            queue.fatal.get_or_insert(error);
+            queue.ended = true;
         });
     }
 
     /// Ends the subscription's stream. Records that wait for a redelivery are dropped: they stay unsettled.
     pub(crate) fn end(&self) {
-        let dropped = self.change(|contents| {
-            contents.ended = true;
-            mem::take(&mut contents.waiting)
+        let dropped = self.update(|queue| {
+            queue.ended = true;
+            mem::take(&mut queue.redeliveries)
         });
         drop(dropped);
     }
 
     /// Sets whether nothing more will be read, so that the stream ends once it has delivered everything.
-    pub(crate) fn finish(&self, finishing: bool) {
-        if lock(&self.contents).finishing != finishing {
-            self.change(|contents| contents.finishing = finishing);
+    pub(crate) fn set_finishing(&self, finishing: bool) {
+        if lock(&self.queue).finishing != finishing {
+            self.update(|queue| queue.finishing = finishing);
         }
     }
 
     /// Whether nothing more will be read and no event is left.
     pub(crate) fn is_finished(&self) -> bool {
-        let contents = lock(&self.contents);
-        contents.finishing && contents.waiting.is_empty() && contents.errors.is_empty()
+        let queue = lock(&self.queue);
+        queue.finishing && queue.redeliveries.is_empty() && queue.errors.is_empty()
     }
 
     /// Adds a record that is due at this time.
-    pub(crate) fn due(&self, redelivery: Redelivery, at: Instant) {
-        let refused = self.change(|contents| {
-            if contents.ended {
+    pub(crate) fn schedule_redelivery(&self, redelivery: Redelivery, at: Instant) {
+        let refused = self.update(|queue| {
+            if queue.ended {
                 return Some(redelivery);
             }
-            contents.arrivals += 1;
-            contents.waiting.insert((at, contents.arrivals), redelivery);
+            queue.last_sequence += 1;
+            queue.redeliveries.insert((at, queue.last_sequence), redelivery);
             None
         });
         drop(refused);
@@ -214,25 +214,25 @@ impl Events {
 
     /// Drops waiting records of a shard that will not be redelivered, because this generation and all before it are
     /// over.
-    pub(crate) fn forget(&self, shard: &ShardId, generation: u64) {
-        let dropped = self.change(|contents| contents.waiting.remove(shard, generation));
+    pub(crate) fn remove_stale(&self, shard: &ShardId, generation: u64) {
+        let dropped = self.update(|queue| queue.redeliveries.remove(shard, generation));
         drop(dropped);
     }
 
     /// Wakes the stream to look again.
-    pub(crate) fn nudge(&self) {
-        self.change(|_| ());
+    pub(crate) fn wake(&self) {
+        self.update(|_| ());
     }
 
     /// Whether anything changed since the last call.
     #[inline]
-    pub(crate) fn take_news(&self) -> bool {
-        self.news.load(Ordering::Relaxed) && self.news.swap(false, Ordering::Acquire)
+    pub(crate) fn take_changed(&self) -> bool {
+        self.changed.load(Ordering::Relaxed) && self.changed.swap(false, Ordering::Acquire)
     }
 
-    /// Whether anything changed since the last call of [`take_news`](Self::take_news).
-    pub(crate) fn has_news(&self) -> bool {
-        self.news.load(Ordering::Acquire)
+    /// Whether anything changed since the last call of [`take_changed`](Self::take_changed).
+    pub(crate) fn has_changed(&self) -> bool {
+        self.changed.load(Ordering::Acquire)
     }
 
     /// Sets the waker for the next change.
@@ -241,31 +241,31 @@ impl Events {
     }
 
     /// Takes the most urgent event: the end, then errors, then due records if `redelivers`.
-    pub(crate) fn take(&self, now: Instant, redelivers: bool) -> Option<Event> {
-        let mut contents = lock(&self.contents);
-        if contents.ended {
-            return Some(contents.fatal.take().map_or(Event::End, Event::Error));
+    pub(crate) fn take(&self, now: Instant, allows_redeliveries: bool) -> Option<SubscriptionEvent> {
+        let mut queue = lock(&self.queue);
+        if queue.ended {
+            return Some(queue.fatal.take().map_or(SubscriptionEvent::End, SubscriptionEvent::Error));
         }
-        if let Some((_, error)) = contents.errors.pop_first() {
-            return Some(Event::Error(error));
+        if let Some((_, error)) = queue.errors.pop_first() {
+            return Some(SubscriptionEvent::Error(error));
         }
-        if let Some((at, error)) = contents.deferred_errors.pop_front() {
-            return Some(Event::DeferredError(at, error));
+        if let Some((at, error)) = queue.deferred_errors.pop_front() {
+            return Some(SubscriptionEvent::DeferredError(at, error));
         }
-        let _due = contents.waiting.first_key().filter(|(at, _)| redelivers && *at <= now)?;
-        contents.waiting.pop_first().map(Event::Redelivery)
+        let _due = queue.redeliveries.first_key().filter(|(at, _)| allows_redeliveries && *at <= now)?;
+        queue.redeliveries.pop_first().map(SubscriptionEvent::Redelivery)
     }
 
     /// When the next record is due.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        lock(&self.contents).waiting.first_key().map(|(at, _)| at)
+        lock(&self.queue).redeliveries.first_key().map(|(at, _)| at)
     }
 
     /// The caller drops the result of `change`: dropping a record may wake a task, which must not happen under the
     /// lock.
-    fn change<T>(&self, change: impl FnOnce(&mut EventQueue) -> T) -> T {
-        let result = change(&mut lock(&self.contents));
-        self.news.store(true, Ordering::Release);
+    fn update<T>(&self, change: impl FnOnce(&mut EventQueue) -> T) -> T {
+        let result = change(&mut lock(&self.queue));
+        self.changed.store(true, Ordering::Release);
         self.waker.wake();
         result
     }
@@ -281,15 +281,16 @@ mod tests {
     // R10
     #[test]
     fn one_untaken_error_is_kept_for_each_shard_and_the_newest_wins() {
-        let events = Events::default();
+        let events = SubscriptionEvents::default();
         let error = |what| KinesisError::invalid(what, "");
-        events.error(Some("a".into()), error("first"));
-        events.error(Some("b".into()), error("other shard"));
-        events.error(Some("a".into()), error("second"));
-        assert!(events.take_news());
-        assert!(!events.take_news());
+        events.push_error(Some("a".into()), error("first"));
+        events.push_error(Some("b".into()), error("other shard"));
+        events.push_error(Some("a".into()), error("second"));
+        assert!(events.take_changed());
+        assert!(!events.take_changed());
         let mut whats = Vec::new();
-        while let Some(Event::Error(KinesisError::Invalid { what, .. })) = events.take(Instant::now(), true) {
+        while let Some(SubscriptionEvent::Error(KinesisError::Invalid { what, .. })) = events.take(Instant::now(), true)
+        {
             whats.push(what);
         }
         assert_eq!(whats, ["second", "other shard"]);
@@ -298,18 +299,18 @@ mod tests {
     // R10, X2
     #[test]
     fn a_passing_failure_does_not_replace_the_news_of_a_loss() {
-        let events = Events::default();
+        let events = SubscriptionEvents::default();
         let (stream, shard) = (Arc::from("s"), ShardId::from("a"));
-        events.error(Some(shard.clone()), KinesisError::ShardGone { stream, shard: shard.clone() });
-        events.error(Some(shard), KinesisError::NotConnected);
+        events.push_error(Some(shard.clone()), KinesisError::ShardGone { stream, shard: shard.clone() });
+        events.push_error(Some(shard), KinesisError::NotConnected);
         let taken =
             [events.take(Instant::now(), true), events.take(Instant::now(), true), events.take(Instant::now(), true)];
         assert!(
             matches!(
                 taken,
                 [
-                    Some(Event::Error(KinesisError::ShardGone { .. })),
-                    Some(Event::Error(KinesisError::NotConnected)),
+                    Some(SubscriptionEvent::Error(KinesisError::ShardGone { .. })),
+                    Some(SubscriptionEvent::Error(KinesisError::NotConnected)),
                     None
                 ]
             ),
@@ -320,7 +321,7 @@ mod tests {
     // X2
     #[test]
     fn an_untaken_loss_or_lasting_failure_is_never_replaced() {
-        let events = Events::default();
+        let events = SubscriptionEvents::default();
         let (stream, shard): (Arc<str>, _) = (Arc::from("s"), ShardId::from("a"));
         let lost = |checkpoint: &str| KinesisError::CheckpointLost {
             stream: Arc::clone(&stream),
@@ -342,15 +343,15 @@ mod tests {
             KinesisError::Lasting { stream: Arc::clone(&stream), lasted, source: Arc::new(denied) }
         };
         for error in [lost("1"), lost("2"), gone, lasting(Some(shard.clone()), 120), KinesisError::NotConnected] {
-            events.error(Some(shard.clone()), error);
+            events.push_error(Some(shard.clone()), error);
         }
-        events.error(None, KinesisError::StreamRecreated { stream: Arc::clone(&stream) });
+        events.push_error(None, KinesisError::StreamRecreated { stream: Arc::clone(&stream) });
         for error in [lasting(None, 120), unlisted(130), lasting(None, 240), unlisted(250), KinesisError::NotConnected]
         {
-            events.error(None, error);
+            events.push_error(None, error);
         }
         let mut taken = Vec::new();
-        while let Some(Event::Error(error)) = events.take(Instant::now(), true) {
+        while let Some(SubscriptionEvent::Error(error)) = events.take(Instant::now(), true) {
             taken.push(match &error {
                 KinesisError::CheckpointLost { checkpoint, .. } => format!("lost {checkpoint}"),
                 KinesisError::Lasting { lasted, source, .. } => format!("{} s: {source}", lasted.as_secs()),
@@ -375,10 +376,13 @@ mod tests {
     // X1
     #[test]
     fn the_end_comes_after_the_fatal_error_and_stays() {
-        let events = Events::default();
-        events.fatal(KinesisError::NotConnected);
-        assert!(matches!(events.take(Instant::now(), true), Some(Event::Error(KinesisError::NotConnected))));
-        assert!(matches!(events.take(Instant::now(), true), Some(Event::End)));
-        assert!(matches!(events.take(Instant::now(), true), Some(Event::End)));
+        let events = SubscriptionEvents::default();
+        events.set_fatal_error(KinesisError::NotConnected);
+        assert!(matches!(
+            events.take(Instant::now(), true),
+            Some(SubscriptionEvent::Error(KinesisError::NotConnected))
+        ));
+        assert!(matches!(events.take(Instant::now(), true), Some(SubscriptionEvent::End)));
+        assert!(matches!(events.take(Instant::now(), true), Some(SubscriptionEvent::End)));
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::types::id::ShardId;
 
 /// An item that knows its shard and the generation in which it was read.
-pub(crate) trait OfShard {
+pub(crate) trait ShardScoped {
     fn shard(&self) -> &ShardId;
     fn generation(&self) -> u64;
 }
@@ -16,19 +16,19 @@ pub(crate) trait OfShard {
 pub(crate) struct ShardQueue<K, V> {
     entries: BTreeMap<K, V>,
     /// The keys of each generation of each shard. No set is empty.
-    keys: BTreeMap<(ShardId, u64), BTreeSet<K>>,
+    keys_by_generation: BTreeMap<(ShardId, u64), BTreeSet<K>>,
 }
 
 impl<K, V> Default for ShardQueue<K, V> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), keys: BTreeMap::new() }
+        Self { entries: BTreeMap::new(), keys_by_generation: BTreeMap::new() }
     }
 }
 
-impl<K: Ord + Copy, V: OfShard> ShardQueue<K, V> {
+impl<K: Ord + Copy, V: ShardScoped> ShardQueue<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        let place = (value.shard().clone(), value.generation());
-        self.keys.entry(place).or_default().insert(key);
+        let group = (value.shard().clone(), value.generation());
+        self.keys_by_generation.entry(group).or_default().insert(key);
         self.entries.insert(key, value);
     }
 
@@ -38,21 +38,24 @@ impl<K: Ord + Copy, V: OfShard> ShardQueue<K, V> {
 
     pub(crate) fn pop_first(&mut self) -> Option<V> {
         let (key, value) = self.entries.pop_first()?;
-        let place = (value.shard().clone(), value.generation());
-        if let Some(keys) = self.keys.get_mut(&place) {
+        let group = (value.shard().clone(), value.generation());
+        if let Some(keys) = self.keys_by_generation.get_mut(&group) {
             keys.remove(&key);
             if keys.is_empty() {
-                self.keys.remove(&place);
+                self.keys_by_generation.remove(&group);
             }
         }
         Some(value)
     }
 
     /// Removes the records of a shard up to this generation, and returns them in the order of their generations.
-    pub(crate) fn remove(&mut self, shard: &ShardId, upto: u64) -> Vec<V> {
-        let places: Vec<_> =
-            self.keys.range((shard.clone(), 0)..=(shard.clone(), upto)).map(|(at, _)| at.clone()).collect();
-        let keys = places.iter().filter_map(|place| self.keys.remove(place)).flatten();
+    pub(crate) fn remove(&mut self, shard: &ShardId, last_generation: u64) -> Vec<V> {
+        let stale_groups: Vec<_> = self
+            .keys_by_generation
+            .range((shard.clone(), 0)..=(shard.clone(), last_generation))
+            .map(|(at, _)| at.clone())
+            .collect();
+        let keys = stale_groups.iter().filter_map(|group| self.keys_by_generation.remove(group)).flatten();
         keys.filter_map(|key| self.entries.remove(&key)).collect()
     }
 
@@ -98,7 +101,7 @@ mod tests {
         number: usize,
     }
 
-    impl OfShard for Waiting {
+    impl ShardScoped for Waiting {
         fn shard(&self) -> &ShardId {
             SEEN.set(SEEN.get() + 1);
             &self.shard
@@ -155,9 +158,9 @@ mod tests {
                 }
                 prop_assert_eq!(queue.first_key(), model.0.first_key_value().map(|(key, _)| *key));
                 prop_assert_eq!(queue.is_empty(), model.0.is_empty());
-                let kept: usize = queue.keys.values().map(BTreeSet::len).sum();
+                let kept: usize = queue.keys_by_generation.values().map(BTreeSet::len).sum();
                 prop_assert_eq!((queue.entries.len(), kept), (model.0.len(), model.0.len()));
-                prop_assert!(queue.keys.values().all(|keys| !keys.is_empty()));
+                prop_assert!(queue.keys_by_generation.values().all(|keys| !keys.is_empty()));
             }
         }
     }

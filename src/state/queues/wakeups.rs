@@ -23,7 +23,7 @@ pub(crate) struct Wakeups {
     pass: Notify,
     // `Relaxed` suffices for both flags. They publish no other data, and `list` orders a store before the listing that
     // it triggers: `notify_one` synchronizes with the waiter even if a notification is already stored.
-    check_stream: AtomicBool,
+    needs_stream_check: AtomicBool,
     shard_ended: AtomicBool,
 }
 
@@ -51,9 +51,9 @@ impl Wakeups {
     }
 
     /// Wakes the coordinator to list the shards at once: a shard has ended, so its children may start.
-    pub(crate) fn shard_ended(&self) {
+    pub(crate) fn on_shard_ended(&self) {
         self.shard_ended.store(true, Ordering::Relaxed);
-        self.list_now();
+        self.request_listing();
     }
 
     /// Whether a shard has ended since the last call.
@@ -62,39 +62,39 @@ impl Wakeups {
     }
 
     /// Wakes the coordinator to list the shards at once, for example because a shard has been removed.
-    pub(crate) fn list_now(&self) {
+    pub(crate) fn request_listing(&self) {
         self.list.notify_one();
     }
 
-    /// Notified by [`list_now`](Self::list_now).
-    pub(crate) fn list_wanted(&self) -> Notified<'_> {
+    /// Notified by [`request_listing`](Self::request_listing).
+    pub(crate) fn listing_requested(&self) -> Notified<'_> {
         self.list.notified()
     }
 
     /// Wakes the coordinator to make a pass without listing.
-    pub(crate) fn pass_now(&self) {
+    pub(crate) fn request_pass(&self) {
         self.pass.notify_one();
     }
 
-    /// Notified by [`pass_now`](Self::pass_now).
-    pub(crate) fn pass_wanted(&self) -> Notified<'_> {
+    /// Notified by [`request_pass`](Self::request_pass).
+    pub(crate) fn pass_requested(&self) -> Notified<'_> {
         self.pass.notified()
     }
 
     /// Makes the next listing check whether the stream is still the same one, because the service rejected a call in a
     /// way that makes this doubtful.
-    pub(crate) fn check_stream(&self) {
-        self.check_stream.store(true, Ordering::Relaxed);
+    pub(crate) fn request_stream_check(&self) {
+        self.needs_stream_check.store(true, Ordering::Relaxed);
     }
 
     /// Asks for the check of [`check_stream`](Self::check_stream), and lists at once.
-    pub(crate) fn check_stream_now(&self) {
-        self.check_stream();
-        self.list_now();
+    pub(crate) fn request_stream_check_now(&self) {
+        self.request_stream_check();
+        self.request_listing();
     }
 
     /// Whether a check of the stream was asked for since the last call.
     pub(crate) fn take_stream_check(&self) -> bool {
-        self.check_stream.swap(false, Ordering::Relaxed)
+        self.needs_stream_check.swap(false, Ordering::Relaxed)
     }
 }

@@ -9,19 +9,19 @@ use std::{sync::Mutex, time::Duration};
 use crate::util::mutex::lock;
 
 /// The longest limit, so that a store that hangs for long is tried again in the end.
-const LONGEST: Duration = Duration::from_mins(5);
+const MAX_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct LeaseReadLimit {
-    least: Duration,
+pub(crate) struct LeaseReadTimeout {
+    min_timeout: Duration,
     current: Mutex<Duration>,
 }
 
-impl LeaseReadLimit {
+impl LeaseReadTimeout {
     /// The first read may take `least`, and no read gets less.
-    pub(crate) fn new(least: Duration) -> Self {
-        Self { least, current: Mutex::new(least) }
+    pub(crate) fn new(min_timeout: Duration) -> Self {
+        Self { min_timeout, current: Mutex::new(min_timeout) }
     }
 
     pub(crate) fn current(&self) -> Duration {
@@ -29,17 +29,17 @@ impl LeaseReadLimit {
     }
 
     /// A read was answered after this time.
-    pub(crate) fn answered(&self, after: Duration) {
-        self.set(after);
+    pub(crate) fn on_response(&self, elapsed: Duration) {
+        self.set_to_double(elapsed);
     }
 
     /// A read was abandoned after this limit. Returns the next limit.
-    pub(crate) fn abandoned(&self, limit: Duration) -> Duration {
-        self.set(limit)
+    pub(crate) fn on_timeout(&self, limit: Duration) -> Duration {
+        self.set_to_double(limit)
     }
 
-    fn set(&self, took: Duration) -> Duration {
-        let next = took.saturating_mul(2).min(LONGEST).max(self.least);
+    fn set_to_double(&self, elapsed: Duration) -> Duration {
+        let next = elapsed.saturating_mul(2).min(MAX_TIMEOUT).max(self.min_timeout);
         *lock(&self.current) = next;
         next
     }
@@ -53,18 +53,18 @@ mod tests {
     #[test]
     fn the_limit_follows_the_time_that_reads_take() {
         let seconds = Duration::from_secs;
-        let limit = LeaseReadLimit::new(seconds(3));
+        let limit = LeaseReadTimeout::new(seconds(3));
         let mut limits = Vec::new();
         for _ in 0..9 {
             limits.push(limit.current().as_secs());
-            limit.abandoned(limit.current());
+            limit.on_timeout(limit.current());
         }
         assert_eq!(limits, [3, 6, 12, 24, 48, 96, 192, 300, 300]);
         for (took, next) in [(100, 200), (20, 40), (1, 3), (200, 300)] {
-            limit.answered(seconds(took));
+            limit.on_response(seconds(took));
             assert_eq!(limit.current(), seconds(next), "after {took} s");
         }
-        let limit = LeaseReadLimit::new(seconds(600));
-        assert_eq!(limit.abandoned(seconds(600)), seconds(600));
+        let limit = LeaseReadTimeout::new(seconds(600));
+        assert_eq!(limit.on_timeout(seconds(600)), seconds(600));
     }
 }

@@ -15,81 +15,85 @@ use tokio::time::{Duration, Instant};
 use crate::util::mutex::lock;
 
 /// The longest pause between two trials that fail.
-const LONGEST_PAUSE: Duration = Duration::from_mins(1);
+const MAX_READ_PROBE_BACKOFF: Duration = Duration::from_mins(1);
 
 /// The longest pause after trials that passed, although no reader could read then. A trial with enhanced fan-out does
 /// not read: it does not show whether the key of the stream can be used.
-const LONGEST_AFTER_HOPE: Duration = Duration::from_hours(1);
+const MAX_BACKOFF_AFTER_FALSE_RECOVERY: Duration = Duration::from_hours(1);
 
 /// What the own reads have shown. Pure, with the time passed in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ability {
+enum ReadHealthState {
     /// No reader gave up since the last good read.
-    Able,
+    Healthy,
     /// A reader gave up, and no read was good since.
-    Unable {
-        pause: Duration,
+    Failing {
+        backoff: Duration,
         /// When the next trial may begin. Failures before that belong to the last trial.
-        trial_at: Instant,
+        next_probe_at: Instant,
     },
     /// A trial passed that read nothing. The next reader shows whether reads are good.
-    Hopeful { pause: Duration },
+    Recovering { backoff: Duration },
 }
 
-impl Ability {
-    fn gave_up(self, first_pause: Duration, now: Instant) -> Self {
-        let pause = match self {
-            Self::Able => first_pause,
-            Self::Unable { trial_at, .. } if now < trial_at => return self,
-            Self::Unable { pause, .. } => (pause * 2).min(LONGEST_PAUSE.max(first_pause).max(pause)),
-            Self::Hopeful { pause } => (pause * 2).min(LONGEST_AFTER_HOPE),
+impl ReadHealthState {
+    fn after_failure(self, initial_backoff: Duration, now: Instant) -> Self {
+        let backoff = match self {
+            Self::Healthy => initial_backoff,
+            Self::Failing { next_probe_at, .. } if now < next_probe_at => return self,
+            Self::Failing { backoff, .. } => {
+                (backoff * 2).min(MAX_READ_PROBE_BACKOFF.max(initial_backoff).max(backoff))
+            }
+            Self::Recovering { backoff } => (backoff * 2).min(MAX_BACKOFF_AFTER_FALSE_RECOVERY),
         };
-        Self::Unable { pause, trial_at: now + pause }
+        Self::Failing { backoff, next_probe_at: now + backoff }
     }
 }
 
-/// [`Ability`] as the tasks of a subscription share it.
+/// [`ReadHealthState`] as the tasks of a subscription share it.
 #[derive(Debug)]
 pub(crate) struct ReadHealth {
-    first_pause: Duration,
-    health: Mutex<Ability>,
+    initial_backoff: Duration,
+    state: Mutex<ReadHealthState>,
 }
 
 impl ReadHealth {
-    pub(crate) fn new(first_pause: Duration) -> Self {
-        Self { first_pause, health: Mutex::new(Ability::Able) }
+    pub(crate) fn new(initial_backoff: Duration) -> Self {
+        Self { initial_backoff, state: Mutex::new(ReadHealthState::Healthy) }
     }
 
     /// A read was good.
-    pub(crate) fn good_read(&self) {
-        *lock(&self.health) = Ability::Able;
+    pub(crate) fn on_read_success(&self) {
+        *lock(&self.state) = ReadHealthState::Healthy;
     }
 
     /// A trial passed that read nothing.
-    pub(crate) fn may_read(&self) {
-        let mut health = lock(&self.health);
-        if let Ability::Unable { pause, .. } = *health {
-            *health = Ability::Hopeful { pause };
+    pub(crate) fn on_empty_probe_success(&self) {
+        let mut state = lock(&self.state);
+        if let ReadHealthState::Failing { backoff, .. } = *state {
+            *state = ReadHealthState::Recovering { backoff };
         }
     }
 
     /// A reader gave up, or a trial read failed.
-    pub(crate) fn gave_up(&self, now: Instant) {
-        let mut health = lock(&self.health);
-        *health = health.gave_up(self.first_pause, now);
+    pub(crate) fn on_read_failure(&self, now: Instant) {
+        let mut state = lock(&self.state);
+        *state = state.after_failure(self.initial_backoff, now);
     }
 
     /// How long a lease must have stood free before this instance takes it. None if it can read, or may be able to.
-    pub(crate) fn pause(&self) -> Option<Duration> {
-        match *lock(&self.health) {
-            Ability::Able | Ability::Hopeful { .. } => None,
-            Ability::Unable { pause, .. } => Some(pause.min(LONGEST_PAUSE.max(self.first_pause))),
+    pub(crate) fn backoff(&self) -> Option<Duration> {
+        match *lock(&self.state) {
+            ReadHealthState::Healthy | ReadHealthState::Recovering { .. } => None,
+            ReadHealthState::Failing { backoff, .. } => {
+                Some(backoff.min(MAX_READ_PROBE_BACKOFF.max(self.initial_backoff)))
+            }
         }
     }
 
     /// Whether this instance, which could not read, may try again now.
-    pub(crate) fn is_trial_due(&self, now: Instant) -> bool {
-        matches!(*lock(&self.health), Ability::Unable { trial_at, .. } if now >= trial_at)
+    pub(crate) fn is_read_probe_due(&self, now: Instant) -> bool {
+        matches!(*lock(&self.state), ReadHealthState::Failing { next_probe_at, .. } if now >= next_probe_at)
     }
 }
 
@@ -116,16 +120,16 @@ mod tests {
             (153, true, None, None),
             (154, false, Some(6), Some(160)),
         ];
-        assert_eq!(health.pause(), None);
+        assert_eq!(health.backoff(), None);
         for (second, is_good, pause, trial) in table {
             let at = |second| start + Duration::from_secs(second);
             if is_good {
-                health.good_read();
+                health.on_read_success();
             } else {
-                health.gave_up(at(second));
+                health.on_read_failure(at(second));
             }
-            assert_eq!(health.pause(), pause.map(Duration::from_secs), "{second} s");
-            let is_due = |second| health.is_trial_due(at(second));
+            assert_eq!(health.backoff(), pause.map(Duration::from_secs), "{second} s");
+            let is_due = |second| health.is_read_probe_due(at(second));
             match trial {
                 Some(trial) => assert_eq!((is_due(trial - 1), is_due(trial)), (false, true), "{second} s"),
                 None => assert!(!is_due(1_000), "{second} s"),
@@ -140,14 +144,14 @@ mod tests {
         let health = ReadHealth::new(Duration::from_secs(6));
         let mut pauses = Vec::new();
         for _ in 0..12 {
-            health.gave_up(start + Duration::from_secs(second));
+            health.on_read_failure(start + Duration::from_secs(second));
             let begun = second;
-            while !health.is_trial_due(start + Duration::from_secs(second)) {
+            while !health.is_read_probe_due(start + Duration::from_secs(second)) {
                 second += 1;
             }
             pauses.push(second - begun);
-            health.may_read();
-            assert_eq!(health.pause(), None);
+            health.on_empty_probe_success();
+            assert_eq!(health.backoff(), None);
         }
         assert_eq!(pauses, [6, 12, 24, 48, 96, 192, 384, 768, 1_536, 3_072, 3_600, 3_600]);
     }

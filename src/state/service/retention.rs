@@ -14,46 +14,46 @@ use crate::{error::service::ServiceFailure, kinesis::Service};
 const LOG_TARGET: &str = "kinesis_stream::state::retention";
 
 /// How long one response serves all readers.
-const LIFETIME: Duration = Duration::from_secs(30);
+const CACHE_TTL: Duration = Duration::from_secs(30);
 
 /// How long a failure serves all readers. A call that hangs for so long counts as one.
-const PAUSE: Duration = Duration::from_secs(5);
+const FAILURE_TTL: Duration = Duration::from_secs(5);
 
 /// The retention could not be read. It is read again later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Unavailable;
+pub(crate) struct RetentionUnavailable;
 
-type Response = Result<Option<Duration>, Unavailable>;
+type RetentionResult = Result<Option<Duration>, RetentionUnavailable>;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Retention {
-    last: Mutex<Option<(Instant, Response)>>,
+pub(crate) struct RetentionCache {
+    last: Mutex<Option<(Instant, RetentionResult)>>,
     /// What the service said when the subscription started.
     pub(crate) at_start: std::sync::OnceLock<Option<Duration>>,
 }
 
-impl Retention {
+impl RetentionCache {
     /// The retention, at most half a minute old. None if the service does not tell.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe: the next caller makes the call again.
-    pub(crate) async fn read(&self, service: &dyn Service, stream: &str) -> Response {
+    pub(crate) async fn read(&self, service: &dyn Service, stream: &str) -> RetentionResult {
         let mut last = self.last.lock().await;
         if let Some((at, response)) = *last
-            && Instant::now() < at + if response.is_ok() { LIFETIME } else { PAUSE }
+            && Instant::now() < at + if response.is_ok() { CACHE_TTL } else { FAILURE_TTL }
         {
             return response;
         }
         let failed = |failure: ServiceFailure| {
             tracing::debug!(target: LOG_TARGET, %stream, %failure, "the retention could not be read");
-            Unavailable
+            RetentionUnavailable
         };
-        let call = tokio::time::timeout(PAUSE, service.describe(stream));
-        let response = call
-            .await
-            .map_or(Err(Unavailable), |described| described.map(|described| described.retention).map_err(failed));
+        let call = tokio::time::timeout(FAILURE_TTL, service.describe(stream));
+        let response = call.await.map_or(Err(RetentionUnavailable), |described| {
+            described.map(|described| described.retention).map_err(failed)
+        });
         *last = Some((Instant::now(), response));
         response
     }

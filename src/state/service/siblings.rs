@@ -25,13 +25,13 @@ use crate::{
 
 /// What an instance holds or has asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Share {
+pub(crate) struct LeaseShare {
     pub(crate) leases: usize,
     /// The total weight of the leases; 0 in a stream that is not balanced by throughput (E8).
     pub(crate) load: u64,
 }
 
-impl Add for Share {
+impl Add for LeaseShare {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -39,7 +39,7 @@ impl Add for Share {
     }
 }
 
-impl Sub for Share {
+impl Sub for LeaseShare {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
@@ -48,7 +48,7 @@ impl Sub for Share {
 }
 
 /// The share of each instance.
-pub(crate) type Shares = BTreeMap<Arc<str>, Share>;
+pub(crate) type LeaseShares = BTreeMap<Arc<str>, LeaseShare>;
 
 /// A subscription that waits for its rows.
 #[derive(Debug)]
@@ -61,45 +61,50 @@ struct WaitingRead {
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Siblings {
+pub(crate) struct SiblingSubscriptions {
     pub(crate) endpoints: Arc<Endpoints>,
-    began: Instant,
+    started_at: Instant,
     /// The subscriptions that wait for the read that is about to begin. None if there is no such read.
-    gathering: Mutex<Option<Vec<WaitingRead>>>,
+    pending_batch: Mutex<Option<Vec<WaitingRead>>>,
     shares: Mutex<SharesByStream>,
 }
 
 #[derive(Debug, Default)]
 struct SharesByStream {
-    streams: BTreeMap<Arc<str>, Shares>,
-    total: Shares,
+    streams: BTreeMap<Arc<str>, LeaseShares>,
+    total: LeaseShares,
 }
 
 /// Ends the gathering of a read, also if its leader is dropped. Its waiters then ask again.
-struct Gathering<'a>(&'a Mutex<Option<Vec<WaitingRead>>>);
+struct ReadBatchGuard<'a>(&'a Mutex<Option<Vec<WaitingRead>>>);
 
-impl Drop for Gathering<'_> {
+impl Drop for ReadBatchGuard<'_> {
     fn drop(&mut self) {
         *lock(self.0) = None;
     }
 }
 
-impl Default for Siblings {
+impl Default for SiblingSubscriptions {
     fn default() -> Self {
-        Self { endpoints: Arc::default(), began: Instant::now(), gathering: Mutex::default(), shares: Mutex::default() }
+        Self {
+            endpoints: Arc::default(),
+            started_at: Instant::now(),
+            pending_batch: Mutex::default(),
+            shares: Mutex::default(),
+        }
     }
 }
 
-impl Siblings {
+impl SiblingSubscriptions {
     /// The time from which all count their intervals, so that they ask for their rows together. None while there is
     /// only one.
-    pub(crate) fn cadence(&self) -> Option<Instant> {
-        (lock(&self.shares).streams.len() > 1).then_some(self.began)
+    pub(crate) fn interval_origin(&self) -> Option<Instant> {
+        (lock(&self.shares).streams.len() > 1).then_some(self.started_at)
     }
 
     /// Runs a step of one stream, which sees the shares of all others and returns its own. None removes the stream.
     /// Steps take turns, so that two streams do not ask for leases to make up the same difference.
-    pub(crate) fn with_shares(&self, stream: &Arc<str>, step: impl FnOnce(&Shares) -> Option<Shares>) {
+    pub(crate) fn with_shares(&self, stream: &Arc<str>, step: impl FnOnce(&LeaseShares) -> Option<LeaseShares>) {
         let SharesByStream { streams, total } = &mut *lock(&self.shares);
         for (owner, share) in streams.remove(stream).into_iter().flatten() {
             total.entry(owner).and_modify(|total| *total = *total - share);
@@ -119,27 +124,27 @@ impl Siblings {
     /// # Cancel safety
     ///
     /// Cancel safe: if this future made the call, the others make a new one.
-    pub(crate) async fn read(
+    pub(crate) async fn read_leases(
         &self,
         store: &dyn LeaseStore,
         (consumer, stream): (&str, &Arc<str>),
         consistency: Consistency,
         window: Duration,
     ) -> Result<Leases, StoreError> {
-        while self.cadence().is_some() {
+        while self.interval_origin().is_some() {
             let (sender, rows) = oneshot::channel();
-            let leads = {
-                let mut gathering = lock(&self.gathering);
-                let leads = gathering.is_none();
-                gathering.get_or_insert_default().push(WaitingRead {
+            let is_leader = {
+                let mut batch = lock(&self.pending_batch);
+                let is_leader = batch.is_none();
+                batch.get_or_insert_default().push(WaitingRead {
                     stream: Arc::clone(stream),
                     consistency,
                     rows: sender,
                 });
-                leads
+                is_leader
             };
-            if leads {
-                self.lead(store, consumer, window).await;
+            if is_leader {
+                self.run_batched_read(store, consumer, window).await;
             }
             match rows.await {
                 Ok(Some(rows)) => return rows,
@@ -156,11 +161,11 @@ impl Siblings {
         store.read_leases(consumer, stream).await
     }
 
-    async fn lead(&self, store: &dyn LeaseStore, consumer: &str, window: Duration) {
-        let gathering = Gathering(&self.gathering);
+    async fn run_batched_read(&self, store: &dyn LeaseStore, consumer: &str, window: Duration) {
+        let guard = ReadBatchGuard(&self.pending_batch);
         sleep(window).await;
-        let waiters = lock(&self.gathering).as_mut().map(mem::take).unwrap_or_default();
-        drop(gathering);
+        let waiters = lock(&self.pending_batch).as_mut().map(mem::take).unwrap_or_default();
+        drop(guard);
         let streams: Vec<_> = waiters.iter().map(|waiter| Arc::clone(&waiter.stream)).collect();
         let may_be_stale = waiters.iter().all(|waiter| waiter.consistency == Consistency::Eventual);
         let read =

@@ -10,13 +10,13 @@ pub(crate) struct Blockage {
     pub(crate) progress: DeliveryProgress,
     cause: BlockageCause,
     /// The unsettled records that do not wait for a redelivery.
-    held: usize,
+    in_flight: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BlockageCause {
-    Bound,
-    End,
+    MaxInFlight,
+    ShardEnd,
     /// The shard has ended, and one of its records keeps failing although the sink works.
     FailingRecord,
 }
@@ -43,16 +43,16 @@ pub(crate) enum ChunkFit {
 
 impl Blockage {
     /// Returns `None` if the shard gains nothing from a chunk of this many items.
-    pub(crate) fn fit(self, chunk_len: usize) -> Option<ChunkFit> {
-        if self.held == 0 {
+    pub(crate) fn chunk_fit(self, chunk_len: usize) -> Option<ChunkFit> {
+        if self.in_flight == 0 {
             return None;
         }
         let needed = match self.cause {
             // The rest of a chunk size that does not divide the bound is always less than half of the bound.
-            BlockageCause::Bound => self.held / 2 + 1,
+            BlockageCause::MaxInFlight => self.in_flight / 2 + 1,
             // A longer chunk has other items besides the retries, and must not get smaller for every attempt.
-            BlockageCause::FailingRecord if chunk_len > self.held => return None,
-            BlockageCause::End | BlockageCause::FailingRecord => self.held,
+            BlockageCause::FailingRecord if chunk_len > self.in_flight => return None,
+            BlockageCause::ShardEnd | BlockageCause::FailingRecord => self.in_flight,
         };
         Some(if chunk_len >= needed { ChunkFit::Enough } else { ChunkFit::TooFew })
     }
@@ -62,30 +62,30 @@ impl Shard {
     /// Returns `None` unless the shard or its children can deliver nothing until records are settled. The bound on
     /// bytes is ignored, because records in chunks do not count towards it (A5).
     pub(crate) fn blockage(&self) -> Option<Blockage> {
-        self.write(|inner| {
+        self.with_lock(|inner| {
             let tracker = &inner.tracker;
             let failed_in_outage_at = inner.watch.failed_in_outage_at;
-            let cause = if tracker.open() == 0 {
+            let cause = if tracker.unsettled_count() == 0 {
                 return None;
             } else if inner.has_delivered_to_the_end() {
-                let keeps_failing = inner.watch.failed.first_repeated(tracker).is_some();
+                let keeps_failing = inner.watch.failed_records.first_repeatedly_failing(tracker).is_some();
                 if keeps_failing && failed_in_outage_at.is_none() {
                     BlockageCause::FailingRecord
                 } else {
-                    BlockageCause::End
+                    BlockageCause::ShardEnd
                 }
-            } else if tracker.has_room(self.context.settings.max_in_flight) {
+            } else if tracker.has_capacity(self.context.settings.max_in_flight) {
                 return None;
             } else {
-                BlockageCause::Bound
+                BlockageCause::MaxInFlight
             };
             let progress = DeliveryProgress {
                 generation: tracker.generation(),
-                delivered: tracker.delivered(),
-                unsettled: tracker.open(),
+                delivered: tracker.delivered_count(),
+                unsettled: tracker.unsettled_count(),
                 failed_in_outage_at,
             };
-            Some(Blockage { progress, cause, held: tracker.held() })
+            Some(Blockage { progress, cause, in_flight: tracker.in_flight_count() })
         })
     }
 }
@@ -93,7 +93,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::{
-        BlockageCause::{Bound, End, FailingRecord},
+        BlockageCause::{FailingRecord, MaxInFlight, ShardEnd},
         ChunkFit::{Enough, TooFew},
         *,
     };
@@ -103,18 +103,18 @@ mod tests {
     fn a_chunk_has_to_be_long_enough_for_the_records_that_block_the_shard() {
         // The cause, the records that the program holds, the length of the chunk, and the result.
         let table = [
-            (Bound, 0, 50, None),
-            (Bound, 100, 50, Some(TooFew)),
-            (Bound, 100, 51, Some(Enough)),
-            (End, 100, 99, Some(TooFew)),
-            (End, 100, 100, Some(Enough)),
-            (End, 1, 100, Some(Enough)),
+            (MaxInFlight, 0, 50, None),
+            (MaxInFlight, 100, 50, Some(TooFew)),
+            (MaxInFlight, 100, 51, Some(Enough)),
+            (ShardEnd, 100, 99, Some(TooFew)),
+            (ShardEnd, 100, 100, Some(Enough)),
+            (ShardEnd, 1, 100, Some(Enough)),
             (FailingRecord, 1, 1, Some(Enough)),
             (FailingRecord, 1, 2, None),
         ];
         let progress = DeliveryProgress { generation: 1, delivered: 100, unsettled: 100, failed_in_outage_at: None };
-        for row @ (cause, held, chunk_len, expected) in table {
-            assert_eq!(Blockage { progress, cause, held }.fit(chunk_len), expected, "{row:?}");
+        for row @ (cause, in_flight, chunk_len, expected) in table {
+            assert_eq!(Blockage { progress, cause, in_flight }.chunk_fit(chunk_len), expected, "{row:?}");
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::{
     error::KinesisError,
     state::{
-        progress::{settlement::Settlement, stage::Stage, tracker::Ticket},
+        progress::{settlement::SettlementNotifier, stage::ResequenceStage, tracker::RecordId},
         shard::{
             inner::{Shard, ShardInner},
             store_op::StoredProgress,
@@ -27,17 +27,17 @@ const FAILURES_BEFORE_ERROR: u32 = 5;
 
 /// Whether a record may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Permit {
+pub(crate) enum DeliveryDecision {
     /// Yes, with this ticket and the epoch of the lease.
-    Granted(Ticket, u64),
+    Granted(RecordId, u64),
     /// Not now: the shard is paused or at its bound, or its lease is in doubt.
     NotNow,
     /// Never: its generation is over.
     Stale,
     /// No: an earlier owner has settled it, and now this one has (A17). Only for a new record.
-    PassedOver,
+    AlreadyAcked,
     /// Not until the inherited acks are discarded, which expect another record here. Only for a new record.
-    Mismatch,
+    AckMarkMismatch,
 }
 
 /// The time at which a record is delivered.
@@ -58,17 +58,17 @@ impl ClockReading {
 
 /// The delivered records of some shards that are not settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Unsettled {
+pub(crate) struct UnsettledSummary {
     pub(crate) records: usize,
     /// Grows when a record reaches a resequencer.
     pub(crate) arrivals: u64,
     /// A resequencer or a fold waits for one of them.
-    pub(crate) is_under_way: bool,
+    pub(crate) has_gap: bool,
 }
 
 /// What settling some records came to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Settled {
+pub(super) struct SettleResult {
     /// How many were unsettled before.
     count: u64,
     /// Whether any ticket was stale, or settled before.
@@ -81,16 +81,16 @@ pub(crate) enum PendingCommit {
     /// The result is known.
     Done(Commit),
     /// The renewer is asked for a write that covers every record below the offset.
-    Waiting { progress: Watched<StoredProgress>, upto: u64, failures: u32 },
+    Waiting { progress: Watched<StoredProgress>, end_offset: u64, failures: u32 },
 }
 
 impl Shard {
     /// What the end of a bounded read waits for. `stage` is the last one of the pipeline.
-    pub(crate) fn unsettled(&self, stage: Stage) -> Unsettled {
-        self.write(|inner| Unsettled {
-            records: inner.tracker.open(),
+    pub(crate) fn unsettled_summary(&self, stage: ResequenceStage) -> UnsettledSummary {
+        self.with_lock(|inner| UnsettledSummary {
+            records: inner.tracker.unsettled_count(),
             arrivals: inner.tracker.arrivals(),
-            is_under_way: inner.tracker.gap(stage).is_some(),
+            has_gap: inner.tracker.first_gap(stage).is_some(),
         })
     }
 
@@ -102,75 +102,79 @@ impl Shard {
         number: &ExtendedSequenceNumber,
         arrived_at: Option<i64>,
         reading: ClockReading,
-    ) -> Permit {
+    ) -> DeliveryDecision {
         let now = reading.time();
-        self.write(|inner| {
+        self.with_lock(|inner| {
             if let ClockReading::New(now) = reading {
-                self.notice_suspension(inner, now);
+                self.check_host_suspension(inner, now);
             }
-            let delivers = inner.assignment(generation).redelivers();
-            let ShardInner { term: Some(term), tracker, .. } = inner else { return Permit::Stale };
+            let delivers = inner.assignment(generation).allows_delivery();
+            let ShardInner { term: Some(term), tracker, .. } = inner else { return DeliveryDecision::Stale };
             if !delivers {
-                return Permit::Stale;
+                return DeliveryDecision::Stale;
             }
-            if !self.has_room(tracker) || !term.is_in_time(now) {
-                return Permit::NotNow;
+            if !self.has_capacity(tracker) || !term.is_valid_at(now) {
+                return DeliveryDecision::NotNow;
             }
-            if term.acks.as_ref().is_some_and(|acks| tracker.delivered() < acks.inherited.end())
-                && let Some(permit) = self.admit_listed(term, tracker, (number, arrived_at), now)
+            if term.acks.as_ref().is_some_and(|acks| tracker.delivered_count() < acks.inherited.end())
+                && let Some(decision) = self.check_inherited_acks(term, tracker, (number, arrived_at), now)
             {
-                return permit;
+                return decision;
             }
-            term.delivered();
-            Permit::Granted(tracker.deliver(number.clone(), arrived_at, now), term.held.epoch)
+            term.on_delivered();
+            DeliveryDecision::Granted(tracker.deliver(number.clone(), arrived_at, now), term.held.epoch)
         })
     }
 
     /// Settles records; the next checkpoint covers them.
-    pub(crate) fn ack(&self, tickets: &[Ticket]) {
-        self.settle(tickets, |inner, settled| self.acked(inner, tickets, settled.count));
+    pub(crate) fn ack(&self, record_ids: &[RecordId]) {
+        self.settle(record_ids, |inner, settled| self.record_acks(inner, record_ids, settled.count));
     }
 
     #[inline]
-    fn acked(&self, inner: &mut ShardInner, tickets: &[Ticket], count: u64) {
+    fn record_acks(&self, inner: &mut ShardInner, record_ids: &[RecordId], count: u64) {
         inner.counts.acked += count;
-        if let Some(last) = tickets.last() {
-            inner.tracker.written(*last);
+        if let Some(last) = record_ids.last() {
+            inner.tracker.mark_written(*last);
         }
         if self.context.settings.resumes_from_sink()
-            && let Some(last) = tickets.iter().max()
+            && let Some(last) = record_ids.iter().max()
         {
-            inner.written(*last);
+            inner.mark_written(*last);
         }
     }
 
     /// Settles records that did not reach the sink.
-    pub(crate) fn skip(&self, tickets: &[Ticket]) {
-        self.settle(tickets, |inner, settled| inner.counts.acked += settled.count);
+    pub(crate) fn skip(&self, record_ids: &[RecordId]) {
+        self.settle(record_ids, |inner, settled| inner.counts.acked += settled.count);
     }
 
     /// Settles a spent record, once its dead letter is stored or its error yielded.
-    pub(crate) fn settle_spent(&self, ticket: Ticket, settlement: Option<Settlement>) {
-        self.settle(&[ticket], |_, _| ());
+    pub(crate) fn settle_given_up(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
+        self.settle(&[record_id], |_, _| ());
         if let Some(settlement) = settlement {
-            settlement.settled();
+            settlement.mark_settled();
         }
     }
 
     /// Settles records and asks the renewer for one checkpoint that covers them.
-    pub(crate) fn commit(&self, tickets: &[Ticket]) -> PendingCommit {
-        self.settle(tickets, |inner, settled| {
-            self.acked(inner, tickets, settled.count);
-            if settled.any_stale { PendingCommit::Done(Commit::Superseded) } else { PendingCommit::ask(inner, tickets) }
+    pub(crate) fn commit(&self, record_ids: &[RecordId]) -> PendingCommit {
+        self.settle(record_ids, |inner, settled| {
+            self.record_acks(inner, record_ids, settled.count);
+            if settled.any_stale {
+                PendingCommit::Done(Commit::Superseded)
+            } else {
+                PendingCommit::request(inner, record_ids)
+            }
         })
     }
 
     /// Asks for a checkpoint that covers these records, as far as they are settled.
-    pub(crate) fn commit_settled(&self, tickets: &[Ticket]) -> PendingCommit {
-        self.write_and_wake(|inner| {
-            let is_current = |ticket: &Ticket| ticket.generation() == inner.tracker.generation();
-            if tickets.iter().all(is_current) {
-                PendingCommit::ask(inner, tickets)
+    pub(crate) fn commit_settled(&self, record_ids: &[RecordId]) -> PendingCommit {
+        self.with_lock_and_wake(|inner| {
+            let is_current = |record_id: &RecordId| record_id.generation() == inner.tracker.generation();
+            if record_ids.iter().all(is_current) {
+                PendingCommit::request(inner, record_ids)
             } else {
                 PendingCommit::Done(Commit::Superseded)
             }
@@ -178,12 +182,16 @@ impl Shard {
     }
 
     /// Settles records. `then` runs under the same lock and learns how many were settled.
-    pub(super) fn settle<T>(&self, tickets: &[Ticket], then: impl FnOnce(&mut ShardInner, Settled) -> T) -> T {
-        let (result, freed, may_end) = self.write_and_wake(|inner| {
-            let had_room = self.is_within_bounds(&inner.tracker);
-            let mut settled = Settled { count: 0, any_stale: false };
-            for ticket in tickets {
-                if inner.tracker.settle(*ticket) {
+    pub(super) fn settle<T>(
+        &self,
+        record_ids: &[RecordId],
+        then: impl FnOnce(&mut ShardInner, SettleResult) -> T,
+    ) -> T {
+        let (result, freed, may_end) = self.with_lock_and_wake(|inner| {
+            let had_capacity = self.is_within_bounds(&inner.tracker);
+            let mut settled = SettleResult { count: 0, any_stale: false };
+            for record_id in record_ids {
+                if inner.tracker.settle(*record_id) {
                     settled.count += 1;
                 } else {
                     settled.any_stale = true;
@@ -191,14 +199,14 @@ impl Shard {
             }
             let result = then(inner, settled);
             let may_end = self.context.settings.stop_at.is_some() && inner.tracker.is_drained();
-            (result, !had_room && self.is_within_bounds(&inner.tracker), may_end)
+            (result, !had_capacity && self.is_within_bounds(&inner.tracker), may_end)
         });
         if may_end {
             // The stream may have waited for this before it ends.
-            self.context.events.nudge();
+            self.context.events.wake();
         }
         if freed {
-            self.room.notify_waiters();
+            self.capacity_notify.notify_waiters();
         }
         result
     }
@@ -206,16 +214,16 @@ impl Shard {
 
 impl PendingCommit {
     /// Asks the renewer for a checkpoint that covers these settled records.
-    fn ask(inner: &mut ShardInner, tickets: &[Ticket]) -> Self {
+    fn request(inner: &mut ShardInner, record_ids: &[RecordId]) -> Self {
         let Some(term) = &mut inner.term else { return Self::Done(Commit::Superseded) };
-        let Some(mark) = inner.tracker.watermark() else { return Self::Done(Commit::Deferred) };
-        term.want(mark.upto);
-        if !tickets.iter().all(|ticket| inner.tracker.covers(*ticket)) {
+        let Some(watermark) = inner.tracker.watermark() else { return Self::Done(Commit::Deferred) };
+        term.request_checkpoint(watermark.end_offset);
+        if !record_ids.iter().all(|record_id| inner.tracker.covers(*record_id)) {
             return Self::Done(Commit::Deferred);
         }
         let progress = term.progress();
         let failures = progress.read(|progress| progress.failures);
-        Self::Waiting { progress, upto: mark.upto, failures }
+        Self::Waiting { progress, end_offset: watermark.end_offset, failures }
     }
 
     /// Waits until the store has the checkpoint, or keeps failing, or the lease term is over.
@@ -223,20 +231,22 @@ impl PendingCommit {
     /// # Cancel safety
     ///
     /// Cancel safe: the renewer writes the checkpoint even if this future is dropped.
-    pub(crate) async fn outcome(self, shard: &Shard) -> Result<Commit, KinesisError> {
-        let (progress, upto, before) = match self {
+    pub(crate) async fn wait(self, shard: &Shard) -> Result<Commit, KinesisError> {
+        let (progress, end_offset, initial_failures) = match self {
             Self::Done(commit) => return Ok(commit),
-            Self::Waiting { progress, upto, failures } => (progress, upto, failures),
+            Self::Waiting { progress, end_offset, failures } => (progress, end_offset, failures),
         };
-        let is_decided = |seen: &StoredProgress| seen.upto >= upto || seen.failures - before >= FAILURES_BEFORE_ERROR;
-        let decided = progress.wait_for(|seen| is_decided(seen).then(|| seen.clone())).await;
+        let is_decided = |stored: &StoredProgress| {
+            stored.end_offset >= end_offset || stored.failures - initial_failures >= FAILURES_BEFORE_ERROR
+        };
+        let decided = progress.wait_for(|stored| is_decided(stored).then(|| stored.clone())).await;
         // None means that the lease term is over: its final progress counts.
-        let seen = decided.unwrap_or_else(|| progress.read(Clone::clone));
-        if seen.upto >= upto {
+        let stored = decided.unwrap_or_else(|| progress.read(Clone::clone));
+        if stored.end_offset >= end_offset {
             return Ok(Commit::Stored);
         }
-        match &seen.error {
-            Some(source) if is_decided(&seen) => Err(KinesisError::Store {
+        match &stored.error {
+            Some(source) if is_decided(&stored) => Err(KinesisError::Store {
                 stream: Arc::clone(&shard.context.stream),
                 shard: Some(shard.id.clone()),
                 action: "storing a checkpoint",

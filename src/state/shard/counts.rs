@@ -12,7 +12,7 @@ use crate::{
 
 /// How long after a reader gave up the next one continues its silence. Another instance that could read the shard keeps
 /// it for longer.
-const SAME_SILENCE: Duration = Duration::from_mins(2);
+const UNANSWERED_CARRY_OVER: Duration = Duration::from_mins(2);
 
 /// The counters of one shard, with its last read and its last stored checkpoint. They outlast a lease.
 #[derive(Debug, Default)]
@@ -44,28 +44,28 @@ pub(crate) struct ShardCounts {
     /// The checkpoint in the lease row and since when, as far as this process knows.
     pub(crate) checkpoint: Option<(Checkpoint, Instant)>,
     /// The checkpoint that this process stored before that one.
-    pub(super) checkpoint_before: Option<Checkpoint>,
+    pub(super) previous_checkpoint: Option<Checkpoint>,
     pub(crate) last_error: Option<(KinesisError, Instant)>,
-    reading: ReadingState,
+    reading: ReaderCallState,
 }
 
 /// What the calls of the reader have shown in this opening.
 #[derive(Debug, Default)]
-struct ReadingState {
+struct ReaderCallState {
     /// When the last response arrived, and how far behind the tip it was.
     last_read: Option<(Instant, Option<Duration>)>,
-    silence: Option<Silence>,
+    unanswered: Option<UnansweredCalls>,
 }
 
 /// The calls since the service last answered a read or pushed an event.
 #[derive(Debug)]
-struct Silence {
+struct UnansweredCalls {
     /// When the first call was sent.
     since: Instant,
     /// One of the calls was a read.
     has_read: bool,
     /// The silence was logged.
-    is_told: bool,
+    is_logged: bool,
     /// When the reader gave up.
     gave_up_at: Option<Instant>,
     last_throttle: Option<ServiceFailure>,
@@ -73,9 +73,9 @@ struct Silence {
 
 impl ShardCounts {
     /// Counts a record that was nacked. One whose dead letter is not written was counted when it was given up.
-    pub(super) fn nacked(&mut self, nack: Nack, disposition: Disposition) {
+    pub(super) fn record_nack(&mut self, nack: Nack, disposition: Disposition) {
         match nack {
-            Nack::LetterFailed | Nack::LetterRefused => return,
+            Nack::DeadLetterFailed | Nack::DeadLetterRefused => return,
             Nack::TooOld(_) => self.too_old += u64::from(disposition.is_local()),
             _ => self.given_back += u64::from(disposition != Disposition::Stale),
         }
@@ -87,54 +87,56 @@ impl ShardCounts {
 
     /// Notes that a new reader begins: what the last one saw is no longer true. If it has just given up, the shard has
     /// no answer for as long as before.
-    pub(super) fn opened(&mut self, now: Instant) {
-        let is_same = |silence: &mut Silence| silence.gave_up_at.is_some_and(|at| now < at + SAME_SILENCE);
-        self.reading = ReadingState { last_read: None, silence: self.reading.silence.take_if(is_same) };
+    pub(super) fn on_reader_started(&mut self, now: Instant) {
+        let carries_over =
+            |unanswered: &mut UnansweredCalls| unanswered.gave_up_at.is_some_and(|at| now < at + UNANSWERED_CARRY_OVER);
+        self.reading = ReaderCallState { last_read: None, unanswered: self.reading.unanswered.take_if(carries_over) };
     }
 
     /// Notes that the reader gave up, which was logged.
-    pub(super) fn gave_up(&mut self, now: Instant) {
-        if let Some(silence) = &mut self.reading.silence {
-            (silence.is_told, silence.gave_up_at) = (true, Some(now));
+    pub(super) fn on_reader_gave_up(&mut self, now: Instant) {
+        if let Some(unanswered) = &mut self.reading.unanswered {
+            (unanswered.is_logged, unanswered.gave_up_at) = (true, Some(now));
         }
     }
 
     /// Notes that a call of the reader is sent: a read, or one that finds the place to read from.
-    pub(crate) fn asked(&mut self, now: Instant, is_read: bool) {
-        let silence = Silence { since: now, has_read: false, is_told: false, gave_up_at: None, last_throttle: None };
-        self.reading.silence.get_or_insert(silence).has_read |= is_read;
+    pub(crate) fn on_call_sent(&mut self, now: Instant, is_read: bool) {
+        let unanswered =
+            UnansweredCalls { since: now, has_read: false, is_logged: false, gave_up_at: None, last_throttle: None };
+        self.reading.unanswered.get_or_insert(unanswered).has_read |= is_read;
     }
 
     /// Counts a call of the reader that was throttled.
-    pub(crate) fn throttled(&mut self, failure: ServiceFailure) {
+    pub(crate) fn record_throttle(&mut self, failure: ServiceFailure) {
         self.throttles += 1;
-        if let Some(silence) = &mut self.reading.silence {
-            silence.last_throttle = Some(failure);
+        if let Some(unanswered) = &mut self.reading.unanswered {
+            unanswered.last_throttle = Some(failure);
         }
     }
 
     /// The last throttle since the last response. Its code tells the quota of KMS from that of the shard.
     pub(super) fn last_throttle(&self) -> Option<String> {
-        self.reading.silence.as_ref()?.last_throttle.as_ref().map(ToString::to_string)
+        self.reading.unanswered.as_ref()?.last_throttle.as_ref().map(ToString::to_string)
     }
 
     /// Notes that the place to read from was found. If no read was sent before, the service is not silent: what follows
     /// may wait for the user.
-    pub(crate) fn placed(&mut self) {
-        self.reading.silence.take_if(|silence| !silence.has_read);
+    pub(crate) fn on_position_resolved(&mut self) {
+        self.reading.unanswered.take_if(|unanswered| !unanswered.has_read);
     }
 
     /// Notes that the reader waits for the user rather than the service: with an event that was pushed, for room for a
     /// page, or for its turn.
-    pub(crate) fn end_silence(&mut self) {
-        self.reading.silence = None;
+    pub(crate) fn clear_unanswered(&mut self) {
+        self.reading.unanswered = None;
     }
 
     /// Notes the response of a read: how many bytes it had, and how far behind the tip it is.
-    pub(crate) fn answered(&mut self, now: Instant, bytes: usize, behind: Option<Duration>) {
+    pub(crate) fn record_read(&mut self, now: Instant, bytes: usize, behind: Option<Duration>) {
         self.reads += 1;
         self.bytes += bytes as u64;
-        self.reading = ReadingState { last_read: Some((now, behind)), silence: None };
+        self.reading = ReaderCallState { last_read: Some((now, behind)), unanswered: None };
     }
 
     /// How far reading is behind the tip: what the last response said, and the time since then if that is more than
@@ -146,24 +148,24 @@ impl ShardCounts {
     }
 
     /// The time since the last response.
-    pub(super) fn last_read(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn last_read_age(&self, now: Instant) -> Option<Duration> {
         self.reading.last_read.map(|(at, _)| now - at)
     }
 
     /// The time since the first call that no response followed.
-    pub(super) fn unanswered(&self, now: Instant) -> Option<Duration> {
-        self.reading.silence.as_ref().map(|silence| now - silence.since)
+    pub(super) fn unanswered_for(&self, now: Instant) -> Option<Duration> {
+        self.reading.unanswered.as_ref().map(|unanswered| now - unanswered.since)
     }
 
     /// Whether it is time to warn that the reads have no answer, once until the next one.
-    pub(super) fn unanswered_warning(&mut self, now: Instant) -> Option<Duration> {
-        let silence = self.reading.silence.as_mut()?;
-        let lasted = now - silence.since;
-        if silence.is_told || lasted < SILENCE_LIMIT {
+    pub(super) fn take_unanswered_warning(&mut self, now: Instant) -> Option<Duration> {
+        let unanswered = self.reading.unanswered.as_mut()?;
+        let elapsed = now - unanswered.since;
+        if unanswered.is_logged || elapsed < SILENCE_LIMIT {
             return None;
         }
-        silence.is_told = true;
-        Some(lasted)
+        unanswered.is_logged = true;
+        Some(elapsed)
     }
 }
 
@@ -179,18 +181,18 @@ mod tests {
     #[test]
     fn the_lag_grows_with_the_age_of_the_last_response() {
         let (mut counts, start) = (ShardCounts::default(), Instant::now());
-        assert_eq!((counts.behind(start, seconds(2)), counts.last_read(start)), (None, None));
-        counts.answered(start, 300, Some(seconds(5)));
+        assert_eq!((counts.behind(start, seconds(2)), counts.last_read_age(start)), (None, None));
+        counts.record_read(start, 300, Some(seconds(5)));
         for (second, behind) in [(0, 5), (1, 5), (2, 5), (3, 8), (60, 65)] {
             let now = start + seconds(second);
             assert_eq!(counts.behind(now, seconds(2)), Some(seconds(behind)), "{second} s");
-            assert_eq!(counts.last_read(now), Some(seconds(second)));
+            assert_eq!(counts.last_read_age(now), Some(seconds(second)));
         }
-        counts.answered(start + seconds(60), 100, None);
+        counts.record_read(start + seconds(60), 100, None);
         assert_eq!(counts.behind(start + seconds(90), seconds(2)), None);
         assert_eq!((counts.reads, counts.bytes), (2, 400));
-        counts.opened(start);
-        assert_eq!((counts.last_read(start), counts.bytes), (None, 400));
+        counts.on_reader_started(start);
+        assert_eq!((counts.last_read_age(start), counts.bytes), (None, 400));
     }
 
     // R9
@@ -198,17 +200,17 @@ mod tests {
     fn reads_without_an_answer_for_thirty_seconds_are_told_once() {
         let (mut counts, start) = (ShardCounts::default(), Instant::now());
         let at = |second| start + seconds(second);
-        assert_eq!(counts.unanswered_warning(at(100)), None);
+        assert_eq!(counts.take_unanswered_warning(at(100)), None);
         for second in [0, 10, 20] {
-            counts.asked(at(second), true);
+            counts.on_call_sent(at(second), true);
         }
-        assert_eq!((counts.unanswered(at(20)), counts.unanswered_warning(at(29))), (Some(seconds(20)), None));
-        assert_eq!(counts.unanswered_warning(at(31)), Some(seconds(31)));
-        assert_eq!(counts.unanswered_warning(at(90)), None);
-        counts.answered(at(91), 0, None);
-        assert_eq!(counts.unanswered(at(91)), None);
-        counts.asked(at(92), true);
-        assert_eq!(counts.unanswered_warning(at(122)), Some(seconds(30)));
+        assert_eq!((counts.unanswered_for(at(20)), counts.take_unanswered_warning(at(29))), (Some(seconds(20)), None));
+        assert_eq!(counts.take_unanswered_warning(at(31)), Some(seconds(31)));
+        assert_eq!(counts.take_unanswered_warning(at(90)), None);
+        counts.record_read(at(91), 0, None);
+        assert_eq!(counts.unanswered_for(at(91)), None);
+        counts.on_call_sent(at(92), true);
+        assert_eq!(counts.take_unanswered_warning(at(122)), Some(seconds(30)));
     }
 
     // R9, L8
@@ -217,13 +219,13 @@ mod tests {
         let start = Instant::now();
         for (pause, continues) in [(1, true), (119, true), (120, false)] {
             let mut counts = ShardCounts::default();
-            counts.asked(start, true);
-            counts.gave_up(start + seconds(10));
+            counts.on_call_sent(start, true);
+            counts.on_reader_gave_up(start + seconds(10));
             let again = start + seconds(10 + pause);
-            counts.opened(again);
-            counts.asked(again, true);
+            counts.on_reader_started(again);
+            counts.on_call_sent(again, true);
             let expected = if continues { 10 + pause } else { 0 };
-            assert_eq!(counts.unanswered(again), Some(seconds(expected)), "{pause} s");
+            assert_eq!(counts.unanswered_for(again), Some(seconds(expected)), "{pause} s");
         }
     }
 
@@ -231,14 +233,14 @@ mod tests {
     #[test]
     fn a_place_that_was_found_ends_the_silence_unless_a_read_has_no_answer() {
         let (mut counts, start) = (ShardCounts::default(), Instant::now());
-        counts.asked(start, false);
-        counts.asked(start + seconds(1), false);
-        counts.placed();
-        assert_eq!(counts.unanswered(start), None);
-        counts.asked(start, true);
-        counts.placed();
-        assert_eq!(counts.unanswered(start + seconds(1)), Some(seconds(1)));
-        counts.end_silence();
-        assert_eq!(counts.unanswered(start), None);
+        counts.on_call_sent(start, false);
+        counts.on_call_sent(start + seconds(1), false);
+        counts.on_position_resolved();
+        assert_eq!(counts.unanswered_for(start), None);
+        counts.on_call_sent(start, true);
+        counts.on_position_resolved();
+        assert_eq!(counts.unanswered_for(start + seconds(1)), Some(seconds(1)));
+        counts.clear_unanswered();
+        assert_eq!(counts.unanswered_for(start), None);
     }
 }

@@ -5,11 +5,11 @@ use tokio::time::Instant;
 use crate::{
     state::{
         progress::{
-            ack_mark::Match,
-            tracker::{Ticket, Tracker},
+            ack_mark::AckMarkMatch,
+            tracker::{RecordId, Tracker},
         },
         shard::{
-            consumer_side::Permit,
+            consumer_side::DeliveryDecision,
             inner::Shard,
             lease_term::{
                 LeaseTerm,
@@ -27,42 +27,44 @@ const LOG_TARGET: &str = "kinesis_stream::state::shard::ack_side";
 impl Shard {
     /// Decides on a record that the inherited mark lists. None if the record is to be delivered.
     #[cold]
-    pub(super) fn admit_listed(
+    pub(super) fn check_inherited_acks(
         &self,
         term: &mut LeaseTerm,
         tracker: &mut Tracker,
         (number, arrived_at): (&ExtendedSequenceNumber, Option<i64>),
         now: Instant,
-    ) -> Option<Permit> {
+    ) -> Option<DeliveryDecision> {
         // The mark counts records, so the record is looked up by its offset. Only an anchor also checks its number.
-        let found = term.acks.as_ref()?.inherited.compare(tracker.delivered(), number);
-        let Match::Listed { is_settled, is_anchor } = found else { return Some(Permit::Mismatch) };
+        let found = term.acks.as_ref()?.inherited.compare(tracker.delivered_count(), number);
+        let AckMarkMatch::Listed { is_settled, is_verified } = found else {
+            return Some(DeliveryDecision::AckMarkMismatch);
+        };
         if is_settled {
             // The record takes an offset like a delivered one, so that the later offsets still agree with the mark.
-            tracker.pass_over(number.clone(), arrived_at, now);
-            term.delivered();
+            tracker.skip_acked(number.clone(), arrived_at, now);
+            term.on_delivered();
         }
-        if is_anchor {
+        if is_verified {
             // An anchor that matches proves that all those passed over are the ones that the mark means.
-            tracker.confirm();
+            tracker.confirm_skipped();
             // The record may be the last one of its shard, and then no ack follows that would wake the renewer.
             self.context.wakeups.wake_renewer(&self.id);
         }
-        is_settled.then_some(Permit::PassedOver)
+        is_settled.then_some(DeliveryDecision::AlreadyAcked)
     }
 
     /// Notes that a record is about to be settled without an ack, so that the mark does not list it.
-    pub(super) fn leave_unlisted(&self, ticket: Ticket) {
-        self.write(|inner| {
-            if let Some(acks) = inner.current(ticket.generation()).and_then(|term| term.acks.as_mut()) {
-                acks.carried.insert(ticket.offset());
+    pub(super) fn exclude_from_ack_mark(&self, record_id: RecordId) {
+        self.with_lock(|inner| {
+            if let Some(acks) = inner.current_term(record_id.generation()).and_then(|term| term.acks.as_mut()) {
+                acks.error_offsets.insert(record_id.offset());
             }
         });
     }
 
     /// Has the next owner repeat all records after the checkpoint.
     pub(crate) fn withdraw_acks(&self) {
-        self.write(|inner| {
+        self.with_lock(|inner| {
             if let Some(term) = &mut inner.term {
                 term.withdraw_acks();
             }
@@ -70,26 +72,26 @@ impl Shard {
     }
 
     /// Discards the inherited mark if it lists more records than were read. Call this where no more records follow.
-    pub(crate) fn check_end_of_acks(&self, generation: u64) {
-        let next = self.context.settings.remembers_acks().then(|| self.next_ticket(generation));
-        if next.flatten().is_some_and(|next| self.is_leftover(next)) {
+    pub(crate) fn discard_unmatched_acks(&self, generation: u64) {
+        let next = self.context.settings.remembers_acks().then(|| self.next_record_id(generation));
+        if next.flatten().is_some_and(|next| self.is_inherited_unsettled(next)) {
             self.discard_acks(generation, AfterDiscard::Continue, "reading has ended before their last record");
         }
     }
 
     /// Whether the shard waits for Kinesis to send more of the records that the inherited mark lists.
     pub(crate) fn awaits_listed_records(&self, generation: u64) -> bool {
-        let is_listed = self.next_ticket(generation).is_some_and(|next| self.is_leftover(next));
-        is_listed && !self.write(|inner| inner.tracker.has_undelivered())
+        let is_listed = self.next_record_id(generation).is_some_and(|next| self.is_inherited_unsettled(next));
+        is_listed && !self.with_lock(|inner| inner.tracker.has_undelivered())
     }
 
     /// Discards the inherited mark. The shard always rewinds if records were passed over that no anchor confirms.
     #[cold]
-    pub(crate) fn discard_acks(&self, generation: u64, then: AfterDiscard, cause: &'static str) {
-        let must_rewind = self.write_and_wake(|inner| {
-            let then = if inner.tracker.has_unconfirmed() { AfterDiscard::Rewind } else { then };
-            inner.delivering(generation)?.discard_acks(then);
-            Some(then == AfterDiscard::Rewind)
+    pub(crate) fn discard_acks(&self, generation: u64, action: AfterDiscard, cause: &'static str) {
+        let must_rewind = self.with_lock_and_wake(|inner| {
+            let action = if inner.tracker.has_unconfirmed() { AfterDiscard::Rewind } else { action };
+            inner.delivering_term(generation)?.discard_acks(action);
+            Some(action == AfterDiscard::Rewind)
         });
         let Some(must_rewind) = must_rewind else { return };
         if must_rewind {
@@ -105,9 +107,10 @@ impl Shard {
     }
 
     /// Warns if the lease was released with a mark that lacks settled records.
-    pub(crate) fn warn_if_acks_are_cut(&self) {
-        let cut = self.write(|inner| inner.term.as_ref()?.acks.as_deref().map(RememberedAcks::cut));
-        if let Some(repeats) = cut.filter(|cut| *cut > 0) {
+    pub(crate) fn warn_if_acks_truncated(&self) {
+        let truncated =
+            self.with_lock(|inner| inner.term.as_ref()?.acks.as_deref().map(RememberedAcks::truncated_count));
+        if let Some(repeats) = truncated.filter(|truncated| *truncated > 0) {
             tracing::warn!(
                 target: LOG_TARGET, shard = %self.id, repeats,
                 "not all acks fit into the lease row: the next holder repeats the newest settled records, because too \
@@ -117,14 +120,16 @@ impl Shard {
     }
 
     /// How many records the inherited mark lists as settled, and how many did not fit. None without `remember_acks`.
-    pub(crate) fn inherited_acks(&self) -> Option<(u64, u64)> {
-        self.write(|inner| inner.term.as_ref()?.acks.as_ref().map(|acks| (acks.inherited.settled, acks.inherited.cut)))
+    pub(crate) fn inherited_ack_counts(&self) -> Option<(u64, u64)> {
+        self.with_lock(|inner| {
+            inner.term.as_ref()?.acks.as_ref().map(|acks| (acks.inherited.settled, acks.inherited.truncated))
+        })
     }
 
     /// Whether an earlier owner has left this record unsettled, and has settled a later one.
-    pub(crate) fn is_leftover(&self, ticket: Ticket) -> bool {
-        let lists = |term: &mut LeaseTerm| term.acks.as_ref().is_some_and(|acks| acks.lists(ticket));
+    pub(crate) fn is_inherited_unsettled(&self, record_id: RecordId) -> bool {
+        let lists = |term: &mut LeaseTerm| term.acks.as_ref().is_some_and(|acks| acks.is_in_inherited_mark(record_id));
         self.context.settings.remembers_acks()
-            && self.write(|inner| inner.current(ticket.generation()).is_some_and(lists))
+            && self.with_lock(|inner| inner.current_term(record_id.generation()).is_some_and(lists))
     }
 }

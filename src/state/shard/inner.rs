@@ -16,15 +16,15 @@ use crate::{
         context::SubscriptionContext,
         page::Page,
         progress::{
-            assignment::{Assignment, ShardStanding},
+            assignment::{Assignment, AssignmentStatus},
             stage::SinkId,
-            tracker::{Ticket, Tracker},
+            tracker::{RecordId, Tracker},
         },
         shard::{
-            counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries,
+            ack_set_retries::AckSetRetries, claim_conflict::ClaimConflict, counts::ShardCounts, lease_term::LeaseTerm,
             unresolved::UnresolvedRecords, write_failure::LeaseWriteFailure,
         },
-        watchdog::{calls::CallCounts, watch::ShardWatch},
+        watchdog::{calls::CallCounts, watch::ShardWatchdogState},
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId, sink_position::PositionOrder},
     util::{clock::DualInstant, mutex::lock},
@@ -47,13 +47,13 @@ pub(crate) struct Shard {
     pub(crate) returned_bytes: ShardWaitingBytes,
     /// How often the number of records that a read asks for is halved: large pages take too long on a slow line. The
     /// next reader continues with it.
-    pub(crate) halvings: AtomicU32,
+    pub(crate) read_limit_halvings: AtomicU32,
     /// Its reader waits for a turn to catch up (B10).
     pub(crate) awaits_turn: AtomicBool,
     /// The first record that a step has left to the next start without a call, because the subscription closes.
-    pub(crate) first_left: Mutex<Option<Ticket>>,
+    pub(crate) first_unstarted: Mutex<Option<RecordId>>,
     /// The last record whose parts an error has overtaken in `split_each`.
-    pub(crate) last_before_error: Mutex<Option<Ticket>>,
+    pub(crate) last_before_error: Mutex<Option<RecordId>>,
     /// How many adapters hold the shard's new records back.
     pub(crate) backpressure: AtomicUsize,
     pub(crate) calls: CallCounts,
@@ -63,7 +63,7 @@ pub(crate) struct Shard {
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
     /// Notified whenever a record may become deliverable, and when the lease was renewed or is over.
-    pub(super) room: Arc<Notify>,
+    pub(super) capacity_notify: Arc<Notify>,
 }
 
 /// The state under the lock.
@@ -72,28 +72,28 @@ pub(super) struct ShardInner {
     pub(super) term: Option<LeaseTerm>,
     pub(super) write_failure: Option<LeaseWriteFailure>,
     /// Another instance that holds the shard, and its epoch.
-    pub(super) elsewhere: Option<(Arc<str>, u64)>,
+    pub(super) other_owner: Option<(Arc<str>, u64)>,
     pub(super) service: ServiceStatus,
     pub(super) tracker: Tracker,
     /// The rest of a page: the shard reached its bound or the end of its turn while the page was being delivered.
-    pub(super) aside: Option<Page>,
+    pub(super) parked_page: Option<Page>,
     pub(super) unresolved: UnresolvedRecords,
-    pub(super) watch: ShardWatch,
+    pub(super) watch: ShardWatchdogState,
     /// This subscription has begun to read the shard.
     pub(super) was_opened: bool,
-    pub(super) inquiry: Inquiry,
-    pub(super) rivalry: Rivalry,
+    pub(super) sink_resume: SinkResumeState,
+    pub(super) claim_conflict: ClaimConflict,
     /// This subscription has stored the end of the shard.
     pub(super) ended_here: bool,
     /// The generation of which an `AckSet` was nacked. The shard is read again in the next one.
-    pub(super) rewound: Option<u64>,
-    pub(super) set_retries: SetRetries,
+    pub(super) rewound_generation: Option<u64>,
+    pub(super) set_retries: AckSetRetries,
     /// The last seek of this instance, for a lease store that keeps no marks.
-    pub(super) seek: Option<RepositionMark>,
-    pub(super) marks: SinkMarks,
-    pub(super) succession: Succession,
+    pub(super) last_seek: Option<RepositionMark>,
+    pub(super) position_usage: SinkPositionUsage,
+    pub(super) successors: ShardSuccessors,
     /// The last reader gave up, so the shard is taken again only after a listing.
-    pub(super) gave_up: bool,
+    pub(super) reader_gave_up: bool,
     /// The last record that a stored checkpoint of this subscription covers.
     pub(super) last_covered: Option<ExtendedSequenceNumber>,
     pub(super) counts: ShardCounts,
@@ -101,7 +101,7 @@ pub(super) struct ShardInner {
 
 /// What outlasts a lease of the questions to the sink.
 #[derive(Debug, Default)]
-pub(super) struct Inquiry {
+pub(super) struct SinkResumeState {
     /// The highest epoch that the sink is known to hold. 0 if it was not asked.
     pub(super) epoch: u64,
     /// The stamp of the sink's position at the end of the shard, for a lease store that keeps no marks.
@@ -109,28 +109,28 @@ pub(super) struct Inquiry {
     /// Nobody knows whether the records from before this time are owed to the sink.
     pub(super) in_doubt_until: Option<i64>,
     /// Ancestors that the coordinator has to open again, each with the epoch of its row.
-    pub(super) unfinished: Vec<(ShardId, u64)>,
+    pub(super) unfinished_ancestors: Vec<(ShardId, u64)>,
 }
 
 /// What sinks have done with the positions of a shard (Z4).
 #[derive(Debug, Default)]
-pub(super) struct SinkMarks {
+pub(super) struct SinkPositionUsage {
     /// The last two sinks that waited with a position.
     pub(super) waiting_sinks: [Option<SinkId>; 2],
     /// The latest record whose position the user took outside of a resequencer: of a delivery, and of a batch.
-    pub(super) last_position: Option<Ticket>,
-    pub(super) last_exact_position: Option<Ticket>,
+    pub(super) last_position: Option<RecordId>,
+    pub(super) last_exact_position: Option<RecordId>,
     /// The last record of a batch that the handler of `in_order` has answered with success and has kept.
-    pub(super) kept_by_sink: Option<Ticket>,
+    pub(super) kept_by_sink: Option<RecordId>,
     /// The last record that this handler has failed while others of its batch succeeded.
-    pub(super) failed_in_sink: Option<Ticket>,
+    pub(super) failed_in_sink: Option<RecordId>,
 }
 
 /// What follows a shard that has ended.
 #[derive(Debug, Default)]
-pub(super) struct Succession {
+pub(super) struct ShardSuccessors {
     /// The shard is read to its end, and a child is ready or done.
-    pub(super) is_succeeded: bool,
+    pub(super) has_ready_child: bool,
     /// The children that the last page named.
     pub(super) children: Vec<ListedShard>,
 }
@@ -164,85 +164,85 @@ impl Shard {
         let inner = ShardInner {
             term: None,
             write_failure: None,
-            elsewhere: None,
+            other_owner: None,
             service: ServiceStatus::default(),
             tracker: Tracker::new(),
-            aside: None,
+            parked_page: None,
             unresolved: UnresolvedRecords::default(),
-            watch: ShardWatch::default(),
+            watch: ShardWatchdogState::default(),
             was_opened: false,
-            inquiry: Inquiry::default(),
-            rivalry: Rivalry::default(),
+            sink_resume: SinkResumeState::default(),
+            claim_conflict: ClaimConflict::default(),
             ended_here: false,
-            rewound: None,
-            set_retries: SetRetries::default(),
-            seek: None,
-            marks: SinkMarks::default(),
-            succession: Succession::default(),
-            gave_up: false,
+            rewound_generation: None,
+            set_retries: AckSetRetries::default(),
+            last_seek: None,
+            position_usage: SinkPositionUsage::default(),
+            successors: ShardSuccessors::default(),
+            reader_gave_up: false,
             last_covered: None,
             counts: ShardCounts::default(),
         };
         let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
-        let room = Arc::new(Notify::new());
-        let returned_bytes = context.returned_bytes.for_shard(Arc::clone(&room));
+        let capacity_notify = Arc::new(Notify::new());
+        let returned_bytes = context.returned_bytes.for_shard(Arc::clone(&capacity_notify));
         Self {
             context,
             id,
             serial,
             bytes_held: Arc::default(),
             returned_bytes,
-            halvings: AtomicU32::new(0),
+            read_limit_halvings: AtomicU32::new(0),
             awaits_turn: AtomicBool::new(false),
-            first_left: Mutex::new(None),
+            first_unstarted: Mutex::new(None),
             last_before_error: Mutex::new(None),
             backpressure: AtomicUsize::new(0),
             calls: CallCounts::default(),
             failed_parts: AtomicUsize::new(0),
             inner: Mutex::new(inner),
-            room,
+            capacity_notify,
         }
     }
 
     #[inline]
-    pub(super) fn write<T>(&self, step: impl FnOnce(&mut ShardInner) -> T) -> T {
-        step(&mut lock(&self.inner))
+    pub(super) fn with_lock<T>(&self, action: impl FnOnce(&mut ShardInner) -> T) -> T {
+        action(&mut lock(&self.inner))
     }
 
     /// Checks whether the host was suspended. If so, the lease has less time left than it seems, and is renewed at
     /// once. `now` was read just before.
-    pub(super) fn notice_suspension(&self, inner: &mut ShardInner, now: Instant) {
+    pub(super) fn check_host_suspension(&self, inner: &mut ShardInner, now: Instant) {
         let Some(term) = &mut inner.term else { return };
-        if term.notice_suspension(DualInstant::at(now)) {
+        if term.check_host_suspension(DualInstant::at(now)) {
             self.context.wakeups.wake_renewer(&self.id);
         }
     }
 
     /// The assignment of this generation. It takes one lock and reads no clock.
     pub(crate) fn assignment(&self, generation: u64) -> Assignment {
-        self.with_lifecycle(self.write(|inner| inner.assignment(generation)))
+        self.with_lifecycle(self.with_lock(|inner| inner.assignment(generation)))
     }
 
     /// The standing of this generation. It takes one lock and reads both clocks.
-    pub(crate) fn standing(&self, generation: u64) -> ShardStanding {
+    pub(crate) fn assignment_status(&self, generation: u64) -> AssignmentStatus {
         let now = Instant::now();
-        let (of_the_lease, has_expired) = self.write(|inner| {
-            self.notice_suspension(inner, now);
-            (inner.assignment(generation), inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)))
+        let (lease_assignment, has_expired) = self.with_lock(|inner| {
+            self.check_host_suspension(inner, now);
+            (inner.assignment(generation), inner.term.as_ref().is_some_and(|term| !term.is_valid_at(now)))
         });
-        let is_suspended = of_the_lease != Assignment::Revoked && (has_expired || self.is_paused());
-        ShardStanding { assignment: self.with_lifecycle(of_the_lease), is_suspended }
+        let is_suspended = lease_assignment != Assignment::Revoked && (has_expired || self.is_paused());
+        AssignmentStatus { assignment: self.with_lifecycle(lease_assignment), is_suspended }
     }
 
-    pub(super) fn with_lifecycle(&self, of_the_lease: Assignment) -> Assignment {
+    pub(super) fn with_lifecycle(&self, lease_assignment: Assignment) -> Assignment {
         // In this order: the stop is noted before the subscription closes.
         let is_running = self.context.lifecycle.is_running();
-        of_the_lease.within(is_running, self.context.lifecycle.has_reached_stop())
+        lease_assignment.with_lifecycle(is_running, self.context.lifecycle.has_reached_stop())
     }
 
     /// Wakes all that wait for room.
     pub(crate) fn wake(&self) {
-        self.room.notify_waiters();
+        self.capacity_notify.notify_waiters();
     }
 
     /// Whether the user has paused it (B4).
@@ -252,8 +252,8 @@ impl Shard {
 
     /// Whether the consumer takes one more new record.
     #[inline]
-    pub(super) fn has_room(&self, tracker: &Tracker) -> bool {
-        (self.takes_more(tracker) || self.is_probing(tracker)) && !self.is_paused()
+    pub(super) fn has_capacity(&self, tracker: &Tracker) -> bool {
+        (self.accepts_new_records(tracker) || self.is_probing(tracker)) && !self.is_paused()
     }
 
     #[cold]
@@ -262,19 +262,19 @@ impl Shard {
     }
 
     /// Whether neither a bound nor an adapter holds its new records back.
-    pub(super) fn takes_more(&self, tracker: &Tracker) -> bool {
+    pub(super) fn accepts_new_records(&self, tracker: &Tracker) -> bool {
         self.is_within_bounds(tracker) && self.backpressure.load(Ordering::SeqCst) == 0
     }
 
     /// Whether the bounds allow one more new record (A5).
     pub(super) fn is_within_bounds(&self, tracker: &Tracker) -> bool {
-        tracker.has_room(self.context.settings.max_in_flight) && !self.returned_bytes.is_full()
+        tracker.has_capacity(self.context.settings.max_in_flight) && !self.returned_bytes.is_full()
     }
 
     /// Like [`write`](Self::write), for steps after which the renewer may have to do something at once.
-    pub(super) fn write_and_wake<T>(&self, step: impl FnOnce(&mut ShardInner) -> T) -> T {
+    pub(super) fn with_lock_and_wake<T>(&self, action: impl FnOnce(&mut ShardInner) -> T) -> T {
         let mut inner = lock(&self.inner);
-        let result = step(&mut inner);
+        let result = action(&mut inner);
         let is_urgent = inner.term.as_ref().is_some_and(|term| term.is_urgent(&inner.tracker));
         drop(inner);
         if is_urgent {
@@ -289,7 +289,7 @@ impl ShardInner {
     #[inline]
     pub(super) fn assignment(&self, generation: u64) -> Assignment {
         match &self.term {
-            Some(term) if generation == self.tracker.generation() && self.rewound != Some(generation) => {
+            Some(term) if generation == self.tracker.generation() && self.rewound_generation != Some(generation) => {
                 term.assignment()
             }
             _ => Assignment::Revoked,
@@ -303,24 +303,24 @@ impl ShardInner {
 
     /// Whether this instance holds the shard, or is likely to take it again.
     pub(super) fn is_ours(&self) -> bool {
-        self.term.is_some() || self.elsewhere.is_none() && !self.succession.is_succeeded
+        self.term.is_some() || self.other_owner.is_none() && !self.successors.has_ready_child
     }
 
     /// The lease term, if this generation is the current one.
-    pub(super) fn current(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
+    pub(super) fn current_term(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if generation == self.tracker.generation() { self.term.as_mut() } else { None }
     }
 
     /// The lease term, if records of this generation may still be delivered, now or later.
-    pub(super) fn delivering(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
-        if self.assignment(generation).redelivers() { self.term.as_mut() } else { None }
+    pub(super) fn delivering_term(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
+        if self.assignment(generation).allows_delivery() { self.term.as_mut() } else { None }
     }
 
     /// Notes that the sink has taken this record, and not merely that it is settled (R14).
     #[inline]
-    pub(super) fn written(&mut self, ticket: Ticket) {
-        if let Some(term) = self.current(ticket.generation()) {
-            term.written(ticket);
+    pub(super) fn mark_written(&mut self, record_id: RecordId) {
+        if let Some(term) = self.current_term(record_id.generation()) {
+            term.mark_written(record_id);
         }
     }
 }

@@ -9,11 +9,11 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::position_sink::PositionSink,
     state::{
-        failures::nack::{Disposition, Nack, decide, under},
-        progress::{assignment::Assignment, settlement::Settlement, stage::Stage, tracker::Ticket},
-        queues::events::{Nacked, Redelivery},
+        failures::nack::{Disposition, Nack, apply_assignment, decide},
+        progress::{assignment::Assignment, settlement::SettlementNotifier, stage::ResequenceStage, tracker::RecordId},
+        queues::events::{NackedRecord, Redelivery},
         shard::{
-            consumer_side::Permit,
+            consumer_side::DeliveryDecision,
             inner::{Shard, ShardInner},
             lease_term::LeaseTerm,
         },
@@ -34,107 +34,120 @@ pub(crate) enum Recipient {
 
 impl Shard {
     /// Takes back a record that no delivery holds, and queues it for what becomes of it.
-    pub(crate) fn nack(&self, record: Nacked, nack: Nack) -> Disposition {
+    pub(crate) fn nack(&self, record: NackedRecord, nack: Nack) -> Disposition {
         let decided = decide(nack, record.attempts, &self.context.settings);
-        self.take_back(record, nack, decided)
+        self.apply_nack(record, nack, decided)
     }
 
     /// Takes an unsettled record back, and queues it for what is `decided`, as far as the assignment allows.
-    pub(crate) fn take_back(&self, record: Nacked, nack: Nack, decided: Disposition) -> Disposition {
-        let (ticket, awaits_letters) = (record.ticket, self.context.awaits_letters());
-        let (disposition, run) = self.write_and_wake(|inner| {
-            let disposition = self.under_assignment(inner, ticket, nack, decided);
+    pub(crate) fn apply_nack(&self, record: NackedRecord, nack: Nack, decided: Disposition) -> Disposition {
+        let (record_id, awaits_dead_letters) = (record.record_id, self.context.drain_awaits_dead_letters());
+        let (disposition, run) = self.with_lock_and_wake(|inner| {
+            let disposition = self.resolve_disposition(inner, record_id, nack, decided);
             if disposition.is_retry() {
-                inner.tracker.set_back(ticket, Stage::DELIVERED, false);
+                inner.tracker.reset_stage(record_id, ResequenceStage::DELIVERED, false);
             }
             // A held record keeps the lease until the drain time ends, so that its dead letter can be written.
-            if disposition != Disposition::DeadLetter || !awaits_letters {
-                inner.tracker.nack(ticket);
+            if disposition != Disposition::DeadLetter || !awaits_dead_letters {
+                inner.tracker.nack(record_id);
             }
-            inner.counts.nacked(nack, disposition);
+            inner.counts.record_nack(nack, disposition);
             let is_given_up = matches!(disposition, Disposition::DeadLetter | Disposition::Error);
-            let is_rejection = is_given_up && inner.tracker.give_up(ticket) && !matches!(nack, Nack::TooOld(_));
-            let run = is_rejection.then(|| inner.watch.give_up(ticket, &record.reason, &inner.tracker, Instant::now()));
+            let is_rejection =
+                is_given_up && inner.tracker.mark_given_up(record_id) && !matches!(nack, Nack::TooOld(_));
+            let run = is_rejection
+                .then(|| inner.watch.on_given_up(record_id, &record.reason, &inner.tracker, Instant::now()));
             (disposition, run.flatten())
         });
         let is_exhausted =
             matches!(disposition, Disposition::DeadLetter | Disposition::Error) && nack.symptom().is_some();
-        let may_be_overload = is_exhausted && self.attempts_exhausted(ticket, &record.reason);
+        let may_be_overload = is_exhausted && self.on_attempts_exhausted(record_id, &record.reason);
         self.enqueue(record, disposition);
         if let Some(run) = run {
-            self.act_on_run(&run, may_be_overload);
+            self.on_rejection_run(&run, may_be_overload);
         }
         disposition
     }
 
-    /// What [`take_back`](Self::take_back) would do now.
-    pub(crate) fn disposition(&self, ticket: Ticket, nack: Nack, decided: Disposition) -> Disposition {
-        self.write(|inner| self.under_assignment(inner, ticket, nack, decided))
+    /// What [`apply_nack`](Self::apply_nack) would do now.
+    pub(crate) fn peek_disposition(&self, record_id: RecordId, nack: Nack, decided: Disposition) -> Disposition {
+        self.with_lock(|inner| self.resolve_disposition(inner, record_id, nack, decided))
     }
 
-    fn under_assignment(&self, inner: &ShardInner, ticket: Ticket, nack: Nack, decided: Disposition) -> Disposition {
-        let assignment = match self.with_lifecycle(inner.assignment(ticket.generation())) {
-            _ if !inner.tracker.is_open(ticket) => Assignment::Revoked,
+    fn resolve_disposition(
+        &self,
+        inner: &ShardInner,
+        record_id: RecordId,
+        nack: Nack,
+        decided: Disposition,
+    ) -> Disposition {
+        let assignment = match self.with_lifecycle(inner.assignment(record_id.generation())) {
+            _ if !inner.tracker.is_open(record_id) => Assignment::Revoked,
             // A rewound shard keeps its lease for a moment, and its sink may have passed the record.
             assignment => assignment.min(Assignment::Draining),
         };
-        under(assignment, nack, decided, self.context.awaits_letters())
+        apply_assignment(assignment, nack, decided, self.context.drain_awaits_dead_letters())
     }
 
     /// The second step of a nack. It may wake tasks, so it runs outside of the lock.
-    pub(crate) fn enqueue(&self, record: Nacked, disposition: Disposition) {
-        let (context, generation) = (&self.context, record.ticket.generation());
+    pub(crate) fn enqueue(&self, record: NackedRecord, disposition: Disposition) {
+        let (context, generation) = (&self.context, record.record_id.generation());
         match disposition {
-            Disposition::Redeliver(pause) => context.events.due(Redelivery::Again(record), Instant::now() + pause),
+            Disposition::Redeliver(delay) => {
+                context.events.schedule_redelivery(Redelivery::Retry(record), Instant::now() + delay)
+            }
             Disposition::DeadLetter => context.dead_letter_queue.push(record),
-            Disposition::Error => context.events.due(Redelivery::Spent(record), Instant::now()),
-            Disposition::Skip => return self.settle_spent(record.ticket, record.settlement),
-            Disposition::NextOwner { is_given_up: true } => return self.log_lost(1),
+            Disposition::Error => context.events.schedule_redelivery(Redelivery::Exhausted(record), Instant::now()),
+            Disposition::Skip => return self.settle_given_up(record.record_id, record.settlement),
+            Disposition::NextOwner { is_given_up: true } => return self.log_lost_records(1),
             Disposition::NextOwner { is_given_up: false } | Disposition::Stale => return,
         }
         // The generation may have ended, and its queued records been dropped, just before.
-        if !self.write(|inner| inner.assignment(generation).redelivers()) {
-            self.drop_waiting();
+        if !self.with_lock(|inner| inner.assignment(generation).allows_delivery()) {
+            self.drop_stale_records();
         }
     }
 
     /// Takes a nacked record out of its queue. The bounds do not hold it back: it counts as an open record already.
-    pub(crate) fn dequeue(&self, ticket: Ticket, by: Recipient, now: Instant) -> Permit {
-        let is_paused = by == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
-        let outlasts_delivery = by == Recipient::DeadLetterWriter && self.context.awaits_letters();
-        self.write(|inner| {
-            self.notice_suspension(inner, now);
-            let may_have_it = outlasts_delivery || inner.assignment(ticket.generation()).redelivers();
-            let Some(term) = inner.term.as_ref().filter(|_| may_have_it) else { return Permit::Stale };
-            if is_paused || !term.is_in_time(now) {
-                return Permit::NotNow;
+    pub(crate) fn dequeue(&self, record_id: RecordId, recipient: Recipient, now: Instant) -> DeliveryDecision {
+        let is_paused = recipient == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
+        let is_allowed_in_drain = recipient == Recipient::DeadLetterWriter && self.context.drain_awaits_dead_letters();
+        self.with_lock(|inner| {
+            self.check_host_suspension(inner, now);
+            let is_allowed = is_allowed_in_drain || inner.assignment(record_id.generation()).allows_delivery();
+            let Some(term) = inner.term.as_ref().filter(|_| is_allowed) else { return DeliveryDecision::Stale };
+            if is_paused || !term.is_valid_at(now) {
+                return DeliveryDecision::NotNow;
             }
-            if !inner.tracker.redeliver(ticket) {
-                return Permit::Stale;
+            if !inner.tracker.redeliver(record_id) {
+                return DeliveryDecision::Stale;
             }
-            inner.counts.redeliveries += u64::from(by == Recipient::User);
-            Permit::Granted(ticket, term.held.epoch)
+            inner.counts.redeliveries += u64::from(recipient == Recipient::User);
+            DeliveryDecision::Granted(record_id, term.held.epoch)
         })
     }
 
     /// Leaves a record unsettled whose error the stream yields. Nobody holds it, so no drain waits for it.
-    pub(crate) fn await_error(&self, ticket: Ticket) {
-        self.write_and_wake(|inner| {
-            inner.tracker.give_up(ticket);
-            inner.tracker.nack(ticket);
+    pub(crate) fn mark_awaiting_error(&self, record_id: RecordId) {
+        self.with_lock_and_wake(|inner| {
+            inner.tracker.mark_given_up(record_id);
+            inner.tracker.nack(record_id);
         });
     }
 
     /// Leaves a record unsettled for the rest of its generation, because the stream yields it in an error (L12).
-    pub(crate) fn leave_unresolved(&self, ticket: Ticket, settlement: Option<Settlement>) {
-        self.await_error(ticket);
-        let (number, is_current) = self.write(|inner| {
-            inner.unresolved.insert(ticket, settlement);
-            (inner.tracker.number_of(ticket).cloned(), inner.assignment(ticket.generation()).redelivers())
+    pub(crate) fn leave_unresolved(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
+        self.mark_awaiting_error(record_id);
+        let (number, is_current) = self.with_lock(|inner| {
+            inner.unresolved.insert(record_id, settlement);
+            (
+                inner.tracker.sequence_number(record_id).cloned(),
+                inner.assignment(record_id.generation()).allows_delivery(),
+            )
         });
         // The generation may have ended, and its records been dropped, just before.
         if !is_current {
-            self.drop_waiting();
+            self.drop_stale_records();
         }
         let Some(number) = number else { return };
         let context = &self.context;
@@ -156,29 +169,30 @@ impl Shard {
     /// so while a bounded read waits for new records before a stop time in the future.
     pub(crate) fn is_ending(&self) -> bool {
         let is_bounded = self.context.settings.stop_at.is_some();
-        self.write(|inner| {
+        self.with_lock(|inner| {
             let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
             inner.service.is_closed || is_exhausted || is_bounded && inner.tracker.has_undelivered()
         })
     }
 
     /// Whether a record of the current generation is unsettled.
-    pub(crate) fn is_open(&self, ticket: Ticket) -> bool {
-        self.write(|inner| inner.tracker.is_open(ticket))
+    pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
+        self.with_lock(|inner| inner.tracker.is_open(record_id))
     }
 
     /// Whether a record that was delivered up to this time is still in the program's steps.
-    pub(crate) fn has_in_steps(&self, until: Instant) -> bool {
-        self.write(|inner| inner.tracker.has_in_steps(until))
+    pub(crate) fn has_unstaged_records(&self, until: Instant) -> bool {
+        self.with_lock(|inner| inner.tracker.has_unstaged_records(until))
     }
 
     /// Settles a record that an error carries, and logs that no start delivers it again.
-    pub(crate) fn skip_carried(&self, ticket: Ticket, settlement: Option<Settlement>) {
-        let (number, context) = (self.write(|inner| inner.tracker.number_of(ticket).cloned()), &self.context);
-        self.leave_unlisted(ticket);
-        self.settle_spent(ticket, settlement);
+    pub(crate) fn skip_error_record(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
+        let (number, context) =
+            (self.with_lock(|inner| inner.tracker.sequence_number(record_id).cloned()), &self.context);
+        self.exclude_from_ack_mark(record_id);
+        self.settle_given_up(record_id, settlement);
         let Some(number) = number else { return };
-        let message = if context.awaits_errors() {
+        let message = if context.keeps_error_records_unsettled() {
             "the sink skips a record, because the program has handled its error"
         } else {
             "a record is skipped, and only its error carries it: a restart delivers the record again only if the \
@@ -191,31 +205,31 @@ impl Shard {
     }
 
     /// Postpones a redelivery while the shard is paused or its lease is in doubt.
-    pub(crate) fn keep_for_later(&self, redelivery: Redelivery, now: Instant) {
-        self.context.events.due(redelivery, now + Duration::from_secs(1));
+    pub(crate) fn postpone_redelivery(&self, redelivery: Redelivery, now: Instant) {
+        self.context.events.schedule_redelivery(redelivery, now + Duration::from_secs(1));
     }
 
     /// Drops the queued records of generations that are over: they will be neither redelivered nor dead letters. If a
     /// drain waits for dead letters, they are written for as long as the lease is held.
-    pub(super) fn drop_waiting(&self) {
-        let (over, over_for_letters, is_over) = self.write(|inner| {
+    pub(super) fn drop_stale_records(&self) {
+        let (last_stale, last_stale_for_dead_letters, is_lease_over) = self.with_lock(|inner| {
             let generation = inner.tracker.generation();
-            let before = generation.saturating_sub(1);
-            let over = if inner.assignment(generation).redelivers() { before } else { generation };
-            let keeps_letters = self.context.awaits_letters() && inner.term.is_some();
-            (over, if keeps_letters { before } else { over }, inner.term.is_none())
+            let previous = generation.saturating_sub(1);
+            let last_stale = if inner.assignment(generation).allows_delivery() { previous } else { generation };
+            let keeps_dead_letters = self.context.drain_awaits_dead_letters() && inner.term.is_some();
+            (last_stale, if keeps_dead_letters { previous } else { last_stale }, inner.term.is_none())
         });
-        let unwritten = self.context.dead_letter_queue.forget(&self.id, over_for_letters);
-        if unwritten > 0 && is_over {
-            self.log_lost(unwritten);
+        let unwritten = self.context.dead_letter_queue.remove_stale(&self.id, last_stale_for_dead_letters);
+        if unwritten > 0 && is_lease_over {
+            self.log_lost_records(unwritten);
         }
-        self.context.events.forget(&self.id, over);
-        drop(self.write(|inner| inner.unresolved.remove_through(over)));
+        self.context.events.remove_stale(&self.id, last_stale);
+        drop(self.with_lock(|inner| inner.unresolved.remove_through(last_stale)));
     }
 
     /// Says that records were given up, and that nobody has them: with `resume_from`, the next holder begins behind the
     /// position of the sink. The sinks of the library pass no record before its dead letter is written.
-    pub(crate) fn log_lost(&self, records: usize) {
+    pub(crate) fn log_lost_records(&self, records: usize) {
         if self.context.settings.position_sink == PositionSink::User {
             tracing::error!(
                 stream = %self.context.stream, shard = %self.id, records,

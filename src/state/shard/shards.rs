@@ -20,14 +20,14 @@ impl Shards {
         lock(&self.0).get(shard).map(Arc::clone)
     }
 
-    pub(crate) fn get_or_open(&self, context: &Arc<SubscriptionContext>, shard: &ShardId) -> Arc<Shard> {
+    pub(crate) fn get_or_insert(&self, context: &Arc<SubscriptionContext>, shard: &ShardId) -> Arc<Shard> {
         let mut shards = lock(&self.0);
         let new = || Arc::new(Shard::new(Arc::clone(context), shard.clone()));
         Arc::clone(shards.entry(shard.clone()).or_insert_with(new))
     }
 
     /// Forgets a shard that left the stream. Whoever still works on it keeps it.
-    pub(crate) fn forget(&self, shard: &ShardId) {
+    pub(crate) fn remove(&self, shard: &ShardId) {
         lock(&self.0).remove(shard);
     }
 

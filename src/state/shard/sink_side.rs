@@ -16,9 +16,9 @@ use crate::{
         },
     },
     state::shard::{
-        denial::Denial,
-        exit::Exit,
         inner::{GenerationOver, Shard},
+        lasting_sink_failure::LastingSinkFailure,
+        leave::LeaveReason,
     },
     status::stats::OngoingFailure,
     types::{id::ShardId, sink_position::SinkPosition},
@@ -31,34 +31,34 @@ impl Shard {
     }
 
     /// Notes that the sink has granted the claim under this epoch, and what it holds.
-    pub(crate) fn claimed_in_sink(&self, epoch: u64, stored: &SinkProgress) {
-        self.write(|inner| {
-            inner.inquiry.epoch = inner.inquiry.epoch.max(epoch);
-            inner.rivalry.granted(epoch);
-            inner.set_retries.denial.take_if(|denial| denial.is_of_claim());
+    pub(crate) fn on_sink_claimed(&self, epoch: u64, stored: &SinkProgress) {
+        self.with_lock(|inner| {
+            inner.sink_resume.epoch = inner.sink_resume.epoch.max(epoch);
+            inner.claim_conflict.on_granted(epoch);
+            inner.set_retries.lasting_failure.take_if(|failure| failure.is_claim_failure());
             if let Some(term) = inner.term.as_mut().filter(|term| term.held.epoch == epoch) {
-                term.sink.claimed(stored, Instant::now());
+                term.sink.on_claimed(stored, Instant::now());
             }
         });
     }
 
     /// Gives the lease up, because the sink holds this epoch. The next take raises the epoch above it.
-    pub(crate) fn overtaken_in_sink(&self, generation: u64, epoch: u64) {
-        self.write(|inner| {
-            inner.inquiry.epoch = inner.inquiry.epoch.max(epoch);
-            inner.set_retries.denial.take_if(|denial| denial.is_of_claim());
-            let term = inner.current(generation)?;
-            term.outrank(epoch);
-            let own = term.held.epoch;
-            inner.rivalry.refused(own);
+    pub(crate) fn on_fenced_by_sink(&self, generation: u64, epoch: u64) {
+        self.with_lock(|inner| {
+            inner.sink_resume.epoch = inner.sink_resume.epoch.max(epoch);
+            inner.set_retries.lasting_failure.take_if(|failure| failure.is_claim_failure());
+            let term = inner.current_term(generation)?;
+            term.outrank_sink_epoch(epoch);
+            let own_epoch = term.held.epoch;
+            inner.claim_conflict.on_refused(own_epoch);
             Some(())
         });
-        self.leave(Exit::Release { generation });
+        self.leave(LeaveReason::Release { generation });
     }
 
     /// Reports another program in the sink, if the release of this lease shows one.
-    pub(crate) fn check_for_rival(&self, epoch: u64) {
-        if !self.write(|inner| inner.rivalry.is_proved_by_release(epoch)) {
+    pub(crate) fn check_claim_conflict(&self, epoch: u64) {
+        if !self.with_lock(|inner| inner.claim_conflict.is_proved_by_release(epoch)) {
             return;
         }
         let problem = format!(
@@ -69,16 +69,16 @@ impl Shard {
         );
         let error = KinesisError::invalid("consumer", problem);
         self.context.log_error("another program writes the same positions", &error);
-        if let Some(told) =
-            self.write(|inner| inner.rivalry.seen(error, self.context.settings.patience, Instant::now()))
+        if let Some(failure) = self
+            .with_lock(|inner| inner.claim_conflict.on_conflict(error, self.context.settings.patience, Instant::now()))
         {
-            self.report_lasting(told.lasted, told.error);
+            self.report_lasting(failure.lasted, failure.error);
         }
     }
 
     /// The last seek of this instance, which the row may lack.
     pub(crate) fn last_seek(&self) -> Option<RepositionMark> {
-        self.write(|inner| inner.seek.clone())
+        self.with_lock(|inner| inner.last_seek.clone())
     }
 
     /// Waits until the row has a beginning that is no longer tentative. With `in_doubt_until` that is the oldest
@@ -87,95 +87,99 @@ impl Shard {
     /// # Cancel safety
     ///
     /// Cancel safe: the renewer stores the checkpoint even if this future is dropped.
-    pub(crate) async fn confirm_beginning(&self, generation: u64, in_doubt_until: Option<i64>) {
-        let progress = self.write_and_wake(|inner| {
-            inner.inquiry.in_doubt_until = in_doubt_until;
-            let term = inner.current(generation)?;
-            term.confirm_beginning(in_doubt_until.is_some());
+    pub(crate) async fn confirm_start(&self, generation: u64, in_doubt_until: Option<i64>) {
+        let progress = self.with_lock_and_wake(|inner| {
+            inner.sink_resume.in_doubt_until = in_doubt_until;
+            let term = inner.current_term(generation)?;
+            term.confirm_start(in_doubt_until.is_some());
             Some(term.progress())
         });
         if let Some(progress) = progress {
-            progress.wait_for(|stored| stored.has_begun.then_some(())).await;
+            progress.wait_for(|stored| stored.is_start_stored.then_some(())).await;
         }
     }
 
-    /// Ends the doubt of [`confirm_beginning`](Self::confirm_beginning), and returns its time.
-    pub(crate) fn take_doubt(&self) -> Option<i64> {
-        self.write(|inner| inner.inquiry.in_doubt_until.take())
+    /// Ends the doubt of [`confirm_start`](Self::confirm_start), and returns its time.
+    pub(crate) fn take_in_doubt_until(&self) -> Option<i64> {
+        self.with_lock(|inner| inner.sink_resume.in_doubt_until.take())
     }
 
     /// Notes where the shard opens, before anything is read (Z1).
     pub(crate) fn resume(&self, generation: u64, resumption: ResumeLeaseUpdate) -> Result<(), GenerationOver> {
-        self.write_and_wake(|inner| inner.current(generation).map(|term| term.resume(resumption)).ok_or(GenerationOver))
+        self.with_lock_and_wake(|inner| {
+            inner.current_term(generation).map(|term| term.resume(resumption)).ok_or(GenerationOver)
+        })
     }
 
     /// Gives the lease up until the sink has the ends of these ancestors.
-    pub(crate) fn await_ancestors(&self, generation: u64, unfinished: Vec<(ShardId, u64)>) {
-        self.write(|inner| inner.inquiry.unfinished = unfinished);
-        self.leave(Exit::Release { generation });
-        self.context.wakeups.pass_now();
+    pub(crate) fn release_for_ancestors(&self, generation: u64, unfinished: Vec<(ShardId, u64)>) {
+        self.with_lock(|inner| inner.sink_resume.unfinished_ancestors = unfinished);
+        self.leave(LeaveReason::Release { generation });
+        self.context.wakeups.request_pass();
     }
 
-    /// Takes the ancestors of [`await_ancestors`](Self::await_ancestors).
-    pub(crate) fn take_unfinished(&self) -> Vec<(ShardId, u64)> {
-        self.write(|inner| mem::take(&mut inner.inquiry.unfinished))
+    /// Takes the ancestors of [`release_for_ancestors`](Self::release_for_ancestors).
+    pub(crate) fn take_unfinished_ancestors(&self) -> Vec<(ShardId, u64)> {
+        self.with_lock(|inner| mem::take(&mut inner.sink_resume.unfinished_ancestors))
     }
 
     /// Notes that the sink holds this position.
-    pub(crate) fn sink_has(&self, generation: u64, position: &SinkPosition) {
-        self.write(|inner| {
-            let Some(term) = inner.current(generation) else { return };
-            term.sink_has(position.order(), Instant::now());
-            inner.seek.take_if(|seek| seek.effective_from <= position.order());
+    pub(crate) fn on_sink_position(&self, generation: u64, position: &SinkPosition) {
+        self.with_lock(|inner| {
+            let Some(term) = inner.current_term(generation) else { return };
+            term.on_sink_position(position.order(), Instant::now());
+            inner.last_seek.take_if(|seek| seek.effective_from <= position.order());
         });
     }
 
     /// The note that is due now, with its generation. It is noted as sent.
-    pub(crate) fn next_note(&self, now: Instant) -> Option<(u64, PositionUpdate)> {
+    pub(crate) fn next_position_update(&self, now: Instant) -> Option<(u64, PositionUpdate)> {
         let settings = &self.context.settings;
         settings.resume_from.as_ref()?;
-        self.write(|inner| {
-            let note = inner.term.as_mut()?.send_note(&inner.tracker, now, settings)?;
-            if note.is_end {
-                inner.counts.asked(now, false);
+        self.with_lock(|inner| {
+            let update = inner.term.as_mut()?.take_position_update(&inner.tracker, now, settings)?;
+            if update.is_end {
+                inner.counts.on_call_sent(now, false);
             }
-            Some((inner.tracker.generation(), note))
+            Some((inner.tracker.generation(), update))
         })
     }
 
     /// Applies the answer of the sink to a note.
-    pub(crate) fn noted(
+    pub(crate) fn on_position_update_result(
         &self,
         generation: u64,
-        note: &PositionUpdate,
-        answer: Result<Option<SinkProgress>, SinkError>,
+        update: &PositionUpdate,
+        result: Result<Option<SinkProgress>, SinkError>,
     ) {
-        let (now, stored) = (Instant::now(), answer.as_ref().ok().and_then(Option::as_ref));
-        let failures = self.write(|inner| {
-            let is_end = note.is_end && generation == inner.tracker.generation();
-            let term = inner.term.as_mut().filter(|term| term.held.epoch == note.epoch)?;
+        let (now, stored) = (Instant::now(), result.as_ref().ok().and_then(Option::as_ref));
+        let failures = self.with_lock(|inner| {
+            let is_end = update.is_end && generation == inner.tracker.generation();
+            let term = inner.term.as_mut().filter(|term| term.held.epoch == update.epoch)?;
             let Some(stored) = stored else {
                 let is_leaving = term.is_leaving();
-                return Some(term.sink.failed(is_leaving, now));
+                return Some(term.sink.on_update_failed(is_leaving, now));
             };
-            term.sink.noted(stored, is_end, now);
+            term.sink.on_update_stored(stored, is_end, now);
             if is_end {
-                inner.inquiry.end_stamp = Some(stored.stamp());
-                inner.set_retries.denial = None;
-                inner.counts.placed();
+                inner.sink_resume.end_stamp = Some(stored.stamp());
+                inner.set_retries.lasting_failure = None;
+                inner.counts.on_position_resolved();
             }
             None
         });
-        match (answer, failures, &note.settled_position) {
-            (Ok(Some(_)), _, Some(front)) => self.sink_has(generation, front),
+        match (result, failures, &update.settled_position) {
+            (Ok(Some(_)), _, Some(settled_position)) => self.on_sink_position(generation, settled_position),
             (Ok(None), Some(_), _) => {
                 let reason = "the sink no longer holds the claim or the position that this instance left there";
                 tracing::warn!(shard = %self.id, reason, "the shard is claimed again");
                 self.rewind(generation, None);
             }
-            (Err(source), Some(failures), _) if note.is_end => self.sink_failed(note.epoch, failures, source),
+            (Err(source), Some(failures), _) if update.is_end => {
+                self.report_resume_failure(update.epoch, failures, source)
+            }
             (Err(source), Some(failures), _) => {
-                let error = self.resume_error(note.epoch, failures, source);
+                let error = self.resume_error(update.epoch, failures, source);
                 self.context.log_error("the sink did not store how far the records without rows go", &error);
             }
             _ => {}
@@ -183,14 +187,14 @@ impl Shard {
     }
 
     /// Reports that the sink has not answered, and that the shard waits for it.
-    pub(crate) fn sink_failed(&self, epoch: u64, failures: u32, source: SinkError) {
+    pub(crate) fn report_resume_failure(&self, epoch: u64, failures: u32, source: SinkError) {
         // Only an error of this type says what can end it.
         let needs_person = source.downcast_ref().is_some_and(StoreError::may_need_operator);
         let error = self.resume_error(epoch, failures, source);
         self.context.log_error("the sink did not say where to resume", &error);
         self.report(error.clone());
         if needs_person {
-            self.sink_denied(|_| error);
+            self.on_lasting_sink_failure(|_| error);
         }
     }
 
@@ -199,24 +203,26 @@ impl Shard {
     }
 
     /// Notes a failure of the sink that only a person can end. `error` gets the number of such failures in a row.
-    pub(crate) fn sink_denied(&self, error: impl FnOnce(u32) -> KinesisError) {
-        let (patience, now) = (self.context.settings.patience, Instant::now());
-        if let Some(told) = self.write(|inner| Denial::note(&mut inner.set_retries.denial, error, patience, now)) {
-            self.report_lasting(told.lasted, told.error);
+    pub(crate) fn on_lasting_sink_failure(&self, make_error: impl FnOnce(u32) -> KinesisError) {
+        let (report_interval, now) = (self.context.settings.patience, Instant::now());
+        if let Some(failure) = self.with_lock(|inner| {
+            LastingSinkFailure::record(&mut inner.set_retries.lasting_failure, make_error, report_interval, now)
+        }) {
+            self.report_lasting(failure.lasted, failure.error);
         }
     }
 
     /// Notes that a write has succeeded.
-    pub(crate) fn sink_accepted(&self) {
-        self.write(|inner| inner.set_retries.denial = None);
+    pub(crate) fn clear_lasting_sink_failure(&self) {
+        self.with_lock(|inner| inner.set_retries.lasting_failure = None);
     }
 
     /// The failure of the sink that needs a person, unless the shard has moved on.
-    pub(crate) fn denial(&self) -> Option<OngoingFailure> {
+    pub(crate) fn lasting_sink_failure(&self) -> Option<OngoingFailure> {
         let now = Instant::now();
-        self.write(|inner| {
-            let denial = inner.set_retries.denial.as_ref().filter(|_| inner.is_ours());
-            denial.map(|denial| denial.ongoing(now)).or_else(|| inner.rivalry.ongoing(now))
+        self.with_lock(|inner| {
+            let failure = inner.set_retries.lasting_failure.as_ref().filter(|_| inner.is_ours());
+            failure.map(|failure| failure.ongoing(now)).or_else(|| inner.claim_conflict.ongoing(now))
         })
     }
 

@@ -13,7 +13,7 @@ pub(crate) enum StoreOp {
 
 impl StoreOp {
     /// What the renewer does with it, in words.
-    pub(crate) fn doing(&self) -> &'static str {
+    pub(crate) fn description(&self) -> &'static str {
         match self {
             Self::Save(..) => "storing a checkpoint",
             Self::Release => "releasing the lease",
@@ -32,9 +32,9 @@ impl StoreOp {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredProgress {
     /// The row holds the place where this generation begins, or progress since.
-    pub(crate) has_begun: bool,
+    pub(crate) is_start_stored: bool,
     /// The stored checkpoint covers every record below this offset.
-    pub(crate) upto: u64,
+    pub(crate) end_offset: u64,
     /// Failed writes in this term.
     pub(crate) failures: u32,
     /// The error of the last failed write.

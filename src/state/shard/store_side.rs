@@ -57,25 +57,25 @@ pub(crate) enum OpenCause {
 #[derive(Debug)]
 pub(crate) struct OpenedGeneration {
     /// None if nothing is read, and the lease is released once the row is written.
-    pub(crate) reading: Option<ShardOpening>,
+    pub(crate) opening: Option<ShardOpening>,
     /// Shows when the row holds the place. It is closed when the generation is over.
     pub(crate) progress: Watched<StoredProgress>,
 }
 
 impl Shard {
     /// Begins a lease term. The call that took this lease was sent at `sent_at`. `acks` are those of its last owner.
-    pub(crate) fn begin(&self, lease: &Lease, acks: Option<&QuietMark>, sent_at: Instant) {
+    pub(crate) fn start_lease_term(&self, lease: &Lease, acks: Option<&QuietMark>, sent_at: Instant) {
         let context = &self.context;
         let held = Held::new(context.lease_key(&self.id), Arc::clone(&context.owner), lease.epoch);
         let mut term = LeaseTerm::new(held, sent_at, lease, &context.settings);
-        if acks.is_some_and(|acks| !term.inherit(acks, lease, &context.settings)) {
+        if acks.is_some_and(|acks| !term.inherit_acks(acks, lease, &context.settings)) {
             self.warn_of_discarded_acks("`deaggregate` or the checkpoint has changed, or the mark is malformed");
         }
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
-        self.write(|inner| {
-            let (memory, totals) = (context.settings.weight_window(), (inner.counts.records, inner.counts.bytes));
-            term.throughput = lease.weight.map(|weight| WeightMeter::new(weight, memory, totals, sent_at));
-            inner.row_seen(lease);
+        self.with_lock(|inner| {
+            let (window, totals) = (context.settings.weight_window(), (inner.counts.records, inner.counts.bytes));
+            term.throughput = lease.weight.map(|weight| WeightMeter::new(weight, window, totals, sent_at));
+            inner.on_lease_row(lease);
             inner.term = Some(term);
             inner.write_failure = None;
             inner.counts.checkpoint = lease.checkpoint.clone().map(|checkpoint| (checkpoint, sent_at));
@@ -84,138 +84,148 @@ impl Shard {
 
     /// Begins a generation at this checkpoint, after a take or for a seek. The renewer stores the checkpoint unless the
     /// row holds it. A shard that is leaving is not read, whatever `reads` says. None if the lease is not held.
-    pub(crate) fn open_at(&self, checkpoint: Checkpoint, cause: OpenCause, reads: bool) -> Option<OpenedGeneration> {
+    pub(crate) fn open_at(
+        &self,
+        checkpoint: Checkpoint,
+        cause: OpenCause,
+        should_read: bool,
+    ) -> Option<OpenedGeneration> {
         let now = Instant::now();
-        let opened = self.write_and_wake(|inner| {
+        let opened = self.with_lock_and_wake(|inner| {
             inner.term.as_ref()?;
-            let generation = inner.begin_generation(now);
+            let generation = inner.start_generation(now);
             if let OpenCause::Reset = cause {
-                inner.moved_on();
-                inner.inquiry.in_doubt_until = None;
+                inner.clear_past_failures();
+                inner.sink_resume.in_doubt_until = None;
             }
-            inner.inquiry.end_stamp = None;
+            inner.sink_resume.end_stamp = None;
             let term = inner.term.as_mut()?;
-            let moved = match cause {
-                OpenCause::Row(moved) => moved,
+            let reposition = match cause {
+                OpenCause::Row(reposition) => reposition,
                 OpenCause::Tentative => {
                     term.sink.is_tentative = true;
                     None
                 }
                 OpenCause::Reset => {
                     term.discard_acks(AfterDiscard::Continue);
-                    term.sink.moved_to(&checkpoint);
-                    inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));
-                    inner.seek.clone()
+                    term.sink.on_repositioned(&checkpoint);
+                    inner.last_seek =
+                        (!checkpoint.is_end()).then(|| term.reposition_to(checkpoint.clone(), generation));
+                    inner.last_seek.clone()
                 }
             };
-            let reads =
-                term.open_at(checkpoint, moved.filter(|_| self.context.settings.resumes_from_sink()), reads, now);
+            let should_read = term.open_at(
+                checkpoint,
+                reposition.filter(|_| self.context.settings.resumes_from_sink()),
+                should_read,
+                now,
+            );
             let opening = ShardOpening { generation, epoch: term.held.epoch, stop: term.stop.clone() };
             let progress = term.progress();
-            (inner.aside, inner.ended_here, inner.succession.is_succeeded) = (None, false, false);
-            inner.marks.waiting_sinks = [None; 2];
-            inner.succession.children.clear();
-            if reads {
-                (inner.was_opened, inner.gave_up) = (true, false);
-                inner.counts.opened(now);
+            (inner.parked_page, inner.ended_here, inner.successors.has_ready_child) = (None, false, false);
+            inner.position_usage.waiting_sinks = [None; 2];
+            inner.successors.children.clear();
+            if should_read {
+                (inner.was_opened, inner.reader_gave_up) = (true, false);
+                inner.counts.on_reader_started(now);
             }
-            Some(OpenedGeneration { reading: reads.then_some(opening), progress })
+            Some(OpenedGeneration { opening: should_read.then_some(opening), progress })
         });
-        self.drop_waiting();
-        self.room.notify_waiters();
+        self.drop_stale_records();
+        self.capacity_notify.notify_waiters();
         opened
     }
 
     /// Ends the lease term: every unsettled delivery is superseded from now on.
-    pub(crate) fn retire(&self) {
-        self.write(|inner| {
-            inner.begin_generation(Instant::now());
-            (inner.term, inner.aside) = (None, None);
+    pub(crate) fn end_lease_term(&self) {
+        self.with_lock(|inner| {
+            inner.start_generation(Instant::now());
+            (inner.term, inner.parked_page) = (None, None);
             inner.write_failure = None;
         });
-        self.drop_waiting();
-        self.room.notify_waiters();
+        self.drop_stale_records();
+        self.capacity_notify.notify_waiters();
     }
 
     /// Notes what the listing says about the shard, and which instance holds it, according to its row.
-    pub(crate) fn seen(&self, listed: &ListedShard, row: Option<&Lease>) {
+    pub(crate) fn update_from_listing(&self, listed: &ListedShard, row: Option<&Lease>) {
         let holder = row.and_then(|row| Some((row.owner.clone()?, row.epoch)));
-        self.write(|inner| {
+        self.with_lock(|inner| {
             inner.service.is_closed = listed.closed;
             inner.service.hash_keys = listed.hash_keys;
-            inner.elsewhere = holder.filter(|(owner, _)| *owner != self.context.owner);
-            inner.set_retries.denial.take_if(|_| inner.elsewhere.is_some());
+            inner.other_owner = holder.filter(|(owner, _)| *owner != self.context.owner);
+            inner.set_retries.lasting_failure.take_if(|_| inner.other_owner.is_some());
             if let Some(row) = row.filter(|_| inner.term.is_none()) {
-                inner.row_seen(row);
+                inner.on_lease_row(row);
             }
         });
     }
 
     /// Notes that the shard is not ready to be read: another instance has read it to its end, or a seek has moved it.
-    pub(crate) fn not_ready(&self) {
-        self.write(|inner| {
+    pub(crate) fn on_not_ready(&self) {
+        self.with_lock(|inner| {
             if inner.term.is_none() {
-                inner.watch.failed.forget_carried();
+                inner.watch.failed_records.clear_carried_over();
             }
         });
     }
 
     /// Notes whether the shard is read to its end and a child is ready or done.
-    pub(crate) fn set_succeeded(&self, is_succeeded: bool) {
-        self.write(|inner| inner.succession.is_succeeded = is_succeeded);
+    pub(crate) fn set_has_ready_child(&self, has_ready_child: bool) {
+        self.with_lock(|inner| inner.successors.has_ready_child = has_ready_child);
     }
 
     /// Notified when the lease was renewed or is over.
-    pub(crate) fn changed(&self) -> Notified<'_> {
-        self.room.notified()
+    pub(crate) fn wait_for_change(&self) -> Notified<'_> {
+        self.capacity_notify.notified()
     }
 
     /// Notes a listing: after the first one, a shard whose reader gave up and whose lease is released may be taken
     /// again.
-    pub(crate) fn clear_gave_up(&self) {
-        self.write(|inner| inner.gave_up &= inner.term.is_some());
+    pub(crate) fn clear_reader_gave_up(&self) {
+        self.with_lock(|inner| inner.reader_gave_up &= inner.term.is_some());
     }
 
     /// Takes the children that the last page named, if this subscription has stored the end of the shard.
     pub(crate) fn take_children(&self) -> Vec<ListedShard> {
-        self.write(|inner| if inner.ended_here { mem::take(&mut inner.succession.children) } else { Vec::new() })
+        self.with_lock(|inner| if inner.ended_here { mem::take(&mut inner.successors.children) } else { Vec::new() })
     }
 
     /// Forgets everything: the stream was deleted and created again under the same name.
     pub(crate) fn reset(&self) {
-        self.retire();
-        self.write(|inner| {
-            (inner.was_opened, inner.last_covered, inner.succession.children) = (false, None, Vec::new());
-            (inner.ended_here, inner.gave_up, inner.service) = (false, false, ServiceStatus::default());
-            (inner.seek, inner.inquiry.end_stamp, inner.inquiry.in_doubt_until) = (None, None, None);
-            inner.moved_on();
+        self.end_lease_term();
+        self.with_lock(|inner| {
+            (inner.was_opened, inner.last_covered, inner.successors.children) = (false, None, Vec::new());
+            (inner.ended_here, inner.reader_gave_up, inner.service) = (false, false, ServiceStatus::default());
+            (inner.last_seek, inner.sink_resume.end_stamp, inner.sink_resume.in_doubt_until) = (None, None, None);
+            inner.clear_past_failures();
         });
     }
 
     /// The store call that is due now, noted as sent. With `is_busy`, a bounded call is sent only if it is late.
-    pub(crate) fn next_op(&self, now: Instant, is_busy: bool) -> NextOp {
+    pub(crate) fn next_op(&self, now: Instant, is_at_call_limit: bool) -> NextOp {
         let (settings, mut rate) = (&self.context.settings, None);
         let first_start = *lock(&self.context.unstored_first_start);
-        let next = self.write(|inner| {
-            self.notice_suspension(inner, now);
+        let next = self.with_lock(|inner| {
+            self.check_host_suspension(inner, now);
             let Some(term) = inner.term.as_mut() else { return NextOp::None };
-            let Some(store_op) = term.store_op(&inner.tracker, now, settings) else { return NextOp::None };
+            let Some(store_op) = term.due_store_op(&inner.tracker, now, settings) else { return NextOp::None };
             let is_bounded = store_op == StoreOp::Renew || term.is_leaving();
             if is_bounded
-                && is_busy
-                && let Some(until) = term.bounded_call_waits_until(now, settings)
+                && is_at_call_limit
+                && let Some(until) = term.bounded_call_deadline(now, settings)
             {
                 return NextOp::WaitsUntil(until);
             }
             rate = term.count_commit(&store_op, &inner.tracker, now);
             term.first_start = first_start;
-            let mark = term.send(&store_op, &inner.tracker, now, settings);
+            let mark = term.start_store_op(&store_op, &inner.tracker, now, settings);
             let generation = inner.tracker.generation();
             // A shard that drains reads nothing, so its row keeps the weight from before.
             let (totals, is_read) = ((inner.counts.records, inner.counts.bytes), !term.is_leaving());
             let weight = term.throughput.as_mut().filter(|_| is_read).map(|throughput| {
                 let lag = inner.counts.behind(now, self.context.response_slack());
-                throughput.weigh(totals, lag.is_none_or(|lag| lag > settings.renew_interval), now)
+                throughput.update(totals, lag.is_none_or(|lag| lag > settings.renew_interval), now)
             });
             NextOp::Send(InFlightOp { store_op, held: term.held.clone(), weight, mark, generation, is_bounded })
         });
@@ -227,49 +237,49 @@ impl Shard {
 
     /// When a store call of this shard is due next, apart from the renewer's rounds.
     pub(crate) fn next_op_at(&self, now: Instant) -> Option<Instant> {
-        self.write(|inner| inner.term.as_ref()?.next_op_at(&inner.tracker, now, &self.context.settings))
+        self.with_lock(|inner| inner.term.as_ref()?.next_op_at(&inner.tracker, now, &self.context.settings))
     }
 
     /// Notes that a store call was applied. False if its lease term is over.
-    pub(crate) fn applied(&self, op: &InFlightOp, sent_at: Instant) -> bool {
-        let current = self.write_and_wake(|inner| {
-            self.notice_suspension(inner, Instant::now());
+    pub(crate) fn on_store_success(&self, op: &InFlightOp, sent_at: Instant) -> bool {
+        let current = self.with_lock_and_wake(|inner| {
+            self.check_host_suspension(inner, Instant::now());
             let Some(term) = inner.term.as_mut().filter(|term| term.held == op.held) else { return false };
             let is_current = op.generation == inner.tracker.generation();
             // A renewal between two attempts at a checkpoint says nothing about checkpoints.
             if op.store_op != StoreOp::Renew || !term.is_retrying_save() {
                 inner.write_failure = None;
             }
-            term.applied(&op.store_op, is_current, sent_at, &self.context.settings);
+            term.on_store_success(&op.store_op, is_current, sent_at, &self.context.settings);
             inner.ended_here |= is_current && op.store_op.ends_shard();
-            if let StoreOp::Save(checkpoint, upto) = &op.store_op {
+            if let StoreOp::Save(checkpoint, end_offset) = &op.store_op {
                 match checkpoint {
-                    Checkpoint::After(number) if *upto > 0 => inner.last_covered = Some(number.clone()),
+                    Checkpoint::After(number) if *end_offset > 0 => inner.last_covered = Some(number.clone()),
                     // All records were settled before the end was stored.
                     Checkpoint::ShardEnd if is_current => {
-                        let last = inner.tracker.watermark().map(|mark| mark.number.clone());
+                        let last = inner.tracker.watermark().map(|watermark| watermark.number.clone());
                         inner.last_covered = last.or(inner.last_covered.take());
                     }
                     _ => {}
                 }
                 // A write for the acks alone must not hide the age of a checkpoint that stands still.
-                let stands_still = inner.counts.checkpoint.as_ref().is_some_and(|(before, _)| before == checkpoint);
-                if !(stands_still && self.context.settings.remembers_acks()) {
+                let is_unchanged = inner.counts.checkpoint.as_ref().is_some_and(|(before, _)| before == checkpoint);
+                if !(is_unchanged && self.context.settings.remembers_acks()) {
                     let before = inner.counts.checkpoint.replace((checkpoint.clone(), sent_at));
-                    inner.counts.checkpoint_before = before.map(|(before, _)| before);
+                    inner.counts.previous_checkpoint = before.map(|(before, _)| before);
                 }
             }
             true
         });
-        self.room.notify_waiters();
+        self.capacity_notify.notify_waiters();
         current
     }
 
     /// Notes that a store call failed or that its result is unknown. False if its lease term is over.
-    pub(crate) fn failed(&self, op: &InFlightOp, error: &StoreError, now: Instant) -> bool {
-        self.write(|inner| {
+    pub(crate) fn on_store_failure(&self, op: &InFlightOp, error: &StoreError, now: Instant) -> bool {
+        self.with_lock(|inner| {
             let Some(term) = inner.term.as_mut().filter(|term| term.held == op.held) else { return false };
-            term.failed(&op.store_op, error, now, self.context.settings.lease_ttl);
+            term.on_store_failure(&op.store_op, error, now, self.context.settings.lease_ttl);
             true
         })
     }
@@ -277,7 +287,7 @@ impl Shard {
     /// Records a failed write to the lease row for the statistics.
     pub(super) fn record_write_failure(&self, error: &KinesisError) {
         let Some((_, recovery)) = error.interrupted_work() else { return };
-        self.write(|inner| {
+        self.with_lock(|inner| {
             let failure = LeaseWriteFailure::new(inner.write_failure.as_ref(), error.clone(), recovery, Instant::now());
             inner.write_failure = Some(failure);
         });
@@ -285,7 +295,7 @@ impl Shard {
 
     /// Forgets the failed takes of a shard that this instance no longer tries to take.
     pub(crate) fn clear_failed_takes(&self) {
-        self.write(|inner| {
+        self.with_lock(|inner| {
             if inner.term.is_none() {
                 inner.write_failure = None;
             }
@@ -293,22 +303,26 @@ impl Shard {
     }
 
     /// Whether the shard is still held under this lease.
-    pub(crate) fn holds(&self, held: &Held) -> bool {
-        self.write(|inner| inner.term.as_ref().is_some_and(|term| term.held == *held))
+    pub(crate) fn is_held_under(&self, held: &Held) -> bool {
+        self.with_lock(|inner| inner.term.as_ref().is_some_and(|term| term.held == *held))
     }
 
     /// Whether delivered records are unsettled.
     pub(crate) fn has_unsettled(&self) -> bool {
-        self.write(|inner| inner.tracker.open() > 0)
+        self.with_lock(|inner| inner.tracker.unsettled_count() > 0)
     }
 }
 
 impl ShardInner {
     /// Notes what other instances have made of the shard since this one held it.
-    fn row_seen(&mut self, row: &Lease) {
+    fn on_lease_row(&mut self, row: &Lease) {
         // Under `resume_from`, each owner moves the row back to the sink's position, and then over filtered records.
-        let own = [self.counts.checkpoint.as_ref().map(|(last, _)| last), self.counts.checkpoint_before.as_ref()];
+        let own = [self.counts.checkpoint.as_ref().map(|(last, _)| last), self.counts.previous_checkpoint.as_ref()];
         let has_settled = matches!(row.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
-        self.watch.failed.row_seen(row.epoch, has_settled && !own.contains(&row.checkpoint.as_ref()), Instant::now());
+        self.watch.failed_records.on_lease_row(
+            row.epoch,
+            has_settled && !own.contains(&row.checkpoint.as_ref()),
+            Instant::now(),
+        );
     }
 }

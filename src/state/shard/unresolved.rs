@@ -5,33 +5,33 @@
 
 use std::collections::BTreeMap;
 
-use crate::state::progress::{settlement::Settlement, tracker::Ticket};
+use crate::state::progress::{settlement::SettlementNotifier, tracker::RecordId};
 
 /// The records of a shard that were yielded in an error, and stay unsettled.
 #[derive(Debug, Default)]
 pub(super) struct UnresolvedRecords {
     /// A keyed step holds back the later records of the key for as long as the settlement lives.
-    records: BTreeMap<Ticket, Option<Settlement>>,
+    records: BTreeMap<RecordId, Option<SettlementNotifier>>,
 }
 
 impl UnresolvedRecords {
-    pub(super) fn insert(&mut self, ticket: Ticket, settlement: Option<Settlement>) {
-        self.records.insert(ticket, settlement);
+    pub(super) fn insert(&mut self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
+        self.records.insert(record_id, settlement);
     }
 
-    pub(super) fn contains(&self, ticket: Ticket) -> bool {
-        self.records.contains_key(&ticket)
+    pub(super) fn contains(&self, record_id: RecordId) -> bool {
+        self.records.contains_key(&record_id)
     }
 
     /// The oldest record.
-    pub(super) fn first(&self) -> Option<Ticket> {
+    pub(super) fn first(&self) -> Option<RecordId> {
         self.records.keys().next().copied()
     }
 
     /// Removes the records of this generation and of earlier generations. Dropping the result wakes keyed steps, so the
     /// caller must release the shard's lock first.
     pub(super) fn remove_through(&mut self, generation: u64) -> Self {
-        let later = self.records.split_off(&Ticket::first_of(generation + 1));
+        let later = self.records.split_off(&RecordId::first_in(generation + 1));
         Self { records: std::mem::replace(&mut self.records, later) }
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use crate::{
     state::shard::{
         inner::{ServiceStatus, Shard},
-        lease_term::{LeaseTerm, reading_state::TermView},
+        lease_term::{LeaseTerm, reading_state::LeaseTermView},
     },
     types::sink_position::PositionOrder,
     wire::hash_keys::ShardHashRange,
@@ -15,10 +15,10 @@ use crate::{
 /// A copy of what tasks and deliveries ask about a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ShardView {
-    term: Option<TermView>,
+    term: Option<LeaseTermView>,
     service: ServiceStatus,
     was_opened: bool,
-    gave_up: bool,
+    reader_gave_up: bool,
     ended_here: bool,
     sink_epoch: u64,
     end_stamp: Option<PositionOrder>,
@@ -27,16 +27,16 @@ pub(crate) struct ShardView {
 impl Shard {
     /// A snapshot of the state. Costs one short lock.
     pub(crate) fn view(&self) -> ShardView {
-        self.write(|inner| {
-            self.notice_suspension(inner, Instant::now());
+        self.with_lock(|inner| {
+            self.check_host_suspension(inner, Instant::now());
             ShardView {
                 term: inner.term.as_ref().map(LeaseTerm::view),
                 service: inner.service,
                 was_opened: inner.was_opened,
-                gave_up: inner.gave_up,
+                reader_gave_up: inner.reader_gave_up,
                 ended_here: inner.ended_here,
-                sink_epoch: inner.inquiry.epoch,
-                end_stamp: inner.inquiry.end_stamp,
+                sink_epoch: inner.sink_resume.epoch,
+                end_stamp: inner.sink_resume.end_stamp,
             }
         })
     }
@@ -60,14 +60,14 @@ impl ShardView {
 
     /// Whether the shard counts towards this instance's share: the lease is held, and records of it are still to be
     /// read or settled.
-    pub(crate) fn is_share(&self) -> bool {
+    pub(crate) fn counts_toward_share(&self) -> bool {
         self.term.is_some_and(|term| term.reading.is_open())
     }
 
     /// Whether the lease counts towards this instance's maximum number of leases: at its tip and after its end nothing
     /// more is read of the shard.
-    pub(crate) fn is_working(&self) -> bool {
-        self.term.is_some_and(|term| term.reading.is_working())
+    pub(crate) fn counts_toward_max_leases(&self) -> bool {
+        self.term.is_some_and(|term| term.reading.counts_toward_max_leases())
     }
 
     /// Whether the shard is held and its last page was read.
@@ -82,8 +82,8 @@ impl ShardView {
     }
 
     /// Whether a seek can move the shard: its end is not stored, and this instance keeps the lease.
-    pub(crate) fn can_move(&self) -> bool {
-        self.term.is_some_and(|term| term.can_move())
+    pub(crate) fn can_reposition(&self) -> bool {
+        self.term.is_some_and(|term| term.can_reposition())
     }
 
     /// The highest epoch that the sink of `resume_from` is known to hold.
@@ -97,8 +97,8 @@ impl ShardView {
     }
 
     /// Whether the last reader gave up.
-    pub(crate) fn gave_up(&self) -> bool {
-        self.gave_up
+    pub(crate) fn reader_gave_up(&self) -> bool {
+        self.reader_gave_up
     }
 
     /// Whether this subscription read the shard to its end and stored that.

@@ -8,21 +8,21 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::NackReason, timing::SILENCE_LIMIT},
     error::KinesisError,
     state::{
-        failures::{evidence::Function, failing_shard::FailureSource},
-        progress::tracker::{Obstacle, Ticket},
+        failures::{evidence::UserFunction, failing_shard::FailureSource},
+        progress::tracker::{BlockingRecord, RecordId},
         shard::{
+            ack_set_retries::AckSetRetries,
             inner::{Shard, ShardInner},
             lease_term::LeaseTerm,
-            set_retries::SetRetries,
         },
         watchdog::{
             self,
-            calls::CALLS_SILENCE,
-            failed_records::{FailedBatch, Setback},
+            calls::MIN_HANG_DURATION,
+            failed_records::{AttemptFailure, FailedBatch},
             lag_trend::LagSample,
             rejections::RejectionRun,
-            waits::{Advanced, Waiter},
-            watch::News,
+            waits::{OldestProgress, WaitingAdapter},
+            watch::StallUpdate,
         },
     },
     status::{
@@ -35,36 +35,36 @@ use crate::{
 
 impl Shard {
     /// Notes a failed attempt, and logs the first one of each cause.
-    pub(crate) fn attempt_failed(&self, ticket: Ticket, setback: &Setback<'_>, is_reject: bool) {
+    pub(crate) fn on_attempt_failed(&self, record_id: RecordId, failure: &AttemptFailure<'_>, is_reject: bool) {
         let is_in_outage = self.context.breaker.is_open();
-        let number = self.write(|inner| {
-            let epoch = inner.term.as_ref().filter(|_| inner.tracker.is_open(ticket))?.held.epoch;
+        let number = self.with_lock(|inner| {
+            let epoch = inner.term.as_ref().filter(|_| inner.tracker.is_open(record_id))?.held.epoch;
             let now = Instant::now();
-            inner.watch.failed.failed((ticket, epoch), setback, &inner.tracker, now);
+            inner.watch.failed_records.on_failure((record_id, epoch), failure, &inner.tracker, now);
             inner.watch.failed_in_outage_at = is_in_outage.then_some(now);
-            inner.tracker.number_of(ticket).cloned()
+            inner.tracker.sequence_number(record_id).cloned()
         });
         let (Some(number), context) = (number, &self.context) else { return };
-        match setback.reason {
+        match failure.reason {
             // The failure was logged for the whole batch.
-            NackReason::Because(_) if setback.is_in_batch => {}
+            NackReason::Because(_) if failure.is_in_batch => {}
             NackReason::Because(_) => {
                 let message = if is_reject { "a record was rejected" } else { "an attempt failed" };
-                let error = setback.reason.redacted();
+                let error = failure.reason.redacted();
                 log_failure!(
                     context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
                     stream = %context.stream, consumer = %context.consumer, shard = %self.id,
                     sequence_number = %number, ?error, "{message}"
                 );
             }
-            NackReason::Nacked => context.advise_a_reason(&self.id),
+            NackReason::Nacked => context.log_missing_nack_reason(&self.id),
             // The acker logs drops and panics.
             NackReason::Dropped | NackReason::Panicked => {}
         }
     }
 
     /// Logs the first failure of each cause that concerns a whole batch, whose first record is of this shard.
-    pub(crate) fn batch_failed(&self, batch: FailedBatch<'_>, reason: &NackReason) {
+    pub(crate) fn log_batch_failure(&self, batch: FailedBatch<'_>, reason: &NackReason) {
         let context = &self.context;
         let FailedBatch { shards, records, first, last } = batch;
         let message = "an attempt failed: a whole batch has failed, so any of its records may be the cause";
@@ -77,8 +77,8 @@ impl Shard {
     }
 
     /// Counts and logs a call of which the sink has refused so many items for overload (B13).
-    pub(crate) fn overloaded(&self, items: usize, reason: &NackReason) {
-        self.count(|counts| counts.overloaded += items as u64);
+    pub(crate) fn on_overloaded(&self, items: usize, reason: &NackReason) {
+        self.update_counts(|counts| counts.overloaded += items as u64);
         let context = &self.context;
         let error = reason.redacted();
         let message = "the sink is overloaded: refused items are tried again, and the consumer slows down";
@@ -89,10 +89,10 @@ impl Shard {
     }
 
     /// Records an `unavailable` answer for a record, and warns if the sink works for the other shards (B2).
-    pub(crate) fn unavailable(&self, function: Function, reason: &NackReason) {
-        let source = FailureSource { function, shard: self.serial, acked: self.write(|inner| inner.counts.acked) };
-        let tick = self.context.breaker.now();
-        let fails_alone = lock(&self.context.failing_shard).unavailable(source, tick, Instant::now());
+    pub(crate) fn on_unavailable(&self, function: UserFunction, reason: &NackReason) {
+        let source = FailureSource { function, shard: self.serial, acked: self.with_lock(|inner| inner.counts.acked) };
+        let tick = self.context.breaker.current_tick();
+        let fails_alone = lock(&self.context.failing_shard).on_unavailable(source, tick, Instant::now());
         if fails_alone {
             self.context.warn_of_unavailable_shard(&self.id, reason);
         }
@@ -103,10 +103,12 @@ impl Shard {
     }
 
     /// Notes that a record has exhausted its attempts. Returns whether that looks like overload, and warns if so.
-    pub(super) fn attempts_exhausted(&self, ticket: Ticket, reason: &NackReason) -> bool {
-        let Some((_, delivered_at)) = self.write(|inner| inner.tracker.unsettled(ticket)) else { return false };
+    pub(super) fn on_attempts_exhausted(&self, record_id: RecordId, reason: &NackReason) -> bool {
+        let Some((_, delivered_at)) = self.with_lock(|inner| inner.tracker.unsettled_record(record_id)) else {
+            return false;
+        };
         let now = Instant::now();
-        let may_be_overload = lock(&self.context.watchdog.recoveries).exhausted(now - delivered_at, now);
+        let may_be_overload = lock(&self.context.watchdog.recoveries).record_exhausted(now - delivered_at, now);
         if may_be_overload {
             self.context.warn_of_unreported_overload(&reason.redacted());
         }
@@ -114,22 +116,22 @@ impl Shard {
     }
 
     /// Notes that a part has succeeded in the step in which it may have failed.
-    pub(crate) fn part_recovered(&self, ticket: Ticket, part: u64) {
-        self.write(|inner| inner.watch.failed.part_recovered(ticket, part, Instant::now()));
+    pub(crate) fn on_part_recovered(&self, record_id: RecordId, part: u64) {
+        self.with_lock(|inner| inner.watch.failed_records.on_part_recovered(record_id, part, Instant::now()));
     }
 
     /// Notes that an adapter cannot go on until this record has arrived or is settled.
-    pub(crate) fn report_wait(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
-        let is_excused = self.is_paused() || self.context.breaker.is_open() || self.is_sink_overloaded(now);
-        self.write(|inner| {
+    pub(crate) fn report_wait(&self, record: &BlockingRecord, waiter: WaitingAdapter, now: Instant) {
+        let is_exempt = self.is_paused() || self.context.breaker.is_open() || self.is_sink_overloaded(now);
+        self.with_lock(|inner| {
             let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
             let is_stopped = is_exhausted || !self.is_within_bounds(&inner.tracker);
-            inner.watch.report_wait(record, waiter, is_stopped && !is_excused, now);
+            inner.watch.report_wait(record, waiter, is_stopped && !is_exempt, now);
         });
     }
 
     /// Warns of a run of rejections, and ends the subscription if the user has asked for that (A13).
-    pub(super) fn act_on_run(&self, run: &RejectionRun, may_be_overload: bool) {
+    pub(super) fn on_rejection_run(&self, run: &RejectionRun, may_be_overload: bool) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
         let message = if may_be_overload {
             "nearly all records are given up: others succeed at a retry, so the sink may be at its limit. If the \
@@ -148,24 +150,26 @@ impl Shard {
                  are bad. The last reason: {error:?}",
                 self.id
             );
-            watchdog::stop(context, KinesisError::invalid("pipeline", problem));
+            watchdog::stop_after_rejections(context, KinesisError::invalid("pipeline", problem));
         }
     }
 
     /// Whether a record was given up, and its dead letter or its error is still to come.
-    pub(crate) fn has_given_up(&self) -> bool {
-        self.write(|inner| inner.tracker.given_up().any(|ticket| !inner.unresolved.contains(ticket)))
+    pub(crate) fn has_given_up_records(&self) -> bool {
+        self.with_lock(|inner| inner.tracker.given_up().any(|record_id| !inner.unresolved.contains(record_id)))
     }
 
     /// The first step of a check.
-    pub(crate) fn sample(&self, now: Instant) -> Advanced {
-        self.write(|inner| {
-            debug_assert_eq!(inner.tracker.inconsistency(), None, "{:?}", inner.tracker);
+    pub(crate) fn sample_progress(&self, now: Instant) -> OldestProgress {
+        self.with_lock(|inner| {
+            debug_assert_eq!(inner.tracker.find_inconsistency(), None, "{:?}", inner.tracker);
             inner.watch.sample_calls(self.calls.progress(), now);
-            let advanced = inner.watch.sample(&inner.tracker, inner.term.is_some(), now);
+            let progress = inner.watch.sample(&inner.tracker, inner.term.is_some(), now);
             let overloads = lock(&self.context.watchdog.overloads);
-            let refused = overloads.of_shard(self.serial, now).filter_map(|it| inner.tracker.unsettled(it.ticket));
-            advanced.with_refused(refused.map(|(_, delivered_at)| delivered_at).min())
+            let refused = overloads
+                .refused_in_shard(self.serial, now)
+                .filter_map(|it| inner.tracker.unsettled_record(it.record_id));
+            progress.with_refused(refused.map(|(_, delivered_at)| delivered_at).min())
         })
     }
 
@@ -173,9 +177,9 @@ impl Shard {
     /// shard, and the wait in a batch or a fold.
     pub(crate) fn sample_lag(&self, now: Instant) -> LagSample {
         let context = &self.context;
-        let (slack, service_time) = (context.response_slack(), context.service_clock.at_least(now));
+        let (slack, service_time) = (context.response_slack(), context.service_clock.lower_bound(now));
         let (is_paused, intended) = (self.is_paused(), context.watchdog.intended_waits());
-        self.write(|inner| {
+        self.with_lock(|inner| {
             let lag = inner.work_lag(now, slack, service_time).filter(|_| inner.term.is_some() && !is_paused);
             let lag = lag.unwrap_or_default().saturating_sub(intended.batches).saturating_sub(intended.folds);
             LagSample::new(lag, inner.counts.acked, inner.counts.overloaded)
@@ -183,67 +187,73 @@ impl Shard {
     }
 
     /// Whether the shard has read records, and has long delivered none although the user has not paused it.
-    pub(crate) fn is_held_up(&self, now: Instant) -> bool {
-        let is_silent =
-            self.write(|inner| inner.tracker.has_undelivered() && inner.watch.silence(now) >= CALLS_SILENCE);
+    pub(crate) fn is_delivery_blocked(&self, now: Instant) -> bool {
+        let is_silent = self.with_lock(|inner| {
+            inner.tracker.has_undelivered() && inner.watch.since_last_delivery(now) >= MIN_HANG_DURATION
+        });
         is_silent && !self.is_paused()
     }
 
     /// The second step of a check, with the progress of all shards.
-    pub(crate) fn act_on_waits(&self, progress: Advanced, now: Instant) {
+    pub(crate) fn check_for_stall(&self, progress: OldestProgress, now: Instant) {
         let is_paused = self.is_paused();
-        let news = self.write(|inner| {
-            inner.watch.follow(progress, now);
+        let update = self.with_lock(|inner| {
+            inner.watch.apply_progress(progress, now);
             if self.is_sink_overloaded(now) {
-                inner.watch.note_overload(now);
+                inner.watch.on_overload(now);
             }
-            if is_paused || inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)) {
-                inner.watch.suspend(now);
+            if is_paused || inner.term.as_ref().is_some_and(|term| !term.is_valid_at(now)) {
+                inner.watch.reset_timers(now);
                 return None;
             }
-            let judgement = self.judge(inner, now);
-            Some((inner.watch.news(judgement, now)?, inner.tracker.open(), self.reached_bound(inner)))
+            let assessment = self.assess(inner, now);
+            Some((
+                inner.watch.stall_update(assessment, now)?,
+                inner.tracker.unsettled_count(),
+                self.reached_bound(inner),
+            ))
         });
-        match news {
+        match update {
             None => {}
-            Some((News::StallOver, ..)) => tracing::info!(shard = %self.id, "the shard is no longer stalled"),
-            Some((News::Trouble(judgement), open, bound)) => {
-                self.raise(&self.with_letter_failure(judgement), open, bound);
+            Some((StallUpdate::Cleared, ..)) => tracing::info!(shard = %self.id, "the shard is no longer stalled"),
+            Some((StallUpdate::Raised(assessment), open, bound)) => {
+                self.raise_alarm(&self.with_dead_letter_failure(assessment), open, bound);
             }
         }
     }
 
     /// Raises the alarm of a judgement, for a shard that has so many `open` records and has reached this `bound`.
-    fn raise(&self, judgement: &StallAssessment, open: usize, bound: Option<&str>) {
+    fn raise_alarm(&self, assessment: &StallAssessment, open: usize, bound: Option<&str>) {
         let (context, shard) = (&self.context, &self.id);
         let (sequence_number, age) =
-            (&judgement.record.sequence_number, judgement.record.age.max(judgement.stalled_for));
-        let error = judgement.failure_reason();
-        match judgement.action {
+            (&assessment.record.sequence_number, assessment.record.age.max(assessment.stalled_for));
+        let error = assessment.failure_reason();
+        match assessment.action {
             StallAction::None => {}
             StallAction::WarnOld => {
                 let message = "a record is not settled for long";
                 let severity = context.warnings.severity(WarningCause::for_consumer(message));
-                log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{message}: {judgement}");
+                log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{message}: {assessment}");
             }
             StallAction::WarnStalled => {
-                tracing::warn!(%shard, %sequence_number, ?age, open, bound, error, "the shard is stalled: {judgement}");
+                tracing::warn!(%shard, %sequence_number, ?age, open, bound, error, "the shard is stalled: {assessment}");
             }
-            StallAction::EndSubscription => context.fail(judgement.error(shard)),
+            StallAction::EndSubscription => context.fail(assessment.error(shard)),
         }
     }
 
     /// The gravest judgement of the shard's unsettled records.
-    pub(super) fn judge(&self, inner: &ShardInner, now: Instant) -> Option<StallAssessment> {
+    pub(super) fn assess(&self, inner: &ShardInner, now: Instant) -> Option<StallAssessment> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
         let is_at_end = inner.has_delivered_to_the_end();
-        let shard_calls_hang = inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed);
+        let shard_calls_hang =
+            inner.watch.are_calls_hanging(now) && context.watchdog.is_delivery_blocked.load(Ordering::Relaxed);
         // Only one call for a chunk runs at a time, so it always keeps the later records waiting.
-        let calls_hang = shard_calls_hang || context.watchdog.does_chunk_call_hang.load(Ordering::Relaxed);
+        let calls_hang = shard_calls_hang || context.watchdog.is_chunk_call_hanging.load(Ordering::Relaxed);
         let is_yielded_in_error = context.settings.is_reliable && !context.settings.retries.has_dead_letters();
-        let around = StallContext {
+        let stall_context = StallContext {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
-            is_delivery_stopped: inner.watch.silence(now) >= SILENCE_LIMIT
+            is_delivery_stopped: inner.watch.since_last_delivery(now) >= SILENCE_LIMIT
                 && (is_at_end || self.reached_bound(inner).is_some()),
             outage: context.breaker.outage(),
             user_code_holder: if calls_hang { HeldBy::HungCall } else { HeldBy::UserCode },
@@ -252,23 +262,23 @@ impl Shard {
             fold_wait: intended.folds,
             await_timeout: context.settings.patience,
         };
-        let of_waits = inner.watch.judge(&inner.tracker, &around, context.last_stage(), now);
-        let of_overload = self.longest_refused(inner, now).map(|record| assess(record, &around));
-        let gravest = of_overload.into_iter().chain(of_waits).max_by_key(StallAssessment::severity_key);
-        if gravest.as_ref().is_some_and(|judgement| judgement.action == StallAction::EndSubscription) {
-            return gravest;
+        let wait_assessment = inner.watch.assess(&inner.tracker, &stall_context, context.last_stage(), now);
+        let overload_assessment = self.longest_refused(inner, now).map(|record| assess(record, &stall_context));
+        let worst = overload_assessment.into_iter().chain(wait_assessment).max_by_key(StallAssessment::severity_key);
+        if worst.as_ref().is_some_and(|assessment| assessment.action == StallAction::EndSubscription) {
+            return worst;
         }
         // An unresolved record never goes away, and other records may only wait because of it.
-        inner.oldest_unresolved(now).map(|record| assess(record, &around)).or(gravest)
+        inner.oldest_unresolved(now).map(|record| assess(record, &stall_context)).or(worst)
     }
 
     /// The record that an overloaded sink has refused for the longest time.
     fn longest_refused(&self, inner: &ShardInner, now: Instant) -> Option<WatchedRecord> {
         let overloads = lock(&self.context.watchdog.overloads);
-        let refused = overloads.of_shard(self.serial, now).min_by_key(|record| record.since)?;
-        let (_, delivered_at) = inner.tracker.unsettled(refused.ticket)?;
+        let refused = overloads.refused_in_shard(self.serial, now).min_by_key(|record| record.since)?;
+        let (_, delivered_at) = inner.tracker.unsettled_record(refused.record_id)?;
         Some(WatchedRecord {
-            sequence_number: inner.tracker.number_of(refused.ticket)?.clone(),
+            sequence_number: inner.tracker.sequence_number(refused.record_id)?.clone(),
             holder: HeldBy::Overload,
             age: now - delivered_at,
             idle_for: overloads.stuck_for(refused.since, now),
@@ -278,12 +288,12 @@ impl Shard {
     }
 
     /// Gives a record that waits for its dead letter the failure of the destination, which is what holds it up.
-    pub(super) fn with_letter_failure(&self, mut judgement: StallAssessment) -> StallAssessment {
-        if judgement.record.holder == HeldBy::DeadLetter {
+    pub(super) fn with_dead_letter_failure(&self, mut assessment: StallAssessment) -> StallAssessment {
+        if assessment.record.holder == HeldBy::DeadLetter {
             let failure = self.context.dead_letter_failure();
-            judgement.record.failure = failure.map(LastFailure::single);
+            assessment.record.failure = failure.map(LastFailure::single);
         }
-        judgement
+        assessment
     }
 
     fn reached_bound(&self, inner: &ShardInner) -> Option<&'static str> {
@@ -294,16 +304,19 @@ impl Shard {
     /// Set while the shard's `AckSet`s are nacked again and again, or nearly all its records are given up.
     pub(crate) fn sink_failure(&self) -> Option<SinkFailure> {
         let now = Instant::now();
-        let failure = |what: &str, reason: &NackReason, lasted| SinkFailure {
-            reason: format!("shard {}: {what}{}", self.id, reason.redacted()),
+        let failure = |prefix: &str, reason: &NackReason, lasted| SinkFailure {
+            reason: format!("shard {}: {prefix}{}", self.id, reason.redacted()),
             lasted,
             is_paused: false,
             outage: None,
         };
-        self.write(|inner| {
-            let of_sets =
-                inner.watch.failed.of_sets(now).and_then(|last| Some(failure("", &last.reason, last.repeated_for?)));
-            of_sets.or_else(|| {
+        self.with_lock(|inner| {
+            let set_failure = inner
+                .watch
+                .failed_records
+                .last_ack_set_failure(now)
+                .and_then(|last| Some(failure("", &last.reason, last.repeated_for?)));
+            set_failure.or_else(|| {
                 let run = inner.rejection_run(now)?;
                 Some(failure(
                     &format!("{} records were given up, the last for: ", run.records),
@@ -323,30 +336,30 @@ impl ShardInner {
 
     /// The oldest record that a reliable subscription has yielded in an error (L12).
     fn oldest_unresolved(&self, now: Instant) -> Option<WatchedRecord> {
-        let ticket = self.unresolved.first()?;
-        let (_, delivered_at) = self.tracker.unsettled(ticket)?;
+        let record_id = self.unresolved.first()?;
+        let (_, delivered_at) = self.tracker.unsettled_record(record_id)?;
         let age = now - delivered_at;
         Some(WatchedRecord {
-            sequence_number: self.tracker.number_of(ticket)?.clone(),
+            sequence_number: self.tracker.sequence_number(record_id)?.clone(),
             holder: HeldBy::Error,
             age,
             idle_for: age,
             awaited_for: Duration::ZERO,
-            failure: self.watch.failed.of(ticket, now),
+            failure: self.watch.failed_records.last_failure(record_id, now),
         })
     }
 
     /// Ends the generation: every ticket becomes stale. Returns the next one.
-    pub(super) fn begin_generation(&mut self, now: Instant) -> u64 {
+    pub(super) fn start_generation(&mut self, now: Instant) -> u64 {
         if let Some(term) = &self.term {
-            self.watch.failed.end_generation(&self.tracker, term.held.epoch, now);
+            self.watch.failed_records.end_generation(&self.tracker, term.held.epoch, now);
         }
-        self.tracker.begin()
+        self.tracker.start_generation()
     }
 
     /// Forgets the failures of earlier leases, because the shard has moved on.
-    pub(super) fn moved_on(&mut self) {
-        self.set_retries = SetRetries::default();
-        self.watch.failed.forget_carried();
+    pub(super) fn clear_past_failures(&mut self) {
+        self.set_retries = AckSetRetries::default();
+        self.watch.failed_records.clear_carried_over();
     }
 }

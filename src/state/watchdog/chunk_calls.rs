@@ -20,33 +20,33 @@ pub(crate) struct RunningChunkCalls(Mutex<RunningCalls>);
 #[derive(Debug, Default)]
 struct RunningCalls {
     /// How many calls have begun.
-    count: usize,
+    last_id: usize,
     /// The start and the limit of each running call, by its number.
-    by_number: BTreeMap<usize, (Instant, CallLimit)>,
+    by_id: BTreeMap<usize, (Instant, CallLimit)>,
 }
 
 impl RunningChunkCalls {
     /// Notes that a call begins now, and returns its number.
-    pub(crate) fn begin(&self, limit: CallLimit) -> usize {
+    pub(crate) fn start(&self, limit: CallLimit) -> usize {
         let mut calls = lock(&self.0);
-        calls.count = calls.count.wrapping_add(1);
-        let number = calls.count;
-        calls.by_number.insert(number, (Instant::now(), limit));
-        number
+        calls.last_id = calls.last_id.wrapping_add(1);
+        let id = calls.last_id;
+        calls.by_id.insert(id, (Instant::now(), limit));
+        id
     }
 
-    pub(crate) fn end(&self, number: usize) {
-        lock(&self.0).by_number.remove(&number);
+    pub(crate) fn end(&self, id: usize) {
+        lock(&self.0).by_id.remove(&id);
     }
 
     /// The number of the oldest running call that has no timeout.
     pub(super) fn oldest_without_timeout(&self) -> Option<usize> {
         let calls = lock(&self.0);
-        calls.by_number.iter().find(|(_, (_, limit))| *limit == CallLimit::None).map(|(number, _)| *number)
+        calls.by_id.iter().find(|(_, (_, limit))| *limit == CallLimit::None).map(|(id, _)| *id)
     }
 
     /// Whether a call has been running for at least this long.
     pub(crate) fn has_run_for(&self, time: Duration) -> bool {
-        lock(&self.0).by_number.values().any(|(began, _)| began.elapsed() >= time)
+        lock(&self.0).by_id.values().any(|(started_at, _)| started_at.elapsed() >= time)
     }
 }

@@ -15,20 +15,20 @@ use crate::{
         redelivery::NackReason,
         timing::{FAILURE_RETENTION, STALL_LIMIT, WATCHDOG_INTERVAL},
     },
-    state::progress::tracker::{Ticket, Tracker},
+    state::progress::tracker::{RecordId, Tracker},
     status::stall::{HeldBy, LastFailure, WatchedRecord},
     types::id::SequenceNumber,
 };
 
 /// How many failed records or parts are remembered: the first ones. In an outage all fail, and the first tells as much.
-const MOST_RECORDS: usize = 256;
+const MAX_TRACKED_RECORDS: usize = 256;
 
 /// An attempt that has failed.
 #[derive(Debug)]
-pub(crate) struct Setback<'a> {
+pub(crate) struct AttemptFailure<'a> {
     pub(crate) reason: &'a NackReason,
     /// The pause before the next attempt.
-    pub(crate) pause: Duration,
+    pub(crate) retry_delay: Duration,
     /// The user chose that pause with `nack_after`, which may only put the record off.
     pub(crate) is_deferral: bool,
     /// The part that has failed, unless its whole record comes again.
@@ -47,15 +47,15 @@ pub(crate) struct FailedBatch<'a> {
     pub(crate) last: &'a SequenceNumber,
 }
 
-impl<'a> Setback<'a> {
-    pub(crate) const fn without_pause(reason: &'a NackReason) -> Self {
-        Self { reason, pause: Duration::ZERO, is_deferral: false, part: None, is_in_batch: false }
+impl<'a> AttemptFailure<'a> {
+    pub(crate) const fn without_delay(reason: &'a NackReason) -> Self {
+        Self { reason, retry_delay: Duration::ZERO, is_deferral: false, part: None, is_in_batch: false }
     }
 }
 
 /// The failed attempts of one record or part, or of the sets of a shard.
 #[derive(Clone, Debug)]
-struct FailedAttempts {
+struct AttemptHistory {
     since: Instant,
     /// The epoch of the first failed attempt.
     epoch: u64,
@@ -69,10 +69,10 @@ struct FailedAttempts {
     /// The record gets no more attempts, and waits for its dead letter.
     is_given_up: bool,
     /// When an earlier lease gave the record up, and ended before the dead letter was written.
-    letter_owed_since: Option<Instant>,
+    dead_letter_pending_since: Option<Instant>,
 }
 
-impl FailedAttempts {
+impl AttemptHistory {
     fn new(since: Instant, epoch: u64) -> Self {
         Self {
             since,
@@ -84,21 +84,21 @@ impl FailedAttempts {
             failed_at: since,
             retry_at: since,
             is_given_up: false,
-            letter_owed_since: None,
+            dead_letter_pending_since: None,
         }
     }
 
-    fn add(&mut self, setback: &Setback<'_>, now: Instant) {
+    fn record_failure(&mut self, failure: &AttemptFailure<'_>, now: Instant) {
         // The parts of a record fail in one attempt.
         if now >= self.retry_at {
             self.attempts += 1;
-            self.deferrals += u64::from(setback.is_deferral);
-            self.retry_at = now + setback.pause;
+            self.deferrals += u64::from(failure.is_deferral);
+            self.retry_at = now + failure.retry_delay;
         }
-        if matches!(setback.reason, NackReason::Because(_)) || !matches!(self.reason, NackReason::Because(_)) {
-            self.reason = setback.reason.clone();
+        if matches!(failure.reason, NackReason::Because(_)) || !matches!(self.reason, NackReason::Because(_)) {
+            self.reason = failure.reason.clone();
         }
-        self.is_in_batch = setback.is_in_batch;
+        self.is_in_batch = failure.is_in_batch;
         (self.failed_at, self.is_given_up) = (now, false);
     }
 
@@ -106,7 +106,7 @@ impl FailedAttempts {
         LastFailure { reason: self.reason.clone(), repeated_for, is_in_batch: self.is_in_batch }
     }
 
-    fn is_repeated(&self) -> bool {
+    fn keeps_failing(&self) -> bool {
         !self.is_given_up && self.has_repeated()
     }
 
@@ -117,22 +117,22 @@ impl FailedAttempts {
 
 /// A failure of an earlier lease.
 #[derive(Debug)]
-struct Carried {
+struct CarriedOverFailure {
     number: SequenceNumber,
     part: Option<u64>,
-    history: FailedAttempts,
+    history: AttemptHistory,
     /// Sets have failed. That ends only once a set is settled and the checkpoint has moved.
-    is_of_sets: bool,
+    is_ack_set_failure: bool,
     /// The latest epoch of the shard, and when this instance last held the shard or saw that epoch change.
     epoch: u64,
     seen_at: Instant,
 }
 
-impl Carried {
+impl CarriedOverFailure {
     fn last_failure(&self, now: Instant) -> LastFailure {
         // A lease that another instance has given up in turn, without a checkpoint, stands for a failure there.
         let has_failed_elsewhere = !self.history.is_given_up && self.epoch.saturating_sub(self.history.epoch) >= 2;
-        let repeated_for = (self.history.is_repeated() || has_failed_elsewhere).then(|| now - self.history.since);
+        let repeated_for = (self.history.keeps_failing() || has_failed_elsewhere).then(|| now - self.history.since);
         self.history.last_failure(repeated_for)
     }
 }
@@ -141,175 +141,182 @@ impl Carried {
 #[derive(Debug, Default)]
 pub(crate) struct FailedRecords {
     /// By record, and then by part.
-    open: BTreeMap<(Ticket, Option<u64>), FailedAttempts>,
-    carried: Option<Carried>,
+    open: BTreeMap<(RecordId, Option<u64>), AttemptHistory>,
+    carried_over: Option<CarriedOverFailure>,
     /// When the first failed record was last settled, or the shard paused. Records that have not failed since may
     /// merely wait for their turn.
-    relieved_at: Option<Instant>,
+    timers_reset_at: Option<Instant>,
     /// The failures of the record that was given up last, and the last one that the sink had taken by then.
-    given_up: Option<(FailedAttempts, Option<Ticket>)>,
+    last_given_up: Option<(AttemptHistory, Option<RecordId>)>,
 }
 
 impl FailedRecords {
     /// Notes a failed attempt of an open record, under the lease with this epoch.
-    pub(crate) fn failed(
+    pub(crate) fn on_failure(
         &mut self,
-        (ticket, epoch): (Ticket, u64),
-        setback: &Setback<'_>,
+        (record_id, epoch): (RecordId, u64),
+        failure: &AttemptFailure<'_>,
         tracker: &Tracker,
         now: Instant,
     ) {
-        let is_same = |carried: &mut Carried| {
-            let is_same_part = carried.part.zip(setback.part).is_none_or(|(before, part)| before == part);
-            !carried.is_of_sets && is_same_part && tracker.number_of(ticket) == Some(&carried.number)
+        let is_same = |carried: &mut CarriedOverFailure| {
+            let is_same_part = carried.part.zip(failure.part).is_none_or(|(before, part)| before == part);
+            !carried.is_ack_set_failure && is_same_part && tracker.sequence_number(record_id) == Some(&carried.number)
         };
         let first_failure = || {
             // Records that spend their attempts one after another, without a success between, are one failure.
-            let before = self.given_up.as_ref().filter(|(before, last_written)| {
+            let before = self.last_given_up.as_ref().filter(|(before, last_written)| {
                 *last_written == tracker.last_written() && now < before.failed_at + STALL_LIMIT
             });
-            let carried = self.carried.take_if(is_same).map(|carried| carried.history);
+            let carried = self.carried_over.take_if(is_same).map(|carried| carried.history);
             carried
-                .or_else(|| before.map(|(before, _)| FailedAttempts { letter_owed_since: None, ..before.clone() }))
-                .unwrap_or_else(|| FailedAttempts::new(now, epoch))
+                .or_else(|| {
+                    before.map(|(before, _)| AttemptHistory { dead_letter_pending_since: None, ..before.clone() })
+                })
+                .unwrap_or_else(|| AttemptHistory::new(now, epoch))
         };
-        self.open.entry((ticket, setback.part)).or_insert_with(first_failure).add(setback, now);
-        if self.open.len() > MOST_RECORDS {
+        self.open.entry((record_id, failure.part)).or_insert_with(first_failure).record_failure(failure, now);
+        if self.open.len() > MAX_TRACKED_RECORDS {
             self.open.pop_last();
         }
     }
 
     /// Forgets the failures of a part that has succeeded.
-    pub(crate) fn part_recovered(&mut self, ticket: Ticket, part: u64, now: Instant) {
-        let key = (ticket, Some(part));
+    pub(crate) fn on_part_recovered(&mut self, record_id: RecordId, part: u64, now: Instant) {
+        let key = (record_id, Some(part));
         if self.open.first_key_value().is_some_and(|(first, _)| *first == key) {
-            self.relieve(now);
+            self.reset_timers(now);
         }
         self.open.remove(&key);
     }
 
     /// The failures of a record, and those of each of its parts.
-    fn histories(&self, ticket: Ticket) -> impl Iterator<Item = (Option<u64>, &FailedAttempts)> {
-        self.open.range((ticket, None)..=(ticket, Some(u64::MAX))).map(|((_, part), history)| (*part, history))
+    fn histories(&self, record_id: RecordId) -> impl Iterator<Item = (Option<u64>, &AttemptHistory)> {
+        self.open.range((record_id, None)..=(record_id, Some(u64::MAX))).map(|((_, part), history)| (*part, history))
     }
 
     /// The failures that stand for a record: the oldest that have repeated, or else the oldest.
-    fn gravest(&self, ticket: Ticket) -> Option<(Option<u64>, &FailedAttempts)> {
-        self.histories(ticket).min_by_key(|(_, history)| (Reverse(history.has_repeated()), history.since))
+    fn worst_history(&self, record_id: RecordId) -> Option<(Option<u64>, &AttemptHistory)> {
+        self.histories(record_id).min_by_key(|(_, history)| (Reverse(history.has_repeated()), history.since))
     }
 
     /// Notes that a record gets no more attempts.
-    pub(super) fn give_up(&mut self, ticket: Ticket, tracker: &Tracker) {
-        let Some((_, history)) = self.gravest(ticket) else { return };
-        self.given_up = history.is_repeated().then(|| (history.clone(), tracker.last_written()));
-        for (_, history) in self.open.range_mut((ticket, None)..=(ticket, Some(u64::MAX))) {
+    pub(super) fn mark_given_up(&mut self, record_id: RecordId, tracker: &Tracker) {
+        let Some((_, history)) = self.worst_history(record_id) else { return };
+        self.last_given_up = history.keeps_failing().then(|| (history.clone(), tracker.last_written()));
+        for (_, history) in self.open.range_mut((record_id, None)..=(record_id, Some(u64::MAX))) {
             history.is_given_up = true;
         }
     }
 
     /// Notes a failed set, which ends the lease of this epoch. `number` is the first unsettled record of the shard.
-    pub(crate) fn set_failed(&mut self, number: SequenceNumber, reason: &NackReason, epoch: u64, now: Instant) {
+    pub(crate) fn on_ack_set_failed(&mut self, number: SequenceNumber, reason: &NackReason, epoch: u64, now: Instant) {
         let mut history =
-            self.carried.take().map_or_else(|| FailedAttempts::new(now, epoch), |carried| carried.history);
-        history.add(&Setback::without_pause(reason), now);
-        self.carried = Some(Carried { number, part: None, history, is_of_sets: true, epoch, seen_at: now });
+            self.carried_over.take().map_or_else(|| AttemptHistory::new(now, epoch), |carried| carried.history);
+        history.record_failure(&AttemptFailure::without_delay(reason), now);
+        self.carried_over =
+            Some(CarriedOverFailure { number, part: None, history, is_ack_set_failure: true, epoch, seen_at: now });
     }
 
     /// Carries the first failure over into the next generation. Call it before the tracker begins that.
     pub(crate) fn end_generation(&mut self, tracker: &Tracker, epoch: u64, now: Instant) {
-        if let Some(ticket) = self.open.keys().map(|(ticket, _)| *ticket).find(|ticket| tracker.is_open(*ticket))
-            && let Some((part, history)) = self.gravest(ticket)
-            && let Some(number) = tracker.number_of(ticket).cloned()
-            && !self.carried.as_ref().is_some_and(|carried| carried.is_of_sets)
+        if let Some(record_id) =
+            self.open.keys().map(|(record_id, _)| *record_id).find(|record_id| tracker.is_open(*record_id))
+            && let Some((part, history)) = self.worst_history(record_id)
+            && let Some(number) = tracker.sequence_number(record_id).cloned()
+            && !self.carried_over.as_ref().is_some_and(|carried| carried.is_ack_set_failure)
         {
             let mut history = history.clone();
-            history.letter_owed_since = history.letter_owed_since.or(history.is_given_up.then_some(history.failed_at));
-            self.carried = Some(Carried { number, part, history, is_of_sets: false, epoch, seen_at: now });
+            history.dead_letter_pending_since =
+                history.dead_letter_pending_since.or(history.is_given_up.then_some(history.failed_at));
+            self.carried_over =
+                Some(CarriedOverFailure { number, part, history, is_ack_set_failure: false, epoch, seen_at: now });
         }
         self.open.clear();
     }
 
     /// Notes the epoch of the lease row. `has_moved`: its checkpoint is not the one that this instance left.
-    pub(crate) fn row_seen(&mut self, epoch: u64, has_moved: bool, now: Instant) {
-        self.carried.take_if(|carried| has_moved && epoch > carried.history.epoch);
-        if let Some(carried) = self.carried.as_mut().filter(|carried| epoch > carried.epoch) {
+    pub(crate) fn on_lease_row(&mut self, epoch: u64, has_moved: bool, now: Instant) {
+        self.carried_over.take_if(|carried| has_moved && epoch > carried.history.epoch);
+        if let Some(carried) = self.carried_over.as_mut().filter(|carried| epoch > carried.epoch) {
             (carried.epoch, carried.seen_at) = (epoch, now);
         }
     }
 
     /// Forgets the failure of an earlier lease: the shard has moved on.
-    pub(crate) fn forget_carried(&mut self) {
-        self.carried = None;
+    pub(crate) fn clear_carried_over(&mut self) {
+        self.carried_over = None;
     }
 
     /// Forgets the records that are settled.
-    pub(super) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) {
+    pub(super) fn prune_settled(&mut self, tracker: &Tracker, is_held: bool, now: Instant) {
         let first = self.open.first_key_value();
         if first.is_some_and(|((first, _), history)| !history.is_given_up && !tracker.is_open(*first)) {
-            self.relieve(now);
+            self.reset_timers(now);
         }
-        self.open.retain(|(ticket, _), _| tracker.is_open(*ticket));
-        let has_passed_first = tracker.delivered() > 0 && !tracker.is_open(Ticket::first_of(tracker.generation()));
-        if let Some(carried) = self.carried.as_mut().filter(|_| is_held) {
+        self.open.retain(|(record_id, _), _| tracker.is_open(*record_id));
+        let has_passed_first =
+            tracker.delivered_count() > 0 && !tracker.is_open(RecordId::first_in(tracker.generation()));
+        if let Some(carried) = self.carried_over.as_mut().filter(|_| is_held) {
             carried.seen_at = now;
         }
-        self.carried.take_if(|carried| {
-            let is_passed = has_passed_first && !carried.is_of_sets && !tracker.has_open(&carried.number);
+        self.carried_over.take_if(|carried| {
+            let is_passed = has_passed_first && !carried.is_ack_set_failure && !tracker.has_open(&carried.number);
             is_passed || now - carried.seen_at >= FAILURE_RETENTION
         });
     }
 
-    pub(super) fn relieve(&mut self, now: Instant) {
-        self.relieved_at = Some(now);
+    pub(super) fn reset_timers(&mut self, now: Instant) {
+        self.timers_reset_at = Some(now);
     }
 
     /// Takes the time since the last check off the records whose pause is over: they wait for an overloaded sink.
-    pub(super) fn excuse_overdue(&mut self, now: Instant) {
+    pub(super) fn discount_overload_wait(&mut self, now: Instant) {
         for history in self.open.values_mut().filter(|history| history.retry_at < now) {
             history.since = now.min(history.since + WATCHDOG_INTERVAL);
         }
     }
 
     /// The first record that keeps failing.
-    pub(crate) fn first_repeated(&self, tracker: &Tracker) -> Option<Ticket> {
+    pub(crate) fn first_repeatedly_failing(&self, tracker: &Tracker) -> Option<RecordId> {
         let mut repeated =
-            self.open.iter().filter(|(_, history)| history.is_repeated()).map(|((ticket, _), _)| *ticket);
-        repeated.find(|ticket| tracker.is_open(*ticket))
+            self.open.iter().filter(|(_, history)| history.keeps_failing()).map(|((record_id, _), _)| *record_id);
+        repeated.find(|record_id| tracker.is_open(*record_id))
     }
 
     /// Whether a record is in the pause before its next attempt.
-    pub(super) fn awaits_retry(&self, ticket: Ticket, now: Instant) -> bool {
-        self.histories(ticket).any(|(_, history)| now < history.retry_at)
+    pub(super) fn awaits_retry(&self, record_id: RecordId, now: Instant) -> bool {
+        self.histories(record_id).any(|(_, history)| now < history.retry_at)
     }
 
     /// How long a record has waited for its dead letter, if an earlier lease has given it up, too.
-    pub(super) fn letter_owed_for(&self, ticket: Ticket, now: Instant) -> Option<Duration> {
-        let mut given_up = self.histories(ticket).filter(|(_, history)| history.is_given_up);
-        let since = given_up.find_map(|(_, history)| history.letter_owed_since)?;
-        Some(now - since.max(self.relieved_at.unwrap_or(since)))
+    pub(super) fn dead_letter_pending_for(&self, record_id: RecordId, now: Instant) -> Option<Duration> {
+        let mut given_up = self.histories(record_id).filter(|(_, history)| history.is_given_up);
+        let since = given_up.find_map(|(_, history)| history.dead_letter_pending_since)?;
+        Some(now - since.max(self.timers_reset_at.unwrap_or(since)))
     }
 
     /// The failures of a record that has kept failing until it was given up, before its dead letter or error is late.
-    pub(super) fn of_just_given_up(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
-        let (_, history) = self.gravest(ticket)?;
-        let is_recent = history.letter_owed_since.is_none() && now - history.failed_at < STALL_LIMIT;
+    pub(super) fn just_given_up_failure(&self, record_id: RecordId, now: Instant) -> Option<LastFailure> {
+        let (_, history) = self.worst_history(record_id)?;
+        let is_recent = history.dead_letter_pending_since.is_none() && now - history.failed_at < STALL_LIMIT;
         (history.is_given_up && history.has_repeated() && is_recent)
             .then(|| history.last_failure(Some(now - history.since)))
     }
 
-    pub(crate) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
-        let (_, history) = self.gravest(ticket)?;
+    pub(crate) fn last_failure(&self, record_id: RecordId, now: Instant) -> Option<LastFailure> {
+        let (_, history) = self.worst_history(record_id)?;
         let since =
-            self.relieved_at.filter(|at| history.failed_at < *at).map_or(history.since, |at| at.max(history.since));
-        Some(history.last_failure(history.is_repeated().then(|| now - since)))
+            self.timers_reset_at.filter(|at| history.failed_at < *at).map_or(history.since, |at| at.max(history.since));
+        Some(history.last_failure(history.keeps_failing().then(|| now - since)))
     }
 
     /// The record that has failed under an earlier lease. `given_up` holds it if it has exhausted its attempts.
-    pub(super) fn carried(&self, given_up: HeldBy, now: Instant) -> Option<WatchedRecord> {
-        let carried = self.carried.as_ref()?;
-        let FailedAttempts { since, failed_at, is_given_up, letter_owed_since, .. } = carried.history;
-        let (holder, idle_for) = match (is_given_up, carried.is_of_sets) {
-            (true, _) => (given_up, now - letter_owed_since.unwrap_or(failed_at)),
+    pub(super) fn carried_over_record(&self, given_up_holder: HeldBy, now: Instant) -> Option<WatchedRecord> {
+        let carried = self.carried_over.as_ref()?;
+        let AttemptHistory { since, failed_at, is_given_up, dead_letter_pending_since, .. } = carried.history;
+        let (holder, idle_for) = match (is_given_up, carried.is_ack_set_failure) {
+            (true, _) => (given_up_holder, now - dead_letter_pending_since.unwrap_or(failed_at)),
             (false, false) => (HeldBy::NextLease, now - since),
             // The next set may stay open for long before it shows whether it fails, too.
             (false, true) => (HeldBy::NextLease, Duration::ZERO),
@@ -320,8 +327,8 @@ impl FailedRecords {
     }
 
     /// The last failure of the sets of the shard.
-    pub(crate) fn of_sets(&self, now: Instant) -> Option<LastFailure> {
-        self.carried.as_ref().filter(|carried| carried.is_of_sets).map(|carried| carried.last_failure(now))
+    pub(crate) fn last_ack_set_failure(&self, now: Instant) -> Option<LastFailure> {
+        self.carried_over.as_ref().filter(|carried| carried.is_ack_set_failure).map(|carried| carried.last_failure(now))
     }
 }
 
@@ -330,10 +337,10 @@ mod tests {
     use super::*;
     use crate::types::extended_sequence_number::ExtendedSequenceNumber;
 
-    const FAILURE: Setback<'_> =
-        Setback { pause: Duration::from_secs(1), ..Setback::without_pause(&NackReason::Nacked) };
+    const FAILURE: AttemptFailure<'_> =
+        AttemptFailure { retry_delay: Duration::from_secs(1), ..AttemptFailure::without_delay(&NackReason::Nacked) };
 
-    fn deliver(tracker: &mut Tracker, number: &str) -> Ticket {
+    fn deliver(tracker: &mut Tracker, number: &str) -> RecordId {
         tracker.deliver(ExtendedSequenceNumber::new(number, 0), None, Instant::now())
     }
 
@@ -356,11 +363,11 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         for (times, is_deferral, expected) in table {
             let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
-            let ticket = deliver(&mut tracker, "a");
+            let record_id = deliver(&mut tracker, "a");
             for second in times {
-                failed.failed((ticket, 1), &Setback { is_deferral, ..FAILURE }, &tracker, at(*second));
+                failed.on_failure((record_id, 1), &AttemptFailure { is_deferral, ..FAILURE }, &tracker, at(*second));
             }
-            assert_eq!(seconds(failed.of(ticket, at(20))), expected, "{times:?}, {is_deferral}");
+            assert_eq!(seconds(failed.last_failure(record_id, at(20))), expected, "{times:?}, {is_deferral}");
         }
     }
 
@@ -371,27 +378,27 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let after_a_lease = || {
             let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
-            failed.failed((deliver(&mut tracker, "a"), 1), &FAILURE, &tracker, at(0));
+            failed.on_failure((deliver(&mut tracker, "a"), 1), &FAILURE, &tracker, at(0));
             failed.end_generation(&tracker, 1, at(1));
-            tracker.begin();
+            tracker.start_generation();
             (failed, tracker)
         };
         // The epoch of the row at 10 s, whether its checkpoint has moved, a later second, and the age then.
         let table = [(2, false, 30, None), (3, false, 30, Some(30)), (3, true, 30, None), (3, false, 70, None)];
         for (epoch, has_moved, second, expected) in table {
             let (mut failed, tracker) = after_a_lease();
-            failed.row_seen(epoch, has_moved, at(10));
-            failed.sample(&tracker, false, at(second));
+            failed.on_lease_row(epoch, has_moved, at(10));
+            failed.prune_settled(&tracker, false, at(second));
             assert_eq!(
-                seconds(failed.carried(HeldBy::DeadLetter, at(second)).and_then(|carried| carried.failure)),
+                seconds(failed.carried_over_record(HeldBy::DeadLetter, at(second)).and_then(|carried| carried.failure)),
                 expected,
                 "{epoch}, {second}"
             );
         }
         let (mut failed, mut tracker) = after_a_lease();
         let again = deliver(&mut tracker, "a");
-        failed.failed((again, 2), &FAILURE, &tracker, at(20));
-        assert_eq!(seconds(failed.of(again, at(30))), Some(30));
+        failed.on_failure((again, 2), &FAILURE, &tracker, at(20));
+        assert_eq!(seconds(failed.last_failure(again, at(30))), Some(30));
     }
 
     // L10
@@ -401,13 +408,18 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
         for (epoch, second, expected) in [(1, 0, None), (2, 20, Some(21))] {
-            let ticket = deliver(&mut tracker, "a");
-            failed.failed((ticket, epoch), &Setback { part: Some(1), ..FAILURE }, &tracker, at(second));
-            failed.part_recovered(ticket, 1, at(second + 1));
-            failed.failed((ticket, epoch), &Setback { part: Some(2), ..FAILURE }, &tracker, at(second + 2));
-            assert_eq!(seconds(failed.of(ticket, at(second + 3))), expected);
+            let record_id = deliver(&mut tracker, "a");
+            failed.on_failure((record_id, epoch), &AttemptFailure { part: Some(1), ..FAILURE }, &tracker, at(second));
+            failed.on_part_recovered(record_id, 1, at(second + 1));
+            failed.on_failure(
+                (record_id, epoch),
+                &AttemptFailure { part: Some(2), ..FAILURE },
+                &tracker,
+                at(second + 2),
+            );
+            assert_eq!(seconds(failed.last_failure(record_id, at(second + 3))), expected);
             failed.end_generation(&tracker, epoch, at(second + 4));
-            tracker.begin();
+            tracker.start_generation();
         }
     }
 
@@ -418,12 +430,12 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
         for (epoch, second, owed_for) in [(1, 0, None), (2, 20, Some(21)), (3, 30, Some(31))] {
-            let ticket = deliver(&mut tracker, "a");
-            failed.failed((ticket, epoch), &FAILURE, &tracker, at(second));
-            failed.give_up(ticket, &tracker);
-            assert_eq!(failed.letter_owed_for(ticket, at(second + 1)), owed_for.map(Duration::from_secs));
+            let record_id = deliver(&mut tracker, "a");
+            failed.on_failure((record_id, epoch), &FAILURE, &tracker, at(second));
+            failed.mark_given_up(record_id, &tracker);
+            assert_eq!(failed.dead_letter_pending_for(record_id, at(second + 1)), owed_for.map(Duration::from_secs));
             failed.end_generation(&tracker, epoch, at(second + 2));
-            tracker.begin();
+            tracker.start_generation();
         }
     }
 }

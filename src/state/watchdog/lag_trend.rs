@@ -90,7 +90,7 @@ impl LagTrend {
     /// Adds a sample. `has_refused` says whether a refused record is waiting for the sink.
     pub(crate) fn record(&mut self, sample: LagSample, has_refused: bool, now: Instant) {
         if let Some(window) = self.window.take_if(|window| now - window.start >= WINDOW) {
-            self.complete(&window);
+            self.complete_window(&window);
         }
         let window = self.window.get_or_insert(LagWindow { start: now, min_lag: sample.lag, samples: 0, throttled: 0 });
         window.min_lag = window.min_lag.min(sample.lag);
@@ -103,7 +103,7 @@ impl LagTrend {
         self.last_sample = sample;
     }
 
-    fn complete(&mut self, window: &LagWindow) {
+    fn complete_window(&mut self, window: &LagWindow) {
         let has_grown = self.minima.back().is_some_and(|previous| window.min_lag.exceeds(*previous));
         let was_throttled = 4 * window.throttled >= window.samples;
         self.growing_windows = if has_grown && was_throttled { self.growing_windows + 1 } else { 0 };

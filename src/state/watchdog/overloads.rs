@@ -13,11 +13,11 @@ use crate::{
         redelivery::NackReason,
         timing::{SILENCE_LIMIT, UNSETTLED_LIMIT},
     },
-    state::progress::tracker::Ticket,
+    state::progress::tracker::RecordId,
 };
 
 /// A record may be refused this many times as long as one that has got through.
-const BAD_LUCK: u32 = 3;
+const REFUSAL_ALLOWANCE_FACTOR: u32 = 3;
 
 /// Names the refusals of one item or batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +30,7 @@ pub(crate) struct OverloadId {
 /// A refused item, or the first one of a batch.
 #[derive(Debug)]
 pub(crate) struct RefusedRecord {
-    pub(crate) ticket: Ticket,
+    pub(crate) record_id: RecordId,
     pub(crate) since: Instant,
     /// The end of the current pause.
     pub(crate) due_at: Instant,
@@ -46,9 +46,9 @@ impl RefusedRecord {
 
 /// The refused records of one subscription.
 #[derive(Debug, Default)]
-pub(crate) struct Overloads {
+pub(crate) struct OverloadTracker {
     refused: BTreeMap<OverloadId, RefusedRecord>,
-    ids: u64,
+    last_id: u64,
     last_reason: Option<NackReason>,
     /// When a refused record last got through.
     accepted_at: Option<Instant>,
@@ -56,10 +56,10 @@ pub(crate) struct Overloads {
     allowance_until: Option<Instant>,
 }
 
-impl Overloads {
+impl OverloadTracker {
     pub(crate) fn new_id(&mut self, shard: usize) -> OverloadId {
-        self.ids += 1;
-        OverloadId { shard, number: self.ids }
+        self.last_id += 1;
+        OverloadId { shard, number: self.last_id }
     }
 
     pub(crate) fn insert(&mut self, id: OverloadId, record: RefusedRecord) {
@@ -73,7 +73,7 @@ impl Overloads {
     }
 
     /// Records that the pause of a refused record has lasted until `now`.
-    pub(crate) fn extend_pause(&mut self, id: OverloadId, now: Instant) {
+    pub(crate) fn extend_backoff(&mut self, id: OverloadId, now: Instant) {
         if let Some(record) = self.refused.get_mut(&id) {
             record.due_at = record.due_at.max(now);
         }
@@ -84,9 +84,10 @@ impl Overloads {
     }
 
     /// Notes that a record has got through after it was refused for this long.
-    pub(crate) fn accepted(&mut self, waited: Duration, now: Instant) {
+    pub(crate) fn on_accepted(&mut self, waited: Duration, now: Instant) {
         self.accepted_at = Some(now);
-        self.allowance_until = self.allowance_until.max(Some(now + BAD_LUCK * waited.min(UNSETTLED_LIMIT)));
+        self.allowance_until =
+            self.allowance_until.max(Some(now + REFUSAL_ALLOWANCE_FACTOR * waited.min(UNSETTLED_LIMIT)));
     }
 
     /// Whether a record of any shard is being refused.
@@ -94,7 +95,7 @@ impl Overloads {
         self.refused.values().any(|record| record.is_current(now))
     }
 
-    pub(crate) fn of_shard(&self, shard: usize, now: Instant) -> impl Iterator<Item = &RefusedRecord> {
+    pub(crate) fn refused_in_shard(&self, shard: usize, now: Instant) -> impl Iterator<Item = &RefusedRecord> {
         let ids = OverloadId { shard, number: 0 }..=OverloadId { shard, number: u64::MAX };
         self.refused.range(ids).map(|(_, record)| record).filter(move |record| record.is_current(now))
     }
@@ -127,9 +128,9 @@ mod tests {
             (&[(50, 300)], 200),
         ];
         for (others, expected) in table {
-            let mut overloads = Overloads::default();
+            let mut overloads = OverloadTracker::default();
             for (second, waited) in others {
-                overloads.accepted(Duration::from_secs(*waited), at(*second));
+                overloads.on_accepted(Duration::from_secs(*waited), at(*second));
             }
             assert_eq!(overloads.stuck_for(at(100), at(300)).as_secs(), expected, "{others:?}");
         }

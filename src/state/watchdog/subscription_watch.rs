@@ -5,21 +5,21 @@ use std::{
     time::Duration,
 };
 
-use super::{chunk_calls::RunningChunkCalls, overloads::Overloads, recoveries::Recoveries};
+use super::{chunk_calls::RunningChunkCalls, overloads::OverloadTracker, retry_recoveries::RetryRecoveries};
 use crate::{error::KinesisError, util::mutex::lock};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct SubscriptionWatch {
-    intended: Mutex<IntendedWaits>,
+pub(crate) struct SubscriptionWatchdogState {
+    intended_waits: Mutex<IntendedWaits>,
     /// Never lock a shard while you hold this lock.
-    pub(crate) overloads: Mutex<Overloads>,
-    pub(crate) recoveries: Mutex<Recoveries>,
+    pub(crate) overloads: Mutex<OverloadTracker>,
+    pub(crate) recoveries: Mutex<RetryRecoveries>,
     pub(crate) chunk_calls: RunningChunkCalls,
     /// At the last check, some shard had long been unable to deliver records that it has read.
-    pub(crate) is_held_up: AtomicBool,
+    pub(crate) is_delivery_blocked: AtomicBool,
     /// At the last check, a call for a chunk had run for unusually long.
-    pub(crate) does_chunk_call_hang: AtomicBool,
+    pub(crate) is_chunk_call_hanging: AtomicBool,
     /// At the last check, the lag had kept growing for minutes while the sink refused records.
     pub(crate) is_falling_behind: AtomicBool,
     /// The error with which the subscription ends once its dead letters are written.
@@ -34,14 +34,14 @@ pub(crate) struct IntendedWaits {
     pub(crate) folds: Duration,
 }
 
-impl SubscriptionWatch {
+impl SubscriptionWatchdogState {
     pub(crate) fn intended_waits(&self) -> IntendedWaits {
-        *lock(&self.intended)
+        *lock(&self.intended_waits)
     }
 
     /// Notes waits that an adapter has declared. The longest ones count.
-    pub(crate) fn allow(&self, waits: IntendedWaits) {
-        let mut intended = lock(&self.intended);
+    pub(crate) fn register_intended_waits(&self, waits: IntendedWaits) {
+        let mut intended = lock(&self.intended_waits);
         (intended.batches, intended.folds) = (intended.batches.max(waits.batches), intended.folds.max(waits.folds));
     }
 }

@@ -5,46 +5,50 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::{config::timing::MAX_WAIT_REPORT_GAP, state::progress::tracker::Ticket};
+use crate::{config::timing::MAX_WAIT_REPORT_GAP, state::progress::tracker::RecordId};
 
 /// When the oldest records were delivered that have advanced since the last check.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Advanced {
-    pub(super) of_open: Option<Instant>,
-    pub(super) of_sets: Option<Instant>,
+pub(crate) struct OldestProgress {
+    pub(super) open_delivered_at: Option<Instant>,
+    pub(super) set_delivered_at: Option<Instant>,
 }
 
-impl Advanced {
+impl OldestProgress {
     /// Counts a record that was delivered at this time, and that an overloaded sink refuses, as one that advances. Such
     /// a record has a clock of its own, and younger ones may be queued behind it.
     pub(crate) fn with_refused(self, delivered_at: Option<Instant>) -> Self {
-        self.merge(Self { of_open: delivered_at, of_sets: None })
+        self.merge(Self { open_delivered_at: delivered_at, set_delivered_at: None })
     }
 
     pub(super) fn merge(self, other: Self) -> Self {
         let earlier = |one: Option<Instant>, other| one.into_iter().chain(other).min();
-        Self { of_open: earlier(self.of_open, other.of_open), of_sets: earlier(self.of_sets, other.of_sets) }
+        Self {
+            open_delivered_at: earlier(self.open_delivered_at, other.open_delivered_at),
+            set_delivered_at: earlier(self.set_delivered_at, other.set_delivered_at),
+        }
     }
 }
 
 /// The clock of the first open record of a shard, or of the first one in a set.
 #[derive(Debug, Default)]
-pub(super) struct FirstRecord {
+pub(super) struct HeadOfLineTimer {
     /// The record at the last check, and when it was delivered.
-    record: Option<(Ticket, Instant)>,
+    record: Option<(RecordId, Instant)>,
     restarted_at: Option<Instant>,
 }
 
-impl FirstRecord {
+impl HeadOfLineTimer {
     /// Notes which record is first now. Returns when the one before was delivered, if it has advanced.
-    pub(super) fn sample(&mut self, first: Option<(Ticket, Instant)>, generation: u64) -> Option<Instant> {
+    pub(super) fn sample(&mut self, first: Option<(RecordId, Instant)>, generation: u64) -> Option<Instant> {
         let (before, delivered_at) = std::mem::replace(&mut self.record, first)?;
-        (before.generation() == generation && first.is_none_or(|(ticket, _)| before < ticket)).then_some(delivered_at)
+        (before.generation() == generation && first.is_none_or(|(record_id, _)| before < record_id))
+            .then_some(delivered_at)
     }
 
     /// Starts the clock anew if a record that is no younger has advanced.
-    pub(super) fn follow(&mut self, advanced: Option<Instant>, now: Instant) {
-        if advanced.zip(self.record).is_some_and(|(advanced, (_, delivered_at))| advanced <= delivered_at) {
+    pub(super) fn restart_on_progress(&mut self, progress: Option<Instant>, now: Instant) {
+        if progress.zip(self.record).is_some_and(|(progress, (_, delivered_at))| progress <= delivered_at) {
             self.restart(now);
         }
     }
@@ -53,20 +57,22 @@ impl FirstRecord {
         self.restarted_at = Some(now);
     }
 
-    pub(super) fn ticket(&self) -> Option<Ticket> {
-        self.record.map(|(ticket, _)| ticket)
+    pub(super) fn record_id(&self) -> Option<RecordId> {
+        self.record.map(|(record_id, _)| record_id)
     }
 
     /// How long this record has been first without progress. Zero for any other one.
-    pub(super) fn idle(&self, ticket: Ticket, now: Instant) -> Duration {
-        let Some((_, delivered_at)) = self.record.filter(|(first, _)| *first == ticket) else { return Duration::ZERO };
+    pub(super) fn idle_for(&self, record_id: RecordId, now: Instant) -> Duration {
+        let Some((_, delivered_at)) = self.record.filter(|(first, _)| *first == record_id) else {
+            return Duration::ZERO;
+        };
         now - self.restarted_at.map_or(delivered_at, |at| at.max(delivered_at))
     }
 }
 
 /// Which adapter waits for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waiter {
+pub(crate) enum WaitingAdapter {
     /// A resequencer or a fold, for which a record in a set has arrived.
     Resequencer,
     /// `in_order`, before a call.
@@ -76,28 +82,34 @@ pub(crate) enum Waiter {
 /// The first record for which an adapter waits while the shard can deliver nothing more (A12, Z4).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AwaitedRecord {
-    pub(super) ticket: Ticket,
+    pub(super) record_id: RecordId,
     /// `in_order` waits until a set with the record is settled.
     pub(super) is_for_set: bool,
-    pub(super) lasted: Duration,
+    pub(super) blocked_for: Duration,
     reported_at: Instant,
 }
 
 impl AwaitedRecord {
     /// Notes a report of an adapter. `is_blocked`: nothing but the holder of the record can end the wait.
-    pub(super) fn report(wait: &mut Option<Self>, ticket: Ticket, is_for_set: bool, is_blocked: bool, now: Instant) {
+    pub(super) fn report(
+        wait: &mut Option<Self>,
+        record_id: RecordId,
+        is_for_set: bool,
+        is_blocked: bool,
+        now: Instant,
+    ) {
         let is_over = |wait: &mut Self| {
-            if wait.ticket == ticket {
+            if wait.record_id == record_id {
                 wait.is_for_set != is_for_set
             } else {
-                ticket < wait.ticket || !wait.is_current(now)
+                record_id < wait.record_id || !wait.is_current(now)
             }
         };
         wait.take_if(is_over);
-        let wait = wait.get_or_insert(Self { ticket, is_for_set, lasted: Duration::ZERO, reported_at: now });
-        if wait.ticket == ticket {
-            let step = MAX_WAIT_REPORT_GAP.min(now - wait.reported_at);
-            wait.lasted = if is_blocked { wait.lasted + step } else { Duration::ZERO };
+        let wait = wait.get_or_insert(Self { record_id, is_for_set, blocked_for: Duration::ZERO, reported_at: now });
+        if wait.record_id == record_id {
+            let elapsed = MAX_WAIT_REPORT_GAP.min(now - wait.reported_at);
+            wait.blocked_for = if is_blocked { wait.blocked_for + elapsed } else { Duration::ZERO };
             wait.reported_at = now;
         }
     }
@@ -115,7 +127,7 @@ mod tests {
     // L10
     #[test]
     fn only_the_progress_of_an_older_record_starts_the_clock_anew() {
-        let (mut first, start) = (FirstRecord::default(), Instant::now());
+        let (mut first, start) = (HeadOfLineTimer::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         // The second; the first record and its delivery; the delivery of what has advanced elsewhere; the idle time.
         let table = [
@@ -127,10 +139,17 @@ mod tests {
             (70, 1, 12, Some(69), 30),
         ];
         for (second, offset, delivered, elsewhere, idle) in table {
-            let ticket = Ticket::of(1, offset);
-            let own = Advanced { of_open: first.sample(Some((ticket, at(delivered))), 1), of_sets: None };
-            first.follow(own.merge(Advanced { of_open: elsewhere.map(at), of_sets: None }).of_open, at(second));
-            assert_eq!(first.idle(ticket, at(second)).as_secs(), idle, "at {second} s");
+            let record_id = RecordId::new(1, offset);
+            let own = OldestProgress {
+                open_delivered_at: first.sample(Some((record_id, at(delivered))), 1),
+                set_delivered_at: None,
+            };
+            first.restart_on_progress(
+                own.merge(OldestProgress { open_delivered_at: elsewhere.map(at), set_delivered_at: None })
+                    .open_delivered_at,
+                at(second),
+            );
+            assert_eq!(first.idle_for(record_id, at(second)).as_secs(), idle, "at {second} s");
         }
         assert_eq!(first.sample(None, 2), None, "the end of a lease is no progress");
     }
@@ -151,9 +170,9 @@ mod tests {
         ];
         for (second, offset, is_blocked, (counted, lasted)) in table {
             let now = start + Duration::from_secs(second);
-            AwaitedRecord::report(&mut wait, Ticket::of(1, offset), false, is_blocked, now);
-            let seen = wait.map(|wait| (wait.ticket, wait.lasted.as_secs()));
-            assert_eq!(seen, Some((Ticket::of(1, counted), lasted)), "at {second} s");
+            AwaitedRecord::report(&mut wait, RecordId::new(1, offset), false, is_blocked, now);
+            let seen = wait.map(|wait| (wait.record_id, wait.blocked_for.as_secs()));
+            assert_eq!(seen, Some((RecordId::new(1, counted), lasted)), "at {second} s");
         }
     }
 }

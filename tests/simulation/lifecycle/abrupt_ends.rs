@@ -162,7 +162,7 @@ async fn a_cancelled_start_takes_no_more_leases() {
     me.table.script.plan(Rule::on(TableOp::Take).always(), Fault::Delay(seconds(2)));
     let context = me.context(latest());
     assert!(timeout(seconds(1), start::start(Arc::clone(&context))).await.is_err());
-    assert!(context.lifecycle.over().await.unsaved.is_empty());
+    assert!(context.lifecycle.wait_over().await.unsaved.is_empty());
     assert_eq!(me.table.script.calls(TableOp::Take).len(), 64, "those that were under way");
     assert_eq!(harness.millis(), 2_000);
 }

@@ -23,8 +23,8 @@ use crate::{
     lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Take},
     position::KinesisPosition,
     state::{
-        context::{Identity, SubscriptionContext},
-        service::siblings::Siblings,
+        context::{SubscriptionContext, SubscriptionIdentity},
+        service::siblings::SiblingSubscriptions,
     },
     subscription::{Subscription, descriptor::KinesisStream, start},
     util::mutex::lock,
@@ -155,7 +155,7 @@ pub(crate) struct Instance {
     pub(crate) owner: Arc<str>,
     pub(crate) service: Arc<ScriptedService>,
     pub(crate) table: Arc<ScriptedTable>,
-    siblings: Arc<Siblings>,
+    siblings: Arc<SiblingSubscriptions>,
 }
 
 impl Instance {
@@ -184,7 +184,7 @@ impl Instance {
     fn context_on(&self, stream: KinesisStream, store: Arc<dyn LeaseStore>) -> Arc<SubscriptionContext> {
         let consumer = stream.named_consumer().map_or_else(|| CONSUMER.into(), Arc::clone);
         let (name, settings) = stream.checked().unwrap();
-        let identity = Identity { consumer, stream: name.into(), owner: Arc::clone(&self.owner) };
+        let identity = SubscriptionIdentity { consumer, stream: name.into(), owner: Arc::clone(&self.owner) };
         SubscriptionContext::new(identity, settings, Arc::clone(&self.service) as Arc<dyn Service>, store)
     }
 

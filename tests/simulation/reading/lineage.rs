@@ -11,7 +11,7 @@ use crate::{
         scripted_service::ServiceOp,
         scripted_table::TableOp,
     },
-    state::shard::{Exit, NextOp, OpenCause, Shards, StoreOp},
+    state::shard::{LeaveReason, NextOp, OpenCause, Shards, StoreOp},
 };
 
 /// When a shard was first read.
@@ -282,15 +282,15 @@ async fn a_late_shard_end_does_not_pass_undelivered_records() {
     let harness = split(3);
     let me = harness.instance("me");
     let context = me.context(horizon());
-    let shard = Shards::default().get_or_open(&context, &"a".into());
+    let shard = Shards::default().get_or_insert(&context, &"a".into());
     harness.steal("a", "me").await;
     let lease = harness.row("a").await.unwrap();
     let now = Instant::now();
-    shard.begin(&lease.with_checkpoint(Some(Checkpoint::Since(0))), None, now);
-    let opening = shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().reading.unwrap();
-    shard.fetched(opening.generation, 3).unwrap();
-    shard.leave(Exit::Drain { until: now });
-    shard.at_end(opening.generation, Vec::new());
+    shard.start_lease_term(&lease.with_checkpoint(Some(Checkpoint::Since(0))), None, now);
+    let opening = shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().opening.unwrap();
+    shard.on_fetched(opening.generation, 3).unwrap();
+    shard.leave(LeaveReason::Drain { until: now });
+    shard.mark_at_end(opening.generation, Vec::new());
     let NextOp::Send(op) = shard.next_op(now, false) else { panic!("nothing to send") };
     assert_eq!(op.store_op, StoreOp::Release);
 }

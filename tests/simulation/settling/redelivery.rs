@@ -14,8 +14,8 @@ use crate::{
     },
     state::{
         failures::nack::{Disposition, Nack},
-        queues::events::Nacked,
-        shard::{ClockReading, OpenCause, Permit, Shard},
+        queues::events::NackedRecord,
+        shard::{ClockReading, DeliveryDecision, OpenCause, Shard},
     },
     types::{
         commit::Commit,
@@ -128,10 +128,10 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
         let context = harness.instance("me").context(latest());
         let shard = Shard::new(Arc::clone(&context), "a".into());
         let now = Instant::now();
-        shard.begin(&row, None, now);
+        shard.start_lease_term(&row, None, now);
         let generation =
-            shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().reading.unwrap().generation;
-        let Permit::Granted(ticket, _) =
+            shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().opening.unwrap().generation;
+        let DeliveryDecision::Granted(record_id, _) =
             shard.deliver(generation, &ExtendedSequenceNumber::new("a0", 0), None, ClockReading::New(now))
         else {
             panic!("there is room")
@@ -144,22 +144,22 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             arrived_at: None,
             aggregated: None,
         };
-        let nacked = Nacked {
+        let nacked = NackedRecord {
             history: None,
-            ticket,
+            record_id,
             shard: "a".into(),
             _counted: shard.returned_bytes.track(&record),
             record,
             attempts: 1,
             is_rejected: false,
             reason: NackReason::Nacked,
-            refusal: None,
+            dead_letter_error: None,
             settlement: None,
         };
-        let disposition = shard.disposition(ticket, Nack::Retry(None), Disposition::Redeliver(seconds(1)));
+        let disposition = shard.peek_disposition(record_id, Nack::Retry(None), Disposition::Redeliver(seconds(1)));
         assert_eq!(disposition, Disposition::Redeliver(seconds(1)));
         if ends {
-            shard.retire();
+            shard.end_lease_term();
         }
         shard.enqueue(nacked, disposition);
         assert_eq!(context.events.next_due(), (!ends).then_some(now + seconds(1)));

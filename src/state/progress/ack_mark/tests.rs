@@ -11,17 +11,18 @@ const FIXTURE: &str = "acks/1 7 b:1216a1bca436,3VcB:05c7ac946880 0 6e4f214be616"
 static SHARD: LazyLock<ShardId> = LazyLock::new(|| "shardId-000000000000".into());
 static CHECKPOINT: LazyLock<Checkpoint> = LazyLock::new(|| Checkpoint::After("4959".into()));
 
-fn basis() -> MarkBasis<'static> {
-    MarkBasis { shard: &SHARD, checkpoint: &CHECKPOINT, aggregates: AggregateMode::YieldError }
+fn basis() -> AckMarkContext<'static> {
+    AckMarkContext { shard: &SHARD, checkpoint: &CHECKPOINT, aggregates: AggregateMode::YieldError }
 }
 
 fn number(offset: u64) -> ExtendedSequenceNumber {
     (4_960 + offset).to_string().into()
 }
 
-fn encoded(settled: &[bool], limit: usize) -> Encoded {
+fn encoded(settled: &[bool], limit: usize) -> EncodedAckMark {
     let numbers: Vec<_> = (0..settled.len() as u64).map(number).collect();
-    let run = |at: usize| Run { end: at as u64 + 1, is_settled: settled[at], last: LastRecord::Number(&numbers[at]) };
+    let run =
+        |at: usize| AckRun { end: at as u64 + 1, is_settled: settled[at], last: RunEndRecord::Number(&numbers[at]) };
     encode(basis(), 7, 0, (0..settled.len()).map(run), limit)
 }
 
@@ -30,9 +31,9 @@ fn confirmed(mark: &AckMark, expired: u64) -> Vec<bool> {
     let mut confirmed = Vec::new();
     let mut unconfirmed = Vec::new();
     for offset in 0..mark.end() {
-        if let Match::Listed { is_settled, is_anchor } = mark.compare(offset, &number(offset + expired)) {
+        if let AckMarkMatch::Listed { is_settled, is_verified } = mark.compare(offset, &number(offset + expired)) {
             unconfirmed.push(is_settled);
-            if is_anchor {
+            if is_verified {
                 confirmed.append(&mut unconfirmed);
             }
         }
@@ -44,7 +45,7 @@ fn confirmed(mark: &AckMark, expired: u64) -> Vec<bool> {
 #[test]
 fn the_first_format_is_written_and_read() {
     let settled: Vec<_> = (0..103).map(|offset| ![0, 100, 101].contains(&offset)).collect();
-    assert_eq!(encoded(&settled, USUAL_LIMIT).mark.unwrap().as_str(), FIXTURE);
+    assert_eq!(encoded(&settled, MAX_MARK_BYTES).mark.unwrap().as_str(), FIXTURE);
     assert_eq!(confirmed(&AckMark::decode(FIXTURE, basis()).unwrap(), 0), settled);
 }
 
@@ -57,15 +58,15 @@ fn a_mark_lists_a_prefix_of_the_truth_within_its_limit_and_confirms_no_other_rec
         let odds = *rng.pick(&[2, 5, 30, 500]);
         let is_inverted = rng.one_in(4);
         let settled: Vec<_> = (0..rng.below(8_000)).map(|_| rng.one_in(odds) == is_inverted).collect();
-        let limit = *rng.pick(&[USUAL_LIMIT, LAST_LIMIT]);
-        let Encoded { mark, cut } = encoded(&settled, limit);
+        let limit = *rng.pick(&[MAX_MARK_BYTES, MAX_FINAL_MARK_BYTES]);
+        let EncodedAckMark { mark, truncated } = encoded(&settled, limit);
         assert_eq!(mark.is_some(), settled.contains(&true));
         let Some(text) = mark.as_ref().map(QuietMark::as_str) else { continue };
-        assert!(text.len() <= limit && (cut == 0 || text.len() > limit - TRAILER), "{text}");
+        assert!(text.len() <= limit && (truncated == 0 || text.len() > limit - MAX_TRAILER_BYTES), "{text}");
         let mark = AckMark::decode(text, basis()).unwrap();
         let listed = confirmed(&mark, 0);
         assert!(settled.starts_with(&listed));
-        assert_eq!(settled[listed.len()..].iter().filter(|is_settled| **is_settled).count() as u64, cut);
+        assert_eq!(settled[listed.len()..].iter().filter(|is_settled| **is_settled).count() as u64, truncated);
         assert!(confirmed(&mark, 1 + rng.below(3)).is_empty());
         fuzz::check(text.split(' ').nth(2).unwrap());
     }
@@ -74,9 +75,9 @@ fn a_mark_lists_a_prefix_of_the_truth_within_its_limit_and_confirms_no_other_rec
 // A17
 #[test]
 fn the_documented_number_of_gaps_fits() {
-    for (limit, gaps) in [(USUAL_LIMIT, 90), (LAST_LIMIT, 900)] {
+    for (limit, gaps) in [(MAX_MARK_BYTES, 90), (MAX_FINAL_MARK_BYTES, 900)] {
         let settled: Vec<_> = (0..gaps * 100).map(|offset| offset % 100 != 0).collect();
-        assert_eq!(encoded(&settled, limit).cut, 0);
+        assert_eq!(encoded(&settled, limit).truncated, 0);
     }
 }
 
@@ -90,14 +91,17 @@ fn a_text_that_is_truncated_or_changed_or_has_another_basis_is_not_read() {
         }
     }
     let others = [
-        MarkBasis { shard: &"shardId-000000000001".into(), ..basis() },
-        MarkBasis { checkpoint: &Checkpoint::At("4959".into()), ..basis() },
-        MarkBasis { aggregates: AggregateMode::Deliver, ..basis() },
+        AckMarkContext { shard: &"shardId-000000000001".into(), ..basis() },
+        AckMarkContext { checkpoint: &Checkpoint::At("4959".into()), ..basis() },
+        AckMarkContext { aggregates: AggregateMode::Deliver, ..basis() },
     ];
     assert!(others.iter().all(|other| AckMark::decode(FIXTURE, *other).is_none()));
     let overflows = ["999999999999999999B:1", "700000000000000000B700000000000000000B:1"];
     for groups in ["", "B", "B:", "A:1", "B:1,:2", "B3:1", "é:1"].iter().chain(&overflows) {
-        assert!(AckMark::decode(&basis().seal(&format!("acks/1 7 {groups} 0")), basis()).is_none(), "{groups}");
+        assert!(
+            AckMark::decode(&basis().append_checksum(&format!("acks/1 7 {groups} 0")), basis()).is_none(),
+            "{groups}"
+        );
     }
 }
 
@@ -106,6 +110,6 @@ fn a_text_that_is_truncated_or_changed_or_has_another_basis_is_not_read() {
 fn only_the_mark_of_the_last_owner_counts() {
     for (epoch, is_foreign, counts) in [(7, false, true), (8, false, false), (6, false, false), (7, true, false)] {
         let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(epoch, 1)).with_quiet(Some(FIXTURE.into()));
-        assert_eq!(of_last_owner(&Lease { is_foreign, ..row }).is_some(), counts, "{epoch}, {is_foreign}");
+        assert_eq!(from_last_owner(&Lease { is_foreign, ..row }).is_some(), counts, "{epoch}, {is_foreign}");
     }
 }

@@ -8,7 +8,7 @@ fn number(n: u64) -> ExtendedSequenceNumber {
     ExtendedSequenceNumber::new(n.to_string(), 0)
 }
 
-fn delivered(tracker: &mut Tracker, count: u64) -> Vec<Ticket> {
+fn delivered(tracker: &mut Tracker, count: u64) -> Vec<RecordId> {
     (0..count).map(|n| tracker.deliver(number(n), None, Instant::now())).collect()
 }
 
@@ -20,16 +20,16 @@ fn mark(tracker: &Tracker) -> Option<String> {
 #[test]
 fn the_watermark_covers_the_longest_settled_run_from_the_front() {
     let mut tracker = Tracker::new();
-    let tickets = delivered(&mut tracker, 5);
-    assert!(tracker.settle(tickets[1]));
-    assert!(tracker.settle(tickets[3]));
+    let record_ids = delivered(&mut tracker, 5);
+    assert!(tracker.settle(record_ids[1]));
+    assert!(tracker.settle(record_ids[3]));
     assert_eq!(mark(&tracker), None);
-    assert!(tracker.settle(tickets[0]));
+    assert!(tracker.settle(record_ids[0]));
     assert_eq!(mark(&tracker).as_deref(), Some("1"));
-    assert!(tracker.settle(tickets[2]));
+    assert!(tracker.settle(record_ids[2]));
     assert_eq!(mark(&tracker).as_deref(), Some("3"));
-    assert_eq!(tracker.open(), 1);
-    assert_eq!(tracker.oldest().map(|(number, _)| number.to_string()).as_deref(), Some("4"));
+    assert_eq!(tracker.unsettled_count(), 1);
+    assert_eq!(tracker.oldest_unsettled().map(|(number, _)| number.to_string()).as_deref(), Some("4"));
 }
 
 // A3
@@ -37,7 +37,7 @@ fn the_watermark_covers_the_longest_settled_run_from_the_front() {
 fn a_ticket_of_an_earlier_generation_changes_nothing() {
     let mut tracker = Tracker::new();
     let old = delivered(&mut tracker, 3);
-    tracker.begin();
+    tracker.start_generation();
     let new = delivered(&mut tracker, 1);
     assert!(!tracker.settle(old[0]));
     assert!(!tracker.nack(old[1]));
@@ -50,20 +50,20 @@ fn a_ticket_of_an_earlier_generation_changes_nothing() {
 #[test]
 fn a_returned_record_stays_open_but_is_not_held() {
     let mut tracker = Tracker::new();
-    let tickets = delivered(&mut tracker, 2);
-    assert!(tracker.nack(tickets[0]));
-    assert_eq!((tracker.open(), tracker.held()), (2, 1));
-    assert!(tracker.settle(tickets[1]));
-    assert!(tracker.redeliver(tickets[0]));
-    assert_eq!((tracker.open(), tracker.held()), (1, 1));
-    assert!(tracker.settle(tickets[0]));
+    let record_ids = delivered(&mut tracker, 2);
+    assert!(tracker.nack(record_ids[0]));
+    assert_eq!((tracker.unsettled_count(), tracker.in_flight_count()), (2, 1));
+    assert!(tracker.settle(record_ids[1]));
+    assert!(tracker.redeliver(record_ids[0]));
+    assert_eq!((tracker.unsettled_count(), tracker.in_flight_count()), (1, 1));
+    assert!(tracker.settle(record_ids[0]));
     assert_eq!(mark(&tracker).as_deref(), Some("1"));
 }
 
 // A12
 #[test]
 fn the_gap_of_a_stage_is_the_first_open_record_that_has_not_reached_it() {
-    let (first, second) = (Stage::DELIVERED.next(), Stage::DELIVERED.next().next());
+    let (first, second) = (ResequenceStage::DELIVERED.next(), ResequenceStage::DELIVERED.next().next());
     // A step and its record; the gaps of both stages after it.
     let table = [
         ('1', 1, Some(0), Some(0)),
@@ -77,14 +77,14 @@ fn the_gap_of_a_stage_is_the_first_open_record_that_has_not_reached_it() {
         ('2', 3, None, None),
     ];
     let mut tracker = Tracker::new();
-    let tickets = delivered(&mut tracker, 4);
+    let record_ids = delivered(&mut tracker, 4);
     for row @ (step, record, of_first, of_second) in table {
         match step {
-            's' => assert!(tracker.settle(tickets[record])),
-            'n' => tracker.set_back(tickets[record], Stage::DELIVERED, false),
-            _ => _ = tracker.arrive(tickets[record], if step == '1' { first } else { second }),
+            's' => assert!(tracker.settle(record_ids[record])),
+            'n' => tracker.reset_stage(record_ids[record], ResequenceStage::DELIVERED, false),
+            _ => _ = tracker.reach_stage(record_ids[record], if step == '1' { first } else { second }),
         }
-        let gaps = [first, second].map(|stage| tracker.gap(stage).map(|gap| gap.ticket.offset));
+        let gaps = [first, second].map(|stage| tracker.first_gap(stage).map(|gap| gap.record_id.offset));
         assert_eq!(gaps, [of_first, of_second], "{row:?}");
     }
 }
@@ -95,15 +95,15 @@ fn one_stuck_record_bounds_the_span_and_costs_a_few_entries() {
     let mut tracker = Tracker::new();
     let stuck = tracker.deliver(number(0), None, Instant::now());
     for n in 1..MAX_SPAN {
-        assert!(tracker.has_room(10));
-        let ticket = tracker.deliver(number(n), None, Instant::now());
-        tracker.settle(ticket);
+        assert!(tracker.has_capacity(10));
+        let record_id = tracker.deliver(number(n), None, Instant::now());
+        tracker.settle(record_id);
     }
-    assert!(!tracker.has_room(10));
-    assert!(tracker.entries.len() < 3 * LOOSE, "{} entries", tracker.entries.len());
+    assert!(!tracker.has_capacity(10));
+    assert!(tracker.entries.len() < 3 * MERGE_SLACK, "{} entries", tracker.entries.len());
     tracker.settle(stuck);
-    assert_eq!(tracker.watermark().map(|mark| mark.upto), Some(MAX_SPAN));
-    assert!(tracker.has_room(10));
+    assert_eq!(tracker.watermark().map(|mark| mark.end_offset), Some(MAX_SPAN));
+    assert!(tracker.has_capacity(10));
 }
 
 #[derive(Clone, Debug)]
@@ -130,7 +130,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 /// What the tracker should report, computed the slow way.
 #[derive(Default)]
 struct Model {
-    tickets: Vec<Ticket>,
+    tickets: Vec<RecordId>,
     first: usize,
     settled: BTreeSet<usize>,
     nacked: BTreeSet<usize>,
@@ -174,7 +174,7 @@ impl Model {
                 self.nacked.remove(&index);
             }
             Step::Begin => {
-                tracker.begin();
+                tracker.start_generation();
                 *self =
                     Self { first: self.tickets.len(), tickets: std::mem::take(&mut self.tickets), ..Self::default() };
             }
@@ -192,9 +192,9 @@ proptest! {
         let mut before = (tracker.generation(), 0);
         for step in &steps {
             model.apply(&mut tracker, step);
-            prop_assert_eq!(tracker.inconsistency(), None);
+            prop_assert_eq!(tracker.find_inconsistency(), None);
             let run = model.run();
-            let upto = tracker.watermark().map_or(0, |mark| mark.upto);
+            let upto = tracker.watermark().map_or(0, |mark| mark.end_offset);
             prop_assert_eq!(upto, u64::try_from(run).unwrap());
             if run > 0 {
                 prop_assert_eq!(mark(&tracker), Some((model.first + run - 1).to_string()));
@@ -203,11 +203,11 @@ proptest! {
             prop_assert!(now >= before, "moved back from {before:?} to {now:?}");
             before = now;
             let open = model.tickets.len() - model.first - model.settled.len();
-            prop_assert_eq!(tracker.open(), open);
-            prop_assert_eq!(tracker.held(), open - model.nacked.len());
+            prop_assert_eq!(tracker.unsettled_count(), open);
+            prop_assert_eq!(tracker.in_flight_count(), open - model.nacked.len());
             prop_assert_eq!(tracker.oldest_nacked(true).is_some(), !model.nacked.is_empty());
-            prop_assert_eq!(tracker.oldest_nacked(false).is_some(), tracker.held() > 0);
-            prop_assert!(tracker.entries.len() <= 3 * open + 2 * LOOSE + 2);
+            prop_assert_eq!(tracker.oldest_nacked(false).is_some(), tracker.in_flight_count() > 0);
+            prop_assert!(tracker.entries.len() <= 3 * open + 2 * MERGE_SLACK + 2);
         }
     }
 }

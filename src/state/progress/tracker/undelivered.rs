@@ -5,32 +5,32 @@ use std::collections::VecDeque;
 /// The rest of one page.
 #[derive(Debug)]
 pub(super) struct UndeliveredPage {
-    left: usize,
+    remaining: usize,
     /// None of the records arrived before this time, in Unix milliseconds.
     pub(super) arrived_at: Option<i64>,
 }
 
 /// The pages of one generation that are not fully delivered, the oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Undelivered {
+pub(super) struct UndeliveredPages {
     pages: VecDeque<UndeliveredPage>,
     /// Every record that arrived before this time was read, in Unix milliseconds.
     read_until: Option<i64>,
 }
 
-impl Undelivered {
+impl UndeliveredPages {
     /// Adds a page: its records, and when the first one arrived.
     pub(super) fn push(&mut self, records: usize, arrived_at: Option<i64>) {
         if records > 0 {
-            self.pages.push_back(UndeliveredPage { left: records, arrived_at });
+            self.pages.push_back(UndeliveredPage { remaining: records, arrived_at });
         }
     }
 
     /// Removes the oldest record, which arrived at this time.
     #[inline]
     pub(super) fn pop(&mut self, arrived_at: Option<i64>) {
-        if let Some(page) = self.pages.front_mut().filter(|page| page.left > 1) {
-            *page = UndeliveredPage { left: page.left - 1, arrived_at };
+        if let Some(page) = self.pages.front_mut().filter(|page| page.remaining > 1) {
+            *page = UndeliveredPage { remaining: page.remaining - 1, arrived_at };
         } else {
             self.pages.pop_front();
             self.read_until = self.read_until.max(arrived_at);
@@ -38,7 +38,7 @@ impl Undelivered {
     }
 
     /// Notes that every record from before this time was read.
-    pub(super) fn read_until(&mut self, time: i64) {
+    pub(super) fn set_read_until(&mut self, time: i64) {
         self.read_until = self.read_until.max(Some(time));
     }
 

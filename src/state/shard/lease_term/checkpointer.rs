@@ -11,16 +11,16 @@ use crate::{
 
 /// A checkpoint that says where reading begins, and not what was settled.
 #[derive(Clone, Debug)]
-struct FirstCheckpoint {
+struct StartCheckpoint {
     checkpoint: Checkpoint,
     /// Records below this offset were read before it. A checkpoint at one of them would bring a lost position back.
-    upto: u64,
+    start_offset: u64,
     is_stored: bool,
 }
 
 /// No record follows the last one that was read until this time, in Unix milliseconds (R14).
 #[derive(Clone, Copy, Debug)]
-struct IdleStretch {
+struct QuietPeriod {
     until: i64,
     /// A mark with this checkpoint was sent under this lease.
     was_sent: bool,
@@ -28,12 +28,12 @@ struct IdleStretch {
 
 /// Whether the row holds the marks that must precede the reading of this generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum MarkDebt {
+enum MarkSyncState {
     #[default]
-    None,
-    Owed,
+    Clean,
+    Dirty,
     /// A checkpoint that carries them was sent.
-    Sent,
+    InFlight,
 }
 
 /// Compares what the lease row holds with what is settled, to find the next checkpoint and whether it is urgent.
@@ -41,16 +41,16 @@ enum MarkDebt {
 pub(super) struct Checkpointer {
     /// What the row holds. None also while the result of a write is unknown.
     row: Option<Checkpoint>,
-    beginning: Option<FirstCheckpoint>,
+    start: Option<StartCheckpoint>,
     /// The stored checkpoint covers every record below this offset.
-    stored: u64,
+    stored_offset: u64,
     /// A commit waits until every record below this offset is covered.
-    wanted: u64,
-    quiet: Option<IdleStretch>,
+    requested_offset: u64,
+    quiet: Option<QuietPeriod>,
     /// The stretch up to the stop of a bounded read (H7).
-    stop: Option<IdleStretch>,
-    moved: Option<RepositionMark>,
-    mark_debt: MarkDebt,
+    stop: Option<QuietPeriod>,
+    reposition: Option<RepositionMark>,
+    mark_state: MarkSyncState,
 }
 
 impl Checkpointer {
@@ -62,179 +62,182 @@ impl Checkpointer {
     /// Begins a generation at this checkpoint.
     pub(super) fn open_at(&mut self, checkpoint: Checkpoint) {
         *self = Self::new(self.row.take());
-        self.begin_at(checkpoint, 0);
+        self.set_start(checkpoint, 0);
     }
 
     /// Owes the row this checkpoint in place of any that covers only records below `upto`.
-    pub(super) fn begin_at(&mut self, checkpoint: Checkpoint, upto: u64) {
+    pub(super) fn set_start(&mut self, checkpoint: Checkpoint, start_offset: u64) {
         let is_stored = self.row.as_ref() == Some(&checkpoint);
-        (self.beginning, self.quiet) = (Some(FirstCheckpoint { checkpoint, upto, is_stored }), None);
+        (self.start, self.quiet) = (Some(StartCheckpoint { checkpoint, start_offset, is_stored }), None);
     }
 
     /// Owes the row this move, with the next checkpoint.
-    pub(super) fn owe_move(&mut self, moved: RepositionMark) {
-        (self.moved, self.mark_debt) = (Some(moved), MarkDebt::Owed);
+    pub(super) fn set_pending_reposition(&mut self, reposition: RepositionMark) {
+        (self.reposition, self.mark_state) = (Some(reposition), MarkSyncState::Dirty);
     }
 
     /// Owes the row a checkpoint at once, for the marks that go with it.
-    pub(super) fn owe_marks(&mut self) {
-        self.mark_debt = MarkDebt::Owed;
+    pub(super) fn mark_dirty(&mut self) {
+        self.mark_state = MarkSyncState::Dirty;
     }
 
     /// The move that outranks older positions of the sink.
-    pub(super) fn moved(&self) -> Option<&RepositionMark> {
-        self.moved.as_ref()
+    pub(super) fn reposition(&self) -> Option<&RepositionMark> {
+        self.reposition.as_ref()
     }
 
     /// Notes that the sink has this position. A move before it must not outrank a sink that is restored later.
-    pub(super) fn sink_has(&mut self, position: PositionOrder) {
-        self.moved.take_if(|moved| moved.effective_from <= position);
+    pub(super) fn on_sink_position(&mut self, position: PositionOrder) {
+        self.reposition.take_if(|reposition| reposition.effective_from <= position);
     }
 
     /// Notes that the sink knows this epoch. If the lease is valid all the same, its row is younger than every position
     /// of the sink, and so is a move in it (Z2).
-    pub(super) fn outrank(&mut self, epoch: u64) {
-        let row = self.beginning.as_ref().map(|beginning| &beginning.checkpoint);
-        if let Some(moved) = self.moved.take_if(|moved| row.is_some_and(|row| moved.has_no_progress(row))) {
-            self.owe_move(RepositionMark {
+    pub(super) fn outrank_sink_epoch(&mut self, epoch: u64) {
+        let row = self.start.as_ref().map(|start| &start.checkpoint);
+        if let Some(reposition) =
+            self.reposition.take_if(|reposition| row.is_some_and(|row| reposition.has_no_progress(row)))
+        {
+            self.set_pending_reposition(RepositionMark {
                 effective_from: PositionOrder::first_in_epoch(epoch.saturating_add(1)),
-                ..moved
+                ..reposition
             });
         }
     }
 
     /// Owes the row the place that the sink has decided, before anything is read. `moved` is the move that still holds.
-    pub(super) fn resume(&mut self, place: Option<Checkpoint>, moved: Option<RepositionMark>) {
-        self.moved = moved;
-        let begun = self.beginning.as_ref().map(|beginning| &beginning.checkpoint);
-        if let Some(place) = place.filter(|place| Some(place) != begun) {
-            self.begin_at(place, 0);
+    pub(super) fn resume(&mut self, checkpoint: Option<Checkpoint>, reposition: Option<RepositionMark>) {
+        self.reposition = reposition;
+        let current_start = self.start.as_ref().map(|start| &start.checkpoint);
+        if let Some(checkpoint) = checkpoint.filter(|checkpoint| Some(checkpoint) != current_start) {
+            self.set_start(checkpoint, 0);
         }
     }
 
     /// The checkpoint of the row, and the offset below which it covers every record, if it is of this generation.
-    pub(super) fn row(&self) -> Option<(&Checkpoint, u64)> {
-        Some((self.row.as_ref().filter(|_| self.has_begun())?, self.stored))
+    pub(super) fn stored_checkpoint(&self) -> Option<(&Checkpoint, u64)> {
+        Some((self.row.as_ref().filter(|_| self.is_start_stored())?, self.stored_offset))
     }
 
     /// Owes the row the place of the first record, if it would otherwise name only a time (R13).
-    pub(super) fn found_first(&mut self, first: Checkpoint) {
-        if matches!(self.beginning, Some(FirstCheckpoint { checkpoint: Checkpoint::Since(_), .. })) {
-            self.begin_at(first, 0);
+    pub(super) fn on_first_record(&mut self, first: Checkpoint) {
+        if matches!(self.start, Some(StartCheckpoint { checkpoint: Checkpoint::Since(_), .. })) {
+            self.set_start(first, 0);
         }
     }
 
     /// Asks for a checkpoint at once that covers every record below this offset.
-    pub(super) fn want(&mut self, upto: u64) {
-        self.wanted = self.wanted.max(upto);
+    pub(super) fn request_checkpoint(&mut self, end_offset: u64) {
+        self.requested_offset = self.requested_offset.max(end_offset);
     }
 
     /// The stored checkpoint covers every record below this offset.
-    pub(super) fn stored(&self) -> u64 {
-        self.stored
+    pub(super) fn stored_offset(&self) -> u64 {
+        self.stored_offset
     }
 
     /// Whether the row holds the move and the beginning, or progress since.
-    pub(super) fn has_begun(&self) -> bool {
-        self.mark_debt == MarkDebt::None && self.beginning.as_ref().is_none_or(|beginning| beginning.is_stored)
+    pub(super) fn is_start_stored(&self) -> bool {
+        self.mark_state == MarkSyncState::Clean && self.start.as_ref().is_none_or(|start| start.is_stored)
     }
 
     /// Whether settled records are not covered yet.
-    pub(super) fn has_unsaved(&self, mark: Option<&Watermark>) -> bool {
-        mark.is_some_and(|mark| mark.upto > self.stored)
+    pub(super) fn has_unsaved(&self, watermark: Option<&Watermark>) -> bool {
+        watermark.is_some_and(|watermark| watermark.end_offset > self.stored_offset)
     }
 
     /// Whether somebody waits for the next write.
-    pub(super) fn is_urgent(&self, mark: Option<&Watermark>) -> bool {
-        !self.has_begun() || self.wanted > self.stored && self.has_unsaved(mark)
+    pub(super) fn is_urgent(&self, watermark: Option<&Watermark>) -> bool {
+        !self.is_start_stored() || self.requested_offset > self.stored_offset && self.has_unsaved(watermark)
     }
 
     /// The checkpoint that the row is owed, and the offset below which it covers every record.
-    pub(super) fn owed(&self, mark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
-        if self.has_begun() && !self.has_unsaved(mark) {
+    pub(super) fn pending_checkpoint(&self, watermark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
+        if self.is_start_stored() && !self.has_unsaved(watermark) {
             return None;
         }
-        self.at(mark)
+        self.checkpoint_at(watermark)
     }
 
     /// Whether a reader that opens at the checkpoint for this offset would get the record at this offset first.
-    pub(super) fn resumes_at(&self, upto: u64) -> bool {
-        self.beginning.as_ref().is_none_or(|beginning| upto >= beginning.upto)
+    pub(super) fn resumes_at(&self, end_offset: u64) -> bool {
+        self.start.as_ref().is_none_or(|start| end_offset >= start.start_offset)
     }
 
     /// The checkpoint for this watermark, and the offset below which it covers every record.
-    pub(super) fn at(&self, mark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
-        let upto = mark.map_or(0, |mark| mark.upto);
-        let checkpoint = match self.beginning.as_ref().filter(|beginning| upto <= beginning.upto) {
-            Some(beginning) => beginning.checkpoint.clone(),
-            None => Checkpoint::After(mark?.number.clone()),
+    pub(super) fn checkpoint_at(&self, watermark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
+        let end_offset = watermark.map_or(0, |watermark| watermark.end_offset);
+        let checkpoint = match self.start.as_ref().filter(|start| end_offset <= start.start_offset) {
+            Some(start) => start.checkpoint.clone(),
+            None => Checkpoint::After(watermark?.number.clone()),
         };
-        Some((checkpoint, upto))
+        Some((checkpoint, end_offset))
     }
 
     /// Notes that a checkpoint was sent.
-    pub(super) fn sent(&mut self) {
+    pub(super) fn on_save_sent(&mut self) {
         // A write whose response is lost may still be applied. If the old checkpoint counted as stored, a seek back to
         // it would write nothing.
         self.row = None;
-        // This write carries only the marks that are owed by now. A later debt resets the state to `Owed`, so that
+        // This write carries only the marks that are owed by now. A later debt resets the state to `Dirty`, so that
         // `saved` does not count it as paid.
-        if self.mark_debt == MarkDebt::Owed {
-            self.mark_debt = MarkDebt::Sent;
+        if self.mark_state == MarkSyncState::Dirty {
+            self.mark_state = MarkSyncState::InFlight;
         }
     }
 
     /// Notes that the row holds this checkpoint. `upto` is none if it is of an earlier generation.
-    pub(super) fn saved(&mut self, checkpoint: &Checkpoint, upto: Option<u64>) {
+    pub(super) fn on_saved(&mut self, checkpoint: &Checkpoint, end_offset: Option<u64>) {
         self.row = Some(checkpoint.clone());
-        let Some(upto) = upto else { return };
-        self.stored = self.stored.max(upto);
-        if self.mark_debt == MarkDebt::Sent {
-            self.mark_debt = MarkDebt::None;
+        let Some(end_offset) = end_offset else { return };
+        self.stored_offset = self.stored_offset.max(end_offset);
+        if self.mark_state == MarkSyncState::InFlight {
+            self.mark_state = MarkSyncState::Clean;
         }
-        if let Some(beginning) = &mut self.beginning {
-            beginning.is_stored |=
-                upto > beginning.upto || [&beginning.checkpoint, &Checkpoint::ShardEnd].contains(&checkpoint);
+        if let Some(start) = &mut self.start {
+            start.is_stored |=
+                end_offset > start.start_offset || [&start.checkpoint, &Checkpoint::ShardEnd].contains(&checkpoint);
         }
     }
 
     /// Notes until when no record follows the last one that was read. None: one has followed.
     pub(super) fn set_quiet(&mut self, until: Option<i64>) {
         let was_sent = self.quiet.is_some_and(|quiet| quiet.was_sent);
-        self.quiet = until.map(|until| IdleStretch { until, was_sent });
+        self.quiet = until.map(|until| QuietPeriod { until, was_sent });
     }
 
     /// Notes when a bounded read has stopped after the last record that was read. None: some were not delivered.
     pub(super) fn set_stop(&mut self, time: Option<i64>) {
-        self.stop = time.map(|until| IdleStretch { until, was_sent: false });
+        self.stop = time.map(|until| QuietPeriod { until, was_sent: false });
     }
 
     /// Whether the row covers all `read` records, and the time of the stop was not sent.
-    pub(super) fn owes_stop(&self, read: u64) -> bool {
-        self.stop.is_some_and(|stop| !stop.was_sent) && self.row().is_some_and(|(_, upto)| upto == read)
+    pub(super) fn has_pending_stop(&self, read_count: u64) -> bool {
+        self.stop.is_some_and(|stop| !stop.was_sent)
+            && self.stored_checkpoint().is_some_and(|(_, end_offset)| end_offset == read_count)
     }
 
     /// The time of the stop, for a write whose checkpoint covers all that was read.
-    pub(super) fn send_stop(&mut self) -> Option<i64> {
+    pub(super) fn mark_stop_sent(&mut self) -> Option<i64> {
         let stop = self.stop.as_mut()?;
         stop.was_sent = true;
         Some(stop.until)
     }
 
     /// The checkpoint of the row and until when no record follows it, if it covers all `read` records.
-    pub(super) fn quiet(&self, read: u64) -> Option<(&Checkpoint, i64)> {
-        let until = self.quiet.filter(|_| self.has_begun() && self.stored == read)?.until;
+    pub(super) fn quiet_period(&self, read_count: u64) -> Option<(&Checkpoint, i64)> {
+        let until = self.quiet.filter(|_| self.is_start_stored() && self.stored_offset == read_count)?.until;
         Some((self.row.as_ref()?, until))
     }
 
     /// Whether no mark with the present checkpoint was sent under this lease.
-    pub(super) fn owes_quiet(&self) -> bool {
+    pub(super) fn has_pending_quiet(&self) -> bool {
         self.quiet.is_some_and(|quiet| !quiet.was_sent)
     }
 
     /// Notes that a mark was sent. It only saves time, so one that fails is not waited for.
-    pub(super) fn quiet_sent(&mut self) {
-        self.quiet = self.quiet.map(|quiet| IdleStretch { was_sent: true, ..quiet });
+    pub(super) fn mark_quiet_sent(&mut self) {
+        self.quiet = self.quiet.map(|quiet| QuietPeriod { was_sent: true, ..quiet });
     }
 }
 
@@ -254,24 +257,29 @@ mod tests {
             match step {
                 "resume" => checkpointer.open_at(after(9)),
                 "seek" => (checkpointer.open_at(Checkpoint::Since(0)), mark = None).0,
-                "first" => checkpointer.found_first(Checkpoint::At("0".into())),
-                "lost" => checkpointer.begin_at(Checkpoint::Since(0), 2),
+                "first" => checkpointer.on_first_record(Checkpoint::At("0".into())),
+                "lost" => checkpointer.set_start(Checkpoint::Since(0), 2),
                 "settle" => {
-                    let upto = mark.as_ref().map_or(1, |mark: &Watermark| mark.upto + 1);
-                    mark = Some(Watermark { upto, number: ExtendedSequenceNumber::new((upto - 1).to_string(), 0) });
+                    let end_offset = mark.as_ref().map_or(1, |mark: &Watermark| mark.end_offset + 1);
+                    mark = Some(Watermark {
+                        end_offset,
+                        number: ExtendedSequenceNumber::new((end_offset - 1).to_string(), 0),
+                    });
                 }
-                "send" => checkpointer.sent(),
-                "move" => checkpointer
-                    .owe_move(RepositionMark { effective_from: PositionOrder::first_in_epoch(2), target: after(9) }),
-                "late" => checkpointer.saved(&after(9), None),
+                "send" => checkpointer.on_save_sent(),
+                "move" => checkpointer.set_pending_reposition(RepositionMark {
+                    effective_from: PositionOrder::first_in_epoch(2),
+                    target: after(9),
+                }),
+                "late" => checkpointer.on_saved(&after(9), None),
                 "store" => {
-                    let (checkpoint, upto) = checkpointer.owed(mark.as_ref()).unwrap();
-                    checkpointer.saved(&checkpoint, Some(upto));
+                    let (checkpoint, end_offset) = checkpointer.pending_checkpoint(mark.as_ref()).unwrap();
+                    checkpointer.on_saved(&checkpoint, Some(end_offset));
                 }
                 _ => panic!("{step}"),
             }
         }
-        checkpointer.owed(mark.as_ref()).map(|(checkpoint, _)| checkpoint.to_string()).unwrap_or_default()
+        checkpointer.pending_checkpoint(mark.as_ref()).map(|(checkpoint, _)| checkpoint.to_string()).unwrap_or_default()
     }
 
     // A3, A6, H7, R13
@@ -310,12 +318,12 @@ mod tests {
         let mut checkpointer = Checkpointer::new(Some(after(9)));
         checkpointer.open_at(after(9));
         checkpointer.set_quiet(Some(5));
-        assert_eq!((checkpointer.quiet(0), checkpointer.quiet(1)), (Some((&after(9), 5)), None));
-        checkpointer.sent();
-        assert_eq!(checkpointer.quiet(0), None);
-        checkpointer.saved(&after(10), Some(1));
-        assert_eq!(checkpointer.quiet(1), Some((&after(10), 5)));
+        assert_eq!((checkpointer.quiet_period(0), checkpointer.quiet_period(1)), (Some((&after(9), 5)), None));
+        checkpointer.on_save_sent();
+        assert_eq!(checkpointer.quiet_period(0), None);
+        checkpointer.on_saved(&after(10), Some(1));
+        assert_eq!(checkpointer.quiet_period(1), Some((&after(10), 5)));
         checkpointer.open_at(after(10));
-        assert_eq!(checkpointer.quiet(0), None);
+        assert_eq!(checkpointer.quiet_period(0), None);
     }
 }

@@ -4,9 +4,9 @@ use tokio::time::Instant;
 
 /// How far reading is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub(crate) enum ReadingPhase {
     /// Nothing is read: the lease is held only to write its row.
-    Unread,
+    WriteOnly,
     Running,
     /// The tip was reached, and reading stops there.
     AtTip,
@@ -16,14 +16,14 @@ pub(crate) enum Reading {
     EndStored,
 }
 
-impl Reading {
+impl ReadingPhase {
     /// Whether records of the shard are still to be read or settled.
     pub(crate) fn is_open(self) -> bool {
-        !matches!(self, Self::Unread | Self::EndStored)
+        !matches!(self, Self::WriteOnly | Self::EndStored)
     }
 
     /// Whether the lease counts towards this instance's maximum: at the tip and after the end nothing more is read.
-    pub(crate) fn is_working(self) -> bool {
+    pub(crate) fn counts_toward_max_leases(self) -> bool {
         matches!(self, Self::Running | Self::AtEnd)
     }
 
@@ -38,16 +38,16 @@ impl Reading {
 
 /// A snapshot of a lease term.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TermView {
+pub(crate) struct LeaseTermView {
     pub(crate) epoch: u64,
     pub(crate) deadline: Instant,
-    pub(crate) reading: Reading,
+    pub(crate) reading: ReadingPhase,
     pub(crate) is_leaving: bool,
 }
 
-impl TermView {
+impl LeaseTermView {
     /// Whether a seek can move the shard: its end is not stored, and this instance keeps the lease.
-    pub(crate) fn can_move(&self) -> bool {
+    pub(crate) fn can_reposition(&self) -> bool {
         self.reading.is_open() && !self.is_leaving
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::{
     lease::QuietMark,
     state::progress::{
-        ack_mark::{AckMark, Encoded, LAST_LIMIT, MarkBasis, Run, USUAL_LIMIT, encode},
-        tracker::{Ticket, Tracker},
+        ack_mark::{AckMark, AckMarkContext, AckRun, EncodedAckMark, MAX_FINAL_MARK_BYTES, MAX_MARK_BYTES, encode},
+        tracker::{RecordId, Tracker},
     },
 };
 
@@ -21,12 +21,12 @@ pub(crate) enum AfterDiscard {
 
 /// The state from which a mark was written.
 #[derive(Clone, Copy, Debug, Default)]
-struct Snapshot {
+struct AckMarkSnapshot {
     /// See [`Tracker::settled_before_sets`].
     settled: u64,
-    cut: u64,
+    truncated: u64,
     /// The lease is released after this write.
-    is_last: bool,
+    is_final_write: bool,
 }
 
 /// The acks after the checkpoint: those that the last owner has listed, and how many the row lists now.
@@ -35,70 +35,71 @@ pub(crate) struct RememberedAcks {
     /// Empty if there was no mark, or it was discarded.
     pub(crate) inherited: AckMark,
     /// The shard is about to be read again from its checkpoint, so no ack is listed.
-    pub(super) is_void: bool,
+    pub(super) is_withdrawn: bool,
     /// The offsets of the records that only an error carries. The checkpoint may pass them, but nobody has acked them.
-    pub(crate) carried: BTreeSet<u64>,
+    pub(crate) error_offsets: BTreeSet<u64>,
     /// The runs at the time of a rewind.
-    frozen: Option<Vec<Run<'static>>>,
-    sent: Snapshot,
-    stored: Snapshot,
+    frozen: Option<Vec<AckRun<'static>>>,
+    sent: AckMarkSnapshot,
+    stored: AckMarkSnapshot,
 }
 
 impl RememberedAcks {
     /// Whether the inherited mark lists this record of the current generation.
-    pub(crate) fn lists(&self, ticket: Ticket) -> bool {
-        ticket < Ticket::of(ticket.generation(), self.inherited.end())
+    pub(crate) fn is_in_inherited_mark(&self, record_id: RecordId) -> bool {
+        record_id < RecordId::new(record_id.generation(), self.inherited.end())
     }
 
     /// Whether the row lacks settled records. Acks that come after the last write do not delay the release.
-    pub(super) fn is_owed(&self, tracker: &Tracker, is_last: bool) -> bool {
-        let has_more_room = is_last && self.stored.cut > 0;
-        !self.stored.is_last && (has_more_room || tracker.settled_before_sets() != self.stored.settled)
+    pub(super) fn is_dirty(&self, tracker: &Tracker, is_final_write: bool) -> bool {
+        let has_more_capacity = is_final_write && self.stored.truncated > 0;
+        !self.stored.is_final_write && (has_more_capacity || tracker.settled_before_sets() != self.stored.settled)
     }
 
     /// Lists no later ack. The records are superseded, so their acks need not mean that they were written.
     pub(crate) fn freeze(&mut self, tracker: &Tracker) {
-        self.frozen = Some(self.runs(tracker).into_iter().map(Run::into_owned).collect());
+        self.frozen = Some(self.runs(tracker).into_iter().map(AckRun::into_owned).collect());
     }
 
-    fn runs<'a>(&mut self, tracker: &'a Tracker) -> Vec<Run<'a>> {
+    fn runs<'a>(&mut self, tracker: &'a Tracker) -> Vec<AckRun<'a>> {
         if let Some(frozen) = &self.frozen {
             return frozen.clone();
         }
-        let mut runs = tracker.runs().collect::<Vec<_>>();
+        let mut runs = tracker.ack_runs().collect::<Vec<_>>();
         runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
-        self.carried = self.carried.split_off(&tracker.watermark().map_or(0, |mark| mark.upto));
+        self.error_offsets =
+            self.error_offsets.split_off(&tracker.watermark().map_or(0, |watermark| watermark.end_offset));
         // The key of a record that is given up can go on. If that record comes again, the later ones must follow it.
-        let first_given_up = tracker.given_up().next().map(Ticket::offset);
-        let given_up = self.carried.first().copied().into_iter().chain(first_given_up).min();
+        let first_given_up = tracker.given_up().next().map(RecordId::offset);
+        let given_up = self.error_offsets.first().copied().into_iter().chain(first_given_up).min();
         runs.retain(|run| given_up.is_none_or(|offset| run.end <= offset));
         runs
     }
 
     /// The mark for a write whose checkpoint is at the watermark.
-    pub(super) fn send(
+    pub(super) fn prepare_mark(
         &mut self,
-        basis: MarkBasis<'_>,
+        mark_context: AckMarkContext<'_>,
         epoch: u64,
         tracker: &Tracker,
-        is_last: bool,
+        is_final_write: bool,
     ) -> Option<QuietMark> {
-        let from = tracker.watermark().map_or(0, |mark| mark.upto);
-        let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };
+        let from = tracker.watermark().map_or(0, |mark| mark.end_offset);
+        let limit = if is_final_write { MAX_FINAL_MARK_BYTES } else { MAX_MARK_BYTES };
         let runs = self.runs(tracker).into_iter();
-        let Encoded { mark, cut } =
-            if self.is_void { Encoded::default() } else { encode(basis, epoch, from, runs, limit) };
-        self.sent = Snapshot { settled: tracker.settled_before_sets(), cut, is_last };
+        let EncodedAckMark { mark, truncated } =
+            if self.is_withdrawn { EncodedAckMark::default() } else { encode(mark_context, epoch, from, runs, limit) };
+        self.sent = AckMarkSnapshot { settled: tracker.settled_before_sets(), truncated, is_final_write };
         mark
     }
 
     /// Notes that the row holds the mark that was sent last.
-    pub(super) fn saved(&mut self) {
+    pub(super) fn on_saved(&mut self) {
         self.stored = self.sent;
     }
 
     /// How many settled records did not fit into the mark of the row.
-    pub(crate) fn cut(&self) -> u64 {
-        self.stored.cut
+    pub(crate) fn truncated_count(&self) -> u64 {
+        self.stored.truncated
     }
 }

@@ -4,7 +4,7 @@ use tokio::time::{Duration, Instant};
 
 /// Over how long the writes are counted, and how many in that time are many.
 const WINDOW: Duration = Duration::from_secs(30);
-const MANY: u32 = 150;
+const WARN_WRITES_PER_WINDOW: u32 = 150;
 
 /// The writes of one shard since the window began.
 #[derive(Clone, Copy, Debug, Default)]
@@ -12,13 +12,13 @@ pub(super) struct WriteRate(Option<(Instant, u32)>);
 
 impl WriteRate {
     /// Counts a write. Returns the writes a second if it ends a window with many.
-    pub(super) fn count(&mut self, now: Instant) -> Option<u64> {
+    pub(super) fn record_write(&mut self, now: Instant) -> Option<u64> {
         let (since, writes) = self.0.get_or_insert((now, 0));
         *writes += 1;
-        let lasted = now - *since;
-        let (_, writes) = self.0.take_if(|_| lasted >= WINDOW)?;
-        let rate = u64::from(writes) / lasted.as_secs();
-        (rate * WINDOW.as_secs() >= u64::from(MANY)).then_some(rate)
+        let elapsed = now - *since;
+        let (_, writes) = self.0.take_if(|_| elapsed >= WINDOW)?;
+        let rate = u64::from(writes) / elapsed.as_secs();
+        (rate * WINDOW.as_secs() >= u64::from(WARN_WRITES_PER_WINDOW)).then_some(rate)
     }
 }
 
@@ -32,7 +32,11 @@ mod tests {
         // The milliseconds between two writes, how many there are, and the first rate that is reported.
         for (gap, writes, rate) in [(200, 151, Some(5)), (200, 150, None), (250, 1_000, None), (20, 2_000, Some(50))] {
             let (mut counted, start) = (WriteRate::default(), Instant::now());
-            assert_eq!((0..writes).find_map(|n| counted.count(start + Duration::from_millis(gap * n))), rate, "{gap}");
+            assert_eq!(
+                (0..writes).find_map(|n| counted.record_write(start + Duration::from_millis(gap * n))),
+                rate,
+                "{gap}"
+            );
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     lease::LeaseStore,
     position::{Checkpoint, KinesisPosition},
     simulation::model::{harness::seconds, host::Host, network::NetworkedTable, scripted_service::ScriptedService},
-    state::context::{Identity, SubscriptionContext},
+    state::context::{SubscriptionContext, SubscriptionIdentity},
     status::stats::{ShardState, ShardStats, SubscriptionState},
     subscription::{close::Closer, descriptor::KinesisStream, seek::Seeker, start, stats_handle::StatsHandle},
     types::close_report::CloseReport,
@@ -61,7 +61,8 @@ impl Node {
         drop(entered);
         let (name, settings) = stream.max_leases(most).checked().unwrap();
         let drain = settings.drain_timeout;
-        let identity = Identity { consumer: "test".into(), stream: name.into(), owner: owner.as_str().into() };
+        let identity =
+            SubscriptionIdentity { consumer: "test".into(), stream: name.into(), owner: owner.as_str().into() };
         let (calls, store) = (Arc::clone(&service) as Arc<dyn Service>, Arc::clone(&table) as Arc<dyn LeaseStore>);
         let context = move || {
             let (calls, store) = (Arc::clone(&calls), Arc::clone(&store));

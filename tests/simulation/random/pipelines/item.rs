@@ -120,5 +120,5 @@ pub(super) fn shards(items: &[Item]) -> Vec<u64> {
 /// Tells apart the shards of a subscription, and each new beginning of their reading.
 pub(super) fn generation<T>(delivery: &Delivery<T>) -> (usize, u64) {
     let key = delivery.handle().key();
-    (key.shard, key.ticket.generation())
+    (key.shard, key.record_id.generation())
 }

@@ -44,7 +44,7 @@ use crate::{
         network::NetworkedTable,
         scripted_service::ScriptedService,
     },
-    state::context::{Identity, SubscriptionContext},
+    state::context::{SubscriptionContext, SubscriptionIdentity},
     subscription::{signals::StopListener, start::start},
     util::mutex::lock,
 };
@@ -170,8 +170,11 @@ impl Program {
     ) -> Subscription {
         loop {
             let (_, settings) = source::settings(&self.world, index, archive, sink).checked().unwrap();
-            let identity =
-                Identity { consumer: "test".into(), stream: STREAMS[index].into(), owner: self.owner.as_str().into() };
+            let identity = SubscriptionIdentity {
+                consumer: "test".into(),
+                stream: STREAMS[index].into(),
+                owner: self.owner.as_str().into(),
+            };
             let Link { service, table } = &self.links[index];
             let (calls, store) = (Arc::clone(service) as Arc<dyn Service>, Arc::clone(table) as Arc<dyn LeaseStore>);
             let context = SubscriptionContext::new(identity, settings, calls, store);

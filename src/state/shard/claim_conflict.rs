@@ -12,57 +12,62 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::timing::{CLAIM_CONFLICT_RETENTION, FAILURE_RETENTION},
     error::KinesisError,
-    state::shard::denial::Denial,
+    state::shard::lasting_sink_failure::LastingSinkFailure,
     status::stats::OngoingFailure,
 };
 
 /// How many lulls start the `patience` anew. One lies between the two deploys of a process. Another may come before
 /// that, because the process notices the last claim of its predecessor only at its own next write.
-const LULLS_OF_DEPLOYS: u32 = 2;
+const MAX_QUIET_RESETS: u32 = 2;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Rivalry {
+pub(super) struct ClaimConflict {
     /// The epoch of the last claim that the sink has granted, or 0.
-    granted: u64,
+    granted_epoch: u64,
     /// The epoch of a later claim that the sink has refused.
-    refused: Option<u64>,
+    refused_epoch: Option<u64>,
     last_seen: Option<Instant>,
     /// How many lulls have started the `patience` anew.
-    lulls: u32,
-    denial: Option<Denial>,
+    quiet_resets: u32,
+    failure: Option<LastingSinkFailure>,
 }
 
-impl Rivalry {
-    pub(super) fn granted(&mut self, epoch: u64) {
-        self.granted = epoch;
+impl ClaimConflict {
+    pub(super) fn on_granted(&mut self, epoch: u64) {
+        self.granted_epoch = epoch;
     }
 
-    pub(super) fn refused(&mut self, epoch: u64) {
-        self.refused = (0 < self.granted && self.granted < epoch).then_some(epoch);
+    pub(super) fn on_refused(&mut self, epoch: u64) {
+        self.refused_epoch = (0 < self.granted_epoch && self.granted_epoch < epoch).then_some(epoch);
     }
 
     /// Whether the release of this lease proves a rival: the lease was valid throughout, so no peer had a higher epoch.
     pub(super) fn is_proved_by_release(&mut self, epoch: u64) -> bool {
-        self.refused.take() == Some(epoch)
+        self.refused_epoch.take() == Some(epoch)
     }
 
     /// Notes a rival. Returns the failure once per `patience`.
-    pub(super) fn seen(&mut self, error: KinesisError, patience: Duration, now: Instant) -> Option<OngoingFailure> {
-        let lull = self.last_seen.replace(now).map_or(Duration::ZERO, |before| now - before);
-        if lull >= CLAIM_CONFLICT_RETENTION {
-            self.lulls = 0;
-            self.denial = None;
-        } else if lull >= FAILURE_RETENTION && self.lulls < LULLS_OF_DEPLOYS {
-            self.lulls += 1;
-            self.denial = None;
+    pub(super) fn on_conflict(
+        &mut self,
+        error: KinesisError,
+        report_interval: Duration,
+        now: Instant,
+    ) -> Option<OngoingFailure> {
+        let quiet_for = self.last_seen.replace(now).map_or(Duration::ZERO, |before| now - before);
+        if quiet_for >= CLAIM_CONFLICT_RETENTION {
+            self.quiet_resets = 0;
+            self.failure = None;
+        } else if quiet_for >= FAILURE_RETENTION && self.quiet_resets < MAX_QUIET_RESETS {
+            self.quiet_resets += 1;
+            self.failure = None;
         }
-        Denial::note(&mut self.denial, |_| error, patience, now)
+        LastingSinkFailure::record(&mut self.failure, |_| error, report_interval, now)
     }
 
     pub(super) fn ongoing(&self, now: Instant) -> Option<OngoingFailure> {
         let is_recent = self.last_seen.is_some_and(|at| now - at < FAILURE_RETENTION);
-        Some(self.denial.as_ref().filter(|_| is_recent)?.ongoing(now))
+        Some(self.failure.as_ref().filter(|_| is_recent)?.ongoing(now))
     }
 }
 
@@ -82,10 +87,10 @@ mod tests {
             (&[0, 600, 1_200, 4_800, 5_000, 5_200], None),
         ];
         for (seconds, expected) in table {
-            let (mut rivalry, start) = (Rivalry::default(), Instant::now());
+            let (mut rivalry, start) = (ClaimConflict::default(), Instant::now());
             let first = seconds.iter().copied().find(|second| {
                 let now = start + Duration::from_secs(*second);
-                rivalry.seen(KinesisError::NotConnected, Duration::from_mins(2), now).is_some()
+                rivalry.on_conflict(KinesisError::NotConnected, Duration::from_mins(2), now).is_some()
             });
             assert_eq!(first, expected, "{seconds:?}");
         }

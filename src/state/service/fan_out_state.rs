@@ -15,13 +15,13 @@ pub(crate) struct ActiveConsumer {
 
 /// The consumer that the readers use from their next subscription on. Without one they poll.
 #[derive(Debug, Default)]
-pub(crate) struct PushConsumer {
+pub(crate) struct FanOutState {
     current: Mutex<Option<ActiveConsumer>>,
     /// Held by the reader that asks whether the consumer still exists, with the last answer and its time.
-    pub(crate) checked: tokio::sync::Mutex<Option<(Instant, Result<(), ServiceFailure>)>>,
+    pub(crate) last_check: tokio::sync::Mutex<Option<(Instant, Result<(), ServiceFailure>)>>,
 }
 
-impl PushConsumer {
+impl FanOutState {
     /// The consumer. None if the readers poll.
     pub(crate) fn get(&self) -> Option<ActiveConsumer> {
         lock(&self.current).clone()
@@ -41,7 +41,7 @@ impl PushConsumer {
     }
 
     /// Has the readers poll. False if they do already.
-    pub(crate) fn poll_instead(&self) -> bool {
+    pub(crate) fn switch_to_polling(&self) -> bool {
         lock(&self.current).take().is_some()
     }
 }

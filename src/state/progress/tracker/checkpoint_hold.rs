@@ -2,19 +2,19 @@
 
 use tokio::time::Instant;
 
-use crate::state::progress::{stage::SinkId, tracker::ticket::Ticket};
+use crate::state::progress::{stage::SinkId, tracker::record_id::RecordId};
 
 /// The first record of an `AckSet`, and the sink that the `AckSet` belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pin {
-    pub(crate) ticket: Ticket,
+pub(crate) struct CheckpointHold {
+    pub(crate) record_id: RecordId,
     pub(crate) sink: SinkId,
 }
 
 /// The pins of one record, with its times.
 #[derive(Debug)]
-pub(super) struct Pins {
+pub(super) struct RecordHolds {
     pub(super) sinks: Vec<SinkId>,
-    pub(super) since: Instant,
+    pub(super) delivered_at: Instant,
     pub(super) arrived_at: Option<i64>,
 }

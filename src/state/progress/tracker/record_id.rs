@@ -2,13 +2,13 @@
 
 /// Identifies a delivered record within its shard. Tickets have the order of the first deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ticket {
+pub(crate) struct RecordId {
     pub(super) generation: u64,
     pub(super) offset: u64,
 }
 
-impl Ticket {
-    pub(crate) fn first_of(generation: u64) -> Self {
+impl RecordId {
+    pub(crate) fn first_in(generation: u64) -> Self {
         Self { generation, offset: 0 }
     }
 
@@ -28,7 +28,7 @@ impl Ticket {
     }
 
     /// The ticket of the record at this offset of a generation.
-    pub(crate) fn of(generation: u64, offset: u64) -> Self {
+    pub(crate) fn new(generation: u64, offset: u64) -> Self {
         Self { generation, offset }
     }
 

@@ -7,7 +7,7 @@ use crate::state::shard::inner::{Shard, ShardInner};
 
 /// Why a shard is left, and how long its open deliveries stay valid.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Exit {
+pub(crate) enum LeaveReason {
     /// The subscription closes, or the coordinator gives the lease up.
     Drain { until: Instant },
     /// Another instance asked for the lease of this epoch.
@@ -18,7 +18,7 @@ pub(crate) enum Exit {
     Release { generation: u64 },
 }
 
-impl Exit {
+impl LeaveReason {
     /// When the lease is released at the latest. None if the exit concerns another lease or generation.
     fn deadline(self, inner: &ShardInner, now: Instant) -> Option<Instant> {
         let term = inner.term.as_ref()?;
@@ -35,26 +35,26 @@ impl Exit {
 impl Shard {
     /// Leaves the shard. False if that has no effect: the lease or the generation is over, or a hand-over finds the
     /// shard draining already.
-    pub(crate) fn leave(&self, exit: Exit) -> bool {
+    pub(crate) fn leave(&self, reason: LeaveReason) -> bool {
         let now = Instant::now();
-        let left = self.write_and_wake(|inner| {
-            let until = exit.deadline(inner, now)?;
+        let left = self.with_lock_and_wake(|inner| {
+            let until = reason.deadline(inner, now)?;
             let term = inner.term.as_mut()?;
             term.leave(until);
-            term.drain = Some(self.context.pipeline.waiting_shards.begin_drain());
-            inner.aside = None;
-            if let Exit::ReaderGaveUp { .. } = exit {
-                inner.gave_up = true;
-                inner.counts.gave_up(now);
+            term.drain = Some(self.context.pipeline.waiting_shards.start_drain());
+            inner.parked_page = None;
+            if let LeaveReason::ReaderGaveUp { .. } = reason {
+                inner.reader_gave_up = true;
+                inner.counts.on_reader_gave_up(now);
             }
             Some(())
         });
         // The coordinator repeats a hand-over at each pass while the shard drains.
-        if left.is_none() && matches!(exit, Exit::HandOver { .. }) {
+        if left.is_none() && matches!(reason, LeaveReason::HandOver { .. }) {
             return false;
         }
-        self.drop_waiting();
-        if let Exit::Release { .. } = exit {
+        self.drop_stale_records();
+        if let LeaveReason::Release { .. } = reason {
             self.context.wakeups.wake_renewer(&self.id);
         }
         self.wake();

@@ -25,14 +25,14 @@ use crate::{
 const LOG_TARGET: &str = "kinesis_stream::state::distribution";
 
 /// The least time between two calls. The readers share each call.
-const PAUSE: Duration = Duration::from_secs(2);
+const MIN_DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A call that hangs for so long has failed.
-const LIMIT: Duration = Duration::from_secs(5);
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Distribution {
+pub(crate) struct KeyDistribution {
     /// Whether the stream was ever seen in the mode AUTO. The flag stays set: records that were written under AUTO stay
     /// where they are after a switch back.
     was_auto: AtomicBool,
@@ -42,16 +42,16 @@ pub(crate) struct Distribution {
     first_failure: Once,
 }
 
-impl Default for Distribution {
+impl Default for KeyDistribution {
     fn default() -> Self {
         let (first_discard, first_failure) = (Once::new(), Once::new());
         Self { was_auto: AtomicBool::new(false), last_call: Mutex::default(), first_discard, first_failure }
     }
 }
 
-impl Distribution {
+impl KeyDistribution {
     /// Notes the mode that the service told, and warns the first time that it is AUTO.
-    pub(crate) fn note(&self, stream: &str, described: &StreamSummary) {
+    pub(crate) fn on_described(&self, stream: &str, described: &StreamSummary) {
         if described.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 target: LOG_TARGET, %stream,
@@ -70,14 +70,14 @@ impl Distribution {
     /// # Cancel safety
     ///
     /// Cancel safe: the next caller makes the call again.
-    pub(crate) async fn filter(
+    pub(crate) async fn hash_key_filter(
         &self,
         service: &dyn Service,
         stream: &str,
         page: &Page,
-        of_shard: Option<ShardHashRange>,
+        shard_hash_keys: Option<ShardHashRange>,
     ) -> Option<ShardHashRange> {
-        let hash_keys = of_shard.filter(|hash_keys| !self.was_auto() && page.has_foreign(*hash_keys))?;
+        let hash_keys = shard_hash_keys.filter(|hash_keys| !self.was_auto() && page.has_foreign_records(*hash_keys))?;
         self.allows_discarding(service, stream).await.then_some(hash_keys)
     }
 
@@ -86,10 +86,10 @@ impl Distribution {
         let mut last_call = self.last_call.lock().await;
         let is_known = match *last_call {
             _ if self.was_auto() => true,
-            Some((sent_at, is_answered)) if sent_at >= arrived_at => is_answered,
+            Some((sent_at, has_succeeded)) if sent_at >= arrived_at => has_succeeded,
             earlier => {
-                sleep_until(earlier.map_or(arrived_at, |(sent_at, _)| sent_at + PAUSE)).await;
-                last_call.insert((Instant::now(), self.ask(service, stream).await)).1
+                sleep_until(earlier.map_or(arrived_at, |(sent_at, _)| sent_at + MIN_DESCRIBE_INTERVAL)).await;
+                last_call.insert((Instant::now(), self.refresh_mode(service, stream).await)).1
             }
         };
         let allows = is_known && !self.was_auto();
@@ -106,14 +106,14 @@ impl Distribution {
     }
 
     /// Asks for the mode. False if no answer came.
-    async fn ask(&self, service: &dyn Service, stream: &str) -> bool {
-        let error = match timeout(LIMIT, service.describe(stream)).await {
+    async fn refresh_mode(&self, service: &dyn Service, stream: &str) -> bool {
+        let error = match timeout(DESCRIBE_TIMEOUT, service.describe(stream)).await {
             Ok(Ok(described)) => {
-                self.note(stream, &described);
+                self.on_described(stream, &described);
                 return true;
             }
             Ok(Err(failure)) => ErrorChain(&failure).to_string(),
-            Err(_) => format!("no answer within {LIMIT:?}"),
+            Err(_) => format!("no answer within {DESCRIBE_TIMEOUT:?}"),
         };
         self.first_failure.call_once(|| {
             tracing::warn!(

@@ -18,7 +18,7 @@ use tokio::time::{Duration, Instant};
 use crate::util::{coop_snapshot::CoopSnapshot, mutex::lock};
 
 /// The longest time for which the mark of a stream's end is trusted. A task without a budget shows no yield.
-const AT_THE_END: Duration = Duration::from_millis(10);
+const MAX_STREAM_END_AGE: Duration = Duration::from_millis(10);
 
 thread_local! {
     /// The serial number of the last teardown on this thread, and when that began.
@@ -33,7 +33,7 @@ fn current_teardown() -> Option<u64> {
     teardown.map(|(serial, _)| serial)
 }
 
-fn begin_teardown() -> u64 {
+fn start_teardown() -> u64 {
     static SERIALS: AtomicU64 = AtomicU64::new(0);
     let serial = SERIALS.fetch_add(1, Relaxed);
     TEARDOWN.set(Some((serial, CoopSnapshot::capture())));
@@ -60,7 +60,7 @@ impl StreamEnd {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-enum Abandoned {
+enum AbandonedScope {
     #[default]
     Nothing,
     InTeardown(u64),
@@ -69,34 +69,34 @@ enum Abandoned {
 
 /// The deliveries of one subscription that nobody will handle.
 #[derive(Debug, Default)]
-pub(crate) struct Abandonment(Mutex<Abandoned>);
+pub(crate) struct AbandonedDeliveries(Mutex<AbandonedScope>);
 
-impl Abandonment {
+impl AbandonedDeliveries {
     pub(crate) fn abandon_all(&self) {
-        *lock(&self.0) = Abandoned::All;
+        *lock(&self.0) = AbandonedScope::All;
     }
 
     /// Notes the drop of the subscription, which may not have yielded its end.
-    pub(crate) fn note_drop(&self, end: Option<StreamEnd>) {
+    pub(crate) fn on_subscription_drop(&self, end: Option<StreamEnd>) {
         let mut abandoned = lock(&self.0);
         *abandoned = match (*abandoned, end) {
-            (Abandoned::All, _) | (_, None) => Abandoned::All,
+            (AbandonedScope::All, _) | (_, None) => AbandonedScope::All,
             // The combinator that has got the end drops the subscription. That holds only for a bounded read, because
             // one signal may both close a subscription and drop its pipeline.
-            (_, Some(StreamEnd::AtStop(time, mark))) if mark.is_current() && time.elapsed() < AT_THE_END => {
-                Abandoned::Nothing
+            (_, Some(StreamEnd::AtStop(time, mark))) if mark.is_current() && time.elapsed() < MAX_STREAM_END_AGE => {
+                AbandonedScope::Nothing
             }
             // The subscriptions of one pipeline share its teardown.
-            (_, Some(_)) => Abandoned::InTeardown(current_teardown().unwrap_or_else(begin_teardown)),
+            (_, Some(_)) => AbandonedScope::InTeardown(current_teardown().unwrap_or_else(start_teardown)),
         };
     }
 
     /// Whether a delivery that is dropped now is abandoned.
-    pub(crate) fn covers_drop(&self) -> bool {
+    pub(crate) fn is_drop_abandoned(&self) -> bool {
         match *lock(&self.0) {
-            Abandoned::Nothing => false,
-            Abandoned::InTeardown(serial) => current_teardown() == Some(serial),
-            Abandoned::All => true,
+            AbandonedScope::Nothing => false,
+            AbandonedScope::InTeardown(serial) => current_teardown() == Some(serial),
+            AbandonedScope::All => true,
         }
     }
 }

@@ -9,74 +9,75 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::settings::Settings,
-    state::shard::denial::Denial,
+    state::shard::lasting_sink_failure::LastingSinkFailure,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
     util::backoff::exponential_backoff,
 };
 
 /// The most dead letters that are remembered.
-const MOST_LETTERS: usize = 10_000;
+const MAX_TRACKED_DEAD_LETTERS: usize = 10_000;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct SetRetries {
-    streak: Option<FailedSets>,
+pub(super) struct AckSetRetries {
+    streak: Option<AckSetFailureStreak>,
     /// Records that are dead letters already, and that a retry reads again.
-    letters: HashSet<ExtendedSequenceNumber>,
+    dead_letters: HashSet<ExtendedSequenceNumber>,
     /// Whatever ends the streak ends this, too.
-    pub(super) denial: Option<Denial>,
+    pub(super) lasting_failure: Option<LastingSinkFailure>,
 }
 
 /// A set that was nacked.
 #[derive(Debug)]
-pub(super) struct FailedSet {
+pub(super) struct FailedAckSet {
     pub(super) epoch: u64,
     /// The oldest unsettled record of its shard.
-    pub(super) from: Option<SequenceNumber>,
+    pub(super) oldest_unsettled: Option<SequenceNumber>,
 }
 
 /// The sets that were nacked in a row.
 #[derive(Debug)]
-pub(super) struct FailedSets {
+pub(super) struct AckSetFailureStreak {
     pub(super) since: Instant,
     pub(super) failures: u32,
-    last: FailedSet,
+    last: FailedAckSet,
     retry_at: Option<Instant>,
     /// Since when other shards have committed, or when the stream last said that this lasts.
-    alone_since: Option<Instant>,
+    failing_alone_since: Option<Instant>,
 }
 
-impl FailedSets {
+impl AckSetFailureStreak {
     /// Whether a lease is the next one, or begins with the same record. If not, another owner has made progress.
-    fn is_continued_by(&self, epoch: u64, from: Option<&SequenceNumber>) -> bool {
-        epoch <= self.last.epoch + 1 || from == self.last.from.as_ref()
+    fn is_continued_by(&self, epoch: u64, oldest_unsettled: Option<&SequenceNumber>) -> bool {
+        epoch <= self.last.epoch + 1 || oldest_unsettled == self.last.oldest_unsettled.as_ref()
     }
 }
 
-impl SetRetries {
+impl AckSetRetries {
     /// Notes a failure. `commit` is when another shard last committed. Returns the streak if it is time to say that it
     /// lasts: the sink is not down, so waiting does not help (X2).
-    pub(super) fn failed(
+    pub(super) fn on_failure(
         &mut self,
-        set: FailedSet,
-        commit: Option<Instant>,
+        set: FailedAckSet,
+        other_commit_at: Option<Instant>,
         settings: &Settings,
         now: Instant,
-    ) -> Option<&FailedSets> {
-        let before = self.streak.take().filter(|before| before.is_continued_by(set.epoch, set.from.as_ref()));
+    ) -> Option<&AckSetFailureStreak> {
+        let before =
+            self.streak.take().filter(|before| before.is_continued_by(set.epoch, set.oldest_unsettled.as_ref()));
         let (since, retries, alone_since) =
-            before.map_or((now, 0, None), |before| (before.since, before.failures, before.alone_since));
-        let pause = exponential_backoff(settings.retries.initial_backoff, settings.retries.max_backoff, retries);
-        let alone_since = commit.filter(|at| since <= *at && retries > 0).map(|at| alone_since.unwrap_or(at));
-        let lasts = alone_since.is_some_and(|alone| now - alone >= settings.patience);
-        let streak = self.streak.insert(FailedSets {
+            before.map_or((now, 0, None), |before| (before.since, before.failures, before.failing_alone_since));
+        let delay = exponential_backoff(settings.retries.initial_backoff, settings.retries.max_backoff, retries);
+        let alone_since = other_commit_at.filter(|at| since <= *at && retries > 0).map(|at| alone_since.unwrap_or(at));
+        let is_lasting = alone_since.is_some_and(|alone| now - alone >= settings.patience);
+        let streak = self.streak.insert(AckSetFailureStreak {
             since,
             failures: retries.saturating_add(1),
             last: set,
-            retry_at: Some(now + if retries == 0 { Duration::ZERO } else { pause }),
-            alone_since: if lasts { Some(now) } else { alone_since },
+            retry_at: Some(now + if retries == 0 { Duration::ZERO } else { delay }),
+            failing_alone_since: if is_lasting { Some(now) } else { alone_since },
         });
-        lasts.then_some(streak)
+        is_lasting.then_some(streak)
     }
 
     /// Whether a set was nacked, and the shard has not moved on since.
@@ -85,8 +86,8 @@ impl SetRetries {
     }
 
     /// Whether this was the oldest unsettled record at the last failure.
-    pub(super) fn failed_from(&self, record: Option<&SequenceNumber>) -> bool {
-        record.is_some() && self.streak.as_ref().is_some_and(|streak| streak.last.from.as_ref() == record)
+    pub(super) fn last_failed_at_record(&self, record: Option<&SequenceNumber>) -> bool {
+        record.is_some() && self.streak.as_ref().is_some_and(|streak| streak.last.oldest_unsettled.as_ref() == record)
     }
 
     /// When the next reader may begin. Only the first call after a failure says so.
@@ -95,14 +96,14 @@ impl SetRetries {
     }
 
     /// Notes a dead letter. It matters only if a set of the shard is open or has failed.
-    pub(super) fn letter_written(&mut self, record: ExtendedSequenceNumber, has_sets: bool) {
-        if (has_sets || self.streak.is_some()) && self.letters.len() < MOST_LETTERS {
-            self.letters.insert(record);
+    pub(super) fn on_dead_letter_written(&mut self, record: ExtendedSequenceNumber, has_sets: bool) {
+        if (has_sets || self.streak.is_some()) && self.dead_letters.len() < MAX_TRACKED_DEAD_LETTERS {
+            self.dead_letters.insert(record);
         }
     }
 
-    pub(super) fn has_letter(&self, record: &ExtendedSequenceNumber) -> bool {
-        self.letters.contains(record)
+    pub(super) fn has_dead_letter(&self, record: &ExtendedSequenceNumber) -> bool {
+        self.dead_letters.contains(record)
     }
 }
 
@@ -127,11 +128,11 @@ mod tests {
             (700, 12, "b", Some(690), 60, false),
             (900, 14, "c", Some(890), 0, false),
         ];
-        let (mut retries, settings, start) = (SetRetries::default(), Settings::default(), Instant::now());
+        let (mut retries, settings, start) = (AckSetRetries::default(), Settings::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         for (second, epoch, from, commit, pause, lasts) in table {
-            let set = FailedSet { epoch, from: Some(from.into()) };
-            assert_eq!(retries.failed(set, commit.map(at), &settings, at(second)).is_some(), lasts, "at {second}");
+            let set = FailedAckSet { epoch, oldest_unsettled: Some(from.into()) };
+            assert_eq!(retries.on_failure(set, commit.map(at), &settings, at(second)).is_some(), lasts, "at {second}");
             assert_eq!([retries.take_retry_at(), retries.take_retry_at()], [Some(at(second + pause)), None]);
         }
     }

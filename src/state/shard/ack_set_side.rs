@@ -7,9 +7,9 @@ use crate::{
     state::{
         progress::{
             stage::SinkId,
-            tracker::{Pin, Ticket},
+            tracker::{CheckpointHold, RecordId},
         },
-        shard::{exit::Exit, inner::Shard, set_retries::FailedSet},
+        shard::{ack_set_retries::FailedAckSet, inner::Shard, leave::LeaveReason},
     },
     types::extended_sequence_number::ExtendedSequenceNumber,
     util::mutex::lock,
@@ -17,30 +17,30 @@ use crate::{
 
 impl Shard {
     /// Moves a record into the set with this pin. False if its ticket is stale.
-    pub(crate) fn join_set(&self, ticket: Ticket, sink: SinkId, pin: &mut Option<Pin>) -> bool {
-        self.write(|inner| inner.tracker.join_set(ticket, sink, pin))
+    pub(crate) fn join_set(&self, record_id: RecordId, sink: SinkId, hold: &mut Option<CheckpointHold>) -> bool {
+        self.with_lock(|inner| inner.tracker.join_set(record_id, sink, hold))
     }
 
     /// Takes a pin away: its set has merged with another one, or is discarded while its records are still open.
-    pub(crate) fn unpin(&self, pin: Pin, records: usize) {
-        self.settle(&[], |inner, _| inner.tracker.unpin(pin, records));
+    pub(crate) fn release_hold(&self, hold: CheckpointHold, records: usize) {
+        self.settle(&[], |inner, _| inner.tracker.release_hold(hold, records));
     }
 
     /// Settles the set with this pin and this last record.
-    pub(crate) fn settle_set(&self, pin: Pin, last: Ticket, records: usize) {
+    pub(crate) fn settle_set(&self, hold: CheckpointHold, last: RecordId, records: usize) {
         let has_moved = self.settle(&[], |inner, _| {
-            inner.written(last);
-            let has_moved = inner.tracker.unpin(pin, records) && inner.tracker.covers(pin.ticket);
+            inner.mark_written(last);
+            let has_moved = inner.tracker.release_hold(hold, records) && inner.tracker.covers(hold.record_id);
             // A set that is always settled before the other parts of its records never moves the checkpoint itself.
-            let generation = pin.ticket.generation();
-            let has_recovered = inner.set_retries.has_failed() && inner.tracker.covers(Ticket::first_of(generation));
+            let generation = hold.record_id.generation();
+            let has_recovered = inner.set_retries.has_failed() && inner.tracker.covers(RecordId::first_in(generation));
             // The set of another sink may end before the record at which the failures began.
-            let oldest = inner.tracker.oldest().map(|(number, _)| number);
+            let oldest = inner.tracker.oldest_unsettled().map(|(number, _)| number);
             if (has_moved || has_recovered)
-                && inner.rewound != Some(generation)
-                && !inner.set_retries.failed_from(oldest)
+                && inner.rewound_generation != Some(generation)
+                && !inner.set_retries.last_failed_at_record(oldest)
             {
-                inner.moved_on();
+                inner.clear_past_failures();
             }
             has_moved
         });
@@ -58,19 +58,19 @@ impl Shard {
             commit.take_if(|(shard, _)| *shard == self.serial);
             commit.map(|(_, at)| at)
         });
-        let is_first = self.write(|inner| {
-            let epoch = inner.current(generation)?.held.epoch;
+        let is_first = self.with_lock(|inner| {
+            let epoch = inner.current_term(generation)?.held.epoch;
             if let Some(acks) = &mut inner.term.as_mut()?.acks {
                 acks.freeze(&inner.tracker);
             }
-            let is_first = inner.rewound.replace(generation) != inner.rewound;
+            let is_first = inner.rewound_generation.replace(generation) != inner.rewound_generation;
             if let Some(reason) = failure.filter(|_| is_first) {
-                let from = inner.tracker.oldest().map(|(number, _)| number.clone());
-                if let Some(number) = from.clone() {
-                    inner.watch.failed.set_failed(number, reason, epoch, now);
+                let oldest_unsettled = inner.tracker.oldest_unsettled().map(|(number, _)| number.clone());
+                if let Some(number) = oldest_unsettled.clone() {
+                    inner.watch.failed_records.on_ack_set_failed(number, reason, epoch, now);
                 }
-                let set = FailedSet { epoch, from };
-                let streak = inner.set_retries.failed(set, commit, &context.settings, now);
+                let set = FailedAckSet { epoch, oldest_unsettled };
+                let streak = inner.set_retries.on_failure(set, commit, &context.settings, now);
                 lasting = streak.map(|streak| (streak.failures, now - streak.since, reason));
             }
             Some(is_first)
@@ -83,40 +83,40 @@ impl Shard {
             self.withdraw_acks();
         }
         // The generation is revoked already, so nothing is delivered between these two steps.
-        self.leave(Exit::Release { generation });
-        context.events.finish(false);
-        if let Some((failures, lasted, reason)) = lasting {
-            self.report_lasting(lasted, self.sink_error(failures, reason));
+        self.leave(LeaveReason::Release { generation });
+        context.events.set_finishing(false);
+        if let Some((failures, elapsed, reason)) = lasting {
+            self.report_lasting(elapsed, self.sink_error(failures, reason));
         }
         true
     }
 
     /// Whether the shard was rewound. Once its lease is released, only the first call says so.
     pub(crate) fn take_rewind(&self) -> bool {
-        self.write(|inner| {
+        self.with_lock(|inner| {
             let generation = inner.tracker.generation();
-            inner.rewound.take_if(|rewound| *rewound != generation).or(inner.rewound).is_some()
+            inner.rewound_generation.take_if(|rewound| *rewound != generation).or(inner.rewound_generation).is_some()
         })
     }
 
     /// When a new reader may begin, if a set was nacked before.
     pub(crate) fn take_retry_at(&self) -> Option<Instant> {
-        self.write(|inner| inner.set_retries.take_retry_at())
+        self.with_lock(|inner| inner.set_retries.take_retry_at())
     }
 
     /// Notes that a record is a dead letter now.
-    pub(crate) fn letter_written(&self, ticket: Ticket, record: ExtendedSequenceNumber) {
-        self.write(|inner| {
+    pub(crate) fn on_dead_letter_written(&self, record_id: RecordId, record: ExtendedSequenceNumber) {
+        self.with_lock(|inner| {
             inner.counts.dead_letters += 1;
-            inner.set_retries.letter_written(record, inner.tracker.has_sets());
-            if let Some(term) = inner.current(ticket.generation()) {
-                term.letter_written(ticket);
+            inner.set_retries.on_dead_letter_written(record, inner.tracker.has_sets());
+            if let Some(term) = inner.current_term(record_id.generation()) {
+                term.on_dead_letter_written(record_id);
             }
         });
     }
 
     /// Whether a record became a dead letter before a set made the shard read it again.
-    pub(crate) fn has_letter(&self, record: &ExtendedSequenceNumber) -> bool {
-        self.write(|inner| inner.set_retries.has_letter(record))
+    pub(crate) fn has_dead_letter(&self, record: &ExtendedSequenceNumber) -> bool {
+        self.with_lock(|inner| inner.set_retries.has_dead_letter(record))
     }
 }

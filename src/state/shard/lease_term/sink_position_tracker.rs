@@ -1,0 +1,252 @@
+//! What a sink that stores positions holds under one lease, and which note it is owed (Z1): pure, with the time passed
+//! in.
+//!
+//! **The end of a shard goes to the sink before it goes to the lease row.** A sink of the user's stores no notes. It is
+//! asked for its last position instead, and the row keeps that.
+
+use tokio::time::Instant;
+
+use crate::{
+    config::timing::{
+        DEAD_LETTER_UPDATE_INTERVAL, DEAD_LETTER_UPDATE_WAIT, POSITION_UPDATE_INTERVAL, SINK_RETRY_BACKOFF,
+    },
+    position::{Checkpoint, marks::Marks, sink::progress::SinkProgress},
+    types::sink_position::PositionOrder,
+    util::backoff::exponential_backoff,
+};
+
+/// The front of a row whose sink has records beyond the checkpoint, or has lost those before it. No position has this
+/// stamp, so the mark says only that a sink has written.
+const HAS_WRITTEN: PositionOrder = PositionOrder::first_in_epoch(u64::MAX);
+
+/// The state of the notes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum PositionUpdateState {
+    /// The sink has not answered the claim.
+    #[default]
+    Unclaimed,
+    /// The sink was last written, or tried, at this time.
+    Idle(Instant),
+    InFlight,
+    /// The shard leaves, and its last note was tried.
+    Finished,
+}
+
+/// How far the shard is.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SettledPositionSnapshot {
+    /// The last record of the settled run, if the sink takes notes.
+    pub(super) settled_position: Option<PositionOrder>,
+    /// The shard has ended, and all its records are settled.
+    pub(super) is_drained: bool,
+    /// The lease is released next.
+    pub(super) is_release_due: bool,
+}
+
+/// Compares the position that the sink holds with what is settled, to find the next note and the front of the row.
+#[derive(Debug, Default)]
+pub(crate) struct SinkPositionTracker {
+    /// The sink has held this position.
+    stored_position: PositionOrder,
+    /// The stamp of the position with which the sink has every acknowledged record.
+    required_stamp: Option<PositionOrder>,
+    /// The last record that became a dead letter.
+    last_dead_letter: Option<PositionOrder>,
+    /// The checkpoint of the row is not where reading began, until a record is settled.
+    is_row_foreign: bool,
+    /// The front of the row at its take.
+    inherited_settled_stamp: Option<PositionOrder>,
+    /// See [`Marks::empty_sink_checkpoint`].
+    pub(super) empty_sink_checkpoint: Option<Checkpoint>,
+    /// See [`Marks::started_at`].
+    pub(super) started_at: Option<i64>,
+    /// See [`Marks::is_tentative`].
+    pub(crate) is_tentative: bool,
+    /// The sink has the end of this generation.
+    has_end: bool,
+    update_state: PositionUpdateState,
+    /// Failed notes in a row.
+    failures: u32,
+}
+
+impl SinkPositionTracker {
+    /// Keeps what the row says, until the sink has answered.
+    pub(super) fn from_marks(marks: &Marks) -> Self {
+        Self {
+            required_stamp: marks.settled_stamp,
+            inherited_settled_stamp: marks.settled_stamp,
+            empty_sink_checkpoint: marks.empty_sink_checkpoint.clone(),
+            started_at: marks.started_at,
+            is_tentative: marks.is_tentative,
+            ..Self::default()
+        }
+    }
+
+    /// Notes the answer to the claim.
+    pub(crate) fn on_claimed(&mut self, stored: &SinkProgress, now: Instant) {
+        (self.stored_position, self.update_state) = (stored.order(), PositionUpdateState::Idle(now));
+    }
+
+    /// Notes that reading begins where a sink with this stamp lacks nothing.
+    pub(super) fn on_resumed(&mut self, stamp: PositionOrder, is_row_foreign: bool) {
+        (self.required_stamp, self.is_row_foreign, self.is_tentative) = (Some(stamp), is_row_foreign, false);
+    }
+
+    /// Notes a seek or a forced start. The sink is owed nothing before this place.
+    pub(crate) fn on_repositioned(&mut self, checkpoint: &Checkpoint) {
+        (self.required_stamp, self.is_row_foreign, self.has_end) =
+            ((!checkpoint.is_end()).then_some(PositionOrder::NONE), false, false);
+        (self.started_at, self.is_tentative) = (self.started_at.and(checkpoint.time()), false);
+        self.empty_sink_checkpoint = None;
+    }
+
+    /// Notes that a record was acknowledged, and not skipped.
+    #[inline]
+    pub(super) fn mark_written(&mut self, record: PositionOrder) {
+        self.required_stamp = self.required_stamp.max(Some(record));
+    }
+
+    /// Notes that a record became a dead letter.
+    pub(super) fn on_dead_letter_written(&mut self, record: PositionOrder) {
+        self.last_dead_letter = self.last_dead_letter.max(Some(record));
+    }
+
+    /// Whether a restart would deliver a record that is a dead letter.
+    fn is_behind_dead_letter(&self) -> bool {
+        self.last_dead_letter > Some(self.stored_position)
+    }
+
+    /// Until when notes are sent and awaited, if the drain of the shard ends at this time.
+    pub(super) fn update_deadline(&self, drained_at: Instant) -> Instant {
+        if self.is_behind_dead_letter() { drained_at + DEAD_LETTER_UPDATE_WAIT } else { drained_at }
+    }
+
+    /// Notes that the sink has stored this position.
+    pub(super) fn on_committed(&mut self, position: PositionOrder, now: Instant) {
+        self.mark_written(position);
+        if self.stored_position < position {
+            self.stored_position = position;
+            if let PositionUpdateState::Idle(at) = &mut self.update_state {
+                *at = now;
+            }
+        }
+    }
+
+    pub(super) fn stored_position(&self) -> PositionOrder {
+        self.stored_position
+    }
+
+    pub(super) fn has_end(&self) -> bool {
+        self.has_end
+    }
+
+    /// See [`Marks::settled_stamp`]. The checkpoint covers the records before `next`, of which `is_first` says that there is
+    /// none in this generation.
+    pub(super) fn settled_stamp(
+        &self,
+        checkpoint: &Checkpoint,
+        next: PositionOrder,
+        is_first: bool,
+    ) -> Option<PositionOrder> {
+        match self.required_stamp? {
+            required if checkpoint.is_end() => Some(required),
+            _ if is_first && self.is_row_foreign => {
+                (self.inherited_settled_stamp > Some(PositionOrder::NONE)).then_some(HAS_WRITTEN)
+            }
+            required if required < next => Some(required),
+            PositionOrder::NONE => None,
+            _ => Some(HAS_WRITTEN),
+        }
+    }
+
+    /// Whether a note is due now.
+    pub(super) fn is_update_due(&self, settled: SettledPositionSnapshot, now: Instant) -> bool {
+        let PositionUpdateState::Idle(at) = self.update_state else { return false };
+        let [initial_delay, max_delay] = SINK_RETRY_BACKOFF;
+        let due_at = match (settled.is_drained, self.failures) {
+            (true, _) if self.has_end => return false,
+            (true, 0) => now,
+            (true, failures) => at + exponential_backoff(initial_delay, max_delay, failures),
+            (false, _) if settled.settled_position <= Some(self.stored_position) => return false,
+            (false, 0) if self.is_behind_dead_letter() => at + DEAD_LETTER_UPDATE_INTERVAL,
+            (false, _) => at + POSITION_UPDATE_INTERVAL,
+        };
+        settled.is_release_due || now >= due_at
+    }
+
+    pub(super) fn is_update_in_flight(&self) -> bool {
+        self.update_state == PositionUpdateState::InFlight
+    }
+
+    pub(super) fn on_update_sent(&mut self) {
+        self.update_state = PositionUpdateState::InFlight;
+    }
+
+    /// Notes that the sink holds this after a note. `is_end`: that was the end of the current generation.
+    pub(crate) fn on_update_stored(&mut self, stored: &SinkProgress, is_end: bool, now: Instant) {
+        (self.stored_position, self.update_state, self.failures) =
+            (self.stored_position.max(stored.order()), PositionUpdateState::Idle(now), 0);
+        if is_end {
+            (self.required_stamp, self.has_end) = (Some(stored.stamp()), true);
+        }
+    }
+
+    /// Returns the failures in a row.
+    pub(crate) fn on_update_failed(&mut self, is_leaving: bool, now: Instant) -> u32 {
+        self.update_state = if is_leaving { PositionUpdateState::Finished } else { PositionUpdateState::Idle(now) };
+        self.failures = self.failures.saturating_add(1);
+        self.failures
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Duration;
+
+    use super::*;
+
+    // Z1
+    #[test]
+    fn a_front_is_due_once_a_minute_and_before_the_release_and_an_end_at_once() {
+        let (start, order) = (Instant::now(), |delivery| PositionOrder { epoch: 1, delivery });
+        // The front, whether it is the end, whether the release follows, failed notes, and the first second it is due.
+        let table = [
+            (None, false, true, 0, None),
+            (Some(5), false, true, 0, None),
+            (Some(6), false, false, 0, Some(60)),
+            (Some(6), false, false, 3, Some(60)),
+            (Some(6), false, true, 0, Some(0)),
+            (None, true, false, 0, Some(0)),
+            (Some(5), true, false, 3, Some(4)),
+            (Some(5), true, true, 3, Some(0)),
+        ];
+        for (front, is_drained, is_release_due, failures, expected) in table {
+            let (mut ledger, settled) = (
+                SinkPositionTracker::default(),
+                SettledPositionSnapshot { settled_position: front.map(order), is_drained, is_release_due },
+            );
+            assert!(!ledger.is_update_due(settled, start + Duration::from_hours(1)), "nothing is due before the claim");
+            ledger.on_claimed(&SinkProgress::parse("a.1.5.9.0".parse().ok(), ""), start);
+            (0..failures).for_each(|_| _ = ledger.on_update_failed(false, start));
+            let due = (0..100).find(|seconds| ledger.is_update_due(settled, start + Duration::from_secs(*seconds)));
+            assert_eq!(due, expected, "{settled:?}, {failures}");
+        }
+    }
+
+    // Z1
+    #[test]
+    fn a_checkpoint_that_lies_before_a_written_record_is_no_front() {
+        let (mut ledger, order) = (SinkPositionTracker::default(), |delivery| PositionOrder { epoch: 1, delivery });
+        let checkpoint = Checkpoint::parse("after 9").unwrap();
+        ledger.mark_written(order(5));
+        assert_eq!(
+            [5, 6].map(|next| ledger.settled_stamp(&checkpoint, order(next), false)),
+            [Some(HAS_WRITTEN), Some(order(5))]
+        );
+        ledger.on_resumed(PositionOrder::NONE, true);
+        assert_eq!(
+            [true, false].map(|is_first| ledger.settled_stamp(&checkpoint, order(1), is_first)),
+            [None, Some(PositionOrder::NONE)]
+        );
+    }
+}
