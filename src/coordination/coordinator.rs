@@ -38,7 +38,7 @@ use crate::{
     error::{KinesisError, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Lease, Leases},
     position::StartSettings,
-    reading::read_ahead::Pages,
+    reading::read_ahead::PageStream,
     state::{
         context::{FailSubscriptionOnDrop, SubscriptionContext, SubscriptionIdentity},
         service::siblings::LeaseShares,
@@ -94,7 +94,7 @@ pub(crate) fn start(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     (beginning, plan): (Beginning, StartSettings),
-    (opened, seeks): (mpsc::UnboundedSender<Pages>, mpsc::UnboundedReceiver<Seek>),
+    (opened, seeks): (mpsc::UnboundedSender<PageStream>, mpsc::UnboundedReceiver<Seek>),
     ready: Ready,
 ) -> JoinHandle<()> {
     let [consumer, stream, owner] = [&context.consumer, &context.stream, &context.owner].map(Arc::clone);

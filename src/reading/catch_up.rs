@@ -15,34 +15,34 @@ use crate::{
 
 /// What lets a reader read.
 #[derive(Debug, Default)]
-pub(super) enum CatchUp {
+pub(super) enum CatchUpState {
     /// Nothing is known yet, or the reader has no turn.
     #[default]
-    Outside,
+    NoTurn,
     /// The shard was at its tip, and has had so many bytes since. A burst of up to one turn does not wait.
     Burst(usize),
     Turn(CatchUpTurn),
 }
 
 /// Shows that a reader waits, until it is dropped.
-struct Waits<'a>(&'a AtomicBool);
+struct AwaitsTurnGuard<'a>(&'a AtomicBool);
 
-impl Drop for Waits<'_> {
+impl Drop for AwaitsTurnGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Relaxed);
     }
 }
 
-impl CatchUp {
+impl CatchUpState {
     /// Waits until a read with this forecast may be made.
-    pub(super) async fn wait(&mut self, forecast: Forecast, shard: &Shard) {
+    pub(super) async fn wait_for_turn(&mut self, forecast: Forecast, shard: &Shard) {
         let context = &shard.context;
         match (forecast, &*self) {
             (Forecast::AtTip { .. }, _) => *self = Self::Burst(0),
             (Forecast::Unknown | Forecast::Exactly(_), _) | (_, Self::Burst(..MAX_TURN_BYTES)) => {}
             (_, Self::Turn(turn)) if turn.try_continue(context.is_sink_behind(), Instant::now()) => {}
             (Forecast::Behind { .. }, _) => {
-                *self = Self::Outside;
+                *self = Self::NoTurn;
                 let mut turn = pin!(unconstrained(context.catch_up_turns.acquire(context.is_sink_behind())));
                 if let Some(turn) = turn.as_mut().now_or_never() {
                     *self = Self::Turn(turn);
@@ -50,16 +50,16 @@ impl CatchUp {
                 }
                 shard.update_counts(ShardCounts::clear_unanswered);
                 shard.awaits_turn.store(true, Relaxed);
-                let _waits = Waits(&shard.awaits_turn);
+                let _guard = AwaitsTurnGuard(&shard.awaits_turn);
                 *self = Self::Turn(turn.await);
             }
         }
     }
 
     /// Notes the bytes of a page.
-    pub(super) fn count(&mut self, bytes: usize) {
+    pub(super) fn record_bytes(&mut self, bytes: usize) {
         match self {
-            Self::Outside => {}
+            Self::NoTurn => {}
             Self::Burst(read) | Self::Turn(CatchUpTurn { bytes: read, .. }) => *read = read.saturating_add(bytes),
         }
     }

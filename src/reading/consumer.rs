@@ -19,19 +19,19 @@ use crate::{
 };
 
 /// How long a consumer may take to become active.
-const LIMIT: Duration = Duration::from_mins(1);
+const ACTIVATION_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The pause between two calls: the service allows five registrations a second for an account.
-const PAUSE: Duration = Duration::from_secs(1);
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long an answer about the consumer is good: all readers of a subscription ask at once.
-const CHECK_HOLDS: Duration = Duration::from_secs(5);
+const CHECK_CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// Makes the consumer of a starting subscription ready. The subscription polls if it has none, or if it may poll
 /// instead.
-pub(crate) async fn begin(context: &SubscriptionContext, stream_arn: &str) -> Result<(), KinesisError> {
+pub(crate) async fn initialize(context: &SubscriptionContext, stream_arn: &str) -> Result<(), KinesisError> {
     let Some(fan_out) = &context.settings.fan_out else { return Ok(()) };
-    match active(&*context.service, fan_out, stream_arn).await {
+    match wait_until_active(&*context.service, fan_out, stream_arn).await {
         Ok(consumer) => context.fan_out_consumer.set(consumer),
         Err(source) if fan_out.or_polling => {
             tracing::warn!(
@@ -49,29 +49,29 @@ pub(crate) async fn begin(context: &SubscriptionContext, stream_arn: &str) -> Re
 
 /// Asks whether the consumer that a reader used still exists, and registers it again if it may. True if the readers
 /// have another consumer now.
-pub(crate) async fn replaced(context: &SubscriptionContext, used: &ActiveConsumer) -> Result<bool, ServiceFailure> {
-    let mut checked = context.fan_out_consumer.last_check.lock().await;
+pub(crate) async fn refresh(context: &SubscriptionContext, used: &ActiveConsumer) -> Result<bool, ServiceFailure> {
+    let mut last_check = context.fan_out_consumer.last_check.lock().await;
     if context.fan_out_consumer.get().as_ref() != Some(used) {
         return Ok(true);
     }
     let Some(fan_out) = &context.settings.fan_out else { return Ok(false) };
-    if let Some((at, answer)) = &*checked
-        && at.elapsed() < CHECK_HOLDS
+    if let Some((at, result)) = &*last_check
+        && at.elapsed() < CHECK_CACHE_TTL
     {
-        return answer.clone().map(|()| false);
+        return result.clone().map(|()| false);
     }
-    let found = active(&*context.service, fan_out, &used.stream_arn).await;
-    *checked = Some((Instant::now(), found.as_ref().map(drop).map_err(Clone::clone)));
+    let found = wait_until_active(&*context.service, fan_out, &used.stream_arn).await;
+    *last_check = Some((Instant::now(), found.as_ref().map(drop).map_err(Clone::clone)));
     let consumer = found?;
-    let is_another = consumer != *used;
-    if is_another {
+    let has_changed = consumer != *used;
+    if has_changed {
         tracing::warn!(
             stream = %context.stream, consumer = %fan_out.consumer, arn = %consumer.arn,
             "the consumer of enhanced fan-out was deregistered while it was used; it is registered again"
         );
         context.fan_out_consumer.replace(used, consumer);
     }
-    Ok(is_another)
+    Ok(has_changed)
 }
 
 /// Removes the registration of a consumer. It is no error if there is none.
@@ -94,29 +94,33 @@ pub(crate) async fn deregister(service: &dyn Service, stream: &str, fan_out: &Fa
 }
 
 /// Waits until the consumer is active. Registers a named one if it is missing.
-async fn active(service: &dyn Service, fan_out: &FanOut, stream_arn: &str) -> Result<ActiveConsumer, ServiceFailure> {
-    let deadline = Instant::now() + LIMIT;
+async fn wait_until_active(
+    service: &dyn Service,
+    fan_out: &FanOut,
+    stream_arn: &str,
+) -> Result<ActiveConsumer, ServiceFailure> {
+    let deadline = Instant::now() + ACTIVATION_TIMEOUT;
     loop {
-        let late = match find(service, &fan_out.consumer, stream_arn).await {
+        let timeout_error = match find_or_register(service, &fan_out.consumer, stream_arn).await {
             Ok(Some(RegisteredConsumer { arn, status: ConsumerStatus::Active })) => {
                 return Ok(ActiveConsumer { stream_arn: stream_arn.into(), arn });
             }
             Ok(_) => {
-                let detail = format!("the consumer did not become active within {LIMIT:?}");
+                let detail = format!("the consumer did not become active within {ACTIVATION_TIMEOUT:?}");
                 ServiceFailure::new(Action::DescribeStreamConsumer, FailureKind::NotReady, detail)
             }
             Err(failure) if matches!(failure.kind(), FailureKind::Throttled | FailureKind::Unavailable) => failure,
             Err(failure) => return Err(failure),
         };
         if Instant::now() >= deadline {
-            return Err(late);
+            return Err(timeout_error);
         }
-        sleep(PAUSE).await;
+        sleep(ACTIVATION_POLL_INTERVAL).await;
     }
 }
 
 /// The consumer as the service knows it. None if it was just registered by another instance.
-async fn find(
+async fn find_or_register(
     service: &dyn Service,
     consumer: &FanOutConsumer,
     stream_arn: &str,

@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// The oldest record is nearly a retention old if it lacks no more than this part of it: two hours of a day.
-const NEARLY: i64 = 12;
+const RETENTION_MARGIN_DIVISOR: i64 = 12;
 
 /// Arrival times are approximate, and the service tells its time in seconds.
-const TOLERANCE: i64 = 2_000;
+const TOLERANCE_MILLIS: i64 = 2_000;
 
 /// A record that expires within this time is at the edge of the retention.
-const EDGE: i64 = 600_000;
+const RETENTION_EDGE_MILLIS: i64 = 600_000;
 
 /// What matters of a page.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct PageTimes<'a> {
 pub(crate) enum Continuity {
     NoSignOfLoss,
     /// A read at this record has to show whether it is still kept.
-    InDoubt(SequenceNumber),
+    NeedsRecheck(SequenceNumber),
     Lost,
     /// The position has expired, and nothing shows whether records followed it.
     Unknown,
@@ -49,61 +49,63 @@ pub(crate) enum Continuity {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct ExpiredPosition {
+pub(crate) struct ExpiredPositionDetector {
     /// Until when all records are known to be read. None at a checkpoint, which has no time, and at a new start.
     read_until: Option<i64>,
     /// When the reader began, or last found that a doubt was wrong, and the age of its position then. Records expire
     /// beside a reader that begins at the edge until it has gained some ground, so it has a while for that.
-    began: Option<(i64, i64)>,
+    start_time_and_age: Option<(i64, i64)>,
     /// The record for which the shard was opened again.
-    doubted: Option<SequenceNumber>,
+    rechecked_record: Option<SequenceNumber>,
     /// The reader is owed no record from before this time, because an earlier bounded read has had those.
-    owed_from: Option<i64>,
+    required_from: Option<i64>,
 }
 
-impl ExpiredPosition {
+impl ExpiredPositionDetector {
     /// Notes that nothing was left to read at this time.
-    pub(crate) fn at_tip(&mut self, time: i64) {
+    pub(crate) fn record_tip(&mut self, time: i64) {
         self.read_until = self.read_until.max(Some(time));
-        self.began = Some((time, 0));
+        self.start_time_and_age = Some((time, 0));
     }
 
     /// Notes when an earlier bounded read has stopped. If it has reached the `stop` of this one, nothing is owed.
-    pub(crate) fn follow_stop(&mut self, stopped_at: Option<i64>, stop: Option<&StopPoint>) {
+    pub(crate) fn set_previous_stop(&mut self, stopped_at: Option<i64>, stop: Option<&StopPoint>) {
         let is_finished = matches!(stop, Some(StopPoint::Time(end)) if Some(*end) <= stopped_at);
-        self.owed_from = if is_finished { Some(i64::MAX) } else { stopped_at };
+        self.required_from = if is_finished { Some(i64::MAX) } else { stopped_at };
     }
 
-    pub(crate) fn knows_last_stop(&self) -> bool {
-        self.owed_from.is_some()
+    pub(crate) fn has_previous_stop(&self) -> bool {
+        self.required_from.is_some()
     }
 
     /// Notes a page that is delivered.
-    pub(crate) fn pass(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
+    pub(crate) fn record_page(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
         self.read_until = self.read_until.max(records.positions().next_back().and_then(|(_, arrived_at)| arrived_at));
-        let is_refuted =
-            self.doubted.as_ref().is_some_and(|doubted| records.sequence_number(0) == Some(doubted.as_str()));
-        if self.began.is_none() || is_refuted {
-            self.began = self.read_until.map(|until| (now, now.saturating_sub(until)));
+        let is_record_retained = self
+            .rechecked_record
+            .as_ref()
+            .is_some_and(|rechecked| records.sequence_number(0) == Some(rechecked.as_str()));
+        if self.start_time_and_age.is_none() || is_record_retained {
+            self.start_time_and_age = self.read_until.map(|until| (now, now.saturating_sub(until)));
         }
     }
 
-    pub(crate) fn doubt(&mut self, record: SequenceNumber) {
-        self.doubted = Some(record);
+    pub(crate) fn start_recheck(&mut self, record: SequenceNumber) {
+        self.rechecked_record = Some(record);
     }
 
     /// Judges the page that has followed `resume`.
-    pub(crate) fn judge(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
-        let continuity = self.judge_page(resume, page, retention);
+    pub(crate) fn check_continuity(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
+        let continuity = self.classify_page(resume, page, retention);
         let horizon = page.now.saturating_sub(retention);
-        let Some(missed) = self.owed_from.map(|from| horizon.saturating_sub(from)) else { return continuity };
+        let Some(missed) = self.required_from.map(|from| horizon.saturating_sub(from)) else { return continuity };
         // A job that is a little late has probably missed no record if they come further apart than that.
-        let is_in_gap = missed < mean_gap(page, horizon).min(EDGE);
-        if missed <= 0 || is_in_gap && missed <= TOLERANCE {
+        let is_in_gap = missed < mean_gap(page, horizon).min(RETENTION_EDGE_MILLIS);
+        if missed <= 0 || is_in_gap && missed <= TOLERANCE_MILLIS {
             return Continuity::NoSignOfLoss;
         }
         match continuity {
-            Continuity::InDoubt(_) | Continuity::Lost if is_in_gap => Continuity::Unknown,
+            Continuity::NeedsRecheck(_) | Continuity::Lost if is_in_gap => Continuity::Unknown,
             // The shard had no record by the last job, so no position can expire.
             Continuity::NoSignOfLoss if self.read_until.is_none() && resume.record().is_none() => Continuity::Unknown,
             other => other,
@@ -112,23 +114,24 @@ impl ExpiredPosition {
 
     /// Whether the last bounded read has had all records that have expired by this time.
     pub(crate) fn has_missed_nothing(&self, now: i64, retention: i64) -> bool {
-        self.owed_from >= Some(now.saturating_sub(retention).saturating_sub(TOLERANCE))
+        self.required_from >= Some(now.saturating_sub(retention).saturating_sub(TOLERANCE_MILLIS))
     }
 
-    fn judge_page(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
+    fn classify_page(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
         let (first, arrived_at) = match page.records.positions().next() {
             Some((first, Some(arrived_at))) => (Some(first), arrived_at),
             None if page.is_at_tip => (None, page.now),
             _ => return Continuity::NoSignOfLoss,
         };
         let horizon = page.now.saturating_sub(retention);
-        let margin = retention / NEARLY;
+        let margin = retention / RETENTION_MARGIN_DIVISOR;
         let may_have_expired = match self.read_until {
             Some(until) => {
-                let is_at_edge =
-                    self.began.is_some_and(|(at, age)| age > retention - EDGE && page.now < at.saturating_add(margin));
-                let usual_jump = if is_at_edge { margin } else { TOLERANCE };
-                until.saturating_add(TOLERANCE) < horizon && arrived_at.saturating_sub(until) > usual_jump
+                let is_at_edge = self.start_time_and_age.is_some_and(|(at, age)| {
+                    age > retention - RETENTION_EDGE_MILLIS && page.now < at.saturating_add(margin)
+                });
+                let max_expected_jump = if is_at_edge { margin } else { TOLERANCE_MILLIS };
+                until.saturating_add(TOLERANCE_MILLIS) < horizon && arrived_at.saturating_sub(until) > max_expected_jump
             }
             None => resume.record().is_some(),
         };
@@ -137,13 +140,17 @@ impl ExpiredPosition {
             return Continuity::NoSignOfLoss;
         }
         // A checkpoint has no time, so the consumer may have been away for less than the retention, as a daily job is.
-        if from_horizon > margin || self.read_until.is_none() && from_horizon > usual_pause(page).max(EDGE) {
+        if from_horizon > margin
+            || self.read_until.is_none() && from_horizon > max_expected_gap(page).max(RETENTION_EDGE_MILLIS)
+        {
             // A read after a record does not show whether that record is kept.
             let is_expired = self.read_until.is_some() || matches!(resume, Origin::At(_));
             return if is_expired { Continuity::Unknown } else { Continuity::NoSignOfLoss };
         }
         match (resume.record(), resume) {
-            (Some(record), _) if self.doubted.as_ref() != Some(record) => Continuity::InDoubt(record.clone()),
+            (Some(record), _) if self.rechecked_record.as_ref() != Some(record) => {
+                Continuity::NeedsRecheck(record.clone())
+            }
             // The second read has found the record, alone on its page.
             (_, Origin::After(_)) => Continuity::NoSignOfLoss,
             // The server does not expire its records.
@@ -155,9 +162,9 @@ impl ExpiredPosition {
 
 /// Whether a job that cannot know of its last run would get this page without any loss: because its range has expired
 /// since, or because the last of its rare records has.
-pub(crate) fn is_usual_for_job(page: PageTimes<'_>, stop: &StopPoint, retention: i64) -> bool {
+pub(crate) fn is_expected_for_bounded_read(page: PageTimes<'_>, stop: &StopPoint, retention: i64) -> bool {
     let horizon = page.now.saturating_sub(retention);
-    matches!(stop, StopPoint::Time(end) if *end < horizon) || mean_gap(page, horizon) > EDGE
+    matches!(stop, StopPoint::Time(end) if *end < horizon) || mean_gap(page, horizon) > RETENTION_EDGE_MILLIS
 }
 
 /// The time per record from the end of the retention to the last record of this page.
@@ -167,7 +174,7 @@ fn mean_gap(page: PageTimes<'_>, horizon: i64) -> i64 {
 }
 
 /// The longest time without a record that would be no pause in the traffic of this page.
-fn usual_pause(page: PageTimes<'_>) -> i64 {
+fn max_expected_gap(page: PageTimes<'_>) -> i64 {
     let times = || page.records.positions().filter_map(|(_, arrived_at)| arrived_at);
     let longest_gap = times().zip(times().skip(1)).map(|(earlier, later)| later.saturating_sub(earlier)).max();
     match longest_gap {
@@ -180,7 +187,7 @@ fn usual_pause(page: PageTimes<'_>) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::{
-        Continuity::{InDoubt, Lost, NoSignOfLoss, Unknown},
+        Continuity::{Lost, NeedsRecheck, NoSignOfLoss, Unknown},
         *,
     };
     use crate::kinesis::RawRecord;
@@ -213,13 +220,13 @@ mod tests {
             (HOUR, 10, StopPoint::Time(1 - HOUR), Lost),
         ];
         for (late, gap, stop, verdict) in table {
-            let mut position = ExpiredPosition::default();
-            position.doubt("2".into());
-            position.follow_stop(Some(-late), Some(&stop));
+            let mut position = ExpiredPositionDetector::default();
+            position.start_recheck("2".into());
+            position.set_previous_stop(Some(-late), Some(&stop));
             let records = records((1..=5).map(|number| number * gap));
             let page = PageTimes { records: &records, is_at_tip: true, now: 24 * HOUR };
             let resume = Origin::At(SequenceNumber::from("2").into());
-            assert_eq!(position.judge(&resume, page, 24 * HOUR), verdict, "{late} {gap} {stop:?}");
+            assert_eq!(position.check_continuity(&resume, page, 24 * HOUR), verdict, "{late} {gap} {stop:?}");
         }
     }
 
@@ -230,7 +237,7 @@ mod tests {
         // The position, the age of the last look at the tip, the ages of the records from "7" on, and the verdict. All
         // ages are in hours, of which 24 are kept. The shard was opened again for the record "2".
         let table = [
-            (at("1"), None, &[24][..], InDoubt("1".into())),
+            (at("1"), None, &[24][..], NeedsRecheck("1".into())),
             (at("2"), None, &[23, 22], Lost),
             (at("2"), None, &[23], Unknown),
             (at("2"), None, &[], Unknown),
@@ -242,20 +249,21 @@ mod tests {
             (at("2"), None, &[19, 18], Unknown),
             (at("2"), None, &[13, 1], Unknown),
             (at("2"), Some(24), &[23], NoSignOfLoss),
-            (Origin::After("1".into()), Some(30), &[23], InDoubt("1".into())),
+            (Origin::After("1".into()), Some(30), &[23], NeedsRecheck("1".into())),
             (Origin::After("2".into()), Some(30), &[23], NoSignOfLoss),
             (Origin::Horizon, None, &[24], NoSignOfLoss),
             (Origin::Horizon, Some(60), &[24], Lost),
             (Origin::Horizon, Some(60), &[50], NoSignOfLoss),
         ];
         for (resume, tip, ages, verdict) in table {
-            let mut position = ExpiredPosition::default();
-            position.doubt("2".into());
+            let mut position = ExpiredPositionDetector::default();
+            position.start_recheck("2".into());
             if let Some(age) = tip {
-                position.at_tip(-age * HOUR);
+                position.record_tip(-age * HOUR);
             }
             let records = records(ages.iter().map(|age: &i64| -age * HOUR));
-            let judged = position.judge(&resume, PageTimes { records: &records, is_at_tip: true, now: 0 }, 24 * HOUR);
+            let judged =
+                position.check_continuity(&resume, PageTimes { records: &records, is_at_tip: true, now: 0 }, 24 * HOUR);
             assert_eq!(judged, verdict, "{resume:?} {tip:?} {ages:?}");
         }
     }

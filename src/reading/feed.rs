@@ -5,7 +5,7 @@
 //! the budget a shard holds two small events at most, and what its connection buffers.
 //!
 //! **A subscription that cannot be drained is dropped.** A connection that nobody reads costs memory on both sides, and
-//! the service may end it in the middle. After [`STALLED`] the task ends, and the reader subscribes again after the
+//! the service may end it in the middle. After [`STALL_TIMEOUT`] the task ends, and the reader subscribes again after the
 //! last event that it took.
 //!
 //! **Silence is a failure.** An idle shard sends an event about every five seconds. Neither the SDK nor TCP notices a
@@ -28,14 +28,14 @@ use crate::{
 };
 
 /// How long an event waits for the reader before the subscription is dropped.
-pub(crate) const STALLED: Duration = Duration::from_secs(10);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a subscription may be silent at first: some heartbeats.
-pub(crate) const SILENT: Duration = Duration::from_secs(20);
+pub(crate) const INITIAL_SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the task hands to the reader.
 #[derive(Debug)]
-enum Handed {
+enum FeedMessage {
     /// The task receives the event once the reader sends. It may have ended by then.
     Announced {
         bytes: usize,
@@ -46,26 +46,26 @@ enum Handed {
 
 /// A live subscription to one shard. Dropping it ends the subscription.
 #[derive(Debug)]
-pub(crate) struct Feed {
-    events: mpsc::Receiver<Handed>,
+pub(crate) struct FanOutFeed {
+    events: mpsc::Receiver<FeedMessage>,
     /// What was taken from the task, and not returned yet.
-    peeked: Option<Handed>,
-    began: Instant,
+    peeked: Option<FeedMessage>,
+    started_at: Instant,
     had_events: bool,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Feed {
+impl FanOutFeed {
     /// Begins to receive. The subscription may be silent for `patience`.
-    pub(crate) fn new(events: FanOutStream, patience: Duration) -> Self {
+    pub(crate) fn new(events: FanOutStream, silence_timeout: Duration) -> Self {
         let (buffer, received) = mpsc::channel(1);
-        let task = AbortOnDropHandle::new(tokio::spawn(receive(events, buffer, patience)));
-        Self { events: received, peeked: None, began: Instant::now(), had_events: false, _task: task }
+        let task = AbortOnDropHandle::new(tokio::spawn(forward_events(events, buffer, silence_timeout)));
+        Self { events: received, peeked: None, started_at: Instant::now(), had_events: false, _task: task }
     }
 
     /// When the service accepted the subscription.
-    pub(crate) fn began(&self) -> Instant {
-        self.began
+    pub(crate) fn started_at(&self) -> Instant {
+        self.started_at
     }
 
     /// Whether [`next`](Self::next) has returned an event.
@@ -78,11 +78,11 @@ impl Feed {
     /// # Cancel safety
     ///
     /// Cancel safe, and it returns the same until [`next`](Self::next) is called.
-    pub(crate) async fn announced(&mut self) -> Option<usize> {
+    pub(crate) async fn peek_announced_size(&mut self) -> Option<usize> {
         if self.peeked.is_none() {
             self.peeked = self.events.recv().await;
         }
-        if let Some(Handed::Announced { bytes, .. }) = self.peeked { Some(bytes) } else { None }
+        if let Some(FeedMessage::Announced { bytes, .. }) = self.peeked { Some(bytes) } else { None }
     }
 
     /// Whether an event has arrived since the reader took the last one.
@@ -97,18 +97,18 @@ impl Feed {
     ///
     /// Cancel safe. An announced event for which `reserve` was called then arrives without an announcement.
     pub(crate) async fn next_if(&mut self, mut reserve: impl FnMut(usize) -> bool) -> Option<FanOutEvent> {
-        let announced = self.announced().await;
+        let announced = self.peek_announced_size().await;
         if let Some(bytes) = announced {
             if self.has_stalled() || !reserve(bytes) {
                 return None;
             }
-            if let Some(Handed::Announced { accept, .. }) = self.peeked.take() {
+            if let Some(FeedMessage::Announced { accept, .. }) = self.peeked.take() {
                 accept.send(()).ok()?;
             }
-            self.announced().await;
+            self.peek_announced_size().await;
         }
         match self.peeked.take()? {
-            Handed::Event(Ok(event))
+            FeedMessage::Event(Ok(event))
                 if event.continuation.is_some() && (announced.is_some() || reserve(held_bytes(&event.records))) =>
             {
                 Some(event)
@@ -122,7 +122,7 @@ impl Feed {
 
     /// Whether the subscription was dropped while its announced event waited.
     pub(crate) fn has_stalled(&self) -> bool {
-        matches!(&self.peeked, Some(Handed::Announced { accept, .. }) if accept.is_closed())
+        matches!(&self.peeked, Some(FeedMessage::Announced { accept, .. }) if accept.is_closed())
     }
 
     /// The next event. None once the subscription is over: after its five minutes, or because it was not drained.
@@ -132,10 +132,10 @@ impl Feed {
     /// Cancel safe: an event leaves the buffer only when this returns it.
     pub(crate) async fn next(&mut self) -> Option<Result<FanOutEvent, ServiceFailure>> {
         loop {
-            self.announced().await;
+            self.peek_announced_size().await;
             match self.peeked.take()? {
-                Handed::Announced { accept, .. } => accept.send(()).ok()?,
-                Handed::Event(event) => {
+                FeedMessage::Announced { accept, .. } => accept.send(()).ok()?,
+                FeedMessage::Event(event) => {
                     self.had_events |= event.is_ok();
                     return Some(event);
                 }
@@ -145,25 +145,25 @@ impl Feed {
 }
 
 /// Moves events into the buffer until the subscription ends, fails, is silent or is not drained.
-async fn receive(mut events: FanOutStream, buffer: mpsc::Sender<Handed>, patience: Duration) {
+async fn forward_events(mut events: FanOutStream, buffer: mpsc::Sender<FeedMessage>, silence_timeout: Duration) {
     let mut had_events = false;
-    while let Ok(Ok(room)) = timeout(STALLED, buffer.reserve()).await {
-        let event = match timeout(patience, events.next()).await {
+    while let Ok(Ok(permit)) = timeout(STALL_TIMEOUT, buffer.reserve()).await {
+        let event = match timeout(silence_timeout, events.next()).await {
             Ok(Some(Ok(FanOutItem::Announced(bytes)))) => {
                 let (accept, accepted) = oneshot::channel();
-                room.send(Handed::Announced { bytes, accept });
-                let Ok(Ok(())) = timeout(STALLED, accepted).await else { return };
+                permit.send(FeedMessage::Announced { bytes, accept });
+                let Ok(Ok(())) = timeout(STALL_TIMEOUT, accepted).await else { return };
                 continue;
             }
             Ok(Some(Ok(FanOutItem::Event(event)))) => Ok(event),
             Ok(Some(Err(failure))) => Err(failure),
             Ok(None) if had_events => return,
-            Ok(None) => Err(lost("the subscription ended before its first event".to_owned())),
-            Err(_) => Err(lost(format!("the subscription was silent for {patience:?}"))),
+            Ok(None) => Err(connection_lost("the subscription ended before its first event".to_owned())),
+            Err(_) => Err(connection_lost(format!("the subscription was silent for {silence_timeout:?}"))),
         };
         had_events = true;
         let is_last = event.is_err();
-        room.send(Handed::Event(event));
+        permit.send(FeedMessage::Event(event));
         if is_last {
             return;
         }
@@ -171,7 +171,7 @@ async fn receive(mut events: FanOutStream, buffer: mpsc::Sender<Handed>, patienc
 }
 
 /// A connection whose peer is gone: like one that broke, it is made anew.
-fn lost(detail: String) -> ServiceFailure {
+fn connection_lost(detail: String) -> ServiceFailure {
     ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail).with_lost_connection()
 }
 
@@ -192,7 +192,7 @@ mod tests {
         })
     }
 
-    async fn next(feed: &mut Feed) -> String {
+    async fn next(feed: &mut FanOutFeed) -> String {
         match feed.next().await {
             Some(Ok(event)) => event.continuation.unwrap().to_string(),
             Some(Err(failure)) => failure.to_string(),
@@ -203,11 +203,11 @@ mod tests {
     // R11
     #[tokio::test(start_paused = true)]
     async fn a_feed_that_is_not_drained_is_dropped_after_the_event_that_it_holds() {
-        let mut feed = Feed::new(stream::iter((0..).map(event).map(Ok)).boxed(), SILENT);
+        let mut feed = FanOutFeed::new(stream::iter((0..).map(event).map(Ok)).boxed(), INITIAL_SILENCE_TIMEOUT);
         assert_eq!(next(&mut feed).await, "0");
-        tokio::time::sleep(STALLED.saturating_sub(Duration::from_millis(2))).await;
+        tokio::time::sleep(STALL_TIMEOUT.saturating_sub(Duration::from_millis(2))).await;
         assert_eq!((next(&mut feed).await, next(&mut feed).await), ("1".to_owned(), "2".to_owned()));
-        tokio::time::sleep(STALLED + Duration::from_millis(2)).await;
+        tokio::time::sleep(STALL_TIMEOUT + Duration::from_millis(2)).await;
         assert_eq!((next(&mut feed).await, next(&mut feed).await), ("3".to_owned(), "over".to_owned()));
     }
 
@@ -215,30 +215,36 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_announced_event_is_received_when_it_is_asked_for_unless_it_has_waited_too_long() {
         let events = (0..).flat_map(|number| [FanOutItem::Announced(7), event(number)]);
-        let mut feed = Feed::new(stream::iter(events.map(Ok)).boxed(), SILENT);
-        assert_eq!((feed.announced().await, feed.has_stalled()), (Some(7), false));
+        let mut feed = FanOutFeed::new(stream::iter(events.map(Ok)).boxed(), INITIAL_SILENCE_TIMEOUT);
+        assert_eq!((feed.peek_announced_size().await, feed.has_stalled()), (Some(7), false));
         assert_eq!(next(&mut feed).await, "0");
-        tokio::time::sleep(STALLED + Duration::from_millis(2)).await;
-        assert_eq!((feed.announced().await, feed.has_stalled()), (Some(7), true));
+        tokio::time::sleep(STALL_TIMEOUT + Duration::from_millis(2)).await;
+        assert_eq!((feed.peek_announced_size().await, feed.has_stalled()), (Some(7), true));
         assert_eq!(next(&mut feed).await, "over");
     }
 
     // R11
     #[tokio::test(start_paused = true)]
     async fn a_silent_feed_fails_and_a_slow_reader_is_no_silence() {
-        let mut feed = Feed::new(stream::iter((0..2).map(event).map(Ok)).chain(stream::pending()).boxed(), SILENT);
+        let mut feed = FanOutFeed::new(
+            stream::iter((0..2).map(event).map(Ok)).chain(stream::pending()).boxed(),
+            INITIAL_SILENCE_TIMEOUT,
+        );
         assert_eq!(next(&mut feed).await, "0");
         assert_eq!(next(&mut feed).await, "1");
         let begun = Instant::now();
         let text = "kinesis:SubscribeToShard failed: the subscription was silent for 20s";
-        assert_eq!((next(&mut feed).await.as_str(), begun.elapsed().as_secs()), (text, SILENT.as_secs()));
+        assert_eq!(
+            (next(&mut feed).await.as_str(), begun.elapsed().as_secs()),
+            (text, INITIAL_SILENCE_TIMEOUT.as_secs())
+        );
         assert_eq!(next(&mut feed).await, "over");
     }
 
     // R11
     #[tokio::test]
     async fn a_feed_that_ends_before_its_first_event_fails() {
-        let mut feed = Feed::new(stream::empty().boxed(), SILENT);
+        let mut feed = FanOutFeed::new(stream::empty().boxed(), INITIAL_SILENCE_TIMEOUT);
         let text = "kinesis:SubscribeToShard failed: the subscription ended before its first event";
         assert_eq!((next(&mut feed).await.as_str(), feed.had_events()), (text, false));
         assert_eq!(next(&mut feed).await, "over");

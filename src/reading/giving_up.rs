@@ -14,30 +14,30 @@ use tokio::time::{Duration, Instant};
 use crate::util::backoff::exponential_backoff;
 
 /// The number of failures in a row, and the time of nothing but failures, after which a reader gives up.
-const MOST_FAILURES: u32 = 11;
-const LONGEST: Duration = Duration::from_mins(1);
+const MAX_CONSECUTIVE_FAILURES: u32 = 11;
+const MAX_FAILURE_DURATION: Duration = Duration::from_mins(1);
 
 /// After this time a reader that sees no other instance gives up, too, if it holds no open delivery.
-const LONGEST_ALONE: Duration = Duration::from_mins(5);
+const MAX_FAILURE_DURATION_WITHOUT_PEERS: Duration = Duration::from_mins(5);
 
 /// The pause after a failure. Where giving up helps nobody, it doubles from there on.
-const PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Failed calls in a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FailedCalls {
+pub(crate) struct ReadFailureStreak {
     count: u32,
     /// How long the calls and the pauses after them took. A reader may also wait for room between two calls, and that
     /// is no failure.
-    lasted: Duration,
+    duration: Duration,
     /// The pause after the last one.
-    pause: Duration,
+    last_backoff: Duration,
 }
 
 /// What a reader does after a failed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AfterFailure {
+pub(crate) enum ReadRetryDecision {
     /// Repeat the call after this pause.
     Retry(Duration),
     GiveUp,
@@ -45,36 +45,40 @@ pub(crate) enum AfterFailure {
 
 /// What decides whether giving up helps or costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Surroundings {
+pub(crate) struct GiveUpContext {
     /// Another instance holds a live lease of this consumer and stream.
-    pub(crate) others_in_sight: bool,
+    pub(crate) has_live_peers: bool,
     /// Deliveries of the shard are not settled.
-    pub(crate) open_deliveries: bool,
+    pub(crate) has_open_deliveries: bool,
 }
 
-impl FailedCalls {
+impl ReadFailureStreak {
     /// How many calls failed in a row.
     pub(crate) fn count(self) -> u32 {
         self.count
     }
 
     /// Counts a call that was sent at `sent_at` and failed now.
-    pub(crate) fn fail(&mut self, sent_at: Instant, now: Instant, surroundings: Surroundings) -> AfterFailure {
+    pub(crate) fn on_failure(&mut self, sent_at: Instant, now: Instant, context: GiveUpContext) -> ReadRetryDecision {
         self.count = self.count.saturating_add(1);
-        self.lasted += mem::take(&mut self.pause) + (now - sent_at);
-        if self.count < MOST_FAILURES && self.lasted < LONGEST {
-            return self.retry(PAUSE);
+        self.duration += mem::take(&mut self.last_backoff) + (now - sent_at);
+        if self.count < MAX_CONSECUTIVE_FAILURES && self.duration < MAX_FAILURE_DURATION {
+            return self.retry_after(INITIAL_BACKOFF);
         }
-        let Surroundings { others_in_sight, open_deliveries } = surroundings;
-        if others_in_sight || self.lasted >= LONGEST_ALONE && !open_deliveries {
-            return AfterFailure::GiveUp;
+        let GiveUpContext { has_live_peers, has_open_deliveries } = context;
+        if has_live_peers || self.duration >= MAX_FAILURE_DURATION_WITHOUT_PEERS && !has_open_deliveries {
+            return ReadRetryDecision::GiveUp;
         }
-        self.retry(exponential_backoff(PAUSE, LONGEST_PAUSE, self.count.saturating_sub(MOST_FAILURES - 1)))
+        self.retry_after(exponential_backoff(
+            INITIAL_BACKOFF,
+            MAX_BACKOFF,
+            self.count.saturating_sub(MAX_CONSECUTIVE_FAILURES - 1),
+        ))
     }
 
-    fn retry(&mut self, pause: Duration) -> AfterFailure {
-        self.pause = pause;
-        AfterFailure::Retry(pause)
+    fn retry_after(&mut self, backoff: Duration) -> ReadRetryDecision {
+        self.last_backoff = backoff;
+        ReadRetryDecision::Retry(backoff)
     }
 }
 
@@ -82,22 +86,22 @@ impl FailedCalls {
 mod tests {
     use super::*;
 
-    const SEEN: Surroundings = Surroundings { others_in_sight: true, open_deliveries: true };
-    const ALONE: Surroundings = Surroundings { others_in_sight: false, open_deliveries: false };
-    const ALONE_AND_BUSY: Surroundings = Surroundings { others_in_sight: false, open_deliveries: true };
+    const SEEN: GiveUpContext = GiveUpContext { has_live_peers: true, has_open_deliveries: true };
+    const ALONE: GiveUpContext = GiveUpContext { has_live_peers: false, has_open_deliveries: false };
+    const ALONE_AND_BUSY: GiveUpContext = GiveUpContext { has_live_peers: false, has_open_deliveries: true };
 
     /// The failures of calls that each take this many seconds, until the reader gives up or for an hour: the pauses in
     /// seconds, and the second in which it gave up.
-    fn fails(latency: u64, surroundings: Surroundings) -> (Vec<u64>, Option<u64>) {
-        let (mut calls, start) = (FailedCalls::default(), Instant::now());
+    fn fails(latency: u64, surroundings: GiveUpContext) -> (Vec<u64>, Option<u64>) {
+        let (mut calls, start) = (ReadFailureStreak::default(), Instant::now());
         let (mut pauses, mut second) = (Vec::new(), 0);
         while second < 3_600 {
             let at = |second| start + Duration::from_secs(second);
             let sent = second;
             second += latency;
-            match calls.fail(at(sent), at(second), surroundings) {
-                AfterFailure::GiveUp => return (pauses, Some(second)),
-                AfterFailure::Retry(pause) => {
+            match calls.on_failure(at(sent), at(second), surroundings) {
+                ReadRetryDecision::GiveUp => return (pauses, Some(second)),
+                ReadRetryDecision::Retry(pause) => {
                     pauses.push(pause.as_secs());
                     second += pause.as_secs();
                 }
@@ -136,23 +140,23 @@ mod tests {
     // R10
     #[test]
     fn a_reader_that_another_instance_joins_gives_up_at_its_next_failure() {
-        let (mut calls, start) = (FailedCalls::default(), Instant::now());
+        let (mut calls, start) = (ReadFailureStreak::default(), Instant::now());
         for second in 0..20 {
             let at = start + Duration::from_secs(second);
-            assert_ne!(calls.fail(at, at, ALONE), AfterFailure::GiveUp);
+            assert_ne!(calls.on_failure(at, at, ALONE), ReadRetryDecision::GiveUp);
         }
         let at = start + Duration::from_secs(20);
-        assert_eq!(calls.fail(at, at, SEEN), AfterFailure::GiveUp);
+        assert_eq!(calls.on_failure(at, at, SEEN), ReadRetryDecision::GiveUp);
         assert_eq!(calls.count(), 21);
     }
 
     // R10
     #[test]
     fn the_time_between_two_failures_in_which_the_reader_waits_for_room_does_not_count() {
-        let (mut calls, start) = (FailedCalls::default(), Instant::now());
+        let (mut calls, start) = (ReadFailureStreak::default(), Instant::now());
         for minute in 0..10 {
             let at = start + Duration::from_mins(minute);
-            assert_eq!(calls.fail(at, at, SEEN), AfterFailure::Retry(PAUSE));
+            assert_eq!(calls.on_failure(at, at, SEEN), ReadRetryDecision::Retry(INITIAL_BACKOFF));
         }
     }
 }

@@ -28,7 +28,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::reading::quota_share::{QuotaShare, Taken};
+use crate::reading::quota_share::{PageCost, QuotaShare};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -37,16 +37,16 @@ const READS_PER_SECOND: u64 = 5;
 const BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// How long a request is taken to be on its way. One that takes longer than the next can cost a throttle.
-const WAY_THERE: Duration = Duration::from_millis(10);
+const ASSUMED_REQUEST_LATENCY: Duration = Duration::from_millis(10);
 
 /// By how much the lag of an idle shard may vary.
 const LAG_JITTER: Duration = Duration::from_secs(2);
 
 /// A lag from here on may be that of the end of the retention, which stays the same while reads advance.
-const FAR_BEHIND: Duration = Duration::from_mins(59);
+const RETENTION_LAG_THRESHOLD: Duration = Duration::from_mins(59);
 
 /// Longer than any process runs, and short enough to be added to any instant.
-const LONGEST: Duration = Duration::from_hours(30 * 365 * 24);
+const MAX_READ_DELAY: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// The outcome of a read. Each outcome costs one of the shard's reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,57 +56,57 @@ pub(crate) enum ReadOutcome {
     /// No records, and the shard does not lag or the service does not say how far.
     Empty,
     /// No records, although the shard lags by this much: they may be further on.
-    Gap(Duration),
+    EmptyBehind(Duration),
     /// Too many reads, or too many bytes.
     Throttled,
     /// Another error, or a timeout, after which the reader pauses for this long.
     Failed(Duration),
     /// No reason to pause: the iterator had expired, or the read was abandoned.
-    Void,
+    Discarded,
 }
 
 /// The pace of one shard's reads. One read is under way at a time.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct ReadPacer {
     reads_per_second: usize,
     poll_interval: Duration,
     /// The response times of the last second's reads, at most one allowance of them, oldest first.
-    responses: VecDeque<Instant>,
+    response_times: VecDeque<Instant>,
     /// When the read under way was sent.
     sent_at: Option<Instant>,
     round_trip: Duration,
     /// The end of the pause after the last outcome.
-    pause_until: Option<Instant>,
+    not_before: Option<Instant>,
     /// The lag of the last empty response that was at the tip or showed a change.
     empty_lag: Option<Duration>,
-    share: QuotaShare,
+    quota_share: QuotaShare,
 }
 
-impl Pace {
+impl ReadPacer {
     /// `reads_per_second` of 0 counts as 1.
     pub(crate) fn new(reads_per_second: u32, poll_interval: Duration) -> Self {
         Self {
             reads_per_second: usize::try_from(reads_per_second).unwrap_or(usize::MAX).max(1),
             poll_interval,
-            responses: VecDeque::new(),
+            response_times: VecDeque::new(),
             sent_at: None,
             round_trip: Duration::ZERO,
-            pause_until: None,
+            not_before: None,
             empty_lag: None,
-            share: QuotaShare::new(0),
+            quota_share: QuotaShare::new(0),
         }
     }
 
     /// Gives the pauses a jitter that differs from that of other readers.
-    pub(crate) fn seeded(self, seed: u64) -> Self {
-        Self { share: QuotaShare::new(seed), ..self }
+    pub(crate) fn with_seed(self, seed: u64) -> Self {
+        Self { quota_share: QuotaShare::new(seed), ..self }
     }
 
     /// The earliest time of the next read. None if nothing holds it back. The time may have passed.
-    pub(crate) fn next_read(&self) -> Option<Instant> {
-        let is_used_up = self.responses.len() == self.reads_per_second;
-        let allowed = self.responses.front().filter(|_| is_used_up).map(|oldest| *oldest + SECOND);
-        allowed.max(self.pause_until)
+    pub(crate) fn next_read_at(&self) -> Option<Instant> {
+        let is_at_limit = self.response_times.len() == self.reads_per_second;
+        let allowed = self.response_times.front().filter(|_| is_at_limit).map(|oldest| *oldest + SECOND);
+        allowed.max(self.not_before)
     }
 
     /// How long the last read with records has taken.
@@ -115,70 +115,72 @@ impl Pace {
     }
 
     /// Notes that a read is sent.
-    pub(crate) fn read_sent(&mut self, at: Instant) {
+    pub(crate) fn on_read_sent(&mut self, at: Instant) {
         self.sent_at = Some(at);
-        self.share.read_sent(at);
+        self.quota_share.on_read_sent(at);
     }
 
     /// Notes the outcome of the read under way.
-    pub(crate) fn read_done(&mut self, at: Instant, outcome: ReadOutcome) {
-        self.responses.push_back(at);
-        while self.responses.len() > self.reads_per_second || self.responses.front().is_some_and(|a| *a + SECOND <= at)
+    pub(crate) fn on_read_done(&mut self, at: Instant, outcome: ReadOutcome) {
+        self.response_times.push_back(at);
+        while self.response_times.len() > self.reads_per_second
+            || self.response_times.front().is_some_and(|a| *a + SECOND <= at)
         {
-            self.responses.pop_front();
+            self.response_times.pop_front();
         }
         let sent_at = self.sent_at.take();
-        let paid = sent_at.map_or(Duration::ZERO, |sent_at| at.saturating_duration_since(sent_at + WAY_THERE));
-        self.pause_until = Some(at + self.pause(outcome, paid, at).min(LONGEST));
+        let elapsed =
+            sent_at.map_or(Duration::ZERO, |sent_at| at.saturating_duration_since(sent_at + ASSUMED_REQUEST_LATENCY));
+        self.not_before = Some(at + self.delay_after(outcome, elapsed, at).min(MAX_READ_DELAY));
         match outcome {
             // Only a read takes from the byte quota, and a call for an iterator does not.
             ReadOutcome::Throttled => {
                 if let Some(sent_at) = sent_at {
-                    self.share.throttled(sent_at);
+                    self.quota_share.on_throttled(sent_at);
                 }
             }
             ReadOutcome::Page { .. } => self.round_trip = at - sent_at.unwrap_or(at),
             ReadOutcome::Empty => self.empty_lag = Some(Duration::ZERO),
-            ReadOutcome::Gap(lag) if !self.stands_still(lag) => self.empty_lag = Some(lag),
+            ReadOutcome::EmptyBehind(lag) if !self.is_lag_unchanged(lag) => self.empty_lag = Some(lag),
             _ => {}
         }
     }
 
     /// Whether an empty response with this lag is neither closer to the tip than those before nor clearly further.
-    fn stands_still(&self, lag: Duration) -> bool {
-        let risen = self.empty_lag.and_then(|before| lag.checked_sub(before));
-        lag < FAR_BEHIND && risen.is_some_and(|risen| risen <= LAG_JITTER)
+    fn is_lag_unchanged(&self, lag: Duration) -> bool {
+        let increase = self.empty_lag.and_then(|before| lag.checked_sub(before));
+        lag < RETENTION_LAG_THRESHOLD && increase.is_some_and(|increase| increase <= LAG_JITTER)
     }
 
     /// The pause after a response. `paid` is how much of the pause for its bytes has passed already.
-    fn pause(&mut self, outcome: ReadOutcome, paid: Duration, now: Instant) -> Duration {
+    fn delay_after(&mut self, outcome: ReadOutcome, elapsed: Duration, now: Instant) -> Duration {
         match outcome {
             ReadOutcome::Page { bytes, lag } => {
-                let time = self.pause_for(bytes);
-                let pause = if self.bytes_per_second() == BYTES_PER_SECOND {
-                    self.share.page(Taken { bytes, time, paid, lag }, now)
+                let quota_time = self.delay_for_bytes(bytes);
+                let delay = if self.bytes_per_second() == BYTES_PER_SECOND {
+                    self.quota_share.on_page(PageCost { bytes, quota_time, elapsed, lag }, now)
                 } else {
-                    time.saturating_sub(paid)
+                    quota_time.saturating_sub(elapsed)
                 };
-                if lag.is_some() { pause } else { pause.max(self.pause_at_tip()) }
+                if lag.is_some() { delay } else { delay.max(self.delay_at_tip()) }
             }
             ReadOutcome::Empty | ReadOutcome::Throttled => self.poll_interval,
-            ReadOutcome::Failed(pause) => pause,
-            ReadOutcome::Gap(lag) if self.stands_still(lag) => self.poll_interval,
-            ReadOutcome::Gap(_) | ReadOutcome::Void => Duration::ZERO,
+            ReadOutcome::Failed(delay) => delay,
+            ReadOutcome::EmptyBehind(lag) if self.is_lag_unchanged(lag) => self.poll_interval,
+            ReadOutcome::EmptyBehind(_) | ReadOutcome::Discarded => Duration::ZERO,
         }
     }
 
-    fn pause_for(&self, bytes: usize) -> Duration {
+    fn delay_for_bytes(&self, bytes: usize) -> Duration {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         Duration::from_nanos(bytes.saturating_mul(1_000_000_000).div_ceil(self.bytes_per_second()))
     }
 
     /// Reading at once would find almost nothing and then wait for a whole interval. Two pauses of half an interval
     /// cost the same number of reads.
-    fn pause_at_tip(&self) -> Duration {
-        let even = SECOND / u32::try_from(self.reads_per_second).unwrap_or(u32::MAX);
-        even.max(self.poll_interval / 2)
+    fn delay_at_tip(&self) -> Duration {
+        let even_spacing = SECOND / u32::try_from(self.reads_per_second).unwrap_or(u32::MAX);
+        even_spacing.max(self.poll_interval / 2)
     }
 
     fn bytes_per_second(&self) -> u64 {
@@ -208,15 +210,15 @@ mod tests {
     }
 
     /// Reads as early as the pace allows. Each read takes `latency`. Returns the time of each read after the start.
-    fn sent(pace: &mut Pace, latency: Duration, outcomes: &[ReadOutcome]) -> Vec<Duration> {
+    fn sent(pace: &mut ReadPacer, latency: Duration, outcomes: &[ReadOutcome]) -> Vec<Duration> {
         let start = Instant::now();
         let mut now = start;
         let mut read = |outcome: &ReadOutcome| {
-            now = pace.next_read().map_or(now, |earliest| earliest.max(now));
+            now = pace.next_read_at().map_or(now, |earliest| earliest.max(now));
             let sent = now;
-            pace.read_sent(sent);
+            pace.on_read_sent(sent);
             now += latency;
-            pace.read_done(now, *outcome);
+            pace.on_read_done(now, *outcome);
             sent - start
         };
         outcomes.iter().map(&mut read).collect()
@@ -231,7 +233,7 @@ mod tests {
             (300, [0, 300, 600, 900, 1_200, 1_500, 1_800, 2_100, 2_400, 2_700, 3_000]),
         ];
         for (latency, expected) in table {
-            let sent = sent(&mut Pace::new(5, POLL), millis(latency), &[behind(1); 11]);
+            let sent = sent(&mut ReadPacer::new(5, POLL), millis(latency), &[behind(1); 11]);
             let sent = sent.iter().map(Duration::as_millis).collect::<Vec<_>>();
             assert_eq!(sent, expected, "{latency} ms a read");
         }
@@ -248,13 +250,13 @@ mod tests {
             ("a small page up to the tip", at_tip(0), millis(350)),
             ("a large page up to the tip", at_tip(1 << 20), millis(490)),
             ("no records", ReadOutcome::Empty, POLL),
-            ("no records yet", ReadOutcome::Gap(SECOND), millis(0)),
+            ("no records yet", ReadOutcome::EmptyBehind(SECOND), millis(0)),
             ("throttled", ReadOutcome::Throttled, POLL),
             ("failed", ReadOutcome::Failed(millis(8_000)), millis(8_000)),
-            ("an expired iterator", ReadOutcome::Void, millis(0)),
+            ("an expired iterator", ReadOutcome::Discarded, millis(0)),
         ];
         for (name, outcome, pause) in table {
-            let sent = sent(&mut Pace::new(5, POLL), millis(20), &[outcome, ReadOutcome::Empty]);
+            let sent = sent(&mut ReadPacer::new(5, POLL), millis(20), &[outcome, ReadOutcome::Empty]);
             assert_eq!(sent[1], millis(20) + pause, "{name}");
         }
     }
@@ -274,10 +276,13 @@ mod tests {
             ("the end of the retention", [86_400; 5], "-----"),
         ];
         for (name, lags, expected) in table {
-            let (mut pace, now) = (Pace::new(100, POLL), Instant::now());
+            let (mut pace, now) = (ReadPacer::new(100, POLL), Instant::now());
             let pauses = lags.map(|lag| {
-                pace.read_done(now, if lag == 0 { ReadOutcome::Empty } else { ReadOutcome::Gap(lag * SECOND) });
-                if pace.next_read() == Some(now + POLL) { 'p' } else { '-' }
+                pace.on_read_done(
+                    now,
+                    if lag == 0 { ReadOutcome::Empty } else { ReadOutcome::EmptyBehind(lag * SECOND) },
+                );
+                if pace.next_read_at() == Some(now + POLL) { 'p' } else { '-' }
             });
             assert_eq!(String::from_iter(pauses), expected, "{name}");
         }
@@ -293,7 +298,7 @@ mod tests {
             ("many reads are allowed", 1_000, 10, [0, 15, 30, 45, 60, 75]),
         ];
         for (name, reads, poll, expected) in table {
-            let sent = sent(&mut Pace::new(reads, millis(poll)), millis(10), &[at_tip(1); 6]);
+            let sent = sent(&mut ReadPacer::new(reads, millis(poll)), millis(10), &[at_tip(1); 6]);
             assert_eq!(sent.iter().map(Duration::as_millis).collect::<Vec<_>>(), expected, "{name}");
         }
     }
@@ -302,7 +307,7 @@ mod tests {
     #[test]
     fn the_pause_at_the_tip_costs_no_reads() {
         let reads = |outcome: fn(u32) -> ReadOutcome| {
-            let mut pace = Pace::new(5, millis(1_000));
+            let mut pace = ReadPacer::new(5, millis(1_000));
             let outcomes = (0..200).map(outcome).collect::<Vec<_>>();
             sent(&mut pace, millis(10), &outcomes).pop().unwrap()
         };
@@ -318,7 +323,7 @@ mod tests {
     fn the_byte_rate_grows_with_reads_above_the_limit_and_never_shrinks_below_it() {
         let table = [(1, 1_000), (5, 1_000), (10, 500), (5_000, 1)];
         for (reads, pause) in table {
-            let paused = Pace::new(reads, POLL).pause(behind(2 << 20), Duration::ZERO, Instant::now());
+            let paused = ReadPacer::new(reads, POLL).delay_after(behind(2 << 20), Duration::ZERO, Instant::now());
             assert_eq!(paused.as_millis(), pause, "{reads} reads a second");
         }
     }
@@ -326,14 +331,14 @@ mod tests {
     // R7
     #[test]
     fn nothing_holds_the_first_read_back() {
-        assert_eq!(Pace::new(5, POLL).next_read(), None);
+        assert_eq!(ReadPacer::new(5, POLL).next_read_at(), None);
     }
 
     // R7
     #[test]
     fn reads_without_records_count() {
-        for outcome in [ReadOutcome::Void, ReadOutcome::Gap(FAR_BEHIND), behind(0)] {
-            let sent = sent(&mut Pace::new(2, POLL), millis(0), &[outcome; 4]);
+        for outcome in [ReadOutcome::Discarded, ReadOutcome::EmptyBehind(RETENTION_LAG_THRESHOLD), behind(0)] {
+            let sent = sent(&mut ReadPacer::new(2, POLL), millis(0), &[outcome; 4]);
             assert_eq!(sent, [millis(0), millis(0), millis(1_000), millis(1_000)], "{outcome:?}");
         }
     }
@@ -341,24 +346,25 @@ mod tests {
     // R7
     #[test]
     fn a_longer_pause_and_the_allowance_do_not_add_up() {
-        let sent = sent(&mut Pace::new(1, POLL), millis(0), &[ReadOutcome::Empty, behind(3 << 20), ReadOutcome::Empty]);
+        let sent =
+            sent(&mut ReadPacer::new(1, POLL), millis(0), &[ReadOutcome::Empty, behind(3 << 20), ReadOutcome::Empty]);
         assert_eq!(sent, [millis(0), millis(1_000), millis(2_500)]);
     }
 
     // R7
     #[test]
     fn extreme_settings_do_no_harm() {
-        let none = sent(&mut Pace::new(0, Duration::MAX), millis(0), &[behind(usize::MAX), ReadOutcome::Empty]);
+        let none = sent(&mut ReadPacer::new(0, Duration::MAX), millis(0), &[behind(usize::MAX), ReadOutcome::Empty]);
         assert!(none[1] > millis(1_000));
-        assert_eq!(sent(&mut Pace::new(5, Duration::MAX), millis(0), &[ReadOutcome::Empty; 2])[1], LONGEST);
+        assert_eq!(sent(&mut ReadPacer::new(5, Duration::MAX), millis(0), &[ReadOutcome::Empty; 2])[1], MAX_READ_DELAY);
     }
 
     // R7
     #[test]
     fn only_the_reads_of_the_last_second_are_remembered() {
-        let mut pace = Pace::new(u32::MAX, millis(0));
+        let mut pace = ReadPacer::new(u32::MAX, millis(0));
         sent(&mut pace, millis(1), &vec![ReadOutcome::Empty; 10_000]);
-        assert_eq!(pace.responses.len(), 1_000);
+        assert_eq!(pace.response_times.len(), 1_000);
     }
 
     fn outcome() -> impl Strategy<Value = ReadOutcome> {
@@ -368,8 +374,8 @@ mod tests {
             Just(behind(0)),
             Just(at_tip(0)),
             Just(ReadOutcome::Empty),
-            (1..9_000_u64).prop_map(|lag| ReadOutcome::Gap(millis(lag))),
-            Just(ReadOutcome::Void),
+            (1..9_000_u64).prop_map(|lag| ReadOutcome::EmptyBehind(millis(lag))),
+            Just(ReadOutcome::Discarded),
         ]
     }
 
@@ -380,14 +386,14 @@ mod tests {
             reads_per_second in 1..8_u32,
             reads in vec((outcome(), 0..1_500_u64, 0..1_500_u64, 0..50_u64), 1..60),
         ) {
-            let mut pace = Pace::new(reads_per_second, millis(3));
+            let mut pace = ReadPacer::new(reads_per_second, millis(3));
             let mut now = Instant::now();
             let mut seen = Vec::new();
             for (outcome, way_there, way_back, idle) in reads {
-                now = pace.next_read().map_or(now, |earliest| earliest.max(now)) + millis(idle);
+                now = pace.next_read_at().map_or(now, |earliest| earliest.max(now)) + millis(idle);
                 seen.push(now + millis(way_there));
                 now += millis(way_there + way_back);
-                pace.read_done(now, outcome);
+                pace.on_read_done(now, outcome);
             }
             for few in seen.windows(reads_per_second as usize + 1) {
                 prop_assert!(few[few.len() - 1] - few[0] >= SECOND);

@@ -22,57 +22,57 @@ use foldhash::quality::FixedState;
 use tokio::time::Instant;
 
 /// The share of a reader that knows of no other consumer.
-const ALONE: f64 = 0.925;
+const UNCONTENDED_SHARE: f64 = 0.925;
 
 /// The bounds of the share beside another consumer. At the upper one, two usual pages lie between two gaps. The lower
 /// one lets three readers take turns.
-const MOST_SHARED: f64 = 0.55;
-const LEAST_SHARED: f64 = 0.35;
+const MAX_CONTENDED_SHARE: f64 = 0.55;
+const MIN_CONTENDED_SHARE: f64 = 0.35;
 
 /// The parts of the quota at which a shard is filled so fast that these bounds rise, and by how much each rises with
 /// that part. Beyond this range they stay at their highest, which a lone reader of a full shard needs to catch up.
-const BUSY: Range<f64> = 0.25..0.47;
-const MOST_RISES_BY: f64 = 1.5;
-const LEAST_RISES_BY: f64 = 2.0;
+const BUSY_FILL_RANGE: Range<f64> = 0.25..0.47;
+const MAX_SHARE_SLOPE: f64 = 1.5;
+const MIN_SHARE_SLOPE: f64 = 2.0;
 
 /// The weight that the earlier pages keep at each page.
-const MEMORY: f64 = 0.95;
+const FILL_RATE_DECAY: f64 = 0.95;
 
 /// The factor for the share at a throttle, and what the share gains for each second of the quota that is read.
-const DECREASE: f64 = 0.7;
-const INCREASE: f64 = 0.15;
+const SHARE_DECREASE_FACTOR: f64 = 0.7;
+const SHARE_INCREASE_PER_SEC: f64 = 0.15;
 
 /// How long after a throttle the reader still assumes another consumer, and a shard that counts strictly.
-const SHARED_FOR: Duration = Duration::from_secs(15);
-const STRICT_FOR: Duration = Duration::from_mins(2);
+const CONTENTION_WINDOW: Duration = Duration::from_secs(15);
+const STRICT_QUOTA_WINDOW: Duration = Duration::from_mins(2);
 
 /// The bytes a second of a shard that counts strictly.
-const STRICT_RATE: f64 = 2_000_000.0;
+const STRICT_BYTES_PER_SEC: f64 = 2_000_000.0;
 
 /// The shortest gap, in seconds: the default `poll_interval` and a round trip.
-const GAP: f64 = 1.03;
+const MIN_IDLE_GAP_SECS: f64 = 1.03;
 
 /// The most by which jitter lengthens a gap, as a part of the headroom.
-const JITTER: f64 = 0.15;
+const MAX_JITTER_FRACTION: f64 = 0.15;
 
 /// What a new reader owes, in seconds. Its first gap then comes after 11 s rather than 13.
-const FIRST_DEBT: f64 = 0.15;
+const INITIAL_IDLE_DEBT_SECS: f64 = 0.15;
 
 /// The seconds that a throttle pays in advance. A reader that had to wait then reads on for long enough to throttle
 /// the one that made it wait.
-const CREDIT: f64 = 1.0;
+const THROTTLE_CREDIT_SECS: f64 = 1.0;
 
 /// A reader gives way to others once it lags by this much, or has read so many pages without reaching the tip.
-const FAR_BEHIND: Duration = Duration::from_secs(30);
-const MANY_PAGES: u32 = 20;
+const BACKFILL_LAG_THRESHOLD: Duration = Duration::from_secs(30);
+const BACKFILL_PAGE_THRESHOLD: u32 = 20;
 
 /// A page, as the share sees it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Taken {
+pub(crate) struct PageCost {
     pub(crate) bytes: usize,
     /// How long these bytes take at the quota, and how much of that had passed when the response came.
-    pub(crate) time: Duration,
-    pub(crate) paid: Duration,
+    pub(crate) quota_time: Duration,
+    pub(crate) elapsed: Duration,
     /// How far the page is behind the tip. None at the tip.
     pub(crate) lag: Option<Duration>,
 }
@@ -81,27 +81,27 @@ pub(crate) struct Taken {
 #[derive(Debug, Default)]
 struct FillRate {
     /// When the last page came, and its lag.
-    last: Option<(Instant, Duration)>,
+    last_page: Option<(Instant, Duration)>,
     /// The seconds that the pages take at the quota, and in which their records were written.
-    read: f64,
-    written: f64,
+    quota_secs: f64,
+    written_secs: f64,
 }
 
 impl FillRate {
-    fn note(&mut self, time: Duration, lag: Duration, now: Instant) {
-        if let Some((at, lag_before)) = self.last.replace((now, lag)) {
+    fn record_page(&mut self, quota_time: Duration, lag: Duration, now: Instant) {
+        if let Some((at, lag_before)) = self.last_page.replace((now, lag)) {
             let written = (now - at).saturating_add(lag_before).as_secs_f64() - lag.as_secs_f64();
-            self.read = self.read * MEMORY + time.as_secs_f64();
-            self.written = self.written * MEMORY + written;
+            self.quota_secs = self.quota_secs * FILL_RATE_DECAY + quota_time.as_secs_f64();
+            self.written_secs = self.written_secs * FILL_RATE_DECAY + written;
         }
     }
 
     /// The bounds of the share beside another consumer.
-    fn bounds(&self) -> (f64, f64) {
+    fn share_bounds(&self) -> (f64, f64) {
         // Before the second page, and for records that were all written at once, the pages show no rate.
-        let part = if self.written > 0.0 { self.read / self.written } else { 0.0 };
-        let beyond = part.clamp(BUSY.start, BUSY.end) - BUSY.start;
-        (LEAST_SHARED + LEAST_RISES_BY * beyond, MOST_SHARED + MOST_RISES_BY * beyond)
+        let fill_ratio = if self.written_secs > 0.0 { self.quota_secs / self.written_secs } else { 0.0 };
+        let excess = fill_ratio.clamp(BUSY_FILL_RANGE.start, BUSY_FILL_RANGE.end) - BUSY_FILL_RANGE.start;
+        (MIN_CONTENDED_SHARE + MIN_SHARE_SLOPE * excess, MAX_CONTENDED_SHARE + MAX_SHARE_SLOPE * excess)
     }
 }
 
@@ -111,15 +111,15 @@ pub(crate) struct QuotaShare {
     fill_rate: FillRate,
     share: f64,
     /// The idle time that the reader owes, in seconds. Negative after a throttle.
-    debt: f64,
+    idle_debt_secs: f64,
     /// When the bytes of the last page are paid for: as the reader counts, and as a strict shard does.
-    paid_at: Option<Instant>,
-    surely_paid_at: Option<Instant>,
+    quota_free_at: Option<Instant>,
+    strict_quota_free_at: Option<Instant>,
     throttled_at: Option<Instant>,
     /// The last throttle that another consumer has caused.
-    shared_at: Option<Instant>,
+    contended_at: Option<Instant>,
     pages_since_tip: u32,
-    jitter: u64,
+    jitter_state: u64,
 }
 
 impl QuotaShare {
@@ -127,75 +127,86 @@ impl QuotaShare {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             fill_rate: FillRate::default(),
-            share: ALONE,
-            debt: FIRST_DEBT,
-            paid_at: None,
-            surely_paid_at: None,
+            share: UNCONTENDED_SHARE,
+            idle_debt_secs: INITIAL_IDLE_DEBT_SECS,
+            quota_free_at: None,
+            strict_quota_free_at: None,
             throttled_at: None,
-            shared_at: None,
+            contended_at: None,
             pages_since_tip: 0,
-            jitter: seed,
+            jitter_state: seed,
         }
     }
 
     /// Notes that a read is sent. The time for which the reader was idle pays its debt.
-    pub(crate) fn read_sent(&mut self, at: Instant) {
-        if let Some(paid_at) = self.paid_at.take()
-            && self.debt > 0.0
+    pub(crate) fn on_read_sent(&mut self, at: Instant) {
+        if let Some(free_at) = self.quota_free_at.take()
+            && self.idle_debt_secs > 0.0
         {
-            self.debt = (self.debt - at.saturating_duration_since(paid_at).as_secs_f64()).max(0.0);
+            self.idle_debt_secs = (self.idle_debt_secs - at.saturating_duration_since(free_at).as_secs_f64()).max(0.0);
         }
     }
 
     /// Notes that the read was throttled which was sent at this time.
-    pub(crate) fn throttled(&mut self, sent_at: Instant) {
-        if self.surely_paid_at.take().is_none_or(|paid_at| paid_at <= sent_at) {
-            let (least, most) = self.fill_rate.bounds();
-            self.share = (self.share * DECREASE).max(least).min(most);
-            self.shared_at = Some(sent_at);
+    pub(crate) fn on_throttled(&mut self, sent_at: Instant) {
+        if self.strict_quota_free_at.take().is_none_or(|free_at| free_at <= sent_at) {
+            let (min_share, max_share) = self.fill_rate.share_bounds();
+            self.share = (self.share * SHARE_DECREASE_FACTOR).max(min_share).min(max_share);
+            self.contended_at = Some(sent_at);
         }
         self.throttled_at = Some(sent_at);
-        self.debt = -CREDIT;
+        self.idle_debt_secs = -THROTTLE_CREDIT_SECS;
     }
 
     /// Notes a page that has come at this time. Returns how long the next read has to wait for the sake of its bytes.
-    pub(crate) fn page(&mut self, page: Taken, now: Instant) -> Duration {
+    pub(crate) fn on_page(&mut self, page: PageCost, now: Instant) -> Duration {
         let is_within = |since: Option<Instant>, time| since.is_some_and(|since| now < since + time);
-        let strict_time = seconds(f64::from(u32::try_from(page.bytes).unwrap_or(u32::MAX)) / STRICT_RATE);
-        let (time, pause) = if is_within(self.throttled_at, STRICT_FOR) {
+        let strict_time =
+            saturating_from_secs(f64::from(u32::try_from(page.bytes).unwrap_or(u32::MAX)) / STRICT_BYTES_PER_SEC);
+        let (time, delay) = if is_within(self.throttled_at, STRICT_QUOTA_WINDOW) {
             (strict_time, strict_time)
         } else {
-            (page.time, page.time.saturating_sub(page.paid))
+            (page.quota_time, page.quota_time.saturating_sub(page.elapsed))
         };
-        self.surely_paid_at = Some(now + strict_time);
-        self.paid_at = now.checked_add(pause);
-        self.fill_rate.note(page.time, page.lag.unwrap_or_default(), now);
-        let most = if is_within(self.shared_at, SHARED_FOR) { self.fill_rate.bounds().1 } else { ALONE };
-        self.share = (self.share + INCREASE * time.as_secs_f64()).min(most);
+        self.strict_quota_free_at = Some(now + strict_time);
+        self.quota_free_at = now.checked_add(delay);
+        self.fill_rate.record_page(page.quota_time, page.lag.unwrap_or_default(), now);
+        let max_share = if is_within(self.contended_at, CONTENTION_WINDOW) {
+            self.fill_rate.share_bounds().1
+        } else {
+            UNCONTENDED_SHARE
+        };
+        self.share = (self.share + SHARE_INCREASE_PER_SEC * time.as_secs_f64()).min(max_share);
         let Some(lag) = page.lag else {
             self.pages_since_tip = 0;
-            self.debt = 0.0;
-            return pause;
+            self.idle_debt_secs = 0.0;
+            return delay;
         };
         self.pages_since_tip = self.pages_since_tip.saturating_add(1);
-        let share = if lag >= FAR_BEHIND || self.pages_since_tip >= MANY_PAGES { self.share } else { ALONE };
+        let share = if lag >= BACKFILL_LAG_THRESHOLD || self.pages_since_tip >= BACKFILL_PAGE_THRESHOLD {
+            self.share
+        } else {
+            UNCONTENDED_SHARE
+        };
         // A round trip that is longer than the time of the page has left the quota idle.
-        let idle = page.paid.saturating_sub(time).as_secs_f64();
-        self.debt += (time.as_secs_f64() * (1.0 / share - 1.0) - idle).max(0.0);
-        if self.debt < GAP {
-            return pause;
+        let idle = page.elapsed.saturating_sub(time).as_secs_f64();
+        self.idle_debt_secs += (time.as_secs_f64() * (1.0 / share - 1.0) - idle).max(0.0);
+        if self.idle_debt_secs < MIN_IDLE_GAP_SECS {
+            return delay;
         }
-        pause.saturating_add(seconds(self.debt * (1.0 + JITTER * (1.0 - share) * self.draw())))
+        delay.saturating_add(saturating_from_secs(
+            self.idle_debt_secs * (1.0 + MAX_JITTER_FRACTION * (1.0 - share) * self.next_random()),
+        ))
     }
 
     /// A number from 0 to 1.
-    fn draw(&mut self) -> f64 {
-        self.jitter = FixedState::default().hash_one(self.jitter);
-        f64::from(u32::try_from(self.jitter >> 32).unwrap_or(0)) / f64::from(u32::MAX)
+    fn next_random(&mut self) -> f64 {
+        self.jitter_state = FixedState::default().hash_one(self.jitter_state);
+        f64::from(u32::try_from(self.jitter_state >> 32).unwrap_or(0)) / f64::from(u32::MAX)
     }
 }
 
-fn seconds(seconds: f64) -> Duration {
+fn saturating_from_secs(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }
 
@@ -216,15 +227,15 @@ mod tests {
                 now += 2 * HALF;
                 continue;
             }
-            share.read_sent(now);
+            share.on_read_sent(now);
             if step == 'x' {
-                share.throttled(now);
+                share.on_throttled(now);
                 now += 2 * HALF;
                 continue;
             }
             // All records were written at once, so the lag grows with the time.
             let lag = (step == 'p').then_some(Duration::from_secs(lag) + (now - began));
-            let pause = share.page(Taken { bytes: 1 << 20, time: HALF, paid: Duration::ZERO, lag }, now);
+            let pause = share.on_page(PageCost { bytes: 1 << 20, quota_time: HALF, elapsed: Duration::ZERO, lag }, now);
             played.extend((pause > 3 * HALF).then_some('|'));
             now += pause;
         }

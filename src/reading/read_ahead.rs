@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     budget::ShardCountGuard,
-    reading::reader::Reader,
+    reading::reader::ShardReader,
     state::{
         page::Page,
         shard::{GenerationOver, Shard},
@@ -27,15 +27,15 @@ use crate::{
 /// reader gave up, or its generation is over.
 ///
 /// The stream is `Sync`, so that futures that borrow a subscription can move to other threads.
-pub(crate) type Pages = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + Sync>>;
+pub(crate) type PageStream = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + Sync>>;
 
 /// Starts reading at once, or after the backoff of a set that failed (A10), and yields each page when the shard has
 /// room for its records. All reads run on the runtime that calls this: the stream may be polled on one that ends
 /// earlier.
-pub(crate) fn pages(reader: Reader) -> Pages {
+pub(crate) fn page_stream(reader: ShardReader) -> PageStream {
     let retry_at = reader.shard().take_retry_at().filter(|at| Instant::now() < *at);
-    let counted = reader.shard().context.shard_count.register();
-    Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current(), counted), step))
+    let count_guard = reader.shard().context.shard_count.register();
+    Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current(), count_guard), yield_page))
 }
 
 /// The read that runs while the user works through a page. Dropping this aborts the read.
@@ -44,25 +44,25 @@ struct ReadAhead {
     generation: u64,
     next: NextPage,
     runtime: Handle,
-    counted: ShardCountGuard,
+    count_guard: ShardCountGuard,
 }
 
 /// The page after the one that the user works through.
 enum NextPage {
-    Reading(AbortOnDropHandle<Option<(Reader, Page)>>),
-    Ready(Box<(Reader, Page)>),
+    Reading(AbortOnDropHandle<Option<(ShardReader, Page)>>),
+    Ready(Box<(ShardReader, Page)>),
     /// The shard has no more pages, or its reader gave up.
     None,
 }
 
 impl ReadAhead {
-    fn start(reader: Reader, not_before: Option<Instant>, runtime: Handle, counted: ShardCountGuard) -> Self {
+    fn start(reader: ShardReader, not_before: Option<Instant>, runtime: Handle, count_guard: ShardCountGuard) -> Self {
         Self {
             shard: Arc::clone(reader.shard()),
             generation: reader.opening().generation,
-            next: NextPage::Reading(AbortOnDropHandle::new(runtime.spawn(read(reader, not_before)))),
+            next: NextPage::Reading(AbortOnDropHandle::new(runtime.spawn(read_page(reader, not_before)))),
             runtime,
-            counted,
+            count_guard,
         }
     }
 
@@ -71,7 +71,7 @@ impl ReadAhead {
     /// # Cancel safety
     ///
     /// Cancel safe: a page that was read stays here.
-    async fn arrival(&mut self) {
+    async fn wait_for_page(&mut self) {
         if let NextPage::Reading(task) = &mut self.next {
             self.next = match task.await {
                 Ok(Some(read)) => NextPage::Ready(Box::new(read)),
@@ -83,12 +83,12 @@ impl ReadAhead {
 
     /// Waits until the rest of the previous page can be delivered. A page that is read meanwhile has to wait behind it,
     /// so it is parked; otherwise it would keep other shards from reading.
-    async fn room_for_the_rest(&mut self) -> Result<(), GenerationOver> {
+    async fn wait_for_remainder_capacity(&mut self) -> Result<(), GenerationOver> {
         let (shard, generation) = (Arc::clone(&self.shard), self.generation);
         select! {
             biased;
-            () = self.arrival() => {}
-            room = shard.wait_for_capacity(generation) => return room,
+            () = self.wait_for_page() => {}
+            result = shard.wait_for_capacity(generation) => return result,
         }
         if let NextPage::Ready(read) = &mut self.next {
             read.1.park();
@@ -97,7 +97,7 @@ impl ReadAhead {
     }
 }
 
-async fn read(reader: Reader, not_before: Option<Instant>) -> Option<(Reader, Page)> {
+async fn read_page(reader: ShardReader, not_before: Option<Instant>) -> Option<(ShardReader, Page)> {
     if let Some(at) = not_before {
         let stop = reader.opening().stop.clone();
         stop.run_until_cancelled(sleep_until(at)).await?;
@@ -106,16 +106,16 @@ async fn read(reader: Reader, not_before: Option<Instant>) -> Option<(Reader, Pa
 }
 
 /// The next page: the rest of the previous one if it was set aside, or the one that was read ahead.
-async fn step(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
+async fn yield_page(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
     let shard = Arc::clone(&ahead.shard);
     let waiting_shards = &shard.context.pipeline.waiting_shards;
     if shard.has_parked_page() {
         waiting_shards.add_if_blocked(&shard);
-        ahead.room_for_the_rest().await.ok()?;
+        ahead.wait_for_remainder_capacity().await.ok()?;
         let page = shard.take_parked_page()?;
         return Some(((shard, page), ahead));
     }
-    ahead.arrival().await;
+    ahead.wait_for_page().await;
     let NextPage::Ready(read) = ahead.next else {
         waiting_shards.add_if_blocked(&shard);
         return None;
@@ -127,5 +127,5 @@ async fn step(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
         shard.wait_for_capacity(ahead.generation).await.ok()?;
     }
     page.unpark();
-    Some(((shard, page), ReadAhead::start(reader, None, ahead.runtime, ahead.counted)))
+    Some(((shard, page), ReadAhead::start(reader, None, ahead.runtime, ahead.count_guard)))
 }

@@ -23,18 +23,18 @@ use crate::{
 };
 
 /// The bytes of a page while its shard lags. Two such reads a second reach the quota, also with a long round trip.
-const PAGE: usize = 1 << 20;
+const TARGET_PAGE_BYTES: usize = 1 << 20;
 
 /// The reads a second that a shard allows, and the bytes of its quota that fall to each.
 const READS_PER_SECOND: u32 = 5;
-const FIFTH: usize = (2 << 20) / READS_PER_SECOND as usize;
+const QUOTA_BYTES_PER_READ: usize = (2 << 20) / READS_PER_SECOND as usize;
 
 /// The records a second that a reader with few reads must be able to take: what producers may write to a shard, and a
 /// twentieth more to catch up.
-const KEEPING_UP: u32 = 1_050;
+const MIN_RECORDS_PER_SECOND: u32 = 1_050;
 
 /// A read reserves a third of what it would bring if its records had grown to this size.
-const GROWN_RECORD: usize = 10 << 10;
+const AGGREGATED_RECORD_BYTES: usize = 10 << 10;
 
 /// What decides the size of a read.
 #[derive(Clone, Copy, Debug)]
@@ -43,61 +43,68 @@ pub(crate) struct ReadSize {
     /// The mean bytes of a record on the last page of the shard, or else of any shard. None before the first page.
     pub(crate) record_bytes: Option<usize>,
     /// The bytes of the budget that one page may take.
-    pub(crate) share: usize,
+    pub(crate) budget_share: usize,
     pub(crate) reads_per_second: u32,
     /// How long the last read with records has taken.
     pub(crate) round_trip: Duration,
     /// The user's read limit or batch size.
     pub(crate) limit: Option<u32>,
     /// The most records that fit a small `max_buffered_bytes`.
-    pub(crate) fit: u32,
+    pub(crate) max_records_in_budget: u32,
     /// How often timeouts have halved the read.
     pub(crate) halvings: u32,
 }
 
 impl ReadSize {
     /// `byte_cap` is the bytes to which the budget has cut the read.
-    pub(crate) fn records(self, cut_to: Option<usize>) -> u32 {
-        let cut = cut_to.zip(self.record_bytes).map(|(bytes, record)| bytes / (record + RECORD_OVERHEAD));
-        let cut = cut.and_then(|records| u32::try_from(records).ok()).unwrap_or(u32::MAX);
-        (self.limit.unwrap_or_else(|| self.by_bytes()).min(self.fit).min(cut) >> self.halvings).max(1)
+    pub(crate) fn record_limit(self, byte_cap: Option<usize>) -> u32 {
+        let record_cap =
+            byte_cap.zip(self.record_bytes).map(|(bytes, record_bytes)| bytes / (record_bytes + RECORD_OVERHEAD));
+        let record_cap = record_cap.and_then(|records| u32::try_from(records).ok()).unwrap_or(u32::MAX);
+        (self.limit.unwrap_or_else(|| self.limit_from_record_size()).min(self.max_records_in_budget).min(record_cap)
+            >> self.halvings)
+            .max(1)
     }
 
-    fn by_bytes(self) -> u32 {
-        let most = match self.forecast {
+    fn limit_from_record_size(self) -> u32 {
+        let max_records = match self.forecast {
             Forecast::AtTip { .. } | Forecast::Exactly(_) => return DEFAULT_READ_RECORDS,
             Forecast::Unknown => DEFAULT_READ_RECORDS,
             Forecast::Behind { .. } => MAX_READ_RECORDS,
         };
-        let Some(record) = self.record_bytes else { return DEFAULT_READ_RECORDS };
+        let Some(record_bytes) = self.record_bytes else { return DEFAULT_READ_RECORDS };
         let wanted = if self.reads_per_second < READS_PER_SECOND {
-            (FIFTH / record.max(1)).max(self.floor()).min(self.page_at_quota().div_ceil(record.max(1)))
+            (QUOTA_BYTES_PER_READ / record_bytes.max(1))
+                .max(self.min_records_to_keep_up())
+                .min(self.page_bytes_at_quota().div_ceil(record_bytes.max(1)))
         } else {
-            PAGE.div_ceil(record.max(1))
+            TARGET_PAGE_BYTES.div_ceil(record_bytes.max(1))
         };
-        let records = wanted.min(self.share / (record + RECORD_OVERHEAD));
-        u32::try_from(records).unwrap_or(most).clamp(1, most)
+        let records = wanted.min(self.budget_share / (record_bytes + RECORD_OVERHEAD));
+        u32::try_from(records).unwrap_or(max_records).clamp(1, max_records)
     }
 
     /// The fewest records with which the allowed reads keep up. Each allowance takes a second and a round trip.
-    fn floor(self) -> usize {
+    fn min_records_to_keep_up(self) -> usize {
         let period = Duration::from_secs(1) + self.round_trip;
-        let records = (period * KEEPING_UP / self.reads_per_second.max(1)).as_secs();
+        let records = (period * MIN_RECORDS_PER_SECOND / self.reads_per_second.max(1)).as_secs();
         usize::try_from(records).unwrap_or(usize::MAX).max(DEFAULT_READ_RECORDS as usize)
     }
 
     /// A page with which the allowed reads ask for a quarter more than the quota. A larger one would only take memory.
-    fn page_at_quota(self) -> usize {
-        PAGE.max((5 << 19) / self.reads_per_second.max(1) as usize)
+    fn page_bytes_at_quota(self) -> usize {
+        TARGET_PAGE_BYTES.max((5 << 19) / self.reads_per_second.max(1) as usize)
     }
 
     /// The forecast for a read of this size, which may be larger or smaller than the last one.
     pub(crate) fn forecast(self) -> Forecast {
         match (self.forecast, self.record_bytes) {
-            (Forecast::Behind { .. }, Some(record)) => {
-                let records = self.records(None) as usize;
-                let expected = records.saturating_mul(record).min(MAX_RESPONSE_BYTES) + records * RECORD_OVERHEAD;
-                Forecast::Behind { page_bytes: expected.max((records * GROWN_RECORD).min(MAX_RESPONSE_BYTES) / 3) }
+            (Forecast::Behind { .. }, Some(record_bytes)) => {
+                let records = self.record_limit(None) as usize;
+                let expected = records.saturating_mul(record_bytes).min(MAX_RESPONSE_BYTES) + records * RECORD_OVERHEAD;
+                Forecast::Behind {
+                    page_bytes: expected.max((records * AGGREGATED_RECORD_BYTES).min(MAX_RESPONSE_BYTES) / 3),
+                }
             }
             (forecast, _) => forecast,
         }
@@ -120,11 +127,11 @@ mod tests {
     const PLAIN: ReadSize = ReadSize {
         forecast: BEHIND,
         record_bytes: Some(8),
-        share: MUCH,
+        budget_share: MUCH,
         reads_per_second: 5,
         round_trip: Duration::from_millis(80),
         limit: None,
-        fit: u32::MAX,
+        max_records_in_budget: u32::MAX,
         halvings: 0,
     };
 
@@ -148,21 +155,21 @@ mod tests {
             ("many shards hold a page", BEHIND, Some(108), 300_000, 5, 1_000),
             ("a share below one record", BEHIND, Some(10_000), 100, 5, 1),
         ];
-        for (name, forecast, record_bytes, share, reads_per_second, records) in table {
-            let size = ReadSize { forecast, record_bytes, share, reads_per_second, ..PLAIN };
-            assert_eq!(size.records(None), records, "{name}");
+        for (name, forecast, record_bytes, budget_share, reads_per_second, records) in table {
+            let size = ReadSize { forecast, record_bytes, budget_share, reads_per_second, ..PLAIN };
+            assert_eq!(size.record_limit(None), records, "{name}");
         }
     }
 
     // R7, A5
     #[test]
     fn the_limit_of_the_user_is_lowered_only_by_the_budget_and_by_timeouts() {
-        let size = ReadSize { limit: Some(1_000), record_bytes: Some(9_808), share: 1, ..PLAIN };
+        let size = ReadSize { limit: Some(1_000), record_bytes: Some(9_808), budget_share: 1, ..PLAIN };
         assert_eq!(
-            [None, Some(1), Some(500_000), Some(MUCH)].map(|cut_to| size.records(cut_to)),
+            [None, Some(1), Some(500_000), Some(MUCH)].map(|cut_to| size.record_limit(cut_to)),
             [1_000, 1, 50, 1_000]
         );
-        assert_eq!(ReadSize { fit: 400, halvings: 2, ..size }.records(None), 100);
+        assert_eq!(ReadSize { max_records_in_budget: 400, halvings: 2, ..size }.record_limit(None), 100);
     }
 
     // A5

@@ -1,10 +1,10 @@
 //! Reading one shard: the loop over GetRecords, or over the events of a subscription, and how it handles each response
 //! (R1, R7 to R11).
 //!
-//! A reader runs ahead of the user by one page: [`Reader::next_page`] continues through empty responses, throttles,
+//! A reader runs ahead of the user by one page: [`ShardReader::next_page`] continues through empty responses, throttles,
 //! expired iterators and errors until it holds records, and stops there.
 //!
-//! **It does not matter where records come from.** The [`Place`] that the reader takes them from is an iterator or a
+//! **It does not matter where records come from.** The [`ReadSource`] that the reader takes them from is an iterator or a
 //! live subscription; `pushed` has what only a subscription needs. `call` makes one GetRecords call, and `response`
 //! takes up what it, or an event, brought.
 //!
@@ -27,16 +27,16 @@ use crate::{
     kinesis::ListedShard,
     position::{KinesisPosition, Origin, start::tip_timestamp},
     reading::{
-        catch_up::CatchUp,
-        expired_position::ExpiredPosition,
-        giving_up::FailedCalls,
-        pacing::Pace,
-        place::{self, Opened, Place},
+        catch_up::CatchUpState,
+        expired_position::ExpiredPositionDetector,
+        giving_up::ReadFailureStreak,
+        pacing::ReadPacer,
         quiet::QuietStretch,
-        refused_position::RefusedPosition,
+        read_source::{self, OpenedSource, ReadSource},
+        refused_position::RefusedPositionDetector,
         shard_end::UnconfirmedEnds,
-        slow_reads::SlowReads,
-        stuck_iterator::StuckIterator,
+        slow_reads::SlowReadDetector,
+        stuck_iterator::StuckIteratorDetector,
     },
     state::{
         context::SubscriptionContext,
@@ -46,33 +46,33 @@ use crate::{
     types::sink_position::SinkPosition,
 };
 
-mod call;
 mod failures;
-mod pushed;
+mod fan_out;
+mod get_records;
 mod response;
 mod sink;
 
-pub(crate) use self::sink::SinkDecides;
+pub(crate) use self::sink::SinkClaimMode;
 use self::{
-    pushed::LastSubscription,
-    sink::{Asked, SinkQuestion},
+    fan_out::FanOutReaderState,
+    sink::{PendingSinkClaim, SinkClaimOutcome},
 };
 
 /// After how long a read is late: as long as the largest response takes at a shard's byte rate. A few reads that hang
 /// must not keep all others from reading.
-const LATE_AFTER: Duration = Duration::from_secs(5);
+const LATE_READ_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// How long an iterator is used. It expires five minutes after the service returned it.
 ///
 /// Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetShardIterator.html>.
-const ITERATOR_LIFE: Duration = Duration::from_secs(290);
+const ITERATOR_TTL: Duration = Duration::from_secs(290);
 
 /// Waits for the service while it holds room, which becomes late meanwhile.
-async fn holding<T>(grant: Option<&mut ReadGrant>, call: impl Future<Output = T>) -> T {
+async fn await_with_grant<T>(grant: Option<&mut ReadGrant>, call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     if let Some(grant) = grant {
-        if let Ok(answer) = timeout(LATE_AFTER, &mut call).await {
-            return answer;
+        if let Ok(result) = timeout(LATE_READ_THRESHOLD, &mut call).await {
+            return result;
         }
         grant.mark_late();
     }
@@ -81,12 +81,12 @@ async fn holding<T>(grant: Option<&mut ReadGrant>, call: impl Future<Output = T>
 
 /// Where the next read starts.
 #[derive(Debug)]
-enum Cursor {
+enum ReadCursor {
     /// Nowhere: a new place has to be opened.
-    Lost,
-    At(Place),
+    Unopened,
+    Open(ReadSource),
     /// The tip is reached, and reading stops there. Nothing before this time is unread.
-    Tip(Option<i64>),
+    Stopped(Option<i64>),
     /// The shard has no more records. Its children, if the service names them.
     End(Vec<ListedShard>),
 }
@@ -102,7 +102,7 @@ enum CheckpointLoss {
 
 /// What the line "opened the shard" says.
 #[derive(Debug)]
-struct OpeningLine {
+struct OpeningLogEntry {
     origin: Origin,
     /// Why the shard opens there, if a sink was asked.
     decided_by: Option<&'static str>,
@@ -111,26 +111,26 @@ struct OpeningLine {
 
 /// The reader of one shard under one lease.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct ShardReader {
     context: Arc<SubscriptionContext>,
     shard: Arc<Shard>,
     opening: ShardOpening,
-    cursor: Cursor,
+    cursor: ReadCursor,
     /// Where a new iterator starts: after the last record that was read, or where the shard was opened.
-    resume: Origin,
+    resume_at: Origin,
     /// What is known to be empty behind `resume`.
     quiet: QuietStretch,
     /// A time that the service had told before the next page was asked for, or its subscription began.
-    told: Option<i64>,
+    service_time_at_request: Option<i64>,
     /// What the sink has to answer before anything is read.
-    question: Option<SinkQuestion>,
+    pending_claim: Option<PendingSinkClaim>,
     /// None until the origin is decided, and after the line is logged.
-    opening_line: Option<OpeningLine>,
-    pace: Pace,
-    failed_calls: FailedCalls,
-    last_subscription: LastSubscription,
+    opening_log: Option<OpeningLogEntry>,
+    pacer: ReadPacer,
+    failure_streak: ReadFailureStreak,
+    fan_out: FanOutReaderState,
     /// Reads in a row whose iterator had expired.
-    expired: u32,
+    expired_iterators: u32,
     /// Empty responses in a row that ended the shard although it is listed as open.
     unconfirmed_ends: UnconfirmedEnds,
     /// A response has ended the closed shard without children, and no record has followed.
@@ -139,22 +139,22 @@ pub(crate) struct Reader {
     forecast: Forecast,
     /// The bytes of the last response, if there was no room for it.
     refused_bytes: Option<usize>,
-    catch_up: CatchUp,
+    catch_up: CatchUpState,
     /// A record was read in this generation.
     has_read: bool,
     /// When the service gave the iterator.
-    placed_at: Instant,
+    iterator_issued_at: Instant,
     /// A record was read since the iterator was placed. Until then, the position may lead nowhere.
-    read_since_placed: bool,
+    has_read_since_open: bool,
     /// Detects a place that the service does not accept.
-    refused_position: RefusedPosition,
+    refused_position: RefusedPositionDetector,
     /// Detects a checkpoint that leads nowhere.
-    stuck_iterator: StuckIterator,
+    stuck_iterator: StuckIteratorDetector,
     /// Detects a position behind which records have expired.
-    expired_position: ExpiredPosition,
-    loss: CheckpointLoss,
+    expired_position: ExpiredPositionDetector,
+    checkpoint_loss: CheckpointLoss,
     /// Detects that the shard lags because its reads ask for few records.
-    slow_reads: SlowReads,
+    slow_reads: SlowReadDetector,
     /// Adds consumer, stream, shard and epoch to each log line of this reader.
     span: Span,
 }
@@ -163,12 +163,12 @@ pub(crate) struct Reader {
 enum ReadStep {
     Page(Box<Page>),
     /// No page yet: read again.
-    Again,
+    Retry,
     /// Nothing more to read: the reader gave up, or its generation is over.
     Stopped,
 }
 
-impl Reader {
+impl ShardReader {
     /// A reader that starts at `origin`.
     pub(crate) fn new(shard: Arc<Shard>, opening: ShardOpening, origin: Origin) -> Self {
         let context = Arc::clone(&shard.context);
@@ -183,64 +183,64 @@ impl Reader {
         let seed = FixedState::default().hash_one((&context.consumer, &context.owner, shard.id.as_str()));
         Self {
             span,
-            pace: Pace::new(context.settings.reads_per_second, context.settings.poll_interval).seeded(seed),
+            pacer: ReadPacer::new(context.settings.reads_per_second, context.settings.poll_interval).with_seed(seed),
             context,
             shard,
             opening,
-            cursor: Cursor::Lost,
-            opening_line: Some(OpeningLine { origin: origin.clone(), decided_by: None, position: None }),
-            resume: origin,
+            cursor: ReadCursor::Unopened,
+            opening_log: Some(OpeningLogEntry { origin: origin.clone(), decided_by: None, position: None }),
+            resume_at: origin,
             quiet: QuietStretch::default(),
-            told: None,
-            question: None,
-            failed_calls: FailedCalls::default(),
-            last_subscription: LastSubscription::default(),
-            expired: 0,
+            service_time_at_request: None,
+            pending_claim: None,
+            failure_streak: ReadFailureStreak::default(),
+            fan_out: FanOutReaderState::default(),
+            expired_iterators: 0,
             unconfirmed_ends: UnconfirmedEnds::default(),
             has_ended: false,
             forecast,
             refused_bytes: None,
-            catch_up: CatchUp::default(),
+            catch_up: CatchUpState::default(),
             has_read: false,
-            placed_at: Instant::now(),
-            read_since_placed: false,
-            refused_position: RefusedPosition::default(),
-            stuck_iterator: StuckIterator::default(),
-            expired_position: ExpiredPosition::default(),
-            loss: CheckpointLoss::None,
-            slow_reads: SlowReads::default(),
+            iterator_issued_at: Instant::now(),
+            has_read_since_open: false,
+            refused_position: RefusedPositionDetector::default(),
+            stuck_iterator: StuckIteratorDetector::default(),
+            expired_position: ExpiredPositionDetector::default(),
+            checkpoint_loss: CheckpointLoss::None,
+            slow_reads: SlowReadDetector::default(),
         }
     }
 
     /// Notes that no record behind its origin arrived until this time (R14).
-    pub(crate) fn quiet_until(&mut self, until: Option<i64>) {
+    pub(crate) fn set_quiet_until(&mut self, until: Option<i64>) {
         if let Some(until) = until {
             self.shard.set_quiet_until(self.opening.generation, until);
-            self.expired_position.at_tip(until);
+            self.expired_position.record_tip(until);
         }
-        self.quiet = QuietStretch::marked(until);
+        self.quiet = QuietStretch::from_mark(until);
     }
 
     /// Notes when an earlier bounded read has stopped at this reader's origin (H7).
-    pub(crate) fn follows_stop(&mut self, stopped_at: Option<i64>) {
-        self.expired_position.follow_stop(stopped_at, self.context.stop_point.get());
+    pub(crate) fn set_previous_stop(&mut self, stopped_at: Option<i64>) {
+        self.expired_position.set_previous_stop(stopped_at, self.context.stop_point.get());
     }
 
     /// Notes that an earlier start has stored the origin, and no reset. If that start was at the tip, the consumer is
     /// owed every record since. Another initial position may have been older than the retention from the first (H7).
-    pub(crate) fn resumes_earlier_start(&mut self) {
+    pub(crate) fn mark_resuming_earlier_start(&mut self) {
         let settings = &self.context.settings;
         let mut positions = settings.start_at.iter().chain(&settings.initial_position);
-        if let Origin::Timestamp(began) = self.resume
+        if let Origin::Timestamp(start_time) = self.resume_at
             && positions.all(|position| *position == KinesisPosition::latest())
         {
-            self.expired_position.at_tip(began);
+            self.expired_position.record_tip(start_time);
         }
     }
 
     /// Returns this reader with `place` as its first place.
-    pub(crate) fn at(self, place: Place) -> Self {
-        Self { cursor: Cursor::At(place), ..self }
+    pub(crate) fn with_source(self, source: ReadSource) -> Self {
+        Self { cursor: ReadCursor::Open(source), ..self }
     }
 
     pub(crate) fn shard(&self) -> &Arc<Shard> {
@@ -251,23 +251,23 @@ impl Reader {
         &self.opening
     }
 
-    /// Fetches the first iterator, once. A failure is reported and counts. Call [`pin_tip`](Self::pin_tip) afterwards.
+    /// Fetches the first iterator, once. A failure is reported and counts. Call [`resolve_latest`](Self::resolve_latest) afterwards.
     pub(crate) async fn open(&mut self) {
         let span = self.span.clone();
         self.open_first().instrument(span).await;
     }
 
     /// Puts this origin in the place of LATEST, so that a later iterator does not begin at a later tip (L5, R8).
-    pub(crate) fn pin_tip(&mut self, origin: Origin) {
-        if self.resume == Origin::Latest {
-            self.resume = origin;
+    pub(crate) fn resolve_latest(&mut self, origin: Origin) {
+        if self.resume_at == Origin::Latest {
+            self.resume_at = origin;
         }
     }
 
-    /// Logs once where the shard opens, as soon as that is decided. Call this after [`pin_tip`](Self::pin_tip): whoever
+    /// Logs once where the shard opens, as soon as that is decided. Call this after [`resolve_latest`](Self::resolve_latest): whoever
     /// sees the line may publish a record at once, and a later tip would skip that record (L5).
     pub(crate) fn log_opening(&mut self) {
-        if let Some(OpeningLine { origin, decided_by, position }) = self.opening_line.take() {
+        if let Some(OpeningLogEntry { origin, decided_by, position }) = self.opening_log.take() {
             let (shard, epoch, position) = (&self.shard.id, self.opening.epoch, position.map(tracing::field::display));
             let (passes_over, repeats) = self.shard.inherited_ack_counts().unzip();
             let repeats = repeats.filter(|repeats| *repeats > 0);
@@ -277,20 +277,20 @@ impl Reader {
     }
 
     async fn open_first(&mut self) {
-        if self.ask_sink().await != Asked::Answered || matches!(self.cursor, Cursor::End(_)) {
+        if self.try_claim_sink().await != SinkClaimOutcome::Claimed || matches!(self.cursor, ReadCursor::End(_)) {
             return;
         }
         let sent_at = Instant::now();
         self.shard.update_counts(|counts| counts.on_call_sent(sent_at, false));
-        match self.open_place().await {
+        match self.open_source().await {
             Ok(opened) => {
-                if let Some(told) = opened.now {
-                    self.pin_tip(Origin::Timestamp(tip_timestamp(told.0)));
+                if let Some(service_time) = opened.now {
+                    self.resolve_latest(Origin::Timestamp(tip_timestamp(service_time.0)));
                 }
-                self.place_at(opened.place);
+                self.set_source(opened.source);
             }
             // One failure is no reason to stop.
-            Err(failure) => drop(self.not_opened(failure, sent_at).await),
+            Err(failure) => drop(self.on_open_failure(failure, sent_at).await),
         }
     }
 
@@ -303,28 +303,28 @@ impl Reader {
     }
 
     async fn read_until_page(&mut self) -> Option<Page> {
-        self.begin_after_sink().await?;
+        self.claim_sink_with_retries().await?;
         loop {
             self.report_loss().await;
             match &mut self.cursor {
-                Cursor::End(children) => {
+                ReadCursor::End(children) => {
                     self.shard.mark_at_end(self.opening.generation, mem::take(children));
                     return None;
                 }
-                Cursor::Tip(time) => {
+                ReadCursor::Stopped(time) => {
                     self.shard.mark_at_tip(self.opening.generation, *time);
                     return None;
                 }
-                Cursor::At(_) | Cursor::Lost => {}
+                ReadCursor::Open(_) | ReadCursor::Unopened => {}
             }
-            self.wait_for_turn().await.ok()?;
+            self.wait_until_ready().await.ok()?;
             let step = match &self.cursor {
-                Cursor::At(Place::Iterator(iterator)) => self.read(iterator.clone()).await,
-                Cursor::At(Place::Feed(_)) => self.next_event().await,
-                _ => self.find_place().await,
+                ReadCursor::Open(ReadSource::Iterator(iterator)) => self.get_records(iterator.clone()).await,
+                ReadCursor::Open(ReadSource::Feed(_)) => self.next_event().await,
+                _ => self.reopen().await,
             };
             match step {
-                ReadStep::Again => {}
+                ReadStep::Retry => {}
                 ReadStep::Page(page) => return Some(*page),
                 ReadStep::Stopped => return None,
             }
@@ -332,57 +332,59 @@ impl Reader {
     }
 
     /// Waits until the next call may be sent: the shard has room for its records, and the pace allows it.
-    async fn wait_for_turn(&self) -> Result<(), GenerationOver> {
+    async fn wait_until_ready(&self) -> Result<(), GenerationOver> {
         self.shard.wait_for_capacity(self.opening.generation).await?;
         // The timer has steps of a millisecond and would wait even for a time that has passed.
-        if let Some(at) = self.pace.next_read().filter(|at| *at > Instant::now()) {
+        if let Some(at) = self.pacer.next_read_at().filter(|at| *at > Instant::now()) {
             sleep_until(at).await;
         }
         Ok(())
     }
 
     /// Opens a new place where reading continues (R8).
-    async fn find_place(&mut self) -> ReadStep {
-        self.outlive_last_subscription().await;
+    async fn reopen(&mut self) -> ReadStep {
+        self.wait_until_resubscribable().await;
         let sent_at = Instant::now();
         self.shard.update_counts(|counts| counts.on_call_sent(sent_at, false));
-        match self.open_place().await {
+        match self.open_source().await {
             Ok(opened) => {
-                if let Place::Iterator(_) = &opened.place {
+                if let ReadSource::Iterator(_) = &opened.source {
                     // Reads move `resume` only. The place of the last event would bring back what they have read.
-                    self.last_subscription = LastSubscription::default();
+                    self.fan_out = FanOutReaderState::default();
                 }
-                self.place_at(opened.place);
-                self.read_since_placed = false;
-                self.refused_position = RefusedPosition::default();
-                self.stuck_iterator = StuckIterator::default();
-                ReadStep::Again
+                self.set_source(opened.source);
+                self.has_read_since_open = false;
+                self.refused_position = RefusedPositionDetector::default();
+                self.stuck_iterator = StuckIteratorDetector::default();
+                ReadStep::Retry
             }
-            Err(failure) => self.not_opened(failure, sent_at).await,
+            Err(failure) => self.on_open_failure(failure, sent_at).await,
         }
     }
 
-    fn place_at(&mut self, place: Place) {
+    fn set_source(&mut self, source: ReadSource) {
         self.shard.update_counts(ShardCounts::on_position_resolved);
-        (self.cursor, self.placed_at) = (Cursor::At(place), Instant::now());
+        (self.cursor, self.iterator_issued_at) = (ReadCursor::Open(source), Instant::now());
     }
 
-    async fn open_place(&mut self) -> Result<Opened, ServiceFailure> {
+    async fn open_source(&mut self) -> Result<OpenedSource, ServiceFailure> {
         let clock = &self.context.service_clock;
-        self.told = clock.last_reported();
-        let opened = place::open(&self.context, &self.shard.id, &self.place_to_open(), self.patience()).await?;
+        self.service_time_at_request = clock.last_reported();
+        let opened =
+            read_source::open(&self.context, &self.shard.id, &self.next_origin(), self.silence_timeout()).await?;
         clock.on_response(opened.now);
-        if let Some(told) = opened.now {
-            clock.calibrate(told.0, Instant::now());
+        if let Some(service_time) = opened.now {
+            clock.calibrate(service_time.0, Instant::now());
         }
         Ok(opened)
     }
 
     /// Where a new iterator or a new subscription starts. The continuation of the last event is exact even if no record
     /// was read yet: it saves reading a second of old records again at each renewal.
-    fn place_to_open(&self) -> Origin {
-        let continuation = self.last_subscription.continuation.clone().map(Origin::After);
-        let quiet = || self.quiet.end(self.context.service_clock.lower_bound(Instant::now())).map(Origin::Timestamp);
-        continuation.or_else(quiet).unwrap_or_else(|| self.resume.clone())
+    fn next_origin(&self) -> Origin {
+        let continuation = self.fan_out.continuation.clone().map(Origin::After);
+        let quiet =
+            || self.quiet.resume_time(self.context.service_clock.lower_bound(Instant::now())).map(Origin::Timestamp);
+        continuation.or_else(quiet).unwrap_or_else(|| self.resume_at.clone())
     }
 }

@@ -14,20 +14,20 @@ use tokio::time::{Duration, Instant};
 use crate::error::service::FailureKind;
 
 /// Within this time after a subscription began, the service refuses the next one for the same consumer and shard.
-pub(crate) const LEAST_LIFE: Duration = Duration::from_secs(5);
+pub(crate) const MIN_RESUBSCRIBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a shard may be in use before that is an error: twice what the service needs.
-const EXPECTED: Duration = Duration::from_secs(10);
+const IN_USE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// After this time of nothing but refusals, a reader that may poll does so.
-const POLL_AFTER: Duration = Duration::from_secs(30);
+const POLLING_FALLBACK_DELAY: Duration = Duration::from_secs(30);
 
 /// The fewest refusals that count as lasting. A reader may wait for long between two of them, for room.
-const LEAST_REFUSALS: u32 = 3;
+const MIN_PERSISTENT_REFUSALS: u32 = 3;
 
 /// The refusals of one reader in a row.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals {
+pub(crate) struct SubscribeRefusals {
     count: u32,
     in_use_since: Option<Instant>,
     refused_since: Option<Instant>,
@@ -36,30 +36,30 @@ pub(crate) struct Refusals {
 
 /// What to do about a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum SubscribeRefusalKind {
     /// Repeat the call in a second: this passes.
     Expected,
     /// An error like others.
     Error,
     /// The service refuses lastingly what it may still give to a reader that polls.
-    Lasting,
+    Persistent,
 }
 
-impl Refusals {
+impl SubscribeRefusals {
     /// Judges a refused subscription.
-    pub(crate) fn refused(&mut self, kind: FailureKind, now: Instant) -> Refusal {
+    pub(crate) fn on_refusal(&mut self, kind: FailureKind, now: Instant) -> SubscribeRefusalKind {
         use FailureKind::{ConsumerNotFound, Denied, NotReady, Rejected, Throttled};
         if !matches!(kind, ConsumerNotFound | Denied | NotReady | Rejected | Throttled) {
             *self = Self { takeovers: self.takeovers, ..Self::default() };
-            return Refusal::Error;
+            return SubscribeRefusalKind::Error;
         }
         self.count = self.count.saturating_add(1);
         let refused_for = now - *self.refused_since.get_or_insert(now);
-        if refused_for >= POLL_AFTER && self.count >= LEAST_REFUSALS {
-            return Refusal::Lasting;
+        if refused_for >= POLLING_FALLBACK_DELAY && self.count >= MIN_PERSISTENT_REFUSALS {
+            return SubscribeRefusalKind::Persistent;
         }
-        let is_expected = kind == NotReady && now - *self.in_use_since.get_or_insert(now) < EXPECTED;
-        if is_expected { Refusal::Expected } else { Refusal::Error }
+        let is_expected = kind == NotReady && now - *self.in_use_since.get_or_insert(now) < IN_USE_GRACE_PERIOD;
+        if is_expected { SubscribeRefusalKind::Expected } else { SubscribeRefusalKind::Error }
     }
 
     /// Whether the service refused the last subscription.
@@ -68,13 +68,13 @@ impl Refusals {
     }
 
     /// Notes that another subscription took over. True if that is expected.
-    pub(crate) fn taken_over(&mut self) -> bool {
+    pub(crate) fn on_takeover(&mut self) -> bool {
         self.takeovers = self.takeovers.saturating_add(1);
         self.takeovers == 1
     }
 
     /// Notes that events arrive.
-    pub(crate) fn over(&mut self) {
+    pub(crate) fn on_event(&mut self) {
         (self.count, self.in_use_since, self.refused_since) = (0, None, None);
     }
 }
@@ -84,41 +84,47 @@ mod tests {
     use super::*;
 
     /// What the reader does about these refusals, one a second.
-    fn judged(kinds: impl IntoIterator<Item = FailureKind>) -> Vec<Refusal> {
-        let (mut refusals, start) = (Refusals::default(), Instant::now());
+    fn judged(kinds: impl IntoIterator<Item = FailureKind>) -> Vec<SubscribeRefusalKind> {
+        let (mut refusals, start) = (SubscribeRefusals::default(), Instant::now());
         let seconds = (0..).map(|second| start + Duration::from_secs(second));
-        seconds.zip(kinds).map(|(now, kind)| refusals.refused(kind, now)).collect()
+        seconds.zip(kinds).map(|(now, kind)| refusals.on_refusal(kind, now)).collect()
     }
 
     // R11
     #[test]
     fn a_shard_in_use_is_expected_for_ten_seconds_and_lasts_after_thirty() {
         let judged = judged([FailureKind::NotReady; 31]);
-        assert_eq!((judged[0], judged[9], judged[10]), (Refusal::Expected, Refusal::Expected, Refusal::Error));
-        assert_eq!((judged[29], judged[30]), (Refusal::Error, Refusal::Lasting));
+        assert_eq!(
+            (judged[0], judged[9], judged[10]),
+            (SubscribeRefusalKind::Expected, SubscribeRefusalKind::Expected, SubscribeRefusalKind::Error)
+        );
+        assert_eq!((judged[29], judged[30]), (SubscribeRefusalKind::Error, SubscribeRefusalKind::Persistent));
     }
 
     // R11
     #[test]
     fn a_denial_is_an_error_at_once_and_an_outage_is_no_refusal() {
-        assert_eq!(judged([FailureKind::Denied; 31])[..2], [Refusal::Error; 2]);
+        assert_eq!(judged([FailureKind::Denied; 31])[..2], [SubscribeRefusalKind::Error; 2]);
         let outage = (0..40).map(|second| if second == 20 { FailureKind::Unreachable } else { FailureKind::Denied });
-        assert!(!judged(outage).contains(&Refusal::Lasting));
+        assert!(!judged(outage).contains(&SubscribeRefusalKind::Persistent));
     }
 
     // R11
     #[test]
     fn two_refusals_far_apart_do_not_last() {
-        let (mut refusals, start) = (Refusals::default(), Instant::now());
+        let (mut refusals, start) = (SubscribeRefusals::default(), Instant::now());
         let judged =
-            [0, 60, 61].map(|second| refusals.refused(FailureKind::Denied, start + Duration::from_secs(second)));
-        assert_eq!(judged, [Refusal::Error, Refusal::Error, Refusal::Lasting]);
+            [0, 60, 61].map(|second| refusals.on_refusal(FailureKind::Denied, start + Duration::from_secs(second)));
+        assert_eq!(
+            judged,
+            [SubscribeRefusalKind::Error, SubscribeRefusalKind::Error, SubscribeRefusalKind::Persistent]
+        );
     }
 
     // R11
     #[test]
     fn one_takeover_is_expected() {
-        let mut refusals = Refusals::default();
-        assert_eq!([(); 3].map(|()| refusals.taken_over()), [true, false, false]);
+        let mut refusals = SubscribeRefusals::default();
+        assert_eq!([(); 3].map(|()| refusals.on_takeover()), [true, false, false]);
     }
 }

@@ -6,19 +6,19 @@
 use tokio::time::{Duration, Instant};
 
 /// The least time between two refusals that confirm each other.
-const APART: Duration = Duration::from_secs(1);
+const MIN_CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 
 /// The refusals of one place.
 #[derive(Debug, Default)]
-pub(crate) struct RefusedPosition {
+pub(crate) struct RefusedPositionDetector {
     /// From then on, a refusal confirms the first one.
     confirmed_from: Option<Instant>,
 }
 
-impl RefusedPosition {
+impl RefusedPositionDetector {
     /// Notes that the service refused the place. True if that confirms an earlier refusal.
-    pub(crate) fn is_confirmed(&mut self, now: Instant) -> bool {
-        now >= *self.confirmed_from.get_or_insert(now + APART)
+    pub(crate) fn confirm_refusal(&mut self, now: Instant) -> bool {
+        now >= *self.confirmed_from.get_or_insert(now + MIN_CONFIRMATION_DELAY)
     }
 }
 
@@ -29,8 +29,8 @@ mod tests {
     // H7
     #[test]
     fn a_refusal_is_confirmed_by_another_one_at_least_a_second_later() {
-        let (mut refused, start) = (RefusedPosition::default(), Instant::now());
-        let mut confirmed = |millis| refused.is_confirmed(start + Duration::from_millis(millis));
+        let (mut refused, start) = (RefusedPositionDetector::default(), Instant::now());
+        let mut confirmed = |millis| refused.confirm_refusal(start + Duration::from_millis(millis));
         assert_eq!([0, 1, 999, 1_000, 5_000].map(&mut confirmed), [false, false, false, true, true]);
     }
 }

@@ -7,49 +7,49 @@
 use tokio::time::{Duration, Instant};
 
 /// How long a shard has to fall behind, and by how much at least: less may be an inaccurate measurement of the service.
-const PATIENCE: Duration = Duration::from_secs(30);
-const MARGIN: Duration = Duration::from_secs(1);
+const OBSERVATION_WINDOW: Duration = Duration::from_secs(30);
+const MIN_LAG_GROWTH: Duration = Duration::from_secs(1);
 
 /// The percentage of the allowed reads that counts as the full pace: reads are a little slower than the limit, because
 /// of their latency.
-const FULL_PACE: u32 = 75;
+const FULL_PACE_PERCENT: u32 = 75;
 
 /// Full reads in a row.
 #[derive(Debug)]
-struct FullRun {
+struct FullReadStreak {
     since: Instant,
-    behind: Duration,
+    initial_lag: Duration,
     reads: u32,
 }
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct SlowReads {
-    run: Option<FullRun>,
+pub(crate) struct SlowReadDetector {
+    streak: Option<FullReadStreak>,
 }
 
-impl SlowReads {
+impl SlowReadDetector {
     /// Notes a read, and how far behind the tip it left the shard: None if it returned fewer records than it asked for.
     /// True if the shard has been falling behind at the full pace of its reads.
-    pub(crate) fn falls_behind(&mut self, now: Instant, behind: Option<Duration>, reads_per_second: u32) -> bool {
-        let Some(behind) = behind else {
-            self.run = None;
+    pub(crate) fn falls_behind(&mut self, now: Instant, initial_lag: Option<Duration>, reads_per_second: u32) -> bool {
+        let Some(initial_lag) = initial_lag else {
+            self.streak = None;
             return false;
         };
-        let run = self.run.get_or_insert(FullRun { since: now, behind, reads: 0 });
-        run.reads += 1;
-        let lasted = now - run.since;
-        if lasted < PATIENCE {
+        let streak = self.streak.get_or_insert(FullReadStreak { since: now, initial_lag, reads: 0 });
+        streak.reads += 1;
+        let elapsed = now - streak.since;
+        if elapsed < OBSERVATION_WINDOW {
             return false;
         }
-        let allowed = lasted.as_secs_f64() * f64::from(reads_per_second);
-        let at_pace = f64::from(run.reads) * 100.0 >= allowed * f64::from(FULL_PACE);
-        let grown = behind.saturating_sub(run.behind);
-        if at_pace && !grown.is_zero() && grown < MARGIN {
+        let allowed = elapsed.as_secs_f64() * f64::from(reads_per_second);
+        let at_pace = f64::from(streak.reads) * 100.0 >= allowed * f64::from(FULL_PACE_PERCENT);
+        let lag_growth = initial_lag.saturating_sub(streak.initial_lag);
+        if at_pace && !lag_growth.is_zero() && lag_growth < MIN_LAG_GROWTH {
             return false;
         }
-        self.run = Some(FullRun { since: now, behind, reads: 1 });
-        at_pace && grown >= MARGIN
+        self.streak = Some(FullReadStreak { since: now, initial_lag, reads: 1 });
+        at_pace && lag_growth >= MIN_LAG_GROWTH
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
 
     /// Reads every `step` milliseconds, with the lag that each read leaves. Returns the times of the warnings.
     fn warnings(step: u64, behind: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
-        let (mut reads, start) = (SlowReads::default(), Instant::now());
+        let (mut reads, start) = (SlowReadDetector::default(), Instant::now());
         let mut falls_behind = |at: &u64| {
             let behind = behind(*at).map(Duration::from_millis);
             reads.falls_behind(start + Duration::from_millis(*at), behind, 5)

@@ -13,7 +13,7 @@ use tokio::{
     time::{Duration, timeout},
 };
 
-use super::{feed::Feed, read_size::held_bytes};
+use super::{feed::FanOutFeed, read_size::held_bytes};
 use crate::{
     budget::{AdmissionPosition, Forecast, ReadGrant},
     kinesis::{FanOutEvent, PageRecords},
@@ -21,39 +21,39 @@ use crate::{
 };
 
 /// The most bytes of a small event: about a fifth of a second of a shard at its write limit.
-const SMALL_EVENT: usize = 256 << 10;
+const MAX_SMALL_EVENT_BYTES: usize = 256 << 10;
 
 /// The most bytes of a page of joined events.
-const LARGEST_PAGE: usize = 2 << 20;
+const MAX_JOINED_PAGE_BYTES: usize = 2 << 20;
 
 /// The time for taking the events that have arrived out of their connection.
-const JOIN_TIME: Duration = Duration::from_millis(5);
+const JOIN_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Waits for room for an event of so many bytes, in place of the room that the reader holds.
 pub(super) async fn admit(
     context: &SubscriptionContext,
-    turn: AdmissionPosition,
+    queue_position: AdmissionPosition,
     bytes: usize,
-    held: Option<ReadGrant>,
+    held_grant: Option<ReadGrant>,
 ) -> ReadGrant {
     let forecast = Forecast::Exactly(bytes);
-    let is_small = bytes <= SMALL_EVENT.min(context.small_event_budget.limit());
+    let is_small = bytes <= MAX_SMALL_EVENT_BYTES.min(context.small_event_budget.limit());
     select! {
         biased;
-        grant = context.budget.admit_at(turn, forecast, held) => grant,
+        grant = context.budget.admit_at(queue_position, forecast, held_grant) => grant,
         grant = context.small_event_budget.admit(forecast), if is_small => grant,
     }
 }
 
 /// Appends to a small event those that have queued up behind it, as far as its grant can grow. Returns their number.
-pub(super) async fn join_queued(first: &mut FanOutEvent, feed: &mut Feed, grant: &mut ReadGrant) -> usize {
+pub(super) async fn join_queued(first: &mut FanOutEvent, feed: &mut FanOutFeed, grant: &mut ReadGrant) -> usize {
     let mut bytes = held_bytes(&first.records);
-    if bytes > SMALL_EVENT || first.continuation.is_none() {
+    if bytes > MAX_SMALL_EVENT_BYTES || first.continuation.is_none() {
         return 0;
     }
-    let mut reserve = |more: usize| {
-        bytes = bytes.saturating_add(more);
-        more <= SMALL_EVENT && bytes <= LARGEST_PAGE && grant.try_grow(more)
+    let mut reserve = |event_bytes: usize| {
+        bytes = bytes.saturating_add(event_bytes);
+        event_bytes <= MAX_SMALL_EVENT_BYTES && bytes <= MAX_JOINED_PAGE_BYTES && grant.try_grow(event_bytes)
     };
     let mut later = Vec::new();
     let take_all = async {
@@ -63,7 +63,7 @@ pub(super) async fn join_queued(first: &mut FanOutEvent, feed: &mut Feed, grant:
             later.push(event.records);
         }
     };
-    _ = timeout(JOIN_TIME, take_all).await;
+    _ = timeout(JOIN_TIMEOUT, take_all).await;
     let joined = later.len();
     if joined > 0 {
         later.insert(0, mem::take(&mut first.records));

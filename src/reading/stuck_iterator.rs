@@ -12,50 +12,51 @@ use std::mem;
 use tokio::time::{Duration, Instant};
 
 /// How close to the end of the retention period counts as at its end.
-const MARGIN: Duration = Duration::from_mins(1);
+const RETENTION_MARGIN: Duration = Duration::from_mins(1);
 
 /// How long an iterator has to find nothing and come no closer to the tip to be suspect.
-const PATIENCE: Duration = Duration::from_mins(1);
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// When the retention is read again after that failed.
-const RETRY: Duration = Duration::from_secs(10);
+const RETENTION_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// By how much the lag has to fall to count as coming closer.
-const STEP: Duration = Duration::from_secs(1);
+const MIN_LAG_DECREASE: Duration = Duration::from_secs(1);
 
 /// The shortest retention, in the unit of the service. No iterator that lags less is at its end.
-const LEAST_RETENTION: Duration = Duration::from_hours(1);
+const MIN_RETENTION: Duration = Duration::from_hours(1);
 
 /// The empty responses of one iterator that do not come closer to the tip.
 #[derive(Clone, Copy, Debug)]
-struct EmptyRun {
+struct EmptyReadStreak {
     /// The least lag of these responses.
-    least: Duration,
+    min_lag: Duration,
     /// The lag of the last one.
-    last: Duration,
-    judge_at: Instant,
+    last_lag: Duration,
+    check_at: Instant,
 }
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct StuckIterator {
-    run: Option<EmptyRun>,
+pub(crate) struct StuckIteratorDetector {
+    streak: Option<EmptyReadStreak>,
 }
 
-impl StuckIterator {
+impl StuckIteratorDetector {
     /// Notes a response without records. True if the retention has to be read now to judge the iterator.
     pub(crate) fn is_suspect(&mut self, behind: Option<Duration>, now: Instant) -> bool {
-        let Some(behind) = behind.filter(|behind| *behind + MARGIN >= LEAST_RETENTION) else {
-            self.run = None;
+        let Some(behind) = behind.filter(|behind| *behind + RETENTION_MARGIN >= MIN_RETENTION) else {
+            self.streak = None;
             return false;
         };
-        match &mut self.run {
-            Some(run) if behind + STEP > run.least => {
-                (run.least, run.last) = (run.least.min(behind), behind);
-                now >= run.judge_at
+        match &mut self.streak {
+            Some(streak) if behind + MIN_LAG_DECREASE > streak.min_lag => {
+                (streak.min_lag, streak.last_lag) = (streak.min_lag.min(behind), behind);
+                now >= streak.check_at
             }
             _ => {
-                self.run = Some(EmptyRun { least: behind, last: behind, judge_at: now + PATIENCE });
+                self.streak =
+                    Some(EmptyReadStreak { min_lag: behind, last_lag: behind, check_at: now + NO_PROGRESS_TIMEOUT });
                 false
             }
         }
@@ -64,16 +65,16 @@ impl StuckIterator {
     /// Judges a suspect iterator by this retention. True if it is stuck. If not, it has another minute, in which only
     /// new responses count: where the retention was raised, the lag of an iterator that leads nowhere rises with it.
     pub(crate) fn is_stuck(&mut self, retention: Option<Duration>, now: Instant) -> bool {
-        let Some(run) = &mut self.run else { return false };
-        run.judge_at = now + PATIENCE;
-        let least = mem::replace(&mut run.least, run.last);
-        retention.is_some_and(|retention| least + MARGIN >= retention)
+        let Some(streak) = &mut self.streak else { return false };
+        streak.check_at = now + NO_PROGRESS_TIMEOUT;
+        let min_lag = mem::replace(&mut streak.min_lag, streak.last_lag);
+        retention.is_some_and(|retention| min_lag + RETENTION_MARGIN >= retention)
     }
 
     /// Notes that the retention could not be read: a suspect iterator is judged a little later.
-    pub(crate) fn postpone(&mut self, now: Instant) {
-        if let Some(run) = &mut self.run {
-            run.judge_at = now + RETRY;
+    pub(crate) fn postpone_check(&mut self, now: Instant) {
+        if let Some(streak) = &mut self.streak {
+            streak.check_at = now + RETENTION_RETRY_DELAY;
         }
     }
 }
@@ -91,7 +92,7 @@ mod tests {
 
     /// Empty responses, one a second, with these lags. Returns the seconds at which the iterator is suspect.
     fn suspect(lags: impl IntoIterator<Item = Option<Duration>>) -> Vec<u64> {
-        let (mut iterator, start) = (StuckIterator::default(), Instant::now());
+        let (mut iterator, start) = (StuckIteratorDetector::default(), Instant::now());
         let mut suspect = Vec::new();
         for (second, behind) in (0..).zip(lags) {
             if iterator.is_suspect(behind, start + seconds(second)) {
@@ -137,7 +138,7 @@ mod tests {
             (DAY, None, false),
         ];
         for (behind, retention, is_stuck) in table {
-            let (mut iterator, start) = (StuckIterator::default(), Instant::now());
+            let (mut iterator, start) = (StuckIteratorDetector::default(), Instant::now());
             iterator.is_suspect(Some(behind), start);
             assert_eq!(iterator.is_stuck(retention, start + seconds(60)), is_stuck, "{behind:?} of {retention:?}");
             assert!(!iterator.is_suspect(Some(behind), start + seconds(119)));
@@ -148,7 +149,7 @@ mod tests {
     // H7
     #[test]
     fn an_iterator_that_leads_nowhere_is_stuck_a_minute_after_the_retention_was_raised() {
-        let (mut iterator, start) = (StuckIterator::default(), Instant::now());
+        let (mut iterator, start) = (StuckIteratorDetector::default(), Instant::now());
         iterator.is_suspect(Some(DAY), start);
         assert!(iterator.is_suspect(Some(7 * DAY), start + seconds(60)));
         assert!(!iterator.is_stuck(Some(7 * DAY), start + seconds(60)));
@@ -159,9 +160,9 @@ mod tests {
     // H7
     #[test]
     fn without_the_retention_a_suspect_iterator_is_judged_ten_seconds_later() {
-        let (mut iterator, start) = (StuckIterator::default(), Instant::now());
+        let (mut iterator, start) = (StuckIteratorDetector::default(), Instant::now());
         iterator.is_suspect(Some(DAY), start);
-        iterator.postpone(start + seconds(60));
+        iterator.postpone_check(start + seconds(60));
         assert!(!iterator.is_suspect(Some(DAY), start + seconds(69)));
         assert!(iterator.is_suspect(Some(DAY), start + seconds(70)));
     }

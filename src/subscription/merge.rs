@@ -24,7 +24,7 @@ use super::carried::CarriedRecords;
 use crate::{
     delivery::Delivery,
     error::KinesisError,
-    reading::read_ahead::Pages,
+    reading::read_ahead::PageStream,
     state::{
         page::{Page, page_entry::PageEntry},
         shard::{AfterDiscard, ClockReading, DeliveryDecision, Shard},
@@ -42,7 +42,7 @@ struct ShardTurn {
     shard: Arc<Shard>,
     page: Page,
     /// The later pages of the shard. They are not polled meanwhile, and then queue behind the shards that wait.
-    later: Pages,
+    later: PageStream,
     /// None before the first record.
     ends_at: Option<Instant>,
     delivered: usize,
@@ -50,10 +50,10 @@ struct ShardTurn {
 
 /// Shards that do not have the turn, in the order in which they get a page.
 #[derive(Default)]
-struct Waiting(FuturesUnordered<StreamFuture<Pages>>);
+struct Waiting(FuturesUnordered<StreamFuture<PageStream>>);
 
 impl Waiting {
-    fn push(&mut self, pages: Pages) {
+    fn push(&mut self, pages: PageStream) {
         self.0.push(pages.into_future());
     }
 
@@ -71,7 +71,7 @@ impl Waiting {
 /// Yields the records of all shards, one turn at a time, each with a ticket from its shard.
 pub(super) struct Merge {
     /// New shards, from the coordinator.
-    opened: UnboundedReceiverStream<Pages>,
+    opened: UnboundedReceiverStream<PageStream>,
     /// The shards whose last turn has ended with their page, and those that have the rest of a page set aside.
     finished: Waiting,
     unfinished: Waiting,
@@ -84,7 +84,7 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    pub(super) fn new(opened: mpsc::UnboundedReceiver<Pages>) -> Self {
+    pub(super) fn new(opened: mpsc::UnboundedReceiver<PageStream>) -> Self {
         Self {
             opened: opened.into(),
             finished: Waiting::default(),

@@ -167,7 +167,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &DescribeLimiter)
         );
     }
     check_name_before(context, created_at).await?;
-    consumer::begin(context, &arn).await?;
+    consumer::initialize(context, &arn).await?;
     Ok(Beginning::new(present, created_at))
 }
 

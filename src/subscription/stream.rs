@@ -23,7 +23,7 @@ use crate::{
         step::poll_scope::{self, Introduction},
     },
     error::{ErrorClass, KinesisError},
-    reading::read_ahead::Pages,
+    reading::read_ahead::PageStream,
     state::{
         context::SubscriptionContext,
         failures::{nack::Nack, probes::DeliveryFilter},
@@ -110,7 +110,7 @@ impl Subscription {
     pub(crate) fn new(
         context: Arc<SubscriptionContext>,
         shards: Arc<Shards>,
-        opened: mpsc::UnboundedReceiver<Pages>,
+        opened: mpsc::UnboundedReceiver<PageStream>,
         seeker: Seeker,
     ) -> Self {
         Self {

@@ -39,10 +39,10 @@ use crate::{
     lease::{Take, Write},
     position::{Checkpoint, Origin, start::tip_timestamp},
     reading::{
-        feed::SILENT,
-        place,
-        read_ahead::{Pages, pages},
-        reader::Reader,
+        feed::INITIAL_SILENCE_TIMEOUT,
+        read_ahead::{PageStream, page_stream},
+        read_source,
+        reader::ShardReader,
     },
     state::{
         context::SubscriptionContext,
@@ -60,7 +60,7 @@ const MOST_THROTTLES: u32 = 10;
 pub(super) struct Opener {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
-    opened: mpsc::UnboundedSender<Pages>,
+    opened: mpsc::UnboundedSender<PageStream>,
     pub(super) unconfirmed: UnconfirmedTakes,
     /// The shards whose last take has failed, and that this instance still tries to take.
     failed_takes: BTreeSet<ShardId>,
@@ -72,7 +72,7 @@ impl Opener {
     pub(super) fn new(
         context: Arc<SubscriptionContext>,
         shards: Arc<Shards>,
-        opened: mpsc::UnboundedSender<Pages>,
+        opened: mpsc::UnboundedSender<PageStream>,
     ) -> Self {
         Self {
             context,
@@ -183,7 +183,7 @@ impl Opener {
         if let Some((opening, plan)) = opened.opening.clone().zip(step.reader.clone()) {
             let reader = self.reader(shard, opening, (step, plan), placed).await;
             // It fails only if the subscription was dropped, and then no one needs the pages.
-            let _ = self.opened.send(pages(reader));
+            let _ = self.opened.send(page_stream(reader));
         }
         self.stored(opened, step.purpose).await
     }
@@ -191,13 +191,17 @@ impl Opener {
     /// Finds the place for a shard that is being read, which stays where it is if there is none. None if the reader can
     /// find it later as well: with enhanced fan-out the service may refuse it for some seconds, and only the tip and
     /// the number of a record cannot wait.
-    async fn find_place(&self, shard: &Shard, to: &Origin) -> Result<Option<place::Opened>, ServiceFailure> {
+    async fn find_place(
+        &self,
+        shard: &Shard,
+        to: &Origin,
+    ) -> Result<Option<read_source::OpenedSource>, ServiceFailure> {
         if self.context.fan_out_consumer.get().is_some() && matches!(to, Origin::Horizon | Origin::Timestamp(_)) {
             return Ok(None);
         }
         let mut throttles = 0;
         loop {
-            match place::open(&self.context, &shard.id, to, SILENT).await {
+            match read_source::open(&self.context, &shard.id, to, INITIAL_SILENCE_TIMEOUT).await {
                 // A shard is in use while the subscription that it still reads from is younger than some seconds.
                 Err(failure)
                     if matches!(failure.kind(), FailureKind::Throttled | FailureKind::NotReady)
@@ -218,21 +222,21 @@ impl Opener {
         shard: &Arc<Shard>,
         opening: ShardOpening,
         (Step { place, purpose, moved, .. }, plan): (&Step, ReaderPlan),
-        placed: Option<place::Opened>,
-    ) -> Reader {
+        placed: Option<read_source::OpenedSource>,
+    ) -> ShardReader {
         let awaited_until = plan.awaited_until.filter(|until| Instant::now() < *until);
         let service_time = placed.as_ref().and_then(|placed| placed.now);
         let tip = service_time.map_or_else(|| place.checkpoint.origin(), |now| Origin::Timestamp(tip_timestamp(now.0)));
         let is_late = place.origin == Origin::Latest && awaited_until.is_none();
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
         let must_ask = self.context.settings.resumes_from_sink() && shard.view().sink_epoch() < opening.epoch;
-        let mut reader = Reader::new(Arc::clone(shard), opening, origin);
-        reader.quiet_until(plan.quiet_until);
-        reader.follows_stop(plan.stopped_at);
+        let mut reader = ShardReader::new(Arc::clone(shard), opening, origin);
+        reader.set_quiet_until(plan.quiet_until);
+        reader.set_previous_stop(plan.stopped_at);
         if must_ask {
-            reader = reader.after_sink(plan.sink);
+            reader = reader.with_sink_claim(plan.sink);
         } else if *purpose == Purpose::Resume && moved.is_none() {
-            reader.resumes_earlier_start();
+            reader.mark_resuming_earlier_start();
         } else if *purpose == Purpose::Begin && plan.is_first_start_unknown {
             self.context.warn_of_unknown_first_start(&shard.id);
         } else if *purpose == Purpose::Begin
@@ -242,13 +246,13 @@ impl Opener {
             self.context.warn_of_default_start(&shard.id);
         }
         if let Some(placed) = placed {
-            reader = reader.at(placed.place);
+            reader = reader.with_source(placed.source);
         } else if let Some(until) = awaited_until
             && timeout_at(until, reader.open()).await.is_err()
         {
             tracing::warn!(shard = %shard.id, "the first iterator takes long, so the shard opens later");
         }
-        reader.pin_tip(tip);
+        reader.resolve_latest(tip);
         reader.log_opening();
         reader
     }

@@ -62,7 +62,7 @@ async fn trial(context: &SubscriptionContext, shard: &ShardId) -> Result<Trial, 
             .is_err_and(|failure| matches!(failure.kind(), FailureKind::NotFound | FailureKind::ConsumerNotFound));
         if is_missing {
             // Readers look for a consumer that was registered again. This instance has none.
-            match consumer::replaced(context, &used).await {
+            match consumer::refresh(context, &used).await {
                 Ok(true) => {
                     if let Some(new) = context.fan_out_consumer.get() {
                         asked = context.service.subscribe_dry_run(&new.arn, shard).await;

@@ -20,7 +20,7 @@ use crate::{
         marks::RepositionMark,
         start::{OpeningPosition, ResolvedStart},
     },
-    reading::reader::SinkDecides,
+    reading::reader::SinkClaimMode,
     state::{service::siblings::LeaseShares, shard::ShardView},
     types::id::ShardId,
 };
@@ -188,7 +188,7 @@ pub(crate) enum Purpose {
 #[derive(Clone, Debug)]
 pub(crate) struct ReaderPlan {
     /// What the answer of the sink decides, if there is a sink.
-    pub(crate) sink: SinkDecides,
+    pub(crate) sink: SinkClaimMode,
     /// No record behind the place arrived before this time (R14).
     pub(crate) quiet_until: Option<i64>,
     /// When a bounded read has stopped at the checkpoint (H7).

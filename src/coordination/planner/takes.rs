@@ -30,7 +30,7 @@ use crate::{
         sink::lineage_snapshot::LineageSnapshot,
         start::{Ancestry, OpeningPosition},
     },
-    reading::reader::SinkDecides,
+    reading::reader::SinkClaimMode,
     state::{progress::ack_mark, shard::ShardView},
     types::id::ShardId,
 };
@@ -96,7 +96,7 @@ impl Takes {
             };
             let is_ready = matches!(verdicts.get(&id), Some(ShardVerdict::Ready(_))) && !place.checkpoint.is_end();
             let reader = ReaderPlan {
-                sink: SinkDecides::Nothing,
+                sink: SinkClaimMode::FenceOnly,
                 quiet_until: None,
                 stopped_at: None,
                 awaited_until: None,
@@ -168,7 +168,11 @@ fn ready(
         checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
     let place = checkpoint.map_or_else(|| stream.start.first_position(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
-        sink: if asks_sink { SinkDecides::Beginning(Arc::clone(family), ancestry) } else { SinkDecides::Nothing },
+        sink: if asks_sink {
+            SinkClaimMode::ResolveStart(Arc::clone(family), ancestry)
+        } else {
+            SinkClaimMode::FenceOnly
+        },
         quiet_until: quiet_until.filter(|_| !asks_sink),
         stopped_at,
         awaited_until: None,

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::time::{Duration, Instant, timeout};
 
-use super::{CheckpointLoss, Cursor, ReadStep, Reader, response::Arrival};
+use super::{CheckpointLoss, ReadCursor, ReadStep, ShardReader, response::ReadResponse};
 use crate::{
     error::{
         KinesisError,
@@ -16,8 +16,8 @@ use crate::{
     },
     position::{Origin, Position, RequestedPosition},
     reading::{
-        expired_position::{Continuity, ExpiredPosition, PageTimes, is_usual_for_job},
-        giving_up::{AfterFailure, Surroundings},
+        expired_position::{Continuity, ExpiredPositionDetector, PageTimes, is_expected_for_bounded_read},
+        giving_up::{GiveUpContext, ReadRetryDecision},
         pacing::ReadOutcome,
         quiet::QuietStretch,
     },
@@ -28,19 +28,19 @@ use crate::{
 };
 
 /// How many iterators in a row may expire without a report (R8).
-const EXPIRED_IN_SILENCE: u32 = 2;
+const MAX_UNREPORTED_EXPIRIES: u32 = 2;
 
 /// The pauses between iterators that expire in a row: the first, and the longest.
-const EXPIRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+const EXPIRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
 /// Kinesis keeps records for at least a day.
-const SHORTEST_RETENTION: Duration = Duration::from_hours(24);
+const MIN_RETENTION: Duration = Duration::from_hours(24);
 
 fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
-impl Reader {
+impl ShardReader {
     /// Handles a failed call. The pace decides how long to pause.
     pub(super) fn handle_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         let outcome = match failure.kind() {
@@ -48,74 +48,79 @@ impl Reader {
                 self.shard.update_counts(|counts| counts.record_throttle(failure));
                 ReadOutcome::Throttled
             }
-            FailureKind::IteratorExpired => self.expired(failure),
+            FailureKind::IteratorExpired => self.on_iterator_expired(failure),
             FailureKind::InvalidPosition
-                if self.names_a_record() && self.refused_position.is_confirmed(Instant::now()) =>
+                if self.resumes_at_record() && self.refused_position.confirm_refusal(Instant::now()) =>
             {
-                if self.checkpoint().is_none() {
+                if self.checkpoint_record().is_none() {
                     // The service refuses a place that this reader has read itself: the next one starts at the
                     // checkpoint.
-                    return self.failed(failure, sent_at, true);
+                    return self.retry_or_give_up(failure, sent_at, true);
                 }
-                self.leave_dead_end(Some(failure));
-                ReadOutcome::Void
+                self.recover_from_invalid_position(Some(failure));
+                ReadOutcome::Discarded
             }
-            _ => return self.failed(failure, sent_at, false),
+            _ => return self.retry_or_give_up(failure, sent_at, false),
         };
-        self.pace.read_done(Instant::now(), outcome);
-        ReadStep::Again
+        self.pacer.on_read_done(Instant::now(), outcome);
+        ReadStep::Retry
     }
 
     /// Has a new iterator fetched. The first one at once; if that expires, too, it is not the user who is slow.
-    fn expired(&mut self, failure: ServiceFailure) -> ReadOutcome {
-        self.cursor = Cursor::Lost;
+    fn on_iterator_expired(&mut self, failure: ServiceFailure) -> ReadOutcome {
+        self.cursor = ReadCursor::Unopened;
         // Iterators of a deleted stream may expire like this, too.
         self.context.wakeups.request_stream_check();
         self.shard.update_counts(|counts| counts.expired_iterators += 1);
-        self.expired = self.expired.saturating_add(1);
-        if self.expired > EXPIRED_IN_SILENCE {
-            self.report(failure, self.expired, false);
+        self.expired_iterators = self.expired_iterators.saturating_add(1);
+        if self.expired_iterators > MAX_UNREPORTED_EXPIRIES {
+            self.report_read_error(failure, self.expired_iterators, false);
         }
-        match self.expired - 1 {
-            0 => ReadOutcome::Void,
-            again => {
-                let [first, longest] = EXPIRY_PAUSES;
-                ReadOutcome::Failed(exponential_backoff(first, longest, again))
+        match self.expired_iterators - 1 {
+            0 => ReadOutcome::Discarded,
+            repeats => {
+                let [initial_backoff, max_backoff] = EXPIRY_BACKOFF_RANGE;
+                ReadOutcome::Failed(exponential_backoff(initial_backoff, max_backoff, repeats))
             }
         }
     }
 
     /// Handles an empty response that lacks a next place and does not end its shard. Asks for a listing, and opens the
     /// shard again after a pause.
-    pub(super) fn doubt_end(&mut self, action: Action) -> ReadStep {
-        self.cursor = Cursor::Lost;
+    pub(super) fn on_unconfirmed_end(&mut self, action: Action) -> ReadStep {
+        self.cursor = ReadCursor::Unopened;
         self.context.wakeups.request_stream_check_now();
-        self.pace.read_done(Instant::now(), ReadOutcome::Failed(self.unconfirmed_ends.count()));
-        if let Some(failures) = self.unconfirmed_ends.failures() {
+        self.pacer.on_read_done(Instant::now(), ReadOutcome::Failed(self.unconfirmed_ends.next_backoff()));
+        if let Some(failures) = self.unconfirmed_ends.reportable_count() {
             let problem = "the response ends the shard without children, but the shard is listed as open";
-            self.report(ServiceFailure::new(action, FailureKind::Unreadable, problem), failures, false);
+            self.report_read_error(ServiceFailure::new(action, FailureKind::Unreadable, problem), failures, false);
         }
-        ReadStep::Again
+        ReadStep::Retry
     }
 
     /// Counts an error. Gives up if that helps, or at once if this reader cannot continue.
-    pub(super) fn failed(&mut self, failure: ServiceFailure, sent_at: Instant, cannot_go_on: bool) -> ReadStep {
+    pub(super) fn retry_or_give_up(
+        &mut self,
+        failure: ServiceFailure,
+        sent_at: Instant,
+        must_give_up: bool,
+    ) -> ReadStep {
         let (kind, now) = (failure.kind(), Instant::now());
         // A reader that is about to poll instead needs nobody else.
-        let polls_soon = self.may_poll() && self.last_subscription.refusals.is_refused();
-        let surroundings = Surroundings {
-            others_in_sight: !polls_soon && self.context.gauges.has_live_peers.load(Ordering::Relaxed),
-            open_deliveries: self.shard.has_unsettled(),
+        let polls_soon = self.may_poll() && self.fan_out.refusals.is_refused();
+        let give_up_context = GiveUpContext {
+            has_live_peers: !polls_soon && self.context.gauges.has_live_peers.load(Ordering::Relaxed),
+            has_open_deliveries: self.shard.has_unsettled(),
         };
-        let next = match self.failed_calls.fail(sent_at, now, surroundings) {
-            _ if cannot_go_on => AfterFailure::GiveUp,
-            next => next,
+        let decision = match self.failure_streak.on_failure(sent_at, now, give_up_context) {
+            _ if must_give_up => ReadRetryDecision::GiveUp,
+            decision => decision,
         };
-        let gives_up = next == AfterFailure::GiveUp;
-        let is_first = self.failed_calls.count() == 1;
+        let gives_up = decision == ReadRetryDecision::GiveUp;
+        let is_first = self.failure_streak.count() == 1;
         if !is_first && kind == FailureKind::Rejected && failure.action() == Action::GetRecords {
             // An iterator that is refused twice is no good.
-            self.cursor = Cursor::Lost;
+            self.cursor = ReadCursor::Unopened;
         }
         if let FailureKind::NotFound = kind {
             self.shard.set_not_found(true);
@@ -128,19 +133,19 @@ impl Reader {
         }
         // A listing shows before the next attempt whether the shard or the whole stream is gone, and the next attempt
         // shows whether the checkpoint is.
-        let may_pass = matches!(kind, FailureKind::NotFound | FailureKind::InvalidPosition);
+        let may_be_transient = matches!(kind, FailureKind::NotFound | FailureKind::InvalidPosition);
         // The next attempt makes a new connection.
         let reconnects = failure.is_lost_connection() && is_first;
-        if !reconnects && (!may_pass || !is_first) {
-            self.report(failure, self.failed_calls.count(), gives_up);
+        if !reconnects && (!may_be_transient || !is_first) {
+            self.report_read_error(failure, self.failure_streak.count(), gives_up);
         }
-        match next {
-            AfterFailure::Retry(pause) => {
-                let pause = if reconnects { Duration::ZERO } else { pause };
-                self.pace.read_done(now, ReadOutcome::Failed(pause));
-                ReadStep::Again
+        match decision {
+            ReadRetryDecision::Retry(backoff) => {
+                let backoff = if reconnects { Duration::ZERO } else { backoff };
+                self.pacer.on_read_done(now, ReadOutcome::Failed(backoff));
+                ReadStep::Retry
             }
-            AfterFailure::GiveUp => {
+            ReadRetryDecision::GiveUp => {
                 let (generation, until) = (self.opening.generation, now + self.context.settings.drain_timeout);
                 self.shard.leave(LeaveReason::ReaderGaveUp { generation, until });
                 self.context.gauges.leases_given_up.fetch_add(1, Ordering::Relaxed);
@@ -151,58 +156,60 @@ impl Reader {
     }
 
     /// Continues at the oldest record, because the position leads nowhere. That is no loss for a job that is in time.
-    fn leave_dead_end(&mut self, source: Option<ServiceFailure>) {
+    fn recover_from_invalid_position(&mut self, source: Option<ServiceFailure>) {
         let now = self.context.service_clock.lower_bound(Instant::now());
-        let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(SHORTEST_RETENTION);
+        let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(MIN_RETENTION);
         if self.has_read || !now.is_some_and(|now| self.expired_position.has_missed_nothing(now, millis(retention))) {
-            return self.lose_checkpoint(source);
+            return self.on_checkpoint_lost(source);
         }
         self.warn_of_expiry();
-        self.restart();
+        self.restart_at_horizon();
     }
 
     /// Continues at the oldest available record, and has the lease row note that.
-    fn restart(&mut self) {
-        self.resume = Origin::Horizon;
-        self.forget_place();
+    fn restart_at_horizon(&mut self) {
+        self.resume_at = Origin::Horizon;
+        self.reset_cursor();
         self.shard.restart_at_oldest(self.opening.generation);
         // The checkpoint may be that of a deleted stream of the same name.
         self.context.wakeups.request_stream_check_now();
     }
 
     /// Continues at the oldest available record, and reports that the checkpoint is lost.
-    pub(super) fn lose_checkpoint(&mut self, source: Option<ServiceFailure>) {
-        let time = || self.resume.as_checkpoint().to_string().into();
-        let checkpoint = self.resume.record().cloned().unwrap_or_else(time);
-        self.expired_position = ExpiredPosition::default();
-        self.restart();
+    pub(super) fn on_checkpoint_lost(&mut self, source: Option<ServiceFailure>) {
+        let time = || self.resume_at.as_checkpoint().to_string().into();
+        let checkpoint = self.resume_at.record().cloned().unwrap_or_else(time);
+        self.expired_position = ExpiredPositionDetector::default();
+        self.restart_at_horizon();
         let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
         let lost = KinesisError::CheckpointLost { stream, shard, checkpoint, source };
         tracing::error!(error = %ErrorChain(&lost), "a checkpoint is lost");
         self.context.record_loss(&lost);
         self.shard.update_counts(|counts| counts.last_error = Some((lost.clone(), Instant::now())));
-        self.loss = CheckpointLoss::Unreported(Box::new(lost));
+        self.checkpoint_loss = CheckpointLoss::Unreported(Box::new(lost));
     }
 
     /// Yields the loss of the checkpoint once the lease row or the sink has another place, so that a program which ends
     /// at the error gets on at its next start.
     pub(super) async fn report_loss(&mut self) {
-        let CheckpointLoss::Unreported(lost) = &self.loss else { return };
-        if !self.has_only_sink() {
+        let CheckpointLoss::Unreported(lost) = &self.checkpoint_loss else { return };
+        if !self.is_only_sink_durable() {
             let is_stored = self.shard.wait_restart_stored(self.opening.generation);
             _ = timeout(self.context.settings.renew_interval, is_stored).await;
         } else if !self.context.settings.yields_loss_last() {
             return self.report_loss_after_progress();
-        } else if !self.names_a_record() {
+        } else if !self.resumes_at_record() {
             return;
         }
         self.context.events.push_error(Some(self.shard.id.clone()), KinesisError::clone(lost));
-        self.loss = CheckpointLoss::Reported;
+        self.checkpoint_loss = CheckpointLoss::Reported;
     }
 
     /// Yields the loss of the checkpoint once the sink has a later position, unless the subscription has ended by then.
     fn report_loss_after_progress(&mut self) {
-        let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.loss, CheckpointLoss::Reported) else { return };
+        let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.checkpoint_loss, CheckpointLoss::Reported) else {
+            return;
+        };
         let shard = Arc::clone(&self.shard);
         let next = shard.next_record_id(self.opening.generation);
         tokio::spawn(async move {
@@ -218,46 +225,49 @@ impl Reader {
         let settings = &self.context.settings;
         settings.start_at.iter().chain(&settings.initial_position).any(|position| match &position.0 {
             RequestedPosition::Fixed(Position::Sequence(_, number)) => {
-                self.checkpoint() == Some(number.sequence_number())
+                self.checkpoint_record() == Some(number.sequence_number())
             }
-            RequestedPosition::Fixed(Position::After(_, number)) => self.checkpoint() == Some(number),
+            RequestedPosition::Fixed(Position::After(_, number)) => self.checkpoint_record() == Some(number),
             _ => false,
         })
     }
 
     /// Whether a page continues where the reader was (H7). If not, the page is void, and the shard is opened again.
-    pub(super) async fn check_continuity(&mut self, arrival: &Arrival) -> bool {
+    pub(super) async fn check_continuity(&mut self, response: &ReadResponse) -> bool {
         let context = Arc::clone(&self.context);
         let now = context.service_clock.lower_bound(Instant::now());
         let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
-        let page = PageTimes { records: &arrival.records, is_at_tip: arrival.behind == Some(Duration::ZERO), now };
-        let has_no_history = self.has_only_sink() && !self.expired_position.knows_last_stop();
-        let judge = |retention| match (
-            self.expired_position.judge(&self.resume, page, millis(retention)),
+        let page =
+            PageTimes { records: &response.records, is_at_tip: response.response_lag == Some(Duration::ZERO), now };
+        let has_no_history = self.is_only_sink_durable() && !self.expired_position.has_previous_stop();
+        let classify = |retention| match (
+            self.expired_position.check_continuity(&self.resume_at, page, millis(retention)),
             context.stop_point.get(),
         ) {
-            (Continuity::Lost, Some(stop)) if has_no_history && is_usual_for_job(page, stop, millis(retention)) => {
+            (Continuity::Lost, Some(stop))
+                if has_no_history && is_expected_for_bounded_read(page, stop, millis(retention)) =>
+            {
                 Continuity::Unknown
             }
             (continuity, _) => continuity,
         };
         // The retention may have changed since the start. It is read only if the shortest one would show a loss.
-        let mut continuity = judge(at_start.min(SHORTEST_RETENTION));
-        if continuity != Continuity::NoSignOfLoss || judge(at_start) != Continuity::NoSignOfLoss {
+        let mut continuity = classify(at_start.min(MIN_RETENTION));
+        if continuity != Continuity::NoSignOfLoss || classify(at_start) != Continuity::NoSignOfLoss {
             let retention = context.retention.read(&*context.service, &context.stream).await;
-            continuity = judge(retention.ok().flatten().unwrap_or(at_start));
+            continuity = classify(retention.ok().flatten().unwrap_or(at_start));
         }
         match continuity {
             Continuity::NoSignOfLoss => {}
             // A record that the program has named is no checkpoint.
             Continuity::Unknown if self.is_at_configured_record() => {}
             Continuity::Unknown => self.warn_of_expiry(),
-            Continuity::InDoubt(record) => {
-                if let Origin::After(_) = self.resume {
-                    self.resume = Origin::At(ExtendedSequenceNumber::new(record.clone(), u64::MAX));
+            Continuity::NeedsRecheck(record) => {
+                if let Origin::After(_) = self.resume_at {
+                    self.resume_at = Origin::At(ExtendedSequenceNumber::new(record.clone(), u64::MAX));
                 }
-                self.expired_position.doubt(record);
-                self.forget_place();
+                self.expired_position.start_recheck(record);
+                self.reset_cursor();
                 return false;
             }
             // Every start would end at the error. A time that is too old gets this warning, too (R6).
@@ -265,7 +275,7 @@ impl Reader {
                 tracing::warn!("the start is older than the retention: its first records have expired");
             }
             Continuity::Lost => {
-                self.lose_checkpoint(None);
+                self.on_checkpoint_lost(None);
                 // A punctual daily job gets here at every run, so its end must not wait for this error.
                 if has_no_history {
                     self.report_loss_after_progress();
@@ -273,53 +283,56 @@ impl Reader {
                 return false;
             }
         }
-        self.expired_position.pass(page);
+        self.expired_position.record_page(page);
         true
     }
 
     fn warn_of_expiry(&self) {
         let message = "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
-        log_failure!(self.context.warnings.severity(WarningCause::for_consumer(message)), checkpoint = %self.resume, "{message}");
+        log_failure!(self.context.warnings.severity(WarningCause::for_consumer(message)), checkpoint = %self.resume_at, "{message}");
     }
 
     /// Has the shard opened again exactly at `resume`.
-    fn forget_place(&mut self) {
-        self.cursor = Cursor::Lost;
+    fn reset_cursor(&mut self) {
+        self.cursor = ReadCursor::Unopened;
         self.quiet = QuietStretch::default();
-        self.last_subscription.continuation = None;
+        self.fan_out.continuation = None;
     }
 
     /// Whether nothing but the position of a sink outlives this process.
-    fn has_only_sink(&self) -> bool {
+    fn is_only_sink_durable(&self) -> bool {
         self.context.settings.resumes_from_sink() && self.context.has_leases_in_memory()
     }
 
     /// Checks after an empty response whether the position leads nowhere (R8). Every position is suspect until a record
     /// was read from it: the records around it may have been trimmed while the reader did not read.
-    pub(super) async fn suspect_position(&mut self, behind: Option<Duration>) {
-        let is_suspect = matches!(self.cursor, Cursor::At(_)) && self.names_a_record() && !self.read_since_placed;
+    pub(super) async fn check_stuck_iterator(&mut self, behind: Option<Duration>) {
+        let is_suspect =
+            matches!(self.cursor, ReadCursor::Open(_)) && self.resumes_at_record() && !self.has_read_since_open;
         if !is_suspect || !self.stuck_iterator.is_suspect(behind, Instant::now()) {
             return;
         }
         let context = Arc::clone(&self.context);
         match context.retention.read(&*context.service, &context.stream).await {
-            Ok(retention) if self.stuck_iterator.is_stuck(retention, Instant::now()) => self.leave_dead_end(None),
+            Ok(retention) if self.stuck_iterator.is_stuck(retention, Instant::now()) => {
+                self.recover_from_invalid_position(None)
+            }
             Ok(_) => {}
-            Err(RetentionUnavailable) => self.stuck_iterator.postpone(Instant::now()),
+            Err(RetentionUnavailable) => self.stuck_iterator.postpone_check(Instant::now()),
         }
     }
 
     /// Whether reading continues at or after a certain record.
-    fn names_a_record(&self) -> bool {
-        self.resume.record().is_some()
+    fn resumes_at_record(&self) -> bool {
+        self.resume_at.record().is_some()
     }
 
     /// The record of the checkpoint at which the reader starts. None once it has read a record.
-    fn checkpoint(&self) -> Option<&SequenceNumber> {
-        self.resume.record().filter(|_| !self.has_read)
+    fn checkpoint_record(&self) -> Option<&SequenceNumber> {
+        self.resume_at.record().filter(|_| !self.has_read)
     }
 
-    fn report(&self, source: ServiceFailure, failures: u32, gave_up: bool) {
+    fn report_read_error(&self, source: ServiceFailure, failures: u32, gave_up: bool) {
         let message = if gave_up { "a reader gave up" } else { "a read failed" };
         let severity = self.context.warnings.severity(WarningCause::for_failure_kind(message, source.kind()));
         log_failure!(severity, failures, gave_up, error = %ErrorChain(&source), "{message}");

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use tokio::time::{Duration, Instant, timeout};
 
-use super::{CheckpointLoss, Cursor, LATE_AFTER, ReadStep, Reader};
+use super::{CheckpointLoss, LATE_READ_THRESHOLD, ReadCursor, ReadStep, ShardReader};
 use crate::{
     budget::ReadGrant,
     config::settings::AggregateMode,
@@ -12,12 +12,12 @@ use crate::{
     kinesis::{FetchedPage, PageRecords},
     position::{Checkpoint, Origin},
     reading::{
-        giving_up::FailedCalls,
-        next::{Fill, Link, Next, PageFacts},
+        giving_up::ReadFailureStreak,
         pacing::ReadOutcome,
-        place::Place,
+        page_facts::{AfterPage, PageFacts, PageFill, PageLink},
         quiet::QuietStretch,
         read_size::held_bytes,
+        read_source::ReadSource,
         settled_record::{remove_settled, settled_user_records},
         shard_end::UnconfirmedEnds,
     },
@@ -29,90 +29,96 @@ use crate::{
 };
 
 /// What one read, or one event of a subscription, brought.
-pub(super) struct Arrival {
+pub(super) struct ReadResponse {
     pub(super) records: PageRecords,
     /// Where the next records come from.
-    pub(super) next: Cursor,
+    pub(super) next: ReadCursor,
     /// How far it is behind the tip.
-    pub(super) behind: Option<Duration>,
+    pub(super) response_lag: Option<Duration>,
     /// The most records that the read asked for. None for an event.
     pub(super) limit: Option<u32>,
     /// When the read was sent. For an event, when its subscription began.
-    pub(super) asked_at: Instant,
+    pub(super) requested_at: Instant,
 }
 
-impl Arrival {
-    pub(super) fn fetched(fetched: FetchedPage, limit: u32, asked_at: Instant) -> Self {
-        let behind = behind(&fetched);
+impl ReadResponse {
+    pub(super) fn from_fetched(fetched: FetchedPage, limit: u32, requested_at: Instant) -> Self {
+        let behind = response_lag(&fetched);
         let FetchedPage { records, next_iterator: next, children, .. } = fetched;
-        let next = next.map_or_else(|| Cursor::End(children), |iterator| Cursor::At(Place::Iterator(iterator)));
-        Self { records, next, behind, limit: Some(limit), asked_at }
+        let next =
+            next.map_or_else(|| ReadCursor::End(children), |iterator| ReadCursor::Open(ReadSource::Iterator(iterator)));
+        Self { records, next, response_lag: behind, limit: Some(limit), requested_at }
     }
 }
 
-impl Reader {
+impl ShardReader {
     /// Takes up what arrived. The grant is for its records.
-    pub(super) async fn received(&mut self, arrival: Arrival, grant: Option<ReadGrant>) -> ReadStep {
-        let may_show_expiry = !arrival.records.is_empty() || !self.read_since_placed;
-        if may_show_expiry && !self.check_continuity(&arrival).await {
+    pub(super) async fn on_response(&mut self, response: ReadResponse, grant: Option<ReadGrant>) -> ReadStep {
+        let may_show_expiry = !response.records.is_empty() || !self.has_read_since_open;
+        if may_show_expiry && !self.check_continuity(&response).await {
             self.shard.update_counts(ShardCounts::clear_unanswered);
-            self.last_subscription.began = arrival.limit.is_none().then_some(arrival.asked_at);
-            let lag = Some(arrival.behind.unwrap_or_default());
-            self.read_done(arrival.limit, ReadOutcome::Page { bytes: arrival.records.bytes(), lag });
-            return ReadStep::Again;
+            self.fan_out.last_subscribed_at = response.limit.is_none().then_some(response.requested_at);
+            let lag = Some(response.response_lag.unwrap_or_default());
+            self.record_read_outcome(response.limit, ReadOutcome::Page { bytes: response.records.bytes(), lag });
+            return ReadStep::Retry;
         }
-        let (facts, Arrival { mut records, next, behind, limit, asked_at }) = self.cut_at_stop(arrival);
+        let (facts, ReadResponse { mut records, next, response_lag, limit, requested_at }) = self.cut_at_stop(response);
         let stop = self.context.stop_point.get();
         let (is_at_tip, has_read_all) = (facts.is_at_tip(), facts.has_read_all(stop));
         self.has_ended = facts.has_ended_now();
-        self.cursor = match facts.next(stop) {
-            Next::Continue | Next::End => next,
-            Next::Stop => Cursor::Tip(facts.stops_at(stop)),
-            Next::Reopen if facts.link == Link::Place => {
-                self.last_subscription.began = Some(asked_at);
-                Cursor::Lost
+        self.cursor = match facts.next_action(stop) {
+            AfterPage::Continue | AfterPage::End => next,
+            AfterPage::Stop => ReadCursor::Stopped(facts.stop_time(stop)),
+            AfterPage::Reopen if facts.link == PageLink::Continuation => {
+                self.fan_out.last_subscribed_at = Some(requested_at);
+                ReadCursor::Unopened
             }
-            Next::Reopen if records.is_empty() => {
-                return self.doubt_end(limit.map_or(Action::SubscribeToShard, |_| Action::GetRecords));
+            AfterPage::Reopen if records.is_empty() => {
+                return self.on_unconfirmed_end(limit.map_or(Action::SubscribeToShard, |_| Action::GetRecords));
             }
-            Next::Reopen => Cursor::Lost,
+            AfterPage::Reopen => ReadCursor::Unopened,
         };
-        self.note_good_read();
+        self.on_read_success();
         let (bytes, held_bytes) = (records.bytes(), held_bytes(&records));
         let last = records.last_sequence_number().map(SequenceNumber::from);
-        remove_settled(&mut records, &self.resume);
-        self.shard.update_counts(|counts| counts.record_read(Instant::now(), records.bytes(), behind));
+        remove_settled(&mut records, &self.resume_at);
+        self.shard.update_counts(|counts| counts.record_read(Instant::now(), records.bytes(), response_lag));
         if limit.is_some() {
             self.context.budget.record_response(self.forecast, held_bytes);
             self.forecast = self.forecast.after_response(held_bytes, is_at_tip, Instant::now());
         }
         let (Some(last), Some(mut grant)) = (last, grant) else {
-            self.read_done(limit, behind.filter(|_| !is_at_tip).map_or(ReadOutcome::Empty, ReadOutcome::Gap));
+            self.record_read_outcome(
+                limit,
+                response_lag.filter(|_| !is_at_tip).map_or(ReadOutcome::Empty, ReadOutcome::EmptyBehind),
+            );
             if is_at_tip {
                 self.shard.discard_unmatched_acks(self.opening.generation);
             }
-            self.note_idle(&facts);
-            self.suspect_position(behind).await;
-            return ReadStep::Again;
+            self.record_idle(&facts);
+            self.check_stuck_iterator(response_lag).await;
+            return ReadStep::Retry;
         };
-        let lag = if has_read_all { None } else { Some(behind.unwrap_or_default()) };
-        self.read_done(limit, ReadOutcome::Page { bytes, lag });
-        let settled = settled_user_records(&records, &self.resume);
-        (self.resume, self.quiet) = (Origin::After(last), QuietStretch::default());
-        self.read_since_placed = true;
+        let lag = if has_read_all { None } else { Some(response_lag.unwrap_or_default()) };
+        self.record_read_outcome(limit, ReadOutcome::Page { bytes, lag });
+        let settled = settled_user_records(&records, &self.resume_at);
+        (self.resume_at, self.quiet) = (Origin::After(last), QuietStretch::default());
+        self.has_read_since_open = true;
         let Some(first) = records.sequence_number(0).map(SequenceNumber::from) else {
-            return ReadStep::Again;
+            return ReadStep::Retry;
         };
-        if !self.has_read && self.refuses_first(records.positions().next().and_then(|(_, arrived_at)| arrived_at)) {
+        if !self.has_read
+            && self.fail_if_start_ambiguous(records.positions().next().and_then(|(_, arrived_at)| arrived_at))
+        {
             return ReadStep::Stopped;
         }
         grant.mark_ready(held_bytes);
         let held = HeldBytes::new(&self.shard.bytes_held, held_bytes);
         let records = records.with_owned(HeldBytes::new(&self.context.gauges.page_bytes, held_bytes));
-        let mut page = self.split(Page::new(self.opening.generation, records, grant, held), settled).await;
+        let mut page = self.deaggregate(Page::new(self.opening.generation, records, grant, held), settled).await;
         let prepared = {
-            let mut preparing = pin!(self.prepare(first, settled, page.len()));
-            if let Ok(prepared) = timeout(LATE_AFTER, &mut preparing).await {
+            let mut preparing = pin!(self.prepare_delivery(first, settled, page.len()));
+            if let Ok(prepared) = timeout(LATE_READ_THRESHOLD, &mut preparing).await {
                 prepared
             } else {
                 // Its lease row cannot be written. That must not keep other shards from reading.
@@ -129,24 +135,27 @@ impl Reader {
     }
 
     /// Advances the watermark (B8) and the quiet stretch (R14) after an empty response at the tip.
-    fn note_idle(&mut self, facts: &PageFacts) {
+    fn record_idle(&mut self, facts: &PageFacts) {
         if facts.behind != Some(Duration::ZERO) {
             return;
         }
         // After the end of a shard, the records of that time are in its children.
-        if let Some(time) = facts.shows.filter(|_| matches!(self.cursor, Cursor::At(_) | Cursor::Tip(_))) {
+        if let Some(time) =
+            facts.tip_time.filter(|_| matches!(self.cursor, ReadCursor::Open(_) | ReadCursor::Stopped(_)))
+        {
             self.shard.on_idle_read(self.opening.generation, time);
-            self.expired_position.at_tip(time);
+            self.expired_position.record_tip(time);
         }
-        let told = self.told.filter(|_| facts.fill == Fill::Empty);
-        if let Some(until) = told.and_then(|told| self.quiet.found_empty(told)) {
+        let service_time = self.service_time_at_request.filter(|_| facts.fill == PageFill::Empty);
+        if let Some(until) = service_time.and_then(|service_time| self.quiet.record_empty_read(service_time)) {
             self.shard.set_quiet_until(self.opening.generation, until);
         }
     }
 
     /// Ends every run of failures.
-    fn note_good_read(&mut self) {
-        (self.failed_calls, self.expired, self.placed_at) = (FailedCalls::default(), 0, Instant::now());
+    fn on_read_success(&mut self) {
+        (self.failure_streak, self.expired_iterators, self.iterator_issued_at) =
+            (ReadFailureStreak::default(), 0, Instant::now());
         self.unconfirmed_ends = UnconfirmedEnds::default();
         self.context.read_health.on_read_success();
         self.context.on_work_succeeded(SubscriptionWork::ReadShards);
@@ -154,63 +163,77 @@ impl Reader {
     }
 
     /// What is known about the page, and the page without the records from the stop on.
-    fn cut_at_stop(&self, mut arrival: Arrival) -> (PageFacts, Arrival) {
-        let Arrival { records, next, behind, limit, asked_at } = &mut arrival;
+    fn cut_at_stop(&self, mut response: ReadResponse) -> (PageFacts, ReadResponse) {
+        let ReadResponse { records, next, response_lag, limit, requested_at } = &mut response;
         let fill =
             match self.context.stop_point.get().and_then(|stop| stop.cut_index(&self.shard.id, records.positions())) {
                 Some(kept) => {
                     records.truncate(kept);
-                    Fill::Cut
+                    PageFill::CutAtStop
                 }
-                None if records.is_empty() => Fill::Empty,
-                None if limit.is_some_and(|limit| records.len() >= limit as usize) => Fill::Full,
-                None => Fill::Partial,
+                None if records.is_empty() => PageFill::Empty,
+                None if limit.is_some_and(|limit| records.len() >= limit as usize) => PageFill::Full,
+                None => PageFill::Partial,
             };
         let link = match next {
-            Cursor::End(children) if children.is_empty() => Link::Missing,
-            Cursor::End(_) => Link::Children,
-            Cursor::At(_) | Cursor::Lost | Cursor::Tip(_) => Link::Place,
+            ReadCursor::End(children) if children.is_empty() => PageLink::Missing,
+            ReadCursor::End(_) => PageLink::Children,
+            ReadCursor::Open(_) | ReadCursor::Unopened | ReadCursor::Stopped(_) => PageLink::Continuation,
         };
         let clock = &self.context.service_clock;
-        let (shows, now) = (clock.lower_bound(*asked_at), clock.lower_bound(Instant::now()));
-        let (next_shows, is_closed) = (if limit.is_some() { now } else { shows }, self.shard.view().is_closed());
+        let (tip_time, now) = (clock.lower_bound(*requested_at), clock.lower_bound(Instant::now()));
+        let (next_tip_time, is_closed) = (if limit.is_some() { now } else { tip_time }, self.shard.view().is_closed());
         (
-            PageFacts { link, fill, behind: *behind, is_closed, has_ended: self.has_ended, shows, next_shows, now },
-            arrival,
+            PageFacts {
+                link,
+                fill,
+                behind: *response_lag,
+                is_closed,
+                had_ended: self.has_ended,
+                tip_time,
+                next_tip_time,
+                now,
+            },
+            response,
         )
     }
 
     /// The page as the settings want aggregated records, without the settled user records of its first record (R12).
-    async fn split(&mut self, page: Page, settled: u64) -> Page {
+    async fn deaggregate(&mut self, page: Page, settled: u64) -> Page {
         match self.context.settings.aggregates {
             AggregateMode::YieldError => page,
             AggregateMode::Deliver => page.deaggregated(settled, None),
             AggregateMode::DiscardForeign => {
-                let (context, of_shard) = (&self.context, self.shard.view().hash_keys());
+                let (context, hash_keys) = (&self.context, self.shard.view().hash_keys());
                 let own =
-                    context.distribution.hash_key_filter(&*context.service, &context.stream, &page, of_shard).await;
+                    context.distribution.hash_key_filter(&*context.service, &context.stream, &page, hash_keys).await;
                 page.deaggregated(settled, own)
             }
         }
     }
 
     /// Notes a good read. Only calls are paced: pushed events come when they come.
-    pub(super) fn read_done(&mut self, limit: Option<u32>, outcome: ReadOutcome) {
+    pub(super) fn record_read_outcome(&mut self, limit: Option<u32>, outcome: ReadOutcome) {
         if limit.is_some() {
-            self.pace.read_done(Instant::now(), outcome);
+            self.pacer.on_read_done(Instant::now(), outcome);
         }
     }
 
     /// Prepares the shard for the records of a page, before any of them is delivered (R13).
-    async fn prepare(&mut self, first: SequenceNumber, settled: u64, count: usize) -> Result<(), GenerationOver> {
+    async fn prepare_delivery(
+        &mut self,
+        first: SequenceNumber,
+        settled: u64,
+        count: usize,
+    ) -> Result<(), GenerationOver> {
         self.shard.on_fetched(self.opening.generation, count)?;
         if !self.has_read {
             // The oldest record is about to expire, and the next start would lose its checkpoint once more.
-            let place = match self.loss {
+            let checkpoint = match self.checkpoint_loss {
                 CheckpointLoss::None => Checkpoint::before(&ExtendedSequenceNumber::new(first, settled)),
                 CheckpointLoss::Unreported(_) | CheckpointLoss::Reported => Checkpoint::Since(0),
             };
-            self.shard.store_first_checkpoint(self.opening.generation, place).await?;
+            self.shard.store_first_checkpoint(self.opening.generation, checkpoint).await?;
             self.has_read = true;
         }
         Ok(())
@@ -218,6 +241,6 @@ impl Reader {
 }
 
 /// How far a response is behind the tip of its shard.
-pub(super) fn behind(fetched: &FetchedPage) -> Option<Duration> {
+pub(super) fn response_lag(fetched: &FetchedPage) -> Option<Duration> {
     fetched.millis_behind.and_then(|millis| u64::try_from(millis).ok()).map(Duration::from_millis)
 }

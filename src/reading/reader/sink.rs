@@ -10,7 +10,7 @@ use std::{future::pending, sync::Arc};
 
 use tokio::time::{Instant, sleep};
 
-use super::{Cursor, OpeningLine, Reader};
+use super::{OpeningLogEntry, ReadCursor, ShardReader};
 use crate::{
     budget::Forecast,
     config::timing::SINK_RETRY_BACKOFF,
@@ -25,7 +25,7 @@ use crate::{
         },
         start::Ancestry,
     },
-    reading::expired_position::ExpiredPosition,
+    reading::expired_position::ExpiredPositionDetector,
     state::{
         shard::ShardCounts,
         sink_calls::{SinkCalls, discard_deleted_stream_end},
@@ -36,38 +36,38 @@ use crate::{
 
 /// What the answer of the sink decides.
 #[derive(Clone, Debug)]
-pub(crate) enum SinkDecides {
+pub(crate) enum SinkClaimMode {
     /// Where the reader begins.
-    Beginning(Arc<LineageSnapshot>, Ancestry),
+    ResolveStart(Arc<LineageSnapshot>, Ancestry),
     /// Nothing: a seek says where the reader begins. The sink only learns of the epoch.
-    Nothing,
+    FenceOnly,
 }
 
 /// A question that the sink has to answer before the reader begins.
 #[derive(Clone, Debug)]
-pub(super) struct SinkQuestion {
-    decides: SinkDecides,
+pub(super) struct PendingSinkClaim {
+    mode: SinkClaimMode,
     /// Whether the sink knew the shard and nobody knows where it began. A claim hides that, so it is asked first.
-    is_forgotten: Option<bool>,
+    is_start_lost: Option<bool>,
     /// Failed answers in a row.
     failures: u32,
 }
 
 /// The outcome of one question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum SinkClaimOutcome {
     /// The reader may begin.
-    Answered,
+    Claimed,
     /// The lease is given up: the sink knows a higher epoch, or lacks the end of an ancestor.
-    Left,
+    LeaseGivenUp,
     Failed,
 }
 
-impl Reader {
+impl ShardReader {
     /// Returns this reader, set to ask the sink before it begins. Its origin is that of the row, or of a new consumer.
-    pub(crate) fn after_sink(mut self, decides: SinkDecides) -> Self {
-        self.opening_line.take_if(|_| matches!(decides, SinkDecides::Beginning(..)));
-        Self { question: Some(SinkQuestion { decides, is_forgotten: None, failures: 0 }), ..self }
+    pub(crate) fn with_sink_claim(mut self, mode: SinkClaimMode) -> Self {
+        self.opening_log.take_if(|_| matches!(mode, SinkClaimMode::ResolveStart(..)));
+        Self { pending_claim: Some(PendingSinkClaim { mode, is_start_lost: None, failures: 0 }), ..self }
     }
 
     /// Asks the sink until it answers. None if the lease is given up.
@@ -75,13 +75,13 @@ impl Reader {
     /// # Cancel safety
     ///
     /// Cancel safe: the next call asks again.
-    pub(super) async fn begin_after_sink(&mut self) -> Option<()> {
-        while let Some(SinkQuestion { failures, .. }) = self.question {
+    pub(super) async fn claim_sink_with_retries(&mut self) -> Option<()> {
+        while let Some(PendingSinkClaim { failures, .. }) = self.pending_claim {
             if failures > 0 {
-                let [first, longest] = SINK_RETRY_BACKOFF;
-                sleep(exponential_backoff(first, longest, failures)).await;
+                let [initial_backoff, max_backoff] = SINK_RETRY_BACKOFF;
+                sleep(exponential_backoff(initial_backoff, max_backoff, failures)).await;
             }
-            if self.ask_sink().await == Asked::Left {
+            if self.try_claim_sink().await == SinkClaimOutcome::LeaseGivenUp {
                 return None;
             }
             self.log_opening();
@@ -90,71 +90,82 @@ impl Reader {
     }
 
     /// Asks the sink once, if it was not asked yet.
-    pub(super) async fn ask_sink(&mut self) -> Asked {
-        let (Some(question), Some(calls)) = (self.question.clone(), SinkCalls::for_shard(&self.shard)) else {
-            return Asked::Answered;
+    pub(super) async fn try_claim_sink(&mut self) -> SinkClaimOutcome {
+        let (Some(pending_claim), Some(calls)) = (self.pending_claim.clone(), SinkCalls::for_shard(&self.shard)) else {
+            return SinkClaimOutcome::Claimed;
         };
         self.shard.update_counts(|counts| counts.on_call_sent(Instant::now(), false));
         // The questions are rare, and their future is large.
-        match Box::pin(self.inquire(&calls, &question)).await {
-            Ok(asked) => {
-                self.question.take_if(|_| asked == Asked::Answered);
+        match Box::pin(self.claim_and_resolve_start(&calls, &pending_claim)).await {
+            Ok(outcome) => {
+                self.pending_claim.take_if(|_| outcome == SinkClaimOutcome::Claimed);
                 self.shard.update_counts(ShardCounts::on_position_resolved);
-                asked
+                outcome
             }
             Err(source) => {
-                let failures = question.failures.saturating_add(1);
-                self.question.iter_mut().for_each(|question| question.failures = failures);
+                let failures = pending_claim.failures.saturating_add(1);
+                self.pending_claim.iter_mut().for_each(|pending_claim| pending_claim.failures = failures);
                 self.shard.report_resume_failure(self.opening.epoch, failures, source);
-                Asked::Failed
+                SinkClaimOutcome::Failed
             }
         }
     }
 
-    async fn inquire(&mut self, calls: &SinkCalls, question: &SinkQuestion) -> Result<Asked, SinkError> {
+    async fn claim_and_resolve_start(
+        &mut self,
+        calls: &SinkCalls,
+        pending_claim: &PendingSinkClaim,
+    ) -> Result<SinkClaimOutcome, SinkError> {
         let (generation, epoch) = (self.opening.generation, self.opening.epoch);
-        let is_forgotten = match (&question.decides, question.is_forgotten) {
-            (SinkDecides::Beginning(family, ancestry), None) => self.is_forgotten(calls, family, *ancestry).await?,
-            (_, is_forgotten) => is_forgotten == Some(true),
+        let is_start_lost = match (&pending_claim.mode, pending_claim.is_start_lost) {
+            (SinkClaimMode::ResolveStart(family, ancestry), None) => {
+                self.is_start_lost(calls, family, *ancestry).await?
+            }
+            (_, is_start_lost) => is_start_lost == Some(true),
         };
-        self.question.iter_mut().for_each(|question| question.is_forgotten = Some(is_forgotten));
+        self.pending_claim.iter_mut().for_each(|pending_claim| pending_claim.is_start_lost = Some(is_start_lost));
         let claim = calls.claim(epoch).await?;
         if let Some(held) = claim.conflicting_epoch(epoch) {
             log_overtaken(epoch, held);
             self.shard.on_fenced_by_sink(generation, held);
-            return Ok(Asked::Left);
+            return Ok(SinkClaimOutcome::LeaseGivenUp);
         }
         self.shard.on_sink_claimed(epoch, &claim.progress);
-        let SinkDecides::Beginning(family, ancestry) = &question.decides else { return Ok(Asked::Answered) };
+        let SinkClaimMode::ResolveStart(family, ancestry) = &pending_claim.mode else {
+            return Ok(SinkClaimOutcome::Claimed);
+        };
         let (id, claim) = (self.shard.id.clone(), discard_deleted_stream_end(claim, family));
         let (mut row, mut marks) = (family.shard(&id).checkpoint.clone(), family.shard(&id).marks.clone());
-        if is_forgotten {
+        if is_start_lost {
             (row, marks.started_at) = (Some(Checkpoint::Since(0)), Some(0));
         }
         marks.reposition =
             marks.reposition.into_iter().chain(self.shard.last_seek()).max_by_key(|moved| moved.effective_from);
         let progress = claim.progress.clone();
         let records = ProgressSources { checkpoint: row.as_ref(), marks: &marks, sink: &progress };
-        let (mut setup, mut ancestors, mut elsewhere) =
+        let (mut setup, mut ancestors, mut other_rows) =
             (family.start_context(&id, *ancestry), AncestorReport::default(), OtherSinkRows::default());
         let mut is_finished = false;
         if !records.has_started() {
-            elsewhere = calls.query_other_rows().await?;
+            other_rows = calls.query_other_rows().await?;
             let own_time = records
                 .checkpoint
                 .unwrap_or(&setup.initial)
                 .time()
                 .filter(|_| setup.initial_kind == InitialKind::Relative);
-            setup.earlier_start = elsewhere.started_at.filter(|began| Some(*began) < own_time);
-            let mut answers = SinkResponses { earlier_start: setup.earlier_start, ..calls.empty_responses() };
-            answers.shards.insert(id.clone(), claim);
-            ancestors =
-                calls.query_until_decided(family, &mut answers, |answers| family.check_ancestors(&id, answers)).await?;
+            setup.earlier_start = other_rows.started_at.filter(|began| Some(*began) < own_time);
+            let mut responses = SinkResponses { earlier_start: setup.earlier_start, ..calls.empty_responses() };
+            responses.shards.insert(id.clone(), claim);
+            ancestors = calls
+                .query_until_decided(family, &mut responses, |responses| family.check_ancestors(&id, responses))
+                .await?;
             setup.lineage_start = ancestors.lineage_start;
-            self.check_spelling(calls, family, &answers).await?;
-            if is_forgotten && records.reposition().is_none() {
+            self.check_name_or_arn_switch(calls, family, &responses).await?;
+            if is_start_lost && records.reposition().is_none() {
                 is_finished = calls
-                    .query_until_decided(family, &mut answers, |answers| family.has_started_descendant(&id, answers))
+                    .query_until_decided(family, &mut responses, |responses| {
+                        family.has_started_descendant(&id, responses)
+                    })
                     .await?;
             }
         }
@@ -164,7 +175,7 @@ impl Reader {
             opening.reason = StartReason::StartedDescendant;
         }
         if opening.reason == StartReason::LostRows {
-            self.context.fail(lost_rows(&id));
+            self.context.fail(lost_rows_error(&id));
             // The row keeps its marks, so that each start ends here.
             return pending().await;
         }
@@ -177,37 +188,37 @@ impl Reader {
                 _ = self.shard.resume(generation, opening.lease_update());
             }
             self.shard.release_for_ancestors(generation, ancestors.unfinished);
-            return Ok(Asked::Left);
+            return Ok(SinkClaimOutcome::LeaseGivenUp);
         }
-        if let Some(note) = opening
+        if let Some(update) = opening
             .initial_position_update(&self.shard.id, epoch, family.stream_created)
             .filter(|_| family.is_built_in_sink)
         {
             let stored =
-                calls.update_position(&note).await?.ok_or("the sink no longer holds the claim of this instance")?;
+                calls.update_position(&update).await?.ok_or("the sink no longer holds the claim of this instance")?;
             self.shard.on_sink_claimed(epoch, &stored);
         }
-        ancestors.lost.into_iter().for_each(|shard| self.report_gone(shard));
+        ancestors.lost.into_iter().for_each(|shard| self.report_shard_gone(shard));
         warn_of_nothing_to_adopt(&opening, family);
-        warn_of_repeats(&opening, &elsewhere);
-        self.begin_at(&opening, &family.start.first_position(&id, *ancestry).origin);
-        Ok(Asked::Answered)
+        warn_of_repeats(&opening, &other_rows);
+        self.apply_opening(&opening, &family.start.first_position(&id, *ancestry).origin);
+        Ok(SinkClaimOutcome::Claimed)
     }
 
-    fn report_gone(&self, shard: ShardId) {
+    fn report_shard_gone(&self, shard: ShardId) {
         let error = KinesisError::ShardGone { stream: Arc::clone(&self.context.stream), shard };
         tracing::error!(error = %ErrorChain(&error), "a shard is gone");
         self.shard.report(error);
     }
 
     /// Ends the subscription if the consumer has switched between the name and the ARN of its stream (S2).
-    async fn check_spelling(
+    async fn check_name_or_arn_switch(
         &self,
         calls: &SinkCalls,
         family: &LineageSnapshot,
-        answers: &SinkResponses,
+        responses: &SinkResponses,
     ) -> Result<(), SinkError> {
-        let Some(former) = calls.find_stream_alias(family, answers).await? else { return Ok(()) };
+        let Some(former) = calls.find_stream_alias(family, responses).await? else { return Ok(()) };
         let problem = format!(
             "the sink has this consumer's progress under {former:?}, so rows would be skipped or written twice. Give \
              the stream in that way, or use another consumer name"
@@ -217,7 +228,7 @@ impl Reader {
     }
 
     /// Whether a sink of the user's knows this shard, which has no lease row and would begin at the present start.
-    async fn is_forgotten(
+    async fn is_start_lost(
         &self,
         calls: &SinkCalls,
         family: &LineageSnapshot,
@@ -230,15 +241,15 @@ impl Reader {
         {
             return Ok(false);
         }
-        let mut answers = calls.query_rowless_shard(family).await?;
-        let is_forgotten =
-            calls.query_until_decided(family, &mut answers, |answers| family.is_start_lost(id, answers)).await?;
-        self.shard.confirm_start(self.opening.generation, setup.initial.time().filter(|_| is_forgotten)).await;
-        Ok(is_forgotten)
+        let mut responses = calls.query_rowless_shard(family).await?;
+        let is_start_lost =
+            calls.query_until_decided(family, &mut responses, |responses| family.is_start_lost(id, responses)).await?;
+        self.shard.confirm_start(self.opening.generation, setup.initial.time().filter(|_| is_start_lost)).await;
+        Ok(is_start_lost)
     }
 
     /// `initial` is the origin of a new consumer.
-    fn begin_at(&mut self, opening: &OpeningDecision<'_>, initial: &Origin) {
+    fn apply_opening(&mut self, opening: &OpeningDecision<'_>, initial: &Origin) {
         let OpeningDecision { sources, context, start, reason } = opening;
         if self.shard.resume(self.opening.generation, opening.lease_update()).is_err() {
             return;
@@ -247,30 +258,30 @@ impl Reader {
             self.shard.take_in_doubt_until();
         }
         match (reason, sources.checkpoint) {
-            _ if start.is_end() => self.cursor = Cursor::End(Vec::new()),
+            _ if start.is_end() => self.cursor = ReadCursor::End(Vec::new()),
             // The origin of a new consumer may be more exact than a checkpoint.
             (StartReason::InitialPosition, None) if context.initial_kind == InitialKind::Relative => {
                 self.context.warn_of_default_start(&self.shard.id);
             }
-            (StartReason::InitialPosition, _) => self.resume = initial.clone(),
-            _ => (self.resume, self.forecast) = (start.origin(), Forecast::Unknown),
+            (StartReason::InitialPosition, _) => self.resume_at = initial.clone(),
+            _ => (self.resume_at, self.forecast) = (start.origin(), Forecast::Unknown),
         }
         // The quiet mark of the row says nothing about another place.
-        self.expired_position = ExpiredPosition::default();
+        self.expired_position = ExpiredPositionDetector::default();
         if *reason != StartReason::InitialPosition && sources.marks.reposition.is_none() {
-            self.resumes_earlier_start();
+            self.mark_resuming_earlier_start();
         }
         if sources.checkpoint == Some(start) {
-            self.quiet_until(sources.marks.quiet_until);
-            self.follows_stop(sources.marks.stopped_at);
+            self.set_quiet_until(sources.marks.quiet_until);
+            self.set_previous_stop(sources.marks.stopped_at);
         }
-        let (origin, position) = (self.resume.clone(), sources.sink.position.clone());
-        self.opening_line = Some(OpeningLine { origin, decided_by: Some(reason.description()), position });
+        let (origin, position) = (self.resume_at.clone(), sources.sink.position.clone());
+        self.opening_log = Some(OpeningLogEntry { origin, decided_by: Some(reason.description()), position });
     }
 
     /// Ends the subscription if the first record shows that the initial position would have skipped it, and nobody
     /// knows whether the sink is owed it.
-    pub(super) fn refuses_first(&self, arrived_at: Option<i64>) -> bool {
+    pub(super) fn fail_if_start_ambiguous(&self, arrived_at: Option<i64>) -> bool {
         let is_refused = self.shard.take_in_doubt_until().is_some_and(|until| arrived_at < Some(until));
         if is_refused {
             let problem = format!(
@@ -285,7 +296,7 @@ impl Reader {
     }
 }
 
-fn lost_rows(shard: &ShardId) -> KinesisError {
+fn lost_rows_error(shard: &ShardId) -> KinesisError {
     let problem = format!(
         "it has no position for shard {shard}, although the lease row says that a sink has written up to its \
          checkpoint. If the sink was restored or emptied, the checkpoint would skip records: `reset` the shard to \
@@ -324,9 +335,9 @@ fn warn_of_nothing_to_adopt(opening: &OpeningDecision<'_>, family: &LineageSnaps
 }
 
 /// Warns if the sink may get records a second time.
-fn warn_of_repeats(opening: &OpeningDecision<'_>, elsewhere: &OtherSinkRows) {
+fn warn_of_repeats(opening: &OpeningDecision<'_>, other_rows: &OtherSinkRows) {
     let OpeningDecision { sources, start, reason, .. } = opening;
-    let positions_of = (!elsewhere.other_consumers.is_empty()).then(|| elsewhere.other_consumers.join(", "));
+    let positions_of = (!other_rows.other_consumers.is_empty()).then(|| other_rows.other_consumers.join(", "));
     let checkpoint = sources.checkpoint.map(tracing::field::display);
     match (reason, sources.checkpoint) {
         _ if opening.starts_before_checkpoint() => tracing::warn!(
@@ -338,7 +349,7 @@ fn warn_of_repeats(opening: &OpeningDecision<'_>, elsewhere: &OtherSinkRows) {
             checkpoint, place = %start,
             "the sink's position predates the last seek or reset: the shard resumes at the target of that seek or reset"
         ),
-        _ if elsewhere.has_migrated_position && sources.sink.position.is_none() => tracing::warn!(
+        _ if other_rows.has_migrated_position && sources.sink.position.is_none() => tracing::warn!(
             place = %start, positions_of,
             "the sink has no position for this consumer and stream, but one that was migrated under other names: if that \
              is meant for this program, stop it and correct the names"

@@ -17,24 +17,24 @@ use crate::{
     error::service::ServiceFailure,
     kinesis::{ServiceTime, ShardIteratorResponse, SubscribeResponse},
     position::Origin,
-    reading::feed::Feed,
+    reading::feed::FanOutFeed,
     state::context::SubscriptionContext,
     types::id::ShardId,
 };
 
 /// A place in a shard from which a reader takes records.
 #[derive(Debug)]
-pub(crate) enum Place {
+pub(crate) enum ReadSource {
     /// The iterator of the next GetRecords call.
     Iterator(String),
     /// A live subscription to the shard.
-    Feed(Feed),
+    Feed(FanOutFeed),
 }
 
 /// A place that the service gave, and when it did.
 #[derive(Debug)]
-pub(crate) struct Opened {
-    pub(crate) place: Place,
+pub(crate) struct OpenedSource {
+    pub(crate) source: ReadSource,
     pub(crate) now: Option<ServiceTime>,
 }
 
@@ -48,14 +48,14 @@ pub(crate) async fn open(
     context: &SubscriptionContext,
     shard: &ShardId,
     origin: &Origin,
-    patience: Duration,
-) -> Result<Opened, ServiceFailure> {
+    silence_timeout: Duration,
+) -> Result<OpenedSource, ServiceFailure> {
     let Some(consumer) = context.fan_out_consumer.get() else {
         let ShardIteratorResponse { iterator, service_time: now } =
             context.service.get_shard_iterator(&context.stream, shard, origin).await?;
-        return Ok(Opened { place: Place::Iterator(iterator), now });
+        return Ok(OpenedSource { source: ReadSource::Iterator(iterator), now });
     };
     let SubscribeResponse { events, service_time: now } =
         context.service.subscribe(&consumer.arn, shard, origin).await?;
-    Ok(Opened { place: Place::Feed(Feed::new(events, patience)), now })
+    Ok(OpenedSource { source: ReadSource::Feed(FanOutFeed::new(events, silence_timeout)), now })
 }

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::time::{Duration, Instant, sleep_until};
 
-use super::{Cursor, ReadStep, Reader, holding, response::Arrival};
+use super::{ReadCursor, ReadStep, ShardReader, await_with_grant, response::ReadResponse};
 use crate::{
     budget::{AdmissionPosition, ReadGrant},
     error::{
@@ -17,12 +17,12 @@ use crate::{
     kinesis::FanOutEvent,
     reading::{
         consumer,
-        feed::SILENT,
-        giving_up::FailedCalls,
+        feed::INITIAL_SILENCE_TIMEOUT,
+        giving_up::ReadFailureStreak,
         pacing::ReadOutcome,
-        place::Place,
         read_size::held_bytes,
-        refusals::{LEAST_LIFE, Refusal, Refusals},
+        read_source::ReadSource,
+        refusals::{MIN_RESUBSCRIBE_INTERVAL, SubscribeRefusalKind, SubscribeRefusals},
         small_events,
     },
     state::shard::ShardCounts,
@@ -30,70 +30,77 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
+/// Users filter logs by target, so the target does not follow the path of this module.
+const LOG_TARGET: &str = "kinesis_stream::reading::reader::pushed";
+
 /// The pause after a subscription that was refused: the service allows one such call a second for each shard.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
 /// The service ends a subscription after this time.
-const LONGEST_SILENCE: Duration = Duration::from_mins(5);
+const MAX_SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// What a reader remembers from one subscription to the next.
 #[derive(Debug, Default)]
-pub(super) struct LastSubscription {
+pub(super) struct FanOutReaderState {
     /// The continuation of the last event that was taken up. The next subscription starts after it.
     pub(super) continuation: Option<SequenceNumber>,
-    pub(super) began: Option<Instant>,
-    pub(super) refusals: Refusals,
+    pub(super) last_subscribed_at: Option<Instant>,
+    pub(super) refusals: SubscribeRefusals,
     /// Subscriptions in a row that were silent until they were dropped.
-    silences: u32,
+    silence_timeouts: u32,
     /// The reader's place in the queue for room, until an event has brought records.
-    turn: Option<AdmissionPosition>,
+    queue_position: Option<AdmissionPosition>,
 }
 
-impl Reader {
+impl ShardReader {
     /// How long the next subscription may be silent. On a slow line a large event takes long, and a subscription that
     /// is dropped in the middle of it would never get any further.
-    pub(super) fn patience(&self) -> Duration {
-        exponential_backoff(SILENT, LONGEST_SILENCE, self.last_subscription.silences.saturating_add(1))
+    pub(super) fn silence_timeout(&self) -> Duration {
+        exponential_backoff(
+            INITIAL_SILENCE_TIMEOUT,
+            MAX_SILENCE_TIMEOUT,
+            self.fan_out.silence_timeouts.saturating_add(1),
+        )
     }
 
     /// Waits until the service accepts another subscription, if the last one was short.
-    pub(super) async fn outlive_last_subscription(&mut self) {
-        if let Some(began) = self.last_subscription.began.take() {
-            sleep_until(began + LEAST_LIFE).await;
+    pub(super) async fn wait_until_resubscribable(&mut self) {
+        if let Some(subscribed_at) = self.fan_out.last_subscribed_at.take() {
+            sleep_until(subscribed_at + MIN_RESUBSCRIBE_INTERVAL).await;
         }
     }
 
     /// Takes the next event of the subscription.
     pub(super) async fn next_event(&mut self) -> ReadStep {
         let sent_at = Instant::now();
-        let has_waited = matches!(&self.cursor, Cursor::At(Place::Feed(feed)) if feed.has_next());
-        let mut grant = match self.room_for_event().await {
+        let was_queued = matches!(&self.cursor, ReadCursor::Open(ReadSource::Feed(feed)) if feed.has_next());
+        let mut grant = match self.reserve_next_event().await {
             Continue(grant) => grant,
             Break(step) => return step,
         };
         self.shard.update_counts(|counts| counts.on_call_sent(Instant::now(), true));
-        let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return ReadStep::Again };
-        let event = holding(grant.as_mut(), feed.next()).await;
-        let (began, had_events) = (feed.began(), feed.had_events());
+        let ReadCursor::Open(ReadSource::Feed(feed)) = &mut self.cursor else { return ReadStep::Retry };
+        let event = await_with_grant(grant.as_mut(), feed.next()).await;
+        let (subscribed_at, had_events) = (feed.started_at(), feed.had_events());
         match event {
             Some(Ok(mut pushed)) => {
                 self.shard.update_counts(ShardCounts::clear_unanswered);
-                self.note_heartbeat(&pushed, sent_at);
-                let grant = self.fill_page(&mut pushed, grant, has_waited).await;
-                self.pushed(pushed, began, grant).await
+                self.record_heartbeat(&pushed, sent_at);
+                let grant = self.fill_page(&mut pushed, grant, was_queued).await;
+                self.on_event(pushed, subscribed_at, grant).await
             }
             ended => {
                 drop(grant);
-                self.cursor = Cursor::Lost;
-                self.last_subscription.began = Some(began);
-                if !had_events && began.elapsed() >= SILENT {
-                    self.last_subscription.silences = self.last_subscription.silences.saturating_add(1);
+                self.cursor = ReadCursor::Unopened;
+                self.fan_out.last_subscribed_at = Some(subscribed_at);
+                if !had_events && subscribed_at.elapsed() >= INITIAL_SILENCE_TIMEOUT {
+                    self.fan_out.silence_timeouts = self.fan_out.silence_timeouts.saturating_add(1);
                 }
                 match ended {
-                    Some(Err(failure)) if had_events => self.interrupted(failure, sent_at),
+                    Some(Err(failure)) if had_events => self.on_feed_error(failure, sent_at),
                     // The service may begin a response and then refuse the subscription in it.
-                    Some(Err(failure)) => self.not_opened(failure, sent_at).await,
-                    _ => ReadStep::Again,
+                    Some(Err(failure)) => self.on_open_failure(failure, sent_at).await,
+                    _ => ReadStep::Retry,
                 }
             }
         }
@@ -101,33 +108,36 @@ impl Reader {
 
     /// Waits for the next event, and for room if it is large (A5). A subscription may be dropped during that wait. The
     /// reader then keeps the room while it subscribes again, or else it might never get a turn that it can use.
-    async fn room_for_event(&mut self) -> ControlFlow<ReadStep, Option<ReadGrant>> {
-        let mut held = None;
+    async fn reserve_next_event(&mut self) -> ControlFlow<ReadStep, Option<ReadGrant>> {
+        let mut held_grant = None;
         loop {
-            let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return Break(ReadStep::Again) };
+            let ReadCursor::Open(ReadSource::Feed(feed)) = &mut self.cursor else { return Break(ReadStep::Retry) };
             self.shard.update_counts(|counts| counts.on_call_sent(Instant::now(), true));
-            let Some(bytes) = holding(held.as_mut(), feed.announced()).await else { return Continue(held) };
+            let Some(bytes) = await_with_grant(held_grant.as_mut(), feed.peek_announced_size()).await else {
+                return Continue(held_grant);
+            };
             self.shard.update_counts(ShardCounts::clear_unanswered);
-            let mut grant = self.admit(bytes, held).await;
+            let mut grant = self.admit_event(bytes, held_grant).await;
             if self.shard.can_deliver(self.opening.generation, Instant::now()) != Ok(true) {
                 // The shard reached a bound while the event waited.
-                return Break(ReadStep::Again);
+                return Break(ReadStep::Retry);
             }
-            if !matches!(&self.cursor, Cursor::At(Place::Feed(feed)) if feed.has_stalled()) {
+            if !matches!(&self.cursor, ReadCursor::Open(ReadSource::Feed(feed)) if feed.has_stalled()) {
                 return Continue(Some(grant));
             }
-            self.cursor = Cursor::Lost;
-            match holding(Some(&mut grant), self.find_place()).await {
-                ReadStep::Again => held = Some(grant),
+            self.cursor = ReadCursor::Unopened;
+            match await_with_grant(Some(&mut grant), self.reopen()).await {
+                ReadStep::Retry => held_grant = Some(grant),
                 step => return Break(step),
             }
         }
     }
 
     /// Waits for room for so many bytes, in place of the room that it holds.
-    async fn admit(&mut self, bytes: usize, held: Option<ReadGrant>) -> ReadGrant {
-        let turn = *self.last_subscription.turn.get_or_insert_with(|| self.context.budget.next_queue_position());
-        small_events::admit(&self.context, turn, bytes, held).await
+    async fn admit_event(&mut self, bytes: usize, held_grant: Option<ReadGrant>) -> ReadGrant {
+        let queue_position =
+            *self.fan_out.queue_position.get_or_insert_with(|| self.context.budget.next_queue_position());
+        small_events::admit(&self.context, queue_position, bytes, held_grant).await
     }
 
     /// The room for the records of an event, if it has any. An event that `has_waited` for the reader gets those of
@@ -136,7 +146,7 @@ impl Reader {
         &mut self,
         pushed: &mut FanOutEvent,
         grant: Option<ReadGrant>,
-        has_waited: bool,
+        was_queued: bool,
     ) -> Option<ReadGrant> {
         if pushed.records.is_empty() {
             return None;
@@ -144,9 +154,9 @@ impl Reader {
         let mut grant = match grant {
             Some(grant) => grant,
             // An event without an announcement is here whether there is room for it or not.
-            None => self.admit(held_bytes(&pushed.records), None).await,
+            None => self.admit_event(held_bytes(&pushed.records), None).await,
         };
-        if has_waited && let Cursor::At(Place::Feed(feed)) = &mut self.cursor {
+        if was_queued && let ReadCursor::Open(ReadSource::Feed(feed)) = &mut self.cursor {
             let joined = small_events::join_queued(pushed, feed, &mut grant).await;
             self.shard.update_counts(|counts| counts.reads += joined as u64);
         }
@@ -155,10 +165,10 @@ impl Reader {
 
     /// An empty event for which the reader had to wait lay in no buffer. It shows the tip of the time at which the wait
     /// began (B8).
-    fn note_heartbeat(&self, pushed: &FanOutEvent, waited_since: Instant) {
-        const LEAST_WAIT: Duration = Duration::from_millis(50);
+    fn record_heartbeat(&self, pushed: &FanOutEvent, waited_since: Instant) {
+        const MIN_HEARTBEAT_WAIT: Duration = Duration::from_millis(50);
         let is_idle = pushed.records.is_empty() && pushed.millis_behind == 0 && pushed.continuation.is_some();
-        let is_fresh = is_idle && waited_since.elapsed() >= LEAST_WAIT;
+        let is_fresh = is_idle && waited_since.elapsed() >= MIN_HEARTBEAT_WAIT;
         if let Some(time) = self.context.service_clock.lower_bound(waited_since).filter(|_| is_fresh) {
             self.shard.on_idle_read(self.opening.generation, time);
         }
@@ -166,29 +176,33 @@ impl Reader {
 
     /// Takes up an event of a subscription that began at this time. The event may have waited here since any time
     /// after that, so it shows the tip of that time.
-    async fn pushed(&mut self, pushed: FanOutEvent, began: Instant, grant: Option<ReadGrant>) -> ReadStep {
+    async fn on_event(&mut self, pushed: FanOutEvent, subscribed_at: Instant, grant: Option<ReadGrant>) -> ReadStep {
         let FanOutEvent { records, continuation, millis_behind: behind, children } = pushed;
         let behind = u64::try_from(behind).ok().map(Duration::from_millis);
-        self.last_subscription.refusals.over();
-        self.last_subscription.silences = 0;
+        self.fan_out.refusals.on_event();
+        self.fan_out.silence_timeouts = 0;
         let next = if continuation.is_some() {
-            mem::replace(&mut self.cursor, Cursor::Lost)
+            mem::replace(&mut self.cursor, ReadCursor::Unopened)
         } else {
             // `received` checks whether this is the end. If it is not, the next subscription has to wait.
-            self.last_subscription.began = Some(Instant::now());
-            Cursor::End(children)
+            self.fan_out.last_subscribed_at = Some(Instant::now());
+            ReadCursor::End(children)
         };
-        self.last_subscription.continuation = continuation;
+        self.fan_out.continuation = continuation;
         if !records.is_empty() || behind.is_some_and(|behind| behind.is_zero()) {
-            self.last_subscription.turn = None;
+            self.fan_out.queue_position = None;
         }
-        self.received(Arrival { records, next, behind, limit: None, asked_at: began }, grant).await
+        self.on_response(
+            ReadResponse { records, next, response_lag: behind, limit: None, requested_at: subscribed_at },
+            grant,
+        )
+        .await
     }
 
     /// Handles an error after events. The next subscription continues after the last event.
-    fn interrupted(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
+    fn on_feed_error(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         let is_expected = match failure.kind() {
-            FailureKind::NotReady => self.last_subscription.refusals.taken_over(),
+            FailureKind::NotReady => self.fan_out.refusals.on_takeover(),
             // The next subscription shows whether the consumer, the shard or the stream is gone.
             FailureKind::NotFound => true,
             _ => false,
@@ -196,50 +210,50 @@ impl Reader {
         if !is_expected {
             return self.handle_failure(failure, sent_at);
         }
-        tracing::debug!(error = %failure, "the subscription to the shard ended");
-        self.pace.read_done(Instant::now(), ReadOutcome::Failed(PAUSE));
-        ReadStep::Again
+        tracing::debug!( target: LOG_TARGET, error = %failure, "the subscription to the shard ended");
+        self.pacer.on_read_done(Instant::now(), ReadOutcome::Failed(RESUBSCRIBE_DELAY));
+        ReadStep::Retry
     }
 
     /// Handles a failure to find a place.
-    pub(super) async fn not_opened(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
+    pub(super) async fn on_open_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         // The number of a continuation is that of no record, so its refusal says nothing about the checkpoint.
-        if failure.kind() == FailureKind::InvalidPosition && self.last_subscription.continuation.take().is_some() {
-            return self.subscribe_again();
+        if failure.kind() == FailureKind::InvalidPosition && self.fan_out.continuation.take().is_some() {
+            return self.schedule_resubscribe();
         }
         if failure.action() != Action::SubscribeToShard {
             return self.handle_failure(failure, sent_at);
         }
         let failure = match failure.kind() {
-            FailureKind::NotFound => match self.look_for_consumer().await {
-                Ok(true) => return self.subscribe_again(),
+            FailureKind::NotFound => match self.refresh_consumer().await {
+                Ok(true) => return self.schedule_resubscribe(),
                 Ok(false) => failure,
                 Err(failure) => failure,
             },
             _ => failure,
         };
-        match self.last_subscription.refusals.refused(failure.kind(), Instant::now()) {
-            Refusal::Expected => self.subscribe_again(),
-            Refusal::Lasting if self.may_poll() => self.poll_instead(&failure),
+        match self.fan_out.refusals.on_refusal(failure.kind(), Instant::now()) {
+            SubscribeRefusalKind::Expected => self.schedule_resubscribe(),
+            SubscribeRefusalKind::Persistent if self.may_poll() => self.fall_back_to_polling(&failure),
             _ if failure.kind() == FailureKind::Throttled && failure.action() == Action::SubscribeToShard => {
                 self.shard.update_counts(|counts| counts.record_throttle(failure));
-                self.subscribe_again()
+                self.schedule_resubscribe()
             }
             // The consumer is gone, and cannot be registered again: the stream may have too many.
-            _ if failure.kind() == FailureKind::Throttled => self.failed(failure, Instant::now(), false),
+            _ if failure.kind() == FailureKind::Throttled => self.retry_or_give_up(failure, Instant::now(), false),
             _ => self.handle_failure(failure, sent_at),
         }
     }
 
-    fn subscribe_again(&mut self) -> ReadStep {
-        self.pace.read_done(Instant::now(), ReadOutcome::Failed(PAUSE));
-        ReadStep::Again
+    fn schedule_resubscribe(&mut self) -> ReadStep {
+        self.pacer.on_read_done(Instant::now(), ReadOutcome::Failed(RESUBSCRIBE_DELAY));
+        ReadStep::Retry
     }
 
     /// Whether the readers have another consumer now, because theirs was deregistered.
-    async fn look_for_consumer(&self) -> Result<bool, ServiceFailure> {
+    async fn refresh_consumer(&self) -> Result<bool, ServiceFailure> {
         match self.context.fan_out_consumer.get() {
-            Some(used) => consumer::replaced(&self.context, &used).await,
+            Some(used) => consumer::refresh(&self.context, &used).await,
             None => Ok(true),
         }
     }
@@ -249,16 +263,16 @@ impl Reader {
     }
 
     /// Has all readers of the subscription poll from now on.
-    fn poll_instead(&mut self, failure: &ServiceFailure) -> ReadStep {
+    fn fall_back_to_polling(&mut self, failure: &ServiceFailure) -> ReadStep {
         if self.context.fan_out_consumer.switch_to_polling() {
-            tracing::warn!(
+            tracing::warn!( target: LOG_TARGET,
                 error = %ErrorChain(failure),
                 "the service keeps refusing enhanced fan-out, so the subscription polls until it ends"
             );
         }
         // An iterator starts after a record that was read.
-        self.last_subscription = LastSubscription::default();
-        self.failed_calls = FailedCalls::default();
-        ReadStep::Again
+        self.fan_out = FanOutReaderState::default();
+        self.failure_streak = ReadFailureStreak::default();
+        ReadStep::Retry
     }
 }
