@@ -456,7 +456,7 @@ impl ConnectedKinesisBroker {
             StopListener::of_process()?.add(&context);
         }
         if let Membership::Joined(id) = self.membership {
-            self.connection.enter(id, &context).await?;
+            self.connection.register_subscription(id, &context).await?;
         }
         #[cfg_attr(not(feature = "cloudwatch-metrics"), expect(unused_variables, reason = "only the metrics watch"))]
         let watch = |subscription: &Subscription| {

@@ -16,7 +16,7 @@ use std::{
 use futures::future::join_all;
 use tokio::{select, time::Instant};
 
-use self::{settings::ConnectionSettings, sinks::Sinks};
+use self::{settings::ConnectionSettings, sinks::SinkRegistry};
 use crate::{
     config::stream_arn::check_region,
     error::KinesisError,
@@ -40,7 +40,7 @@ pub(crate) struct Connection {
     pub(crate) describes: AssertUnwindSafe<DescribeLimiter>,
     pub(crate) put_outages: PutOutages,
     pub(crate) full_shards: FullShardLog,
-    pub(crate) sinks: Sinks,
+    pub(crate) sinks: SinkRegistry,
     /// The metrics of the publishers, from the first broker that has any.
     #[cfg(feature = "cloudwatch-metrics")]
     pub(crate) reporter: OnceLock<Arc<crate::cloudwatch::Reporter>>,
@@ -70,7 +70,7 @@ struct OpenConnection {
     leaving: BTreeSet<BrokerId>,
     next_broker: BrokerId,
     /// By consumer and stream. A finished subscription stays until another one replaces it.
-    subscriptions: BTreeMap<(Arc<str>, Arc<str>), Registered>,
+    subscriptions: BTreeMap<(Arc<str>, Arc<str>), RegisteredSubscription>,
 }
 
 /// Identifies a connected broker among the clones that share a connection.
@@ -79,7 +79,7 @@ pub(crate) struct BrokerId(u64);
 
 /// A subscription, and the broker that made it.
 #[derive(Debug)]
-struct Registered {
+struct RegisteredSubscription {
     broker: BrokerId,
     context: Arc<SubscriptionContext>,
 }
@@ -92,11 +92,11 @@ impl OpenConnection {
 }
 
 /// Removes a leaving broker, also if nobody waits for its subscriptions any more.
-struct LeavesOnDrop<'a>(&'a Connection, BrokerId);
+struct RemoveBrokerOnDrop<'a>(&'a Connection, BrokerId);
 
-impl Drop for LeavesOnDrop<'_> {
+impl Drop for RemoveBrokerOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.remove(self.1);
+        self.0.remove_broker(self.1);
     }
 }
 
@@ -159,8 +159,12 @@ impl Connection {
     /// # Cancel safety
     ///
     /// Cancel safe: a dropped future registers nothing.
-    pub(crate) async fn enter(&self, broker: BrokerId, context: &Arc<SubscriptionContext>) -> Result<(), KinesisError> {
-        while let Some(other) = self.try_enter(broker, context)? {
+    pub(crate) async fn register_subscription(
+        &self,
+        broker: BrokerId,
+        context: &Arc<SubscriptionContext>,
+    ) -> Result<(), KinesisError> {
+        while let Some(other) = self.try_register(broker, context)? {
             if other.lifecycle.is_running() {
                 let (consumer, stream) = (Arc::clone(&context.consumer), Arc::clone(&context.stream));
                 return Err(KinesisError::AlreadySubscribed { consumer, stream });
@@ -176,7 +180,7 @@ impl Connection {
     }
 
     /// Registers a subscription, or returns the one that still has its place.
-    fn try_enter(
+    fn try_register(
         &self,
         broker: BrokerId,
         context: &Arc<SubscriptionContext>,
@@ -194,7 +198,7 @@ impl Connection {
                 if let Some(sibling) = others.find(|other| other.is_sibling_of(context)) {
                     context.siblings.get_or_init(|| Arc::clone(sibling.siblings()));
                 }
-                open.subscriptions.insert(key, Registered { broker, context: Arc::clone(context) });
+                open.subscriptions.insert(key, RegisteredSubscription { broker, context: Arc::clone(context) });
                 Ok(None)
             }
         }
@@ -203,26 +207,26 @@ impl Connection {
     /// Closes the subscriptions of this broker and, if no other broker is left, the connection. Then sends what the
     /// sinks have accepted. Returns the report of each subscription, also of those that had closed before.
     pub(crate) async fn leave(&self, broker: BrokerId) -> Vec<CloseReport> {
-        let begun = Instant::now();
-        let own = self.begin_to_leave(broker);
-        let leaves = LeavesOnDrop(self, broker);
+        let started_at = Instant::now();
+        let own = self.mark_leaving(broker);
+        let remove_guard = RemoveBrokerOnDrop(self, broker);
         let reports = join_all(own.iter().map(|context| context.close())).await;
-        drop(leaves);
-        self.sinks.send_all(self.is_closed(), sinks::deadline(&own, begun)).await;
+        drop(remove_guard);
+        self.sinks.flush_all(self.is_closed(), sinks::wait_for_deadline(&own, started_at)).await;
         reports
     }
 
     /// Notes that a broker leaves. Returns its subscriptions.
-    fn begin_to_leave(&self, broker: BrokerId) -> Vec<Arc<SubscriptionContext>> {
+    fn mark_leaving(&self, broker: BrokerId) -> Vec<Arc<SubscriptionContext>> {
         let mut state = lock(&self.state);
         let ConnectionState::Open(open) = &mut *state else { return Vec::new() };
         open.leaving.insert(broker);
-        let is_own = |registered: &&Registered| registered.broker == broker;
+        let is_own = |registered: &&RegisteredSubscription| registered.broker == broker;
         open.subscriptions.values().filter(is_own).map(|own| Arc::clone(&own.context)).collect()
     }
 
     /// Removes a broker, and closes the connection if it was the last one.
-    fn remove(&self, broker: BrokerId) {
+    fn remove_broker(&self, broker: BrokerId) {
         let mut state = lock(&self.state);
         let ConnectionState::Open(open) = &mut *state else { return };
         open.brokers.remove(&broker);

@@ -19,25 +19,25 @@ use crate::{
 };
 
 /// `Sync`, as the future of `shutdown` is.
-pub(crate) type Sending<'a> = Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>;
+pub(crate) type FlushFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>;
 
 /// What a shutdown needs of a sink.
-pub(crate) trait Unsent: fmt::Debug + Send + Sync {
+pub(crate) trait FlushOnShutdown: fmt::Debug + Send + Sync {
     /// Whether the program has no handle left with which it could flush.
     fn is_dropped(&self) -> bool;
 
     /// Sends the records that were accepted so far, and waits until each is stored or has failed.
-    fn send_all(&self) -> Sending<'_>;
+    fn send_all(&self) -> FlushFuture<'_>;
 
     /// Logs the records that are still unsent, if there are any.
     fn log_unsent(&self);
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Sinks(Mutex<Vec<Weak<dyn Unsent>>>);
+pub(crate) struct SinkRegistry(Mutex<Vec<Weak<dyn FlushOnShutdown>>>);
 
-impl Sinks {
-    pub(crate) fn add(&self, sink: &Arc<impl Unsent + 'static>) {
+impl SinkRegistry {
+    pub(crate) fn add(&self, sink: &Arc<impl FlushOnShutdown + 'static>) {
         let mut sinks = lock(&self.0);
         // Pruning only before the list grows keeps a sink for each request cheap.
         if sinks.len() == sinks.capacity() {
@@ -49,8 +49,8 @@ impl Sinks {
 
     /// Sends accepted records until the `deadline`. Unless the connection `is_closed`, the sinks that are still in use
     /// are left to the broker that closes it.
-    pub(super) async fn send_all(&self, is_closed: bool, deadline: impl Future<Output = ()> + Send) {
-        let mut sinks: Vec<Arc<dyn Unsent>> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+    pub(super) async fn flush_all(&self, is_closed: bool, deadline: impl Future<Output = ()> + Send) {
+        let mut sinks: Vec<Arc<dyn FlushOnShutdown>> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
         sinks.retain(|sink| is_closed || sink.is_dropped());
         let sends: Vec<_> = sinks.iter().map(|sink| sink.send_all()).collect();
         select! {
@@ -67,21 +67,22 @@ impl Sinks {
 }
 
 /// Waits for the deadline of a shutdown that has `begun` to close these subscriptions: the last of theirs (L9).
-pub(super) async fn deadline(subscriptions: &[Arc<SubscriptionContext>], begun: Instant) {
+pub(super) async fn wait_for_deadline(subscriptions: &[Arc<SubscriptionContext>], started_at: Instant) {
     if subscriptions.is_empty() {
-        sleep_until(begun + DEFAULT_DRAIN_TIMEOUT + CLOSE_MARGIN).await;
+        sleep_until(started_at + DEFAULT_DRAIN_TIMEOUT + CLOSE_MARGIN).await;
     }
     for context in subscriptions {
         let lifecycle = &context.lifecycle;
-        let mut drain_end = begun + context.settings.drain_timeout;
+        let mut drain_end = started_at + context.settings.drain_timeout;
         // A signal has usually begun the close before the shutdown. A close that is long over sets no deadline.
-        if let Some(request) = lifecycle.close_request().filter(|request| begun <= request.deadline + CLOSE_LIMIT) {
+        if let Some(request) = lifecycle.close_request().filter(|request| started_at <= request.deadline + CLOSE_LIMIT)
+        {
             // A second signal brings the end of the drain forward.
             lifecycle.wait_request_deadline().await;
             drain_end = lifecycle.close_request().map_or(drain_end, |request| request.deadline);
             // Only a signal shows that the close and the shutdown belong to one stop.
             if !request.is_signal {
-                drain_end = drain_end.max(begun);
+                drain_end = drain_end.max(started_at);
             }
         }
         sleep_until(drain_end + CLOSE_MARGIN).await;

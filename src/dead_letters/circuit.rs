@@ -14,11 +14,11 @@ use crate::{
     util::{backoff::exponential_backoff, circuit::Circuit},
 };
 
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_mins(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_mins(1);
 
 /// Writes under way at the same time: a shard takes a thousand records a second, and a write about ten milliseconds.
-const WRITES_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_WRITES: usize = 16;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -26,8 +26,8 @@ pub(super) struct WriteCircuit(Circuit);
 
 impl WriteCircuit {
     /// How many writes may be under way now.
-    pub(super) fn allowed(&self, now: Instant) -> usize {
-        if self.0.is_closed() { WRITES_AT_ONCE } else { usize::from(self.0.open_until(now).is_none()) }
+    pub(super) fn concurrency_limit(&self, now: Instant) -> usize {
+        if self.0.is_closed() { MAX_CONCURRENT_WRITES } else { usize::from(self.0.open_until(now).is_none()) }
     }
 
     /// When the next attempt may be sent. None if no failure holds it back.
@@ -36,19 +36,19 @@ impl WriteCircuit {
     }
 
     /// A write succeeded.
-    pub(super) fn succeeded(&mut self) {
+    pub(super) fn on_success(&mut self) {
         self.0.on_success();
     }
 
     /// A write that was sent at `sent_at` failed. Several that were under way together count once.
-    pub(super) fn failed(&mut self, kind: FailureKind, sent_at: Instant, now: Instant) {
+    pub(super) fn on_failure(&mut self, kind: FailureKind, sent_at: Instant, now: Instant) {
         if self.0.failed_since(sent_at) {
             return;
         }
         self.0.on_failure(now, |failures| match kind {
             // An operator has to create the stream or to grant the permission.
-            FailureKind::NotFound | FailureKind::Denied => LONGEST_PAUSE,
-            _ => exponential_backoff(FIRST_PAUSE, LONGEST_PAUSE, failures),
+            FailureKind::NotFound | FailureKind::Denied => MAX_BACKOFF,
+            _ => exponential_backoff(INITIAL_BACKOFF, MAX_BACKOFF, failures),
         });
     }
 }
@@ -60,7 +60,7 @@ mod tests {
     fn pauses(kinds: &[FailureKind]) -> Vec<u64> {
         let (mut circuit, mut now) = (WriteCircuit::default(), Instant::now());
         let fail = |kind: &FailureKind| {
-            circuit.failed(*kind, now, now);
+            circuit.on_failure(*kind, now, now);
             let pause = circuit.retry_at().unwrap() - now;
             now += pause;
             pause.as_secs()
@@ -86,15 +86,15 @@ mod tests {
     fn concurrent_failures_count_once_and_a_single_write_goes_first() {
         let (mut circuit, start) = (WriteCircuit::default(), Instant::now());
         let at = |millis| start + Duration::from_millis(millis);
-        assert_eq!((circuit.allowed(start), circuit.retry_at()), (16, None));
+        assert_eq!((circuit.concurrency_limit(start), circuit.retry_at()), (16, None));
         for failed_at in 10..26 {
-            circuit.failed(FailureKind::Throttled, start, at(failed_at));
+            circuit.on_failure(FailureKind::Throttled, start, at(failed_at));
         }
         assert_eq!(circuit.retry_at(), Some(at(1_010)));
-        assert_eq!([1_009, 1_010, 5_000].map(|millis| circuit.allowed(at(millis))), [0, 1, 1]);
-        circuit.failed(FailureKind::Throttled, at(1_010), at(1_020));
+        assert_eq!([1_009, 1_010, 5_000].map(|millis| circuit.concurrency_limit(at(millis))), [0, 1, 1]);
+        circuit.on_failure(FailureKind::Throttled, at(1_010), at(1_020));
         assert_eq!(circuit.retry_at(), Some(at(3_020)));
-        circuit.succeeded();
-        assert_eq!((circuit.allowed(at(1_030)), circuit.retry_at()), (16, None));
+        circuit.on_success();
+        assert_eq!((circuit.concurrency_limit(at(1_030)), circuit.retry_at()), (16, None));
     }
 }

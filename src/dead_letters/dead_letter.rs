@@ -9,18 +9,18 @@ use crate::{
 };
 
 /// The dead letter of a record whose attempts are spent.
-pub(super) fn letter_of(context: &SubscriptionContext, spent: &NackedRecord) -> DeadLetter {
+pub(super) fn build_dead_letter(context: &SubscriptionContext, nacked: &NackedRecord) -> DeadLetter {
     DeadLetter {
-        record: spent.record.clone().into_record(Arc::clone(&context.stream), spent.shard.clone()),
+        record: nacked.record.clone().into_record(Arc::clone(&context.stream), nacked.shard.clone()),
         consumer: Arc::clone(&context.consumer),
-        attempts: spent.attempts,
-        rejected: spent.is_rejected,
-        reason: spent.reason.to_string().into(),
+        attempts: nacked.attempts,
+        rejected: nacked.is_rejected,
+        reason: nacked.reason.to_string().into(),
         has_payload: true,
     }
 }
 
 /// The error for a record that is no dead letter.
-pub(super) fn no_dead_letter(problem: impl Into<String>) -> KinesisError {
+pub(super) fn invalid_dead_letter(problem: impl Into<String>) -> KinesisError {
     KinesisError::invalid("dead letter", problem)
 }

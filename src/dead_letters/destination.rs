@@ -10,7 +10,7 @@ use crate::{
         dead_letter_function::DeadLetterFunction,
         redelivery::{DeadLetterFormat, RetrySettings},
     },
-    dead_letters::record::{DeadLetterRecord, record, reference},
+    dead_letters::record::{DeadLetterRecord, record, without_payload},
     error::{
         KinesisError,
         service::{Action, FailureKind, ServiceFailure, truncate_source},
@@ -26,11 +26,11 @@ const FUNCTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Every stream accepts records of this size. A stream can be set to accept larger ones, up to 10 MiB.
 ///
 /// Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_UpdateMaxRecordSize.html>.
-const ACCEPTED_BY_EVERY_STREAM: usize = 1 << 20;
+const DEFAULT_MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// Where dead letters go.
 #[derive(Clone)]
-pub(super) enum Destination {
+pub(super) enum DeadLetterDestination {
     Stream(Arc<str>),
     Function(DeadLetterFunction),
 }
@@ -45,8 +45,8 @@ pub(super) enum WriteFailure {
     Panicked(PanicPayload),
 }
 
-impl Destination {
-    pub(super) fn of(retries: &RetrySettings) -> Option<Self> {
+impl DeadLetterDestination {
+    pub(super) fn from_settings(retries: &RetrySettings) -> Option<Self> {
         retries.dead_letter.clone().map(Self::Stream).or_else(|| retries.dead_letter_with.clone().map(Self::Function))
     }
 
@@ -62,14 +62,16 @@ impl Destination {
         let stream = Arc::clone(&context.stream);
         let (shard, sequence_number) = (letter.record.shard.clone(), letter.record.sequence_number.clone());
         match self {
-            Self::Stream(to) => put(context, to, &letter).await.map_err(|source| match source.kind() {
-                FailureKind::Rejected => WriteFailure::Rejected(source),
-                kind => {
-                    let dead_letter = Arc::clone(to);
-                    let error = KinesisError::DeadLetter { stream, shard, sequence_number, dead_letter, source };
-                    WriteFailure::Transient(kind, error)
-                }
-            }),
+            Self::Stream(target_stream) => {
+                put_with_fallback(context, target_stream, &letter).await.map_err(|source| match source.kind() {
+                    FailureKind::Rejected => WriteFailure::Rejected(source),
+                    kind => {
+                        let dead_letter = Arc::clone(target_stream);
+                        let error = KinesisError::DeadLetter { stream, shard, sequence_number, dead_letter, source };
+                        WriteFailure::Transient(kind, error)
+                    }
+                })
+            }
             Self::Function(function) => {
                 let call = AssertUnwindSafe(async { function.call(letter).await }).catch_unwind();
                 let source = match timeout(FUNCTION_TIMEOUT, call).await {
@@ -88,18 +90,24 @@ impl Destination {
 
 /// Writes one record, in the first of these forms that fits the stream: the chosen format, the smaller envelope, and a
 /// reference without the payload.
-async fn put(context: &SubscriptionContext, to: &str, letter: &DeadLetter) -> Result<(), ServiceFailure> {
+async fn put_with_fallback(
+    context: &SubscriptionContext,
+    target_stream: &str,
+    letter: &DeadLetter,
+) -> Result<(), ServiceFailure> {
     let formats = match context.settings.retries.format {
         DeadLetterFormat::Json => &[DeadLetterFormat::Json, DeadLetterFormat::Envelope][..],
         DeadLetterFormat::Envelope => &[DeadLetterFormat::Envelope],
     };
     for format in formats {
-        match put_as(context, to, letter, *format).await {
-            Err(PutFailure { source, is_large: true }) if source.kind() == FailureKind::Rejected => {}
+        match put_in_format(context, target_stream, letter, *format).await {
+            Err(PutFailure { source, may_be_too_large: true }) if source.kind() == FailureKind::Rejected => {}
             result => return result.map_err(|failure| failure.source),
         }
     }
-    put_as(context, to, &reference(letter), DeadLetterFormat::Json).await.map_err(|failure| failure.source)?;
+    put_in_format(context, target_stream, &without_payload(letter), DeadLetterFormat::Json)
+        .await
+        .map_err(|failure| failure.source)?;
     tracing::warn!(
         shard = %letter.record.shard, sequence_number = %letter.record.sequence_number,
         "a dead letter lacks its payload: the record is too large for the dead-letter stream, so the letter only names \
@@ -112,21 +120,21 @@ async fn put(context: &SubscriptionContext, to: &str, letter: &DeadLetter) -> Re
 struct PutFailure {
     source: ServiceFailure,
     /// The record was larger than what every stream accepts, or than what its format can hold.
-    is_large: bool,
+    may_be_too_large: bool,
 }
 
-async fn put_as(
+async fn put_in_format(
     context: &SubscriptionContext,
-    to: &str,
+    target_stream: &str,
     letter: &DeadLetter,
     format: DeadLetterFormat,
 ) -> Result<(), PutFailure> {
     let rejected = |error: KinesisError| PutFailure {
         source: ServiceFailure::new(Action::PutRecord, FailureKind::Rejected, format!("nothing was sent: {error}")),
-        is_large: true,
+        may_be_too_large: true,
     };
     let DeadLetterRecord { partition_key, data } = record(letter, format).map_err(rejected)?;
-    let is_large = partition_key.len() + data.len() > ACCEPTED_BY_EVERY_STREAM;
+    let may_be_too_large = partition_key.len() + data.len() > DEFAULT_MAX_RECORD_BYTES;
     let entry = PutEntry { partition_key, explicit_hash_key: None, data };
-    context.service.put(to, entry).await.map(drop).map_err(|source| PutFailure { source, is_large })
+    context.service.put(target_stream, entry).await.map(drop).map_err(|source| PutFailure { source, may_be_too_large })
 }

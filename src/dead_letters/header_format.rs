@@ -11,19 +11,19 @@ use std::{iter::Peekable, str};
 use bytes::Bytes;
 
 use crate::{
-    dead_letters::dead_letter::{DeadLetter, no_dead_letter},
+    dead_letters::dead_letter::{DeadLetter, invalid_dead_letter},
     error::KinesisError,
     types::record::{AggregateInfo, Headers, Record},
     wire::envelope,
 };
 
 /// The prefix of the names of the added headers.
-const PREFIX: &str = "kinesis-dead-letter-";
+const HEADER_PREFIX: &str = "kinesis-dead-letter-";
 
 /// The data of a dead letter in an envelope.
 pub(super) fn encode(letter: &DeadLetter) -> Result<Bytes, KinesisError> {
-    let own = letter.record.headers.iter().map(|(name, value)| (name.to_owned(), value.clone()));
-    let headers: Vec<(String, Bytes)> = added(letter).chain(own).collect();
+    let original = letter.record.headers.iter().map(|(name, value)| (name.to_owned(), value.clone()));
+    let headers: Vec<(String, Bytes)> = metadata_headers(letter).chain(original).collect();
     envelope::encode(&headers, letter.record.payload.clone())
 }
 
@@ -33,7 +33,7 @@ pub(super) fn partition_key(record: &Record) -> &str {
     record.partition_key().unwrap_or(record.sequence_number.as_str())
 }
 
-fn added(letter: &DeadLetter) -> impl Iterator<Item = (String, Bytes)> {
+fn metadata_headers(letter: &DeadLetter) -> impl Iterator<Item = (String, Bytes)> {
     let record = &letter.record;
     let headers = [
         ("stream", Some(record.stream.to_string())),
@@ -47,70 +47,71 @@ fn added(letter: &DeadLetter) -> impl Iterator<Item = (String, Bytes)> {
         ("rejected", letter.rejected.then(|| "true".to_owned())),
         ("reason", Some(letter.reason.to_string())),
     ];
-    headers.into_iter().filter_map(|(name, value)| Some((format!("{PREFIX}{name}"), Bytes::from(value?))))
+    headers.into_iter().filter_map(|(name, value)| Some((format!("{HEADER_PREFIX}{name}"), Bytes::from(value?))))
 }
 
 /// Whether a record with these headers is a dead letter in this format.
-pub(super) fn is_one(headers: &Headers) -> bool {
-    headers.iter().next().and_then(|(name, _)| name.strip_prefix(PREFIX)) == Some("stream")
+pub(super) fn is_dead_letter(headers: &Headers) -> bool {
+    headers.iter().next().and_then(|(name, _)| name.strip_prefix(HEADER_PREFIX)) == Some("stream")
 }
 
 /// Reads a dead letter from the headers, the payload and the partition key of its record.
 pub(super) fn parse(headers: &Headers, payload: Bytes, key: Option<&str>) -> Result<DeadLetter, KinesisError> {
-    let mut added = Added(headers.iter().peekable());
+    let mut metadata = MetadataHeaderReader(headers.iter().peekable());
     let mut record = Record {
-        stream: added.text("stream")?.into(),
-        shard: added.text("shard")?.into(),
-        sequence_number: added.text("sequence-number")?.into(),
-        aggregated: added.aggregated()?,
-        arrived_at: added.optional("arrived-at")?.map(|text| number("arrived-at", text)).transpose()?,
+        stream: metadata.required_text("stream")?.into(),
+        shard: metadata.required_text("shard")?.into(),
+        sequence_number: metadata.required_text("sequence-number")?.into(),
+        aggregated: metadata.aggregated()?,
+        arrived_at: metadata.optional_text("arrived-at")?.map(|text| parse_number("arrived-at", text)).transpose()?,
         payload,
         headers: Headers::default(),
         partition_key: None,
     };
-    let consumer = added.text("consumer")?.into();
-    let attempts = number("attempts", added.text("attempts")?)?;
-    let rejected = added.optional("rejected")?.is_some();
-    let reason = added.text("reason")?.into();
-    record.headers = Headers::new(added.0.map(|(name, value)| (name.to_owned(), value.clone())).collect());
+    let consumer = metadata.required_text("consumer")?.into();
+    let attempts = parse_number("attempts", metadata.required_text("attempts")?)?;
+    let rejected = metadata.optional_text("rejected")?.is_some();
+    let reason = metadata.required_text("reason")?.into();
+    record.headers = Headers::new(metadata.0.map(|(name, value)| (name.to_owned(), value.clone())).collect());
     record.partition_key = key.filter(|key| *key != record.sequence_number.as_str()).map(Into::into);
     Ok(DeadLetter { record, consumer, attempts, rejected, reason, has_payload: true })
 }
 
 /// Reads a dead letter whose added headers follow those of the record. None if the headers do not end with them.
-pub(super) fn parse_trailing(headers: &Headers, payload: Bytes, key: Option<&str>) -> Option<DeadLetter> {
-    let mut own: Vec<_> = headers.clone().into_iter().collect();
-    let start = own.iter().rposition(|(name, _)| name.strip_prefix(PREFIX) == Some("stream"))?;
-    let added = Headers::new(own.split_off(start));
-    let mut letter = parse(&added, payload, key).ok().filter(|letter| letter.record.headers.is_empty())?;
-    letter.record.headers = Headers::new(own);
+pub(super) fn parse_legacy_order(headers: &Headers, payload: Bytes, key: Option<&str>) -> Option<DeadLetter> {
+    let mut original: Vec<_> = headers.clone().into_iter().collect();
+    let start = original.iter().rposition(|(name, _)| name.strip_prefix(HEADER_PREFIX) == Some("stream"))?;
+    let metadata = Headers::new(original.split_off(start));
+    let mut letter = parse(&metadata, payload, key).ok().filter(|letter| letter.record.headers.is_empty())?;
+    letter.record.headers = Headers::new(original);
     Some(letter)
 }
 
-fn number<T: str::FromStr>(name: &str, text: &str) -> Result<T, KinesisError> {
-    text.parse().map_err(|_| no_dead_letter(format!("its header {PREFIX}{name} is no number")))
+fn parse_number<T: str::FromStr>(name: &str, text: &str) -> Result<T, KinesisError> {
+    text.parse().map_err(|_| invalid_dead_letter(format!("its header {HEADER_PREFIX}{name} is no number")))
 }
 
 /// The headers that are not read yet.
-struct Added<I: Iterator>(Peekable<I>);
+struct MetadataHeaderReader<I: Iterator>(Peekable<I>);
 
-impl<'a, I: Iterator<Item = (&'a str, &'a Bytes)>> Added<I> {
-    fn optional(&mut self, name: &str) -> Result<Option<&'a str>, KinesisError> {
-        let found = self.0.next_if(|(header, _)| header.strip_prefix(PREFIX) == Some(name));
+impl<'a, I: Iterator<Item = (&'a str, &'a Bytes)>> MetadataHeaderReader<I> {
+    fn optional_text(&mut self, name: &str) -> Result<Option<&'a str>, KinesisError> {
+        let found = self.0.next_if(|(header, _)| header.strip_prefix(HEADER_PREFIX) == Some(name));
         let text = found.map(|(_, value)| str::from_utf8(value)).transpose();
-        text.map_err(|_| no_dead_letter(format!("its header {PREFIX}{name} is no text")))
+        text.map_err(|_| invalid_dead_letter(format!("its header {HEADER_PREFIX}{name} is no text")))
     }
 
     /// What a user record of an aggregated record has.
     fn aggregated(&mut self) -> Result<Option<Box<AggregateInfo>>, KinesisError> {
-        let Some(sub_sequence_number) = self.optional("sub-sequence-number")? else { return Ok(None) };
-        let sub_sequence_number = number("sub-sequence-number", sub_sequence_number)?;
-        let explicit_hash_key = self.optional("explicit-hash-key")?.map(Into::into);
+        let Some(sub_sequence_number) = self.optional_text("sub-sequence-number")? else { return Ok(None) };
+        let sub_sequence_number = parse_number("sub-sequence-number", sub_sequence_number)?;
+        let explicit_hash_key = self.optional_text("explicit-hash-key")?.map(Into::into);
         Ok(Some(Box::new(AggregateInfo { sub_sequence_number, explicit_hash_key })))
     }
 
-    fn text(&mut self, name: &str) -> Result<&'a str, KinesisError> {
-        self.optional(name)?.ok_or_else(|| no_dead_letter(format!("its header {PREFIX}{name} is missing")))
+    fn required_text(&mut self, name: &str) -> Result<&'a str, KinesisError> {
+        self.optional_text(name)?
+            .ok_or_else(|| invalid_dead_letter(format!("its header {HEADER_PREFIX}{name} is missing")))
     }
 }
 
@@ -154,7 +155,8 @@ mod tests {
         let read = |headers: &[_]| DeadLetter::parse("ak", envelope::encode(headers, "payload".into()).unwrap());
         for name in ["trace", "kinesis-dead-letter-stream", "kinesis-dead-letter-reason"] {
             let letter = with(&[(name, b"own")], b"payload");
-            let mut headers: Vec<_> = letter.record.headers.clone().into_iter().chain(added(&letter)).collect();
+            let mut headers: Vec<_> =
+                letter.record.headers.clone().into_iter().chain(metadata_headers(&letter)).collect();
             assert_eq!(read(&headers).unwrap(), letter);
             assert!(read(&headers[..headers.len() - 1]).is_err(), "the reason is missing");
             headers.push(("later".to_owned(), Bytes::new()));
@@ -175,7 +177,7 @@ mod tests {
     #[test]
     fn a_header_that_is_missing_or_no_text_or_number_is_named() {
         let refusal = |index: usize, value: Option<&'static [u8]>| {
-            let mut headers: Vec<_> = added(&letter()).collect();
+            let mut headers: Vec<_> = metadata_headers(&letter()).collect();
             match value {
                 Some(value) => headers[index].1 = Bytes::from_static(value),
                 None => drop(headers.remove(index)),

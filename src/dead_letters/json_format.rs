@@ -16,7 +16,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 
 use crate::{
-    dead_letters::dead_letter::{DeadLetter, no_dead_letter},
+    dead_letters::dead_letter::{DeadLetter, invalid_dead_letter},
     error::KinesisError,
     types::record::{AggregateInfo, Headers, Record},
 };
@@ -28,13 +28,13 @@ const FORMAT: &str = "kinesis-dead-letter/1";
 const REFERENCE_FORMAT: &str = "kinesis-dead-letter-reference/1";
 
 /// The JSON of a dead letter, with a line feed at its end. None if it has more bytes than `most`.
-pub(super) fn encode(letter: &DeadLetter, most: usize) -> Option<Bytes> {
-    let mut json = Limited { text: Vec::new(), most };
+pub(super) fn encode(letter: &DeadLetter, max_bytes: usize) -> Option<Bytes> {
+    let mut json = SizeLimitedWriter { buffer: Vec::new(), max_bytes };
     write_letter(&mut json, letter).ok()?;
-    Some(json.text.into())
+    Some(json.buffer.into())
 }
 
-fn write_letter(json: &mut Limited, letter: &DeadLetter) -> io::Result<()> {
+fn write_letter(json: &mut SizeLimitedWriter, letter: &DeadLetter) -> io::Result<()> {
     let record = &letter.record;
     json.write_all(b"{\"format\":")?;
     write_text(json, if letter.has_payload { FORMAT } else { REFERENCE_FORMAT })?;
@@ -74,38 +74,38 @@ fn write_letter(json: &mut Limited, letter: &DeadLetter) -> io::Result<()> {
     json.write_all(b"}\n")
 }
 
-fn write_bytes(json: &mut Limited, name: &str, bytes: &[u8]) -> io::Result<()> {
+fn write_bytes(json: &mut SizeLimitedWriter, name: &str, bytes: &[u8]) -> io::Result<()> {
     if let Ok(text) = str::from_utf8(bytes) {
         return write_field(json, name, text);
     }
-    if base64::encoded_length(bytes.len()) > json.most {
+    if base64::encoded_length(bytes.len()) > json.max_bytes {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
     write_field(json, &format!("{name}_base64"), &base64::encode(bytes))
 }
 
-fn write_field(json: &mut Limited, name: &str, text: &str) -> io::Result<()> {
+fn write_field(json: &mut SizeLimitedWriter, name: &str, text: &str) -> io::Result<()> {
     write!(json, ",\"{name}\":")?;
     write_text(json, text)
 }
 
-fn write_text(json: &mut Limited, text: &str) -> io::Result<()> {
+fn write_text(json: &mut SizeLimitedWriter, text: &str) -> io::Result<()> {
     Ok(serde_json::to_writer(json, text)?)
 }
 
 /// Text up to a limit, so that control characters, which take six bytes each, do not make it grow without a bound.
-struct Limited {
-    text: Vec<u8>,
-    most: usize,
+struct SizeLimitedWriter {
+    buffer: Vec<u8>,
+    max_bytes: usize,
 }
 
-impl Write for Limited {
-    fn write(&mut self, more: &[u8]) -> io::Result<usize> {
-        if self.text.len() + more.len() > self.most {
+impl Write for SizeLimitedWriter {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        if self.buffer.len() + data.len() > self.max_bytes {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        self.text.extend_from_slice(more);
-        Ok(more.len())
+        self.buffer.extend_from_slice(data);
+        Ok(data.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -116,55 +116,55 @@ impl Write for Limited {
 /// Reads the JSON of a dead letter.
 pub(super) fn parse(json: &[u8]) -> Result<DeadLetter, KinesisError> {
     let Ok(Value::Object(object)) = serde_json::from_slice(json) else {
-        return Err(no_dead_letter("neither a JSON object nor a record with the headers of a dead letter"));
+        return Err(invalid_dead_letter("neither a JSON object nor a record with the headers of a dead letter"));
     };
-    let mut fields = Fields(object);
+    let mut fields = JsonFieldReader(object);
     let has_payload = match fields.optional_text("format")?.as_deref() {
         Some(FORMAT) => true,
         Some(REFERENCE_FORMAT) => false,
-        Some(other) => return Err(no_dead_letter(format!("its format is not {FORMAT}; given: {other}"))),
-        None => return Err(no_dead_letter(format!("a JSON object without the format {FORMAT}"))),
+        Some(other) => return Err(invalid_dead_letter(format!("its format is not {FORMAT}; given: {other}"))),
+        None => return Err(invalid_dead_letter(format!("a JSON object without the format {FORMAT}"))),
     };
     let record = Record {
-        stream: fields.text("stream")?.into(),
-        shard: fields.text("shard")?.into(),
-        sequence_number: fields.text("sequence_number")?.into(),
+        stream: fields.required_text("stream")?.into(),
+        shard: fields.required_text("shard")?.into(),
+        sequence_number: fields.required_text("sequence_number")?.into(),
         aggregated: fields.aggregated()?,
         partition_key: fields.optional_text("partition_key")?.map(Into::into),
-        arrived_at: fields.optional_text("arrived_at")?.map(|text| millis(&text)).transpose()?,
+        arrived_at: fields.optional_text("arrived_at")?.map(|text| parse_rfc3339_millis(&text)).transpose()?,
         headers: if has_payload { fields.headers()? } else { Headers::default() },
         payload: if has_payload { fields.bytes("payload")? } else { Bytes::new() },
     };
     Ok(DeadLetter {
         record,
-        consumer: fields.text("consumer")?.into(),
+        consumer: fields.required_text("consumer")?.into(),
         attempts: fields.attempts()?,
         rejected: fields.rejected()?,
-        reason: fields.text("reason")?.into(),
+        reason: fields.required_text("reason")?.into(),
         has_payload,
     })
 }
 
 /// The milliseconds since 1970 (UTC) of a time as RFC 3339 has it.
-fn millis(text: &str) -> Result<i64, KinesisError> {
+fn parse_rfc3339_millis(text: &str) -> Result<i64, KinesisError> {
     let time = DateTime::from_str(text, DateTimeFormat::DateTimeWithOffset).ok();
-    time.and_then(|time| time.to_millis().ok()).ok_or_else(|| no_dead_letter("arrived_at is no time by RFC 3339"))
+    time.and_then(|time| time.to_millis().ok()).ok_or_else(|| invalid_dead_letter("arrived_at is no time by RFC 3339"))
 }
 
 /// The fields of an object that are not read yet.
-struct Fields(Map<String, Value>);
+struct JsonFieldReader(Map<String, Value>);
 
-impl Fields {
+impl JsonFieldReader {
     fn optional_text(&mut self, name: &str) -> Result<Option<String>, KinesisError> {
         match self.0.remove(name) {
             None | Some(Value::Null) => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(no_dead_letter(format!("its field {name} is no text"))),
+            Some(_) => Err(invalid_dead_letter(format!("its field {name} is no text"))),
         }
     }
 
-    fn text(&mut self, name: &str) -> Result<String, KinesisError> {
-        self.optional_text(name)?.ok_or_else(|| no_dead_letter(format!("its field {name} is missing")))
+    fn required_text(&mut self, name: &str) -> Result<String, KinesisError> {
+        self.optional_text(name)?.ok_or_else(|| invalid_dead_letter(format!("its field {name} is missing")))
     }
 
     /// Bytes as text or as Base64.
@@ -174,9 +174,9 @@ impl Fields {
             (Some(text), None) => Ok(text.into()),
             (None, Some(encoded)) => match base64::decode(encoded) {
                 Ok(bytes) => Ok(bytes.into()),
-                Err(_) => Err(no_dead_letter(format!("its field {encoded_name} is no Base64"))),
+                Err(_) => Err(invalid_dead_letter(format!("its field {encoded_name} is no Base64"))),
             },
-            _ => Err(no_dead_letter(format!("it has not exactly one of the fields {name} and {encoded_name}"))),
+            _ => Err(invalid_dead_letter(format!("it has not exactly one of the fields {name} and {encoded_name}"))),
         }
     }
 
@@ -184,14 +184,14 @@ impl Fields {
         let list = match self.0.remove("headers") {
             None | Some(Value::Null) => Vec::new(),
             Some(Value::Array(list)) => list,
-            Some(_) => return Err(no_dead_letter("its field headers is no array")),
+            Some(_) => return Err(invalid_dead_letter("its field headers is no array")),
         };
         let header = |header| match header {
             Value::Object(object) => {
                 let mut fields = Self(object);
-                Ok((fields.text("name")?, fields.bytes("value")?))
+                Ok((fields.required_text("name")?, fields.bytes("value")?))
             }
-            _ => Err(no_dead_letter("one of its headers is no object")),
+            _ => Err(invalid_dead_letter("one of its headers is no object")),
         };
         list.into_iter().map(header).collect::<Result<_, _>>().map(Headers::new)
     }
@@ -202,7 +202,7 @@ impl Fields {
         let sub_sequence_number = match self.0.remove("sub_sequence_number") {
             None | Some(Value::Null) => return Ok(None),
             Some(number) => {
-                number.as_u64().ok_or_else(|| no_dead_letter("its field sub_sequence_number is no number"))?
+                number.as_u64().ok_or_else(|| invalid_dead_letter("its field sub_sequence_number is no number"))?
             }
         };
         Ok(Some(Box::new(AggregateInfo { sub_sequence_number, explicit_hash_key })))
@@ -211,12 +211,12 @@ impl Fields {
     fn attempts(&mut self) -> Result<u32, KinesisError> {
         let attempts = self.0.remove("attempts").as_ref().and_then(Value::as_u64);
         let attempts = attempts.and_then(|attempts| u32::try_from(attempts).ok());
-        attempts.ok_or_else(|| no_dead_letter("its field attempts is missing or no number"))
+        attempts.ok_or_else(|| invalid_dead_letter("its field attempts is missing or no number"))
     }
 
     fn rejected(&mut self) -> Result<bool, KinesisError> {
         let rejected = self.0.remove("rejected").as_ref().and_then(Value::as_bool);
-        rejected.ok_or_else(|| no_dead_letter("its field rejected is missing or neither true nor false"))
+        rejected.ok_or_else(|| invalid_dead_letter("its field rejected is missing or neither true nor false"))
     }
 }
 

@@ -34,7 +34,7 @@ impl DeadLetter {
     /// ```
     pub fn parse(partition_key: &str, data: impl Into<Bytes>) -> Result<Self, KinesisError> {
         let (headers, payload) = envelope::decode(data.into());
-        in_any_format(&headers, &payload, Some(partition_key))
+        parse_any_format(&headers, &payload, Some(partition_key))
     }
 }
 
@@ -47,15 +47,15 @@ impl TryFrom<&Record> for DeadLetter {
     ///
     /// [`KinesisError::Invalid`] if the record is no dead letter.
     fn try_from(record: &Record) -> Result<Self, KinesisError> {
-        in_any_format(record.headers(), record.payload(), record.partition_key())
+        parse_any_format(record.headers(), record.payload(), record.partition_key())
     }
 }
 
-fn in_any_format(headers: &Headers, payload: &Bytes, key: Option<&str>) -> Result<DeadLetter, KinesisError> {
-    let current = if header_format::is_one(headers) {
+fn parse_any_format(headers: &Headers, payload: &Bytes, key: Option<&str>) -> Result<DeadLetter, KinesisError> {
+    let current = if header_format::is_dead_letter(headers) {
         header_format::parse(headers, payload.clone(), key)
     } else {
         json_format::parse(payload)
     };
-    current.or_else(|error| header_format::parse_trailing(headers, payload.clone(), key).ok_or(error))
+    current.or_else(|error| header_format::parse_legacy_order(headers, payload.clone(), key).ok_or(error))
 }

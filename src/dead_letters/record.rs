@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::{
     config::{limits, redelivery::DeadLetterFormat},
     dead_letters::{
-        dead_letter::{DeadLetter, no_dead_letter},
+        dead_letter::{DeadLetter, invalid_dead_letter},
         header_format, json_format,
     },
     error::KinesisError,
@@ -28,7 +28,7 @@ pub(super) fn record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<De
     let partition_key = header_format::partition_key(&letter.record);
     let json = || json_format::encode(letter, limits::max_data_bytes(partition_key));
     let data = match format {
-        _ if !letter.has_payload => json().ok_or_else(|| no_dead_letter("its fields alone are too large"))?,
+        _ if !letter.has_payload => json().ok_or_else(|| invalid_dead_letter("its fields alone are too large"))?,
         DeadLetterFormat::Json => json().map_or_else(|| header_format::encode(letter), Ok)?,
         DeadLetterFormat::Envelope => header_format::encode(letter)?,
     };
@@ -37,7 +37,7 @@ pub(super) fn record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<De
 }
 
 /// The letter without the payload and the headers of its record.
-pub(super) fn reference(letter: &DeadLetter) -> DeadLetter {
+pub(super) fn without_payload(letter: &DeadLetter) -> DeadLetter {
     let mut reference = letter.clone();
     reference.record.payload = Bytes::new();
     reference.record.headers = Headers::default();
@@ -120,7 +120,7 @@ mod tests {
         fn any_record_comes_back_exactly_from_each_format(letter in letters()) {
             for format in [DeadLetterFormat::Json, DeadLetterFormat::Envelope] {
                 prop_assert_eq!(&read(&letter, format).1, &letter);
-                prop_assert_eq!(read(&reference(&letter), format).1, reference(&letter));
+                prop_assert_eq!(read(&without_payload(&letter), format).1, without_payload(&letter));
             }
         }
 

@@ -10,8 +10,8 @@ use tracing::Instrument;
 use crate::{
     dead_letters::{
         circuit::WriteCircuit,
-        dead_letter::letter_of,
-        destination::{Destination, WriteFailure},
+        dead_letter::build_dead_letter,
+        destination::{DeadLetterDestination, WriteFailure},
     },
     error::{
         KinesisError,
@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// How long to wait before looking again whether the lease of a queued record is valid.
-const DOUBT_PAUSE: Duration = Duration::from_secs(1);
+const LEASE_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// A finished write: the shard, the record, when it was sent, and its result.
 type WriteResult = (Arc<Shard>, NackedRecord, Instant, Result<(), WriteFailure>);
@@ -42,26 +42,26 @@ type WriteResult = (Arc<Shard>, NackedRecord, Instant, Result<(), WriteFailure>)
 struct DeadLetterWriter {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
-    to: Destination,
-    writes: FuturesUnordered<BoxFuture<'static, WriteResult>>,
+    destination: DeadLetterDestination,
+    in_flight: FuturesUnordered<BoxFuture<'static, WriteResult>>,
     circuit: WriteCircuit,
     /// The records that have made the function panic since its last success, by the serial number of their shard.
-    panicked: BTreeSet<(usize, RecordId)>,
+    panicked_records: BTreeSet<(usize, RecordId)>,
 }
 
 /// Starts the task, if the subscription has a destination for dead letters. It ends with the subscription.
 pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
-    let Some(to) = Destination::of(&context.settings.retries) else { return };
+    let Some(destination) = DeadLetterDestination::from_settings(&context.settings.retries) else { return };
     let span = tracing::error_span!(
-        "dead_letters", consumer = %context.consumer, stream = %context.stream, dead_letter = %to.name()
+        "dead_letters", consumer = %context.consumer, stream = %context.stream, dead_letter = %destination.name()
     );
     let task = DeadLetterWriter {
         context: Arc::clone(context),
         shards: Arc::clone(shards),
-        to,
-        writes: FuturesUnordered::new(),
+        destination,
+        in_flight: FuturesUnordered::new(),
         circuit: WriteCircuit::default(),
-        panicked: BTreeSet::new(),
+        panicked_records: BTreeSet::new(),
     };
     tokio::spawn(task.run().instrument(span));
 }
@@ -69,13 +69,13 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
 impl DeadLetterWriter {
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
-        let _ends = FailSubscriptionOnDrop(Arc::clone(&context));
+        let _end_guard = FailSubscriptionOnDrop(Arc::clone(&context));
         loop {
-            let retry_at = self.send();
+            let retry_at = self.start_writes();
             select! {
                 biased;
                 _ = context.lifecycle.wait_over() => return,
-                Some(result) = self.writes.next() => self.settle(result),
+                Some(result) = self.in_flight.next() => self.on_write_finished(result),
                 () = context.dead_letter_queue.wait_for_push() => {}
                 () = sleep_until_some(retry_at) => {}
             }
@@ -83,21 +83,21 @@ impl DeadLetterWriter {
     }
 
     /// Sends all writes that are allowed now. Returns when to try again, if nothing else happens before.
-    fn send(&mut self) -> Option<Instant> {
+    fn start_writes(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        let mut in_doubt = Vec::new();
-        while self.writes.len() < self.circuit.allowed(now) {
-            let Some(spent) = self.context.dead_letter_queue.take() else { break };
-            let shard = self.shards.get(&spent.shard);
-            match shard.map(|shard| (shard.dequeue(spent.record_id, Recipient::DeadLetterWriter, now), shard)) {
+        let mut deferred = Vec::new();
+        while self.in_flight.len() < self.circuit.concurrency_limit(now) {
+            let Some(nacked) = self.context.dead_letter_queue.take() else { break };
+            let shard = self.shards.get(&nacked.shard);
+            match shard.map(|shard| (shard.dequeue(nacked.record_id, Recipient::DeadLetterWriter, now), shard)) {
                 Some((DeliveryDecision::Granted(..), shard))
-                    if shard.has_dead_letter(&spent.record.extended_sequence_number()) =>
+                    if shard.has_dead_letter(&nacked.record.extended_sequence_number()) =>
                 {
-                    shard.settle_given_up(spent.record_id, spent.settlement);
+                    shard.settle_given_up(nacked.record_id, nacked.settlement);
                     self.context.on_dead_letter_done();
                 }
-                Some((DeliveryDecision::Granted(..), shard)) => self.write(shard, spent, now),
-                Some((DeliveryDecision::NotNow, _)) => in_doubt.push(spent),
+                Some((DeliveryDecision::Granted(..), shard)) => self.start_write(shard, nacked, now),
+                Some((DeliveryDecision::NotNow, _)) => deferred.push(nacked),
                 Some((
                     DeliveryDecision::Stale | DeliveryDecision::AlreadyAcked | DeliveryDecision::AckMarkMismatch,
                     _,
@@ -107,85 +107,86 @@ impl DeadLetterWriter {
                 }
             }
         }
-        let doubt = (!in_doubt.is_empty()).then(|| now + DOUBT_PAUSE);
-        for spent in in_doubt {
-            self.context.dead_letter_queue.requeue(spent);
+        let recheck_at = (!deferred.is_empty()).then(|| now + LEASE_RECHECK_DELAY);
+        for nacked in deferred {
+            self.context.dead_letter_queue.requeue(nacked);
             self.context.on_dead_letter_done();
         }
         if self.context.dead_letter_queue.is_idle() {
             // Those that failed are no longer due, for example because their shard moved.
             self.context.on_work_succeeded(SubscriptionWork::WriteDeadLetters);
         }
-        let circuit = self.circuit.retry_at().filter(|at| *at > now && !self.context.dead_letter_queue.is_empty());
-        circuit.or(doubt)
+        let circuit_retry_at =
+            self.circuit.retry_at().filter(|at| *at > now && !self.context.dead_letter_queue.is_empty());
+        circuit_retry_at.or(recheck_at)
     }
 
-    fn write(&self, shard: Arc<Shard>, spent: NackedRecord, now: Instant) {
-        let (context, to) = (Arc::clone(&self.context), self.to.clone());
-        self.writes.push(
+    fn start_write(&self, shard: Arc<Shard>, nacked: NackedRecord, now: Instant) {
+        let (context, destination) = (Arc::clone(&self.context), self.destination.clone());
+        self.in_flight.push(
             async move {
-                let result = to.write(&context, letter_of(&context, &spent)).await;
-                (shard, spent, now, result)
+                let result = destination.write(&context, build_dead_letter(&context, &nacked)).await;
+                (shard, nacked, now, result)
             }
             .boxed(),
         );
     }
 
     /// Handles the result of a write.
-    fn settle(&mut self, (shard, spent, sent_at, result): WriteResult) {
+    fn on_write_finished(&mut self, (shard, nacked, sent_at, result): WriteResult) {
         match result {
             Ok(()) => {
-                self.circuit.succeeded();
-                self.panicked.clear();
+                self.circuit.on_success();
+                self.panicked_records.clear();
                 self.context.on_work_succeeded(SubscriptionWork::WriteDeadLetters);
-                Self::written(&shard, spent);
+                Self::on_written(&shard, nacked);
             }
-            Err(WriteFailure::Rejected(failure)) => Self::refused(&shard, spent, failure),
+            Err(WriteFailure::Rejected(failure)) => Self::on_rejected(&shard, nacked, failure),
             Err(WriteFailure::Transient(kind, error)) => {
-                self.circuit.failed(kind, sent_at, Instant::now());
-                self.unwritten(&shard, spent, error);
+                self.circuit.on_failure(kind, sent_at, Instant::now());
+                self.on_write_failed(&shard, nacked, error);
             }
             Err(WriteFailure::Panicked(panic)) => {
-                let error = self.error_of_panic(&shard, &spent, panic);
-                self.circuit.failed(FailureKind::Other, sent_at, Instant::now());
-                self.unwritten(&shard, spent, error);
+                let error = self.handle_panic(&shard, &nacked, panic);
+                self.circuit.on_failure(FailureKind::Other, sent_at, Instant::now());
+                self.on_write_failed(&shard, nacked, error);
             }
         }
         self.context.on_dead_letter_done();
     }
 
     /// A panic that goes on ends this task, and so the subscription (A15).
-    fn error_of_panic(&mut self, shard: &Shard, spent: &NackedRecord, panic: PanicPayload) -> KinesisError {
-        self.panicked.insert((shard.serial, spent.record_id));
+    fn handle_panic(&mut self, shard: &Shard, nacked: &NackedRecord, panic: PanicPayload) -> KinesisError {
+        self.panicked_records.insert((shard.serial, nacked.record_id));
         let call = PanickedCall {
-            shard: &spent.shard,
-            first: spent.record.extended_sequence_number(),
+            shard: &nacked.shard,
+            first: nacked.record.extended_sequence_number(),
             last: None,
-            panics_for_every_record: self.panicked.len() as u64 >= MIN_OUTAGE_RECORDS,
+            panics_for_every_record: self.panicked_records.len() as u64 >= MIN_OUTAGE_RECORDS,
         };
         let source = Box::<dyn Error + Send + Sync>::from(handle_panic(&self.context, call, panic).redacted());
         KinesisError::DeadLetterFunction {
             stream: Arc::clone(&self.context.stream),
-            shard: spent.shard.clone(),
-            sequence_number: spent.record.sequence_number.clone(),
+            shard: nacked.shard.clone(),
+            sequence_number: nacked.record.sequence_number.clone(),
             source: source.into(),
         }
     }
 
-    fn written(shard: &Shard, spent: NackedRecord) {
+    fn on_written(shard: &Shard, nacked: NackedRecord) {
         tracing::info!(
-            shard = %spent.shard, sequence_number = %spent.record.sequence_number, attempts = spent.attempts,
-            rejected = spent.is_rejected, reason = %spent.reason.redacted().escape_debug(),
+            shard = %nacked.shard, sequence_number = %nacked.record.sequence_number, attempts = nacked.attempts,
+            rejected = nacked.is_rejected, reason = %nacked.reason.redacted().escape_debug(),
             "a record was given up and written as a dead letter"
         );
-        shard.on_dead_letter_written(spent.record_id, spent.record.extended_sequence_number());
-        shard.settle_given_up(spent.record_id, spent.settlement);
+        shard.on_dead_letter_written(nacked.record_id, nacked.record.extended_sequence_number());
+        shard.settle_given_up(nacked.record_id, nacked.settlement);
     }
 
     /// The service will never accept this record, so the subscription's stream yields it as an error.
-    fn refused(shard: &Shard, spent: NackedRecord, failure: ServiceFailure) {
-        let (sequence_number, error) = (spent.record.extended_sequence_number(), failure.to_string());
-        match shard.nack(NackedRecord { dead_letter_error: Some(Box::new(failure)), ..spent }, Nack::DeadLetterRefused)
+    fn on_rejected(shard: &Shard, nacked: NackedRecord, failure: ServiceFailure) {
+        let (sequence_number, error) = (nacked.record.extended_sequence_number(), failure.to_string());
+        match shard.nack(NackedRecord { dead_letter_error: Some(Box::new(failure)), ..nacked }, Nack::DeadLetterRefused)
         {
             Disposition::Stale => shard.log_lost_records(1),
             // Under `reliable`, `handle` or a sink that stores positions, the record stays unsettled (L12, Z7).
@@ -198,8 +199,8 @@ impl DeadLetterWriter {
     }
 
     /// The record goes to the end of the queue, to be retried.
-    fn unwritten(&self, shard: &Shard, spent: NackedRecord, error: KinesisError) {
-        if shard.nack(spent, Nack::DeadLetterFailed) == Disposition::Stale {
+    fn on_write_failed(&self, shard: &Shard, nacked: NackedRecord, error: KinesisError) {
+        if shard.nack(nacked, Nack::DeadLetterFailed) == Disposition::Stale {
             shard.log_lost_records(1);
         } else {
             self.context.log_error("a dead letter was not written", &error);

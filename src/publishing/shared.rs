@@ -23,7 +23,7 @@ use super::{admission::WaitingTicket, error::PublishError, prepared::Prepared, s
 use crate::{
     connection::{
         Connection,
-        sinks::{Sending, Unsent},
+        sinks::{FlushFuture, FlushOnShutdown},
     },
     error::{KinesisError, chain::ErrorChain},
     kinesis::Service,
@@ -230,12 +230,12 @@ impl SinkShared {
     }
 }
 
-impl Unsent for SinkShared {
+impl FlushOnShutdown for SinkShared {
     fn is_dropped(&self) -> bool {
         self.state().is_closed
     }
 
-    fn send_all(&self) -> Sending<'_> {
+    fn send_all(&self) -> FlushFuture<'_> {
         Box::pin(Flush::CLOSE.run(self, None))
     }
 

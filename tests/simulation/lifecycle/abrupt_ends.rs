@@ -118,7 +118,7 @@ fn a_dropped_runtime_does_not_block_the_next_subscription() {
         let me = Harness::new(&["a"]).instance("me");
         connection.open(Arc::clone(&me.service) as Arc<_>);
         let context = me.context(horizon());
-        connection.enter(connection.join().unwrap(), &context).await.unwrap();
+        connection.register_subscription(connection.join().unwrap(), &context).await.unwrap();
         let subscription = start::start(context).await.unwrap();
         let closer = subscription.closer();
         (me, subscription, closer)
@@ -130,7 +130,7 @@ fn a_dropped_runtime_does_not_block_the_next_subscription() {
         assert!(matches!(item, Some(Err(KinesisError::Interrupted { .. }))), "{item:?}");
         timeout(HOUR, closer.close()).await.unwrap();
         let next = me.context(horizon());
-        timeout(HOUR, connection.enter(connection.join().unwrap(), &next)).await.unwrap().unwrap();
+        timeout(HOUR, connection.register_subscription(connection.join().unwrap(), &next)).await.unwrap().unwrap();
     });
 }
 

@@ -219,7 +219,7 @@ async fn subscribe(
     stream: KinesisStream,
 ) -> Result<Subscription, KinesisError> {
     let context = me.context(stream);
-    connection.enter(broker, &context).await?;
+    connection.register_subscription(broker, &context).await?;
     start(context).await
 }
 
@@ -354,7 +354,7 @@ async fn the_next_subscription_waits_for_a_closing_one() {
         record.ack();
     });
     sleep(millis(1)).await;
-    connection.enter(broker, &me.context(horizon())).await.unwrap();
+    connection.register_subscription(broker, &me.context(horizon())).await.unwrap();
     assert_eq!((harness.millis(), harness.owner("a").await.as_str()), (7_000, ""));
     assert!(closing.await.unwrap().is_clean());
     settling.await.unwrap();

@@ -63,7 +63,7 @@ async fn a_shutdown_leaves_a_sink_that_hangs_at_the_deadline_of_the_close_and_lo
         let mut subscriptions = Vec::new();
         if let Some(drain) = drain {
             let subscription = harness.instance("me").subscribe(horizon().drain_timeout(seconds(drain))).await;
-            connection.enter(broker, subscription.context()).await.unwrap();
+            connection.register_subscription(broker, subscription.context()).await.unwrap();
             listener.add(subscription.context());
             subscriptions.push(subscription);
         }
@@ -103,7 +103,7 @@ async fn an_earlier_close_leaves_a_shutdown_time_to_send() {
     let (connection, publisher) = put_service.publisher();
     let broker = connection.join().unwrap();
     let subscription = harness.instance("me").subscribe(horizon()).await;
-    connection.enter(broker, subscription.context()).await.unwrap();
+    connection.register_subscription(broker, subscription.context()).await.unwrap();
     subscription.close().await;
     harness.until(24_700).await;
     send(&mut publisher.sink(to()).unwrap(), records("abc")).await;
