@@ -8,7 +8,7 @@
 //!
 //! - `record`: [`Delivery`], the record with its payload,
 //! - `acker`: [`Acker`], which settles one record, or one part of it, and says what a drop means,
-//! - `delivered_record`: the way of an ack or a nack, and what parts share (`part_verdicts`, `part_stages`),
+//! - `delivered_record`: the way of an ack or a nack, and what parts share (`part_outcomes`, `part_stages`),
 //! - [`step`]: the interface for adapters and sinks, which reach the shard of a delivery through its `shard_handle`,
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
@@ -27,8 +27,8 @@ mod delivered_record;
 #[cfg(feature = "json")]
 mod json;
 pub(crate) mod lease_handle;
+mod part_outcomes;
 mod part_stages;
-mod part_verdicts;
 mod positions;
 mod record;
 pub(crate) mod relayed;

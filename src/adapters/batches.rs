@@ -42,7 +42,7 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Buffered, FlushRequests, MOST_WAITING, Notice, ResequenceStage, ShardHandle, StepInput, StepRole,
+            Buffered, FlushRequests, MAX_WAITING_ITEMS, ResequenceStage, ShardHandle, StepEvent, StepInput, StepRole,
             poll_scope,
         },
     },
@@ -145,10 +145,10 @@ impl<T, E> Filling<T, E> {
     #[inline]
     fn check(&self, first: &Delivery<T>) {
         if self.reads.is_none() && first.handle().settings().max_in_flight / 2 < self.builder.size {
-            first.handle().report(Notice::SmallBound(self.builder.size));
+            first.handle().report(StepEvent::MaxInFlightTooSmall(self.builder.size));
         }
         // A handler has kept it and nacked it. Later batches wait for it, so it can have no place before them.
-        if first.stage() == ResequenceStage::SINK && first.take_repeat() {
+        if first.stage() == ResequenceStage::SINK && first.take_repeat_flag() {
             first.handle().rewind();
         }
     }
@@ -191,8 +191,8 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     fn new(source: S, size: usize, grouping: Grouping, reads: Option<ReadControl>) -> Self {
-        let input = StepInput::new(StepRole::Collects);
-        let builder = BatchBuilder::new(size, MAX_WAIT, grouping, input.stopped().clone());
+        let input = StepInput::new(StepRole::Collector);
+        let builder = BatchBuilder::new(size, MAX_WAIT, grouping, input.stopped_shards().clone());
         let resequencer = Resequencer::new(Scope::Resumed);
         let filling = Filling {
             resequencer,
@@ -349,7 +349,7 @@ where
         while self.filling.resequencer.has_source() {
             let this = self.as_mut().project();
             match this.filling.input.poll(true, cx, |cx| this.source.poll_next(cx)) {
-                Poll::Ready(Some(Ok(part))) if part.handle().precedes_an_error() => self.as_mut().retry(part),
+                Poll::Ready(Some(Ok(part))) if part.handle().is_overtaken_by_error() => self.as_mut().retry(part),
                 Poll::Ready(Some(Ok(later))) => return later.nack_unseen(),
                 Poll::Ready(Some(Err(_)) | None) => this.filling.resequencer.stop(),
                 Poll::Pending => return,
@@ -361,7 +361,7 @@ where
     /// batches need. What they yield is nacked.
     pub(super) fn keep_moving(self: Pin<&mut Self>, cx: &mut Context<'_>) {
         let mut this = self.project();
-        while let Some(left) = this.filling.after_stop.as_mut().filter(|left| left.records.len() < MOST_WAITING) {
+        while let Some(left) = this.filling.after_stop.as_mut().filter(|left| left.records.len() < MAX_WAITING_ITEMS) {
             match this.filling.input.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
                 Poll::Ready(Some(Ok(delivery))) => left.push(delivery),
                 Poll::Ready(Some(Err(_)) | None) => this.filling.after_stop = None,

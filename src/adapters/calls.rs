@@ -42,8 +42,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            BeforeRetries, EarlierCalls, Moment, Nack, PanicPayload, Polled, RetryPlace, StepCall, StepId, StepRole,
-            admit_start, reason_of_panic,
+            DeliveryPoll, Nack, PanicPayload, RetryLocation, SavedAttempts, StartPhase, StepCall, StepId,
+            StepRetryState, StepRole, admit_start, panic_reason,
         },
     },
 };
@@ -54,7 +54,7 @@ use crate::{
 struct Attempt<T> {
     delivery: Option<Delivery<T>>,
     /// None in the first call.
-    earlier: Option<Box<EarlierCalls>>,
+    earlier: Option<Box<StepRetryState>>,
     timeout: Option<Box<CallTimeout>>,
 }
 
@@ -88,7 +88,7 @@ impl<T, U> Called<T, U> {
 fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     delivery: Delivery<T>,
-    earlier: Option<Box<EarlierCalls>>,
+    earlier: Option<Box<StepRetryState>>,
     step: StepId,
     timeout: Option<Box<CallTimeout>>,
 ) -> impl Future<Output = Called<T, U>> {
@@ -97,11 +97,12 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     async move {
         let Some(delivery) = &attempt.delivery else { return Called { attempt, result: None } };
         // The parts of a record may have waited in `split_each` for long.
-        if !admit_start(delivery.handle(), Moment::FirstPoll { was_running }) || delivery.is_part() && is_void(delivery)
+        if !admit_start(delivery.handle(), StartPhase::FirstPoll { was_running })
+            || delivery.is_part() && is_void(delivery)
         {
             return Called { attempt, result: None };
         }
-        let call = delivery.handle().begin_call(step);
+        let call = delivery.handle().start_call(step);
         // No reference to the delivery is kept across the await: the future would be `Send` only if `T` is `Sync`.
         let answer = 'called: {
             let future = match catch_unwind(AssertUnwindSafe(move || f(delivery))) {
@@ -132,7 +133,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
 }
 
 fn panicked<T>(delivery: &Delivery<T>, panic: PanicPayload) -> (Meaning, NackReason) {
-    (Meaning::Nack(Nack::Panicked), reason_of_panic(delivery, None, panic))
+    (Meaning::Nack(Nack::Panicked), panic_reason(delivery, None, panic))
 }
 
 pub(super) fn too_slow(limit: Duration) -> (Meaning, NackReason) {
@@ -142,7 +143,7 @@ pub(super) fn too_slow(limit: Duration) -> (Meaning, NackReason) {
 }
 
 /// [`call`], whose future has no name.
-type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<EarlierCalls>>, StepId, Option<Box<CallTimeout>>) -> Fut;
+type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, StepId, Option<Box<CallTimeout>>) -> Fut;
 
 /// Makes the calls of one step.
 struct Caller<T, F, Fut> {
@@ -159,7 +160,7 @@ impl<T, F: Clone, Fut> Caller<T, F, Fut> {
     fn start(
         &mut self,
         delivery: Delivery<T>,
-        earlier: Option<Box<EarlierCalls>>,
+        earlier: Option<Box<StepRetryState>>,
         limit: Option<Duration>,
     ) -> RunningCall<Fut> {
         let mut timeout = self.timeouts.take(limit);
@@ -193,7 +194,7 @@ where
     X: FunctionError<Kind>,
 {
     // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
-    let queue_by = if role == StepRole::Handles && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
+    let queue_by = if role == StepRole::Handle && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
     let work = KeyedWork::new(length, role, queue_by, n);
     Calls {
         work,
@@ -210,7 +211,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     #[inline]
     pub(super) fn poll_next<R, E>(
         &mut self,
-        mut poll_source: impl FnMut(&mut Context<'_>) -> Polled<T, E>,
+        mut poll_source: impl FnMut(&mut Context<'_>) -> DeliveryPoll<T, E>,
         finish: impl FnOnce(Delivery<T>, U) -> R,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<R, E>>> {
@@ -219,7 +220,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             if self.kept() > 0 {
                 self.restart_due();
             }
-            let limit = self.work.input.rule.timeout;
+            let limit = self.work.input.drain_policy.call_timeout;
             let mut call = |delivery, earlier| self.caller.start(delivery, earlier, limit);
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
@@ -235,7 +236,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                     };
                     match result {
                         Ok((value, call)) => {
-                            delivery.handle().call_succeeded(call);
+                            delivery.handle().on_call_success(call);
                             self.succeeded(&mut delivery, attempt.earlier.take());
                             let finished = finish(delivery, value);
                             self.work.release(queue);
@@ -280,28 +281,28 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     }
 
     #[inline]
-    fn succeeded(&mut self, delivery: &mut Delivery<T>, earlier: Option<Box<EarlierCalls>>) {
+    fn succeeded(&mut self, delivery: &mut Delivery<T>, earlier: Option<Box<StepRetryState>>) {
         self.retries.succeeded();
         self.refused.succeeded();
         let Some(earlier) = earlier else { return };
-        if let Some(before) = earlier.before {
+        if let Some(before) = earlier.saved_attempts {
             before.restore(delivery);
         }
         if let Some(overload) = earlier.overload {
-            overload.accepted(Instant::now());
+            overload.on_accepted(Instant::now());
         }
     }
 
     fn failed(
         &mut self,
         delivery: Delivery<T>,
-        earlier: Option<Box<EarlierCalls>>,
+        earlier: Option<Box<StepRetryState>>,
         (meaning, reason): (Meaning, NackReason),
         queue: BusyQueue,
     ) {
-        let earlier = earlier.map_or_else(EarlierCalls::default, |earlier| *earlier);
+        let earlier = earlier.map_or_else(StepRetryState::default, |earlier| *earlier);
         match meaning {
-            Meaning::Nack(nack) => self.nack(delivery, earlier.before, (nack, reason), queue),
+            Meaning::Nack(nack) => self.nack(delivery, earlier.saved_attempts, (nack, reason), queue),
             Meaning::Overloaded(retry_after) => {
                 let slot = self.work.hold_slot(&delivery, queue);
                 self.refused.add(delivery, slot, earlier, (reason, retry_after));
@@ -312,16 +313,16 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     fn nack(
         &mut self,
         mut delivery: Delivery<T>,
-        before: Option<BeforeRetries>,
+        before: Option<SavedAttempts>,
         (mut nack, reason): (Nack, NackReason),
         queue: BusyQueue,
     ) {
-        if self.work.input.role == StepRole::Handles {
-            delivery.draw_pause();
+        if self.work.input.role == StepRole::Handle {
+            delivery.enable_jitter();
         }
         // `handle` retries only parts in place. No step follows it, so a whole record can be redelivered.
-        if self.work.input.role == StepRole::Handles && !delivery.is_part() {
-            drop(delivery.nack_in_place(self.caller.id, nack, reason, RetryPlace::Stream));
+        if self.work.input.role == StepRole::Handle && !delivery.is_part() {
+            drop(delivery.nack_in_place(self.caller.id, nack, reason, RetryLocation::Stream));
             return self.work.release(queue);
         }
         self.has_timed_out = nack == Nack::TimedOut;
@@ -330,8 +331,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         if matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.work.input.is_stopping_in_outage() {
             nack = Nack::Unavailable;
         }
-        let before = before.unwrap_or_else(|| BeforeRetries::take(&mut delivery));
-        match delivery.nack_in_place(self.caller.id, nack, reason, RetryPlace::Step) {
+        let before = before.unwrap_or_else(|| SavedAttempts::save(&mut delivery));
+        match delivery.nack_in_place(self.caller.id, nack, reason, RetryLocation::Step) {
             Some((delivery, pause)) => self.retries.add(Retry::new(delivery, before, queue), pause),
             None => self.work.release(queue),
         }
@@ -339,13 +340,13 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
 
     fn restart_due(&mut self) {
         let now = Instant::now();
-        let limit = self.work.input.rule.timeout;
+        let limit = self.work.input.drain_policy.call_timeout;
         let mut call = |delivery, earlier| self.caller.start(delivery, earlier, limit);
         self.refused.end_pauses(&mut self.work, &mut call);
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
                 Due::Again(delivery, before, queue) => {
-                    let earlier = EarlierCalls { before: Some(before), overload: None };
+                    let earlier = StepRetryState { saved_attempts: Some(before), overload: None };
                     self.work.retry(delivery, earlier, queue, &mut call);
                 }
                 Due::GivenBack(queue) => self.work.release(queue),

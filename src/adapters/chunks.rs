@@ -87,7 +87,7 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///
     /// [`DeliveryStreamExt::batches`]: crate::DeliveryStreamExt::batches
     fn chunks_timeout(self, n: usize, timeout: Duration) -> ChunksTimeout<Self, T> {
-        let input = StepInput::new(StepRole::FillsChunks);
+        let input = StepInput::new(StepRole::ChunkFiller);
         ChunksTimeout { source: self, input, chunk: OpenChunk::new(n, timeout), ended: false }
     }
 }
@@ -129,7 +129,7 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///
     /// Polling panics outside of a tokio runtime.
     fn try_chunks_timeout(self, n: usize, timeout: Duration) -> TryChunksTimeout<Self, T, E> {
-        let input = StepInput::new(StepRole::FillsChunks);
+        let input = StepInput::new(StepRole::ChunkFiller);
         TryChunksTimeout { source: self, input, chunk: OpenChunk::new(n, timeout), error: None, ended: false }
     }
 }
@@ -188,7 +188,7 @@ impl<S, T> ChunksTimeout<S, T> {
         F: FnMut(Vec<T>) -> Fut,
         Fut: Future<Output = ()>,
     {
-        let buffer = ChunkBuffer::new(StepRole::WritesChunks, self.chunk, None, self.ended);
+        let buffer = ChunkBuffer::new(StepRole::ForEachChunk, self.chunk, None, self.ended);
         ForEachChunk { calls: ChunkCalls::new(self.source, buffer), f }
     }
 }
@@ -327,7 +327,7 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         F: FnMut(Vec<T>) -> Fut,
         Fut: TryFuture<Ok = (), Error = E>,
     {
-        let (source, buffer) = self.into_buffer(StepRole::WritesChunks);
+        let (source, buffer) = self.into_buffer(StepRole::ForEachChunk);
         TryForEachChunk { calls: ChunkCalls::new(source, buffer), f }
     }
 

@@ -38,24 +38,24 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            AssignmentStatus, Awaited, EarlierCalls, Frontiers, Moment, OpenRead, Polled, RecordOutcome, StepInput,
-            StepRole, admit_start, cancel_calls, leave_without_call, poll_scope,
+            AssignmentStatus, DeliveryPoll, DrainWait, OpenReadGuard, RecordOutcome, StartFrontiers, StartPhase,
+            StepInput, StepRetryState, StepRole, admit_start, cancel_calls, nack_unstarted, poll_scope,
         },
     },
     util::{timer::Timer, yielding::YieldPoint},
 };
 
 /// Makes the future of a delivery. A retry also gets what the earlier calls have left.
-pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<EarlierCalls>>) -> Fut {}
+pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<StepRetryState>>) -> Fut {}
 
-impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<EarlierCalls>>) -> Fut> MakeFuture<T, Fut> for F {}
+impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<StepRetryState>>) -> Fut> MakeFuture<T, Fut> for F {}
 
 /// The futures of one step, and the deliveries that wait for one.
 pub(super) struct KeyedWork<T, Fut> {
     running: FuturesUnordered<TrackedWork<Fut>>,
     pub(super) keys: KeyOrder<T>,
     slots: Slots<Ready<T>>,
-    frontiers: Frontiers,
+    frontiers: StartFrontiers,
     pub(super) input: StepInput,
     /// The caller polls this before each [`poll_finished`](Self::poll_finished).
     pub(super) yield_point: YieldPoint,
@@ -92,7 +92,7 @@ struct TrackedWork<Fut> {
     settlement: BusyQueue,
     shard: ShardIndex,
     // The last field: the future may nack the record when it is dropped.
-    _work: Option<OpenRead>,
+    _work: Option<OpenReadGuard>,
 }
 
 impl<Fut: Future> Future for TrackedWork<Fut> {
@@ -111,18 +111,14 @@ impl<T, Fut> KeyedWork<T, Fut> {
         let mut input = StepInput::new(role);
         input.set_length(length);
         let mut keys = KeyOrder::new(queue_by);
-        keys.overtaking.is_last_step = role == StepRole::Handles;
+        keys.overtaking.is_last_step = role == StepRole::Handle;
         Self {
             running: FuturesUnordered::new(),
             keys,
-            slots: Slots::new(n.max(1), input.stopped().clone()),
-            frontiers: Frontiers::default(),
+            slots: Slots::new(n.max(1), input.stopped_shards().clone()),
+            frontiers: StartFrontiers::default(),
             input,
-            yield_point: if role == StepRole::Handles {
-                YieldPoint::within_poll()
-            } else {
-                YieldPoint::between_items()
-            },
+            yield_point: if role == StepRole::Handle { YieldPoint::within_poll() } else { YieldPoint::between_items() },
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -130,7 +126,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     /// Sets how long a future may take. The caller enforces that.
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
-        self.input.rule.timeout = Some(timeout);
+        self.input.drain_policy.call_timeout = Some(timeout);
         self.slots.has_timeout = true;
     }
 
@@ -172,7 +168,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     pub(super) fn retry(
         &mut self,
         delivery: Delivery<T>,
-        earlier: EarlierCalls,
+        earlier: StepRetryState,
         queue: BusyQueue,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
@@ -195,10 +191,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
         &mut self,
         slot: HeldSlot,
         delivery: Delivery<T>,
-        earlier: EarlierCalls,
+        earlier: StepRetryState,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
-        let work = OpenRead::of(delivery.handle());
+        let work = OpenReadGuard::for_shard(delivery.handle());
         let future = f(delivery, Some(Box::new(earlier)));
         self.running.push(TrackedWork { future, settlement: slot.queue, shard: slot.shard, _work: work });
     }
@@ -215,7 +211,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         if slot.queue.is_none() {
             self.wait_for_slot(slot.shard, Ready::new(delivery, Start::Keyless));
         } else {
-            leave_without_call(delivery);
+            nack_unstarted(delivery);
         }
         self.free_slot(slot);
     }
@@ -225,7 +221,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[inline]
     pub(super) fn poll_finished<E>(
         &mut self,
-        mut poll_source: impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> Polled<T, E>,
+        mut poll_source: impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> DeliveryPoll<T, E>,
         f: &mut impl MakeFuture<T, Fut>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Finished<Fut>, E>>>
@@ -233,7 +229,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         Fut: Future,
     {
         // 1. The deadline of a close comes first, because a future that blocks its thread would put it off (L9).
-        if !self.running.is_empty() && self.input.is_past_drain() {
+        if !self.running.is_empty() && self.input.is_drain_expired() {
             return self.poll_overdue(cx).map(|()| None);
         }
         let is_held_back = poll_scope::poll_held_back(cx);
@@ -277,7 +273,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             } else if let Some((shard, next)) = self.slots.take_turn()
                 && let Some(delivery) = &next.buffered.delivery
             {
-                let standing = delivery.handle().standing();
+                let standing = delivery.handle().status();
                 if next.stays(standing) {
                     self.slots.suspend(shard);
                 } else if let Some(ready) = self.slots.pop(shard) {
@@ -318,7 +314,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
         if input_goes_first || *pending == Some(self.running.len()) {
             return Poll::Pending;
         }
-        if let Poll::Ready(Some((finished, shard))) = poll_scope::cleared(|| self.running.poll_next_unpin(cx)) {
+        if let Poll::Ready(Some((finished, shard))) =
+            poll_scope::with_cleared_scope(|| self.running.poll_next_unpin(cx))
+        {
             self.slots.release(shard);
             return Poll::Ready(finished);
         }
@@ -331,7 +329,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     fn take_input<E>(
         &mut self,
         has_room: bool,
-        poll_source: &mut impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> Polled<T, E>,
+        poll_source: &mut impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> DeliveryPoll<T, E>,
         f: &mut impl MakeFuture<T, Fut>,
         cx: &mut Context<'_>,
     ) -> Result<bool, E> {
@@ -344,7 +342,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         let resequencer = matches!(self.keys.queue_by, QueueBy::Shard).then_some(&mut self.keys.resequencer);
         match self.input.poll(is_full, cx, |cx| poll_source(resequencer, cx)) {
             Poll::Ready(Some(Ok(delivery))) => {
-                self.input.note_item(delivery.handle());
+                self.input.on_item(delivery.handle());
                 // `has_room` speaks only of the shard before, and a delivery with a key may have to wait for that.
                 if has_room
                     && !self.keys.has_queues()
@@ -361,7 +359,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 Err(error)
             }
             Poll::Ready(None) => {
-                self.input.note_end();
+                self.input.on_end();
                 self.input.announce_end(self.running.len() + self.waiting());
                 self.keys.end(cx);
                 Ok(false)
@@ -403,7 +401,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     fn poll_idle(&mut self, is_held_back: bool, cx: &mut Context<'_>) -> Poll<()> {
         let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
         if self.input.has_ended && !has_work {
-            self.input.note_saturation(false);
+            self.input.set_saturated(false);
             self.input.announce_end(0);
             if let Some(blocked @ 1..) = self.keys.blocked.replace(0) {
                 self.input.warn_of_blocked_items(blocked);
@@ -418,37 +416,37 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// then, and the step has ended (B9). Call it whenever the step is pending, with what the caller keeps.
     pub(super) fn poll_standstill(&mut self, kept: KeptItems, cx: &mut Context<'_>) -> Poll<()> {
         self.yield_point.reset();
-        self.input.note_saturation(!poll_scope::is_held_back() && self.slots.are_the_limit());
+        self.input.set_saturated(!poll_scope::is_held_back() && self.slots.are_the_limit());
         if self.input.is_open() {
-            self.input.overtime.end();
+            self.input.slow_drain.reset();
             return Poll::Pending;
         }
         let KeptItems { retries, refused, has_timed_out } = kept;
         let calls = self.running.len() + retries + refused;
         let awaited = if poll_scope::is_held_back() {
-            Awaited::LaterStep
+            DrainWait::LaterStep
         } else if !self.input.has_ended && self.slots.has_free() && self.waiting() == 0 {
             // A step that still takes items does not keep the end of the input from reaching it.
-            Awaited::EarlierStep
-        } else if retries > 0 && self.input.role == StepRole::Handles {
-            Awaited::RetriesOfHandle
+            DrainWait::EarlierStep
+        } else if retries > 0 && self.input.role == StepRole::Handle {
+            DrainWait::HandleRetries
         } else if refused > 0 {
-            Awaited::OverloadedSink
-        } else if calls > 0 && self.input.role == StepRole::Handles {
-            Awaited::CallsOfHandle { has_more: self.waiting() > 0 || !self.input.has_ended }
+            DrainWait::OverloadedSink
+        } else if calls > 0 && self.input.role == StepRole::Handle {
+            DrainWait::HandleCalls { has_more: self.waiting() > 0 || !self.input.has_ended }
         } else if calls > 0 {
-            Awaited::Calls { has_timed_out }
+            DrainWait::Calls { has_timed_out }
         } else {
-            Awaited::PausedShard
+            DrainWait::PausedShard
         };
-        ready!(self.input.poll_standstill(awaited, calls + self.waiting(), cx));
+        ready!(self.input.poll_progress_timeout(awaited, calls + self.waiting(), cx));
         cancel_calls(|| self.cancel());
         Poll::Ready(())
     }
 
     /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).
     fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        ready!(self.input.poll_overdue(!self.running.is_empty(), cx));
+        ready!(self.input.poll_drain_expired(!self.running.is_empty(), cx));
         self.cancel();
         Poll::Ready(())
     }
@@ -456,16 +454,16 @@ impl<T, Fut> KeyedWork<T, Fut> {
     fn cancel(&mut self) {
         self.running.clear();
         self.nack_waiting();
-        self.input.note_end();
+        self.input.on_end();
     }
 
     /// Lets a queue go on, unless its delivery was nacked.
     #[inline]
     pub(super) fn release(&mut self, queue: BusyQueue) {
-        self.input.standstill.end();
+        self.input.no_progress.reset();
         // The step is about to yield an item, and the time until its next poll is that of its consumer.
-        if self.input.role != StepRole::Handles {
-            self.input.note_saturation(false);
+        if self.input.role != StepRole::Handle {
+            self.input.set_saturated(false);
         }
         let Some(settlement) = queue else { return };
         self.keys.finish(&settlement);
@@ -484,7 +482,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         let Some(delivery) = &ready.buffered.delivery else { return };
         let shard = self.slots.enter(delivery.handle());
         if self.may_start_at_once(shard) {
-            let standing = delivery.handle().standing();
+            let standing = delivery.handle().status();
             self.start_or_nack(shard, ready, standing, f);
         } else {
             self.wait_for_slot(shard, ready);
@@ -520,16 +518,17 @@ impl<T, Fut> KeyedWork<T, Fut> {
         {
             self.frontiers.advance_to(record);
         }
-        let is_wanted = is_orphan || admit_start(delivery.handle(), Moment::Slot(&mut self.frontiers, standing));
+        let is_wanted =
+            is_orphan || admit_start(delivery.handle(), StartPhase::SlotAcquired(&mut self.frontiers, standing));
         if is_wanted && !delivery.has_failed_sibling() {
             return self.start(shard, delivery, start, f);
         }
         let queue = match start {
             Start::Keyless => None,
-            Start::InQueue(queue) => Some(delivery.settlement(&self.keys.watch, queue)),
+            Start::InQueue(queue) => Some(delivery.track_outcome(&self.keys.watch, queue)),
             Start::Retry(_, queue) => queue,
         };
-        leave_without_call(delivery);
+        nack_unstarted(delivery);
         self.slots.remove_if_idle(shard);
         if let Some(settlement) = queue {
             self.keys.finish(&settlement);
@@ -543,11 +542,11 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::Keyless => (None, None),
             Start::InQueue(queue) => {
                 self.keys.overtaking.note_start(queue, &delivery);
-                (Some(delivery.settlement(&self.keys.watch, queue)), None)
+                (Some(delivery.track_outcome(&self.keys.watch, queue)), None)
             }
             Start::Retry(earlier, queue) => (queue, Some(earlier)),
         };
-        let work = OpenRead::of(delivery.handle());
+        let work = OpenReadGuard::for_shard(delivery.handle());
         self.slots.take(shard, delivery.handle().key().record_id);
         self.running.push(TrackedWork { future: f(delivery, earlier), settlement, shard, _work: work });
     }
@@ -571,7 +570,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             &shard,
             self.keys.max_waiting,
             self.slots.shard_count(),
-            self.input.stopped(),
+            self.input.stopped_shards(),
         );
     }
 

@@ -112,7 +112,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
         E: Into<KinesisError>,
     {
-        let calls = calls(self.size_hint().1, n, f, StepRole::Handles);
+        let calls = calls(self.size_hint().1, n, f, StepRole::Handle);
         Handle::new(self, calls)
     }
 
@@ -156,7 +156,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        let calls = calls(self.size_hint().1, n, f, StepRole::Works);
+        let calls = calls(self.size_hint().1, n, f, StepRole::Worker);
         MapRetrying::new(self, calls)
     }
 

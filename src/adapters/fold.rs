@@ -29,7 +29,10 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{Assignment, FlushRequests, Notice, ResequenceStage, SinkId, StepId, guarded, nack_untaken, poll_scope},
+        step::{
+            Assignment, FlushRequests, ResequenceStage, SinkId, StepEvent, StepId, call_guarded, nack_before_sink,
+            poll_scope,
+        },
     },
     util::timer::Timer,
 };
@@ -78,10 +81,10 @@ impl<A> Folds<A> {
         let folds = self.shards.entry((record.shard, record.record_id.generation())).or_insert_with(|| {
             let stores_positions = self.is_own_sink || delivery.handle().settings().position_sink == PositionSink::User;
             let is_per_record = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
-            delivery.handle().report(Notice::FoldWait(poll_scope::intended_wait(self.limits.max_wait)));
+            delivery.handle().report(StepEvent::FoldWait(poll_scope::intended_wait(self.limits.max_wait)));
             ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record, &self.stragglers)
         });
-        if folds.stores_positions() && delivery.take_repeat() {
+        if folds.stores_positions() && delivery.take_repeat_flag() {
             let is_frequent = self.repeats.contains_key(&record.shard);
             self.repeats.insert(record.shard, (Instant::now(), is_frequent));
             if !folds.discard(record.record_id) {
@@ -93,10 +96,10 @@ impl<A> Folds<A> {
             && delivery.stage() == ResequenceStage::SINK
             && folds
                 .shard
-                .gap(ResequenceStage::SINK)
+                .first_gap(ResequenceStage::SINK)
                 .is_ok_and(|gap| gap.is_some_and(|gap| gap.record_id < record.record_id))
         {
-            return nack_untaken(delivery, Delivery::nack_unseen);
+            return nack_before_sink(delivery, Delivery::nack_unseen);
         }
         match self.panics.precaution(&delivery) {
             None => {}
@@ -106,7 +109,8 @@ impl<A> Folds<A> {
                 if !delivery.is_redelivery() {
                     folds.seal();
                 }
-                if let Err(panicked) = guarded(self.step, &delivery, || drop(add(&mut init(&delivery), &delivery))) {
+                if let Err(panicked) = call_guarded(self.step, &delivery, || drop(add(&mut init(&delivery), &delivery)))
+                {
                     folds.has_nacked = true;
                     return panicked.nack(delivery);
                 }

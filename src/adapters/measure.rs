@@ -7,7 +7,7 @@ use std::{
 
 use crate::delivery::{
     Delivery,
-    step::{Panicked, StepId, guarded},
+    step::{CaughtPanic, StepId, call_guarded},
 };
 
 type Function<T, R> = dyn Fn(&Delivery<T>) -> R + Send + Sync;
@@ -23,8 +23,8 @@ impl<T, R> Measure<T, R> {
         Self(Box::new(function), StepId::unique())
     }
 
-    pub(super) fn of(&self, delivery: &Delivery<T>) -> Result<R, Panicked> {
-        guarded(self.1, delivery, || (self.0)(delivery))
+    pub(super) fn of(&self, delivery: &Delivery<T>) -> Result<R, CaughtPanic> {
+        call_guarded(self.1, delivery, || (self.0)(delivery))
     }
 }
 

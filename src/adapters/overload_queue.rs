@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
-use crate::{config::timing::MAX_RECHECK_INTERVAL, delivery::step::OverloadPause};
+use crate::{config::timing::MAX_RECHECK_INTERVAL, delivery::step::OverloadDelay};
 
 /// The end of a pause, and the number of its arrival.
 type DueKey = (Instant, u64);
@@ -35,12 +35,12 @@ impl<I> OverloadQueue<I> {
         self.waiting.len() + self.woken.len()
     }
 
-    pub(super) fn add(&mut self, item: I, pause: OverloadPause, now: Instant) {
+    pub(super) fn add(&mut self, item: I, pause: OverloadDelay, now: Instant) {
         self.arrivals += 1;
         let key = (pause.until, self.arrivals);
         self.recheck_at.get_or_insert(now + MAX_RECHECK_INTERVAL);
-        self.turns.insert((pause.turn_at, key));
-        self.waiting.insert(key, (item, pause.turn_at));
+        self.turns.insert((pause.early_retry_at, key));
+        self.waiting.insert(key, (item, pause.early_retry_at));
     }
 
     fn remove(&mut self, key: DueKey) -> Option<I> {

@@ -27,7 +27,7 @@ use self::{
 };
 use crate::delivery::{
     Delivery,
-    step::{StepId, guarded},
+    step::{StepId, call_guarded},
 };
 
 /// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.
@@ -37,7 +37,7 @@ fn decoded<T, U, X: fmt::Display>(
     delivery: Delivery<T>,
     decode: impl FnOnce(&T) -> Result<U, X>,
 ) -> Option<Delivery<U>> {
-    match guarded(step, &delivery, || decode(delivery.payload())) {
+    match call_guarded(step, &delivery, || decode(delivery.payload())) {
         Ok(Ok(payload)) => return Some(delivery.with_payload(payload)),
         Ok(Err(malformed)) => delivery.reject(malformed),
         Err(panicked) => panicked.nack(delivery),
@@ -219,7 +219,7 @@ where
         let mut this = self.project();
         loop {
             let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
-            match guarded(*this.id, &delivery, || (this.keeps)(&delivery)) {
+            match call_guarded(*this.id, &delivery, || (this.keeps)(&delivery)) {
                 Ok(true) => return Poll::Ready(Some(Ok(delivery))),
                 Ok(false) => delivery.skip(),
                 Err(panicked) => panicked.nack(delivery),

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     adapters::fold::shard_folds::Folded,
-    delivery::step::{Hold, ShardHandle},
+    delivery::step::{FlowControlHold, ShardHandle},
     error::{KinesisError, chain::ErrorChain, service::StoreError},
 };
 
@@ -71,8 +71,8 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             fold.value.share.begin_commit();
             let (running, ended) = oneshot::channel::<()>();
             let previous = latest.insert(fold.position.shard().clone(), ended);
-            let shard = fold.acks.handle().map(|shard| {
-                let mut work = Hold::of_work(&shard);
+            let shard = fold.acks.shard_handle().map(|shard| {
+                let mut work = FlowControlHold::for_work(&shard);
                 work.apply_backpressure(&shard);
                 (queued.add(shard.key().shard), shard, work)
             });
@@ -120,7 +120,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
         match committed.await.map_err(StoreError::from) {
             Ok(false) => {}
             Ok(true) => {
-                shard.committed(&position);
+                shard.on_sink_commit(&position);
                 acks.ack();
             }
             Err(failure) => {
@@ -129,7 +129,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
                     %stream, shard = %shard.id(), %error, "a commit to the archive failed; its records are read again"
                 );
                 if failure.may_need_operator() {
-                    shard.sink_denied(&error);
+                    shard.on_sink_denied(&error);
                 }
                 acks.nack_because(error);
             }

@@ -10,14 +10,14 @@ use futures::Stream;
 
 use crate::delivery::{
     Delivery,
-    step::{BufferedDelivery, Hold, MOST_WAITING, Polled, StepInput, StepRole},
+    step::{BufferedDelivery, DeliveryPoll, FlowControlHold, MAX_WAITING_ITEMS, StepInput, StepRole},
 };
 
 /// The items that have come although the archive could not take them. Drop it before its source.
 pub(crate) struct Gate<T> {
     /// By the serial number of the shard. No queue is empty. Each item applies backpressure to its shard, which also
     /// works behind a channel.
-    waiting: BTreeMap<usize, VecDeque<(BufferedDelivery<T>, Hold)>>,
+    waiting: BTreeMap<usize, VecDeque<(BufferedDelivery<T>, FlowControlHold)>>,
     /// How many items have come since the sink last had room.
     late: usize,
     pub(crate) input: StepInput,
@@ -25,7 +25,7 @@ pub(crate) struct Gate<T> {
 
 impl<T> Gate<T> {
     pub(crate) fn new() -> Self {
-        Self { waiting: BTreeMap::new(), late: 0, input: StepInput::new(StepRole::Works) }
+        Self { waiting: BTreeMap::new(), late: 0, input: StepInput::new(StepRole::Worker) }
     }
 
     /// The next item of a shard that is not stopped. While the sink `is_full`, only errors pass. The sink has to poll
@@ -37,7 +37,7 @@ impl<T> Gate<T> {
         is_full: bool,
         is_stopped: impl Fn(usize) -> bool,
         cx: &mut Context<'_>,
-    ) -> Polled<T, E> {
+    ) -> DeliveryPoll<T, E> {
         if !is_full
             && !self.waiting.is_empty()
             && let Some(delivery) = self.take(&is_stopped)
@@ -47,14 +47,14 @@ impl<T> Gate<T> {
         if !is_full {
             self.late = 0;
         }
-        while !self.input.has_ended && self.late < MOST_WAITING {
+        while !self.input.has_ended && self.late < MAX_WAITING_ITEMS {
             match ready!(self.input.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
                 Some(delivery) if is_full || is_stopped(delivery.handle().key().shard) => {
                     self.late += usize::from(is_full);
                     self.keep(delivery);
                 }
                 Some(delivery) => return Poll::Ready(Some(Ok(delivery))),
-                None => self.input.note_end(),
+                None => self.input.on_end(),
             }
         }
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
@@ -63,8 +63,8 @@ impl<T> Gate<T> {
     fn keep(&mut self, delivery: Delivery<T>) {
         let shard = delivery.handle().clone();
         let kept = BufferedDelivery::new(delivery);
-        let mut hold = Hold::of_work(&shard);
-        hold.stop_shard(&shard, self.input.stopped());
+        let mut hold = FlowControlHold::for_work(&shard);
+        hold.stop_shard(&shard, self.input.stopped_shards());
         self.waiting.entry(shard.key().shard).or_default().push_back((kept, hold));
     }
 

@@ -143,10 +143,10 @@ impl Archive {
                 }
                 let input = &mut lock(&gate).input;
                 if let Some(shard) = lock(&arrived).take() {
-                    input.note_item(&shard);
+                    input.on_item(&shard);
                 }
-                input.note_busy_since(began);
-                input.poll_overdue(commits.has_unfinished(), cx).map(Ok)
+                input.record_busy_since(began);
+                input.poll_drain_expired(commits.has_unfinished(), cx).map(Ok)
             });
             committed_or_overdue.await?;
         }

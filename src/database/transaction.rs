@@ -23,7 +23,7 @@ use crate::{
         blame::{Failed, Fault},
         write_loop::{BatchWrite, FailedWrite, Reached},
     },
-    delivery::{Delivery, step::reason_of_panic},
+    delivery::{Delivery, step::panic_reason},
     position::resume::SinkKey,
 };
 
@@ -117,7 +117,7 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
             let inserting = AssertUnwindSafe(async { insert(&mut self.transaction, missing).await });
             match inserting.catch_unwind().await {
                 Ok(inserted) => inserted.map_err(|error| self.rows.judge(error))?,
-                Err(panic) => return Err(Fault::Panicked.because(reason_of_panic(first, missing.last(), panic))),
+                Err(panic) => return Err(Fault::Panicked.because(panic_reason(first, missing.last(), panic))),
             }
         }
         let Some(mark) = &self.mark else { return Ok(None) };

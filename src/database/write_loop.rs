@@ -141,7 +141,8 @@ impl Writes {
             return Err(BatchFailures::unavailable(error));
         }
         let is_trial = batch.is_trial;
-        let to = if is_trial { batch.iter().next().map(Delivery::own_position) } else { batch.sink_positions().pop() };
+        let to =
+            if is_trial { batch.iter().next().map(Delivery::unchecked_position) } else { batch.sink_positions().pop() };
         let to = to.ok_or_else(|| BatchFailures::unavailable("the batch has no position"))?;
         let known = self.of(&shard).map(|known| known.committed.clone());
         let committed = known.unwrap_or_else(|| {
@@ -168,7 +169,7 @@ impl Writes {
         self.throttle.succeeded(Instant::now());
         *lock(&self.limits) = self.throttle.limits();
         if let Some(to) = &stored {
-            shard.committed(to);
+            shard.on_sink_commit(to);
         }
         match self.of(shard) {
             Some(known) if stored.is_some() => known.committed = stored,
@@ -212,18 +213,18 @@ impl Writes {
             }
             Remedy::Halve => return Err(reason),
             Remedy::Reject => {
-                shard.sink_works();
+                shard.on_sink_success();
                 let mut rejected = BatchFailures::none();
                 (0..items).for_each(|part| rejected.reject(part, &reason));
                 return Ok(rejected.into());
             }
             Remedy::Again => {
-                shard.call_failed(&reason);
+                shard.on_call_failure(&reason);
                 return Ok(CallAnswer::Again);
             }
             Remedy::Wait(trial) => trial,
             Remedy::Escalate(trial) => {
-                shard.sink_denied(&reason);
+                shard.on_sink_denied(&reason);
                 trial
             }
             Remedy::Rewind => {
@@ -231,7 +232,7 @@ impl Writes {
                     target: LOG_TARGET, stream = %shard.stream(), shard = %shard.id(), %reason,
                     "the shard is claimed again"
                 );
-                shard.call_failed(&reason);
+                shard.on_call_failure(&reason);
                 shard.rewind();
                 None
             }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, mem, sync::Arc, time::Duration};
 
 use crate::{
     config::redelivery::NackReason,
-    delivery::{acker::Acker, commit_all::stored, lease_handle::LeaseToken},
+    delivery::{acker::Acker, commit_all::wait_for_checkpoints, lease_handle::LeaseToken},
     error::KinesisError,
     state::{
         failures::{
@@ -60,7 +60,7 @@ struct ShardRange {
     shard: Arc<Shard>,
     epoch: u64,
     /// The pin on the first record. None if the generation was over by then.
-    pin: Option<CheckpointHold>,
+    hold: Option<CheckpointHold>,
     last: RecordPosition,
     records: usize,
     deliveries: usize,
@@ -79,10 +79,14 @@ impl ShardRange {
     }
 
     fn merge(&mut self, mut other: Self) {
-        if let Some((one, another)) = self.pin.zip(other.pin) {
-            let (first, later) = if one.record_id <= another.record_id { (one, another) } else { (another, one) };
+        if let Some((own_hold, other_hold)) = self.hold.zip(other.hold) {
+            let (first, later) = if own_hold.record_id <= other_hold.record_id {
+                (own_hold, other_hold)
+            } else {
+                (other_hold, own_hold)
+            };
             self.shard.release_hold(later, 0);
-            self.pin = Some(first);
+            self.hold = Some(first);
         }
         if other.last.0 > self.last.0 {
             self.last = other.last;
@@ -94,13 +98,13 @@ impl ShardRange {
     }
 
     fn ack(self) -> (Arc<Shard>, Vec<RecordId>) {
-        let Self { shard, pin, last, records, delivered_at, verdicts, .. } = self;
+        let Self { shard, hold, last, records, delivered_at, verdicts, .. } = self;
         drop(verdicts);
         if shard.context.breaker.awaits_success() {
             shard.context.on_sink_success(shard.serial, ObservedSuccess::Ack(delivered_at));
         }
-        if let Some(pin) = pin {
-            shard.settle_set(pin, last.0, records);
+        if let Some(hold) = hold {
+            shard.settle_set(hold, last.0, records);
         }
         (shard, vec![last.0])
     }
@@ -139,7 +143,7 @@ impl AckSet {
         Self::default()
     }
 
-    pub(crate) fn of_sink(sink: SinkId) -> Self {
+    pub(crate) fn for_sink(sink: SinkId) -> Self {
         Self { ranges: BTreeMap::new(), sink }
     }
 
@@ -147,15 +151,15 @@ impl AckSet {
     pub fn insert(&mut self, delivery: impl Into<Acker>) {
         let mut acker: Acker = delivery.into();
         acker.delivered.leave_call();
-        let (delivered, record_id) = (&*acker.delivered, acker.delivered.handle.ticket);
-        let place = || (record_id, delivered.record.extended_sequence_number());
+        let (delivered, record_id) = (&*acker.delivered, acker.delivered.handle.record_id);
+        let record_position = || (record_id, delivered.record.extended_sequence_number());
         let range = self.ranges.entry((delivered.handle.state.serial, record_id.generation())).or_insert_with(|| {
             let (shard, epoch) = (Arc::clone(&delivered.handle.state), delivered.handle.epoch);
             ShardRange {
                 shard,
                 epoch,
-                pin: None,
-                last: place(),
+                hold: None,
+                last: record_position(),
                 records: 0,
                 deliveries: 0,
                 delivered_at: FailureTick::default(),
@@ -164,14 +168,14 @@ impl AckSet {
         });
         // The parts of a record mostly follow each other, and count once then.
         let is_counted = range.records > 0 && record_id == range.last.0;
-        if is_counted || range.shard.join_set(record_id, self.sink, &mut range.pin) {
+        if is_counted || range.shard.join_set(record_id, self.sink, &mut range.hold) {
             range.records += usize::from(!is_counted);
             if let Some(verdict) = OpenVerdict::for_set(delivered.verdict.as_ref()) {
                 range.verdicts.push(verdict);
             }
         }
         if record_id > range.last.0 {
-            range.last = place();
+            range.last = record_position();
         }
         range.deliveries += 1;
         range.delivered_at = range.delivered_at.max(delivered.delivered_at);
@@ -241,37 +245,37 @@ impl AckSet {
             let is_own = |obstacle: &BlockingRecord| {
                 obstacle.stage.is_none()
                     && obstacle.hold_count == 1
-                    && range.pin.is_some_and(|pin| pin.record_id == obstacle.record_id)
+                    && range.hold.is_some_and(|hold| hold.record_id == obstacle.record_id)
             };
             let reach = range.shard.position_limit(range.last.0.generation(), is_own).ok()?;
-            let place = if reach.blocker_for(range.last.0).is_some() { reach.last? } else { range.last.clone() };
-            Some(range.shard.offer_position(range.epoch, place))
+            let covered = if reach.blocker_for(range.last.0).is_some() { reach.last? } else { range.last.clone() };
+            Some(range.shard.offer_position(range.epoch, covered))
         };
         self.ranges.values().filter_map(position).collect()
     }
 
     /// For a set of one shard: its epoch and its last record. `beyond` is the end of the settled records behind that,
     /// which its position covers from now on.
-    pub(crate) fn end(&mut self, beyond: Option<RecordPosition>) -> Option<(u64, RecordPosition)> {
+    pub(crate) fn extend_end(&mut self, settled_end: Option<RecordPosition>) -> Option<(u64, RecordPosition)> {
         let range = self.ranges.values_mut().next()?;
-        if let Some(beyond) = beyond.filter(|beyond| range.last.0 < beyond.0) {
-            range.last = beyond;
+        if let Some(settled_end) = settled_end.filter(|settled_end| range.last.0 < settled_end.0) {
+            range.last = settled_end;
         }
         Some((range.epoch, range.last.clone()))
     }
 
     /// Discards a set whose records are still open, because they come again.
-    pub(crate) fn forget(mut self) {
+    pub(crate) fn discard(mut self) {
         for range in mem::take(&mut self.ranges).into_values() {
-            range.pin.into_iter().for_each(|pin| range.shard.release_hold(pin, range.records));
+            range.hold.into_iter().for_each(|hold| range.shard.release_hold(hold, range.records));
         }
     }
 
     /// The shard of a set of one shard.
     #[cfg(feature = "object-store")]
-    pub(crate) fn handle(&self) -> Option<super::shard_handle::ShardHandle> {
+    pub(crate) fn shard_handle(&self) -> Option<super::shard_handle::ShardHandle> {
         let ShardRange { shard, epoch, last, .. } = self.ranges.values().next()?;
-        Some(super::shard_handle::ShardHandle { state: Arc::clone(shard), ticket: last.0, epoch: *epoch })
+        Some(super::shard_handle::ShardHandle { state: Arc::clone(shard), record_id: last.0, epoch: *epoch })
     }
 
     /// Settles all deliveries without waiting, as [`Delivery::ack`](crate::Delivery::ack) does.
@@ -289,7 +293,7 @@ impl AckSet {
     ///
     /// The first poll settles all.
     pub async fn commit(mut self) -> Result<Commit, KinesisError> {
-        stored(self.settle()).await
+        wait_for_checkpoints(self.settle()).await
     }
 
     /// Nacks all deliveries: their shards are read again within

@@ -11,7 +11,7 @@ use std::{
 use crate::{
     config::redelivery::NackReason,
     delivery::{
-        delivered_record::{DeliveredRecord, RecordHolder, RetryPlace, SplitRecord},
+        delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -35,13 +35,13 @@ pub struct Acker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StageArrival {
     /// The delivery is a whole record, and nothing is missing before it.
-    Next,
+    InOrder,
     /// The delivery's record is whole, and may have to wait for earlier ones.
-    Whole,
+    Complete,
     /// Other parts of the delivery's record are missing.
     Partial,
     /// The delivery's attempt has failed, or its generation is over.
-    Void,
+    Stale,
 }
 
 impl Acker {
@@ -53,14 +53,14 @@ impl Acker {
         let DeliveredRecord { attempts, is_redelivery, delivered_at, history, stage, .. } = *self.delivered;
         let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
-            split.change(|stages| stages.add(stage, parts));
-            self.delivered.note_settled();
+            split.update_stages(|stages| stages.add(stage, parts));
+            self.delivered.mark_settled();
             split
         } else {
             Arc::new(SplitRecord::new(self.delivered.take(), parts))
         };
         let part = |rank| {
-            let record = RecordHolder::Part(Arc::clone(&split), rank);
+            let record = DeliveryUnit::Part(Arc::clone(&split), rank);
             let mut delivered = Box::new(DeliveredRecord::new(split.whole.handle.clone(), record, attempts));
             delivered.is_redelivery = is_redelivery;
             delivered.delivered_at = delivered_at;
@@ -75,43 +75,43 @@ impl Acker {
     /// The record of which this is a part.
     pub(super) fn split_record(&self) -> Option<&Arc<SplitRecord>> {
         match &self.delivered.record {
-            RecordHolder::Whole(_) => None,
-            RecordHolder::Part(split, _) => Some(split),
+            DeliveryUnit::Whole(_) => None,
+            DeliveryUnit::Part(split, _) => Some(split),
         }
     }
 
     pub(super) fn rank(&self) -> PartRank {
-        if let RecordHolder::Part(_, rank) = self.delivered.record { rank } else { PartRank::WHOLE }
+        if let DeliveryUnit::Part(_, rank) = self.delivered.record { rank } else { PartRank::WHOLE }
     }
 
     /// Moves the delivery to another stage (A12).
     #[inline]
-    pub(super) fn arrive(&mut self, stage: ResequenceStage) -> StageArrival {
+    pub(super) fn move_to_stage(&mut self, stage: ResequenceStage) -> StageArrival {
         let before = mem::replace(&mut self.delivered.stage, stage);
         self.delivered.leave_call();
-        let DeliveredRecord { handle: ShardHandle { state: shard, ticket: record_id, .. }, .. } = &*self.delivered;
+        let DeliveredRecord { handle: ShardHandle { state: shard, record_id, .. }, .. } = &*self.delivered;
         shard.context.register_stage(stage);
         if let Some(split) = self.split_record() {
-            let least = split.change(|stages| {
+            let min_stage = split.update_stages(|stages| {
                 stages.remove(before);
                 stages.add(stage, 1);
             });
-            return least.map_or(StageArrival::Void, |least| {
-                if least < stage { StageArrival::Partial } else { StageArrival::Whole }
+            return min_stage.map_or(StageArrival::Stale, |min_stage| {
+                if min_stage < stage { StageArrival::Partial } else { StageArrival::Complete }
             });
         }
-        self.delivered.arrived(stage);
+        self.delivered.on_stage_reached(stage);
         match shard.reach_stage(*record_id, stage) {
-            Ok(true) => StageArrival::Next,
-            Ok(false) => StageArrival::Whole,
-            Err(_) => StageArrival::Void,
+            Ok(true) => StageArrival::InOrder,
+            Ok(false) => StageArrival::Complete,
+            Err(_) => StageArrival::Stale,
         }
     }
 
     /// See [`Delivery::lease`](crate::Delivery::lease).
     #[must_use]
     pub fn lease(&self) -> LeaseToken {
-        let ShardHandle { state, ticket: record_id, epoch } = self.delivered.handle.clone();
+        let ShardHandle { state, record_id, epoch } = self.delivered.handle.clone();
         LeaseToken::new(state, epoch, record_id)
     }
 
@@ -125,14 +125,14 @@ impl Acker {
     ///
     /// This method is as cancel safe as [`Delivery::commit`](crate::Delivery::commit).
     pub async fn commit(mut self) -> Result<Commit, KinesisError> {
-        let (shard, record_id) = (Arc::clone(&self.delivered.handle.state), self.delivered.handle.ticket);
+        let (shard, record_id) = (Arc::clone(&self.delivered.handle.state), self.delivered.handle.record_id);
         let pending = if self.split_record().is_some() {
             self.ack();
             shard.commit_settled(&[record_id])
         } else {
-            self.delivered.acked();
+            self.delivered.on_ack();
             let pending = shard.commit(&[record_id]);
-            self.delivered.note_settled();
+            self.delivered.mark_settled();
             drop(self);
             pending
         };
@@ -151,27 +151,27 @@ impl Acker {
 
     /// See [`Delivery::nack`](crate::Delivery::nack).
     pub fn nack(mut self) {
-        self.delivered.nack(Nack::Retry(None), NackReason::Nacked, RetryPlace::Stream);
+        self.delivered.nack(Nack::Retry(None), NackReason::Nacked, RetryLocation::Stream);
     }
 
     /// See [`Delivery::nack_after`](crate::Delivery::nack_after).
     pub fn nack_after(mut self, pause: Duration) {
-        self.delivered.nack(Nack::Retry(Some(pause)), NackReason::Nacked, RetryPlace::Stream);
+        self.delivered.nack(Nack::Retry(Some(pause)), NackReason::Nacked, RetryLocation::Stream);
     }
 
     /// See [`Delivery::nack_because`](crate::Delivery::nack_because).
     pub fn nack_because(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Retry(None), NackReason::from_message(reason), RetryPlace::Stream);
+        self.delivered.nack(Nack::Retry(None), NackReason::from_message(reason), RetryLocation::Stream);
     }
 
     /// See [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Unavailable, NackReason::from_message(reason), RetryPlace::Stream);
+        self.delivered.nack(Nack::Unavailable, NackReason::from_message(reason), RetryLocation::Stream);
     }
 
     /// See [`Delivery::reject`](crate::Delivery::reject).
     pub fn reject(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Reject, NackReason::from_message(reason), RetryPlace::Stream);
+        self.delivered.nack(Nack::Reject, NackReason::from_message(reason), RetryLocation::Stream);
     }
 
     /// Whether the record becomes a dead letter if it is rejected.
@@ -180,22 +180,22 @@ impl Acker {
     }
 
     /// Lets go of the page of which the record is a slice.
-    pub(crate) fn detach(&mut self) {
-        if let RecordHolder::Whole(record) = &mut self.delivered.record {
+    pub(crate) fn detach_from_page(&mut self) {
+        if let DeliveryUnit::Whole(record) = &mut self.delivered.record {
             *record = record.detached();
         }
     }
 
     /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
     pub(crate) fn nack_unseen(mut self) {
-        self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryPlace::Stream);
+        self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryLocation::Stream);
     }
 
     /// Nacks a delivery that was dropped, and warns of that.
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
         let (nack, reason) =
             if is_panic { (Nack::Retry(None), NackReason::Panicked) } else { (Nack::Dropped, NackReason::Dropped) };
-        let becomes = match self.delivered.nack(nack, reason, RetryPlace::Stream) {
+        let consequence = match self.delivered.nack(nack, reason, RetryLocation::Stream) {
             Disposition::Redeliver(_) | Disposition::NextOwner { .. } => "will be redelivered",
             Disposition::DeadLetter => "becomes a dead letter, since this was its last attempt",
             Disposition::Error => "is reported as an error, since this was its last attempt",
@@ -203,26 +203,26 @@ impl Acker {
         };
         let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, .. } = &*self.delivered;
         if shard.context.lifecycle.is_running() {
-            shard.context.warn_of_dropped_delivery(&shard.id, &record.sequence_number, is_panic, becomes);
+            shard.context.warn_of_dropped_delivery(&shard.id, &record.sequence_number, is_panic, consequence);
         }
     }
 }
 
 /// What the library is doing around a drop on this thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Catcher {
+pub(super) enum DropContext {
     None,
     /// A function that owns its delivery runs, and its panic will be caught.
-    Waits,
-    /// The panic of such a function has dropped deliveries, whose ackers are in [`DROPPED`].
-    Holds,
+    CatchingPanic,
+    /// The panic of such a function has dropped deliveries, whose ackers are in [`DEFERRED_ACKERS`].
+    NacksDeferred,
     /// The library drops calls that have not ended, or polls calls whose results it will drop.
-    Cancels,
+    Cancelling,
 }
 
 thread_local! {
-    pub(super) static CATCHER: Cell<Catcher> = const { Cell::new(Catcher::None) };
-    pub(super) static DROPPED: RefCell<Vec<Acker>> = const { RefCell::new(Vec::new()) };
+    pub(super) static DROP_CONTEXT: Cell<DropContext> = const { Cell::new(DropContext::None) };
+    pub(super) static DEFERRED_ACKERS: RefCell<Vec<Acker>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Drop for Acker {
@@ -230,14 +230,17 @@ impl Drop for Acker {
         if self.delivered.settled {
             return;
         }
-        match (thread::panicking(), CATCHER.get()) {
+        match (thread::panicking(), DROP_CONTEXT.get()) {
             // The message of the panic is not known yet, so whoever catches it nacks the record.
-            (true, Catcher::Waits | Catcher::Holds) => {
-                CATCHER.set(Catcher::Holds);
-                DROPPED.with_borrow_mut(|dropped| dropped.push(Self { delivered: Box::new(self.delivered.take()) }));
+            (true, DropContext::CatchingPanic | DropContext::NacksDeferred) => {
+                DROP_CONTEXT.set(DropContext::NacksDeferred);
+                DEFERRED_ACKERS
+                    .with_borrow_mut(|dropped| dropped.push(Self { delivered: Box::new(self.delivered.take()) }));
             }
-            (true, Catcher::None | Catcher::Cancels) => self.nack_dropped(true),
-            (false, Catcher::Cancels) => _ = self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryPlace::Stream),
+            (true, DropContext::None | DropContext::Cancelling) => self.nack_dropped(true),
+            (false, DropContext::Cancelling) => {
+                _ = self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryLocation::Stream)
+            }
             (false, _) if self.delivered.handle.state.context.acks_on_drop() => self.delivered.settle(true),
             (false, _) => self.nack_dropped(false),
         }

@@ -41,12 +41,12 @@ use crate::{
 ///
 /// The first poll settles all deliveries, as with [`Delivery::commit`](crate::Delivery::commit).
 pub async fn commit_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Result<Commit, KinesisError> {
-    let settled = settle(deliveries);
-    stored(settled).await
+    let settled = settle_all(deliveries);
+    wait_for_checkpoints(settled).await
 }
 
 /// Waits for checkpoints that cover these settled records.
-pub(super) async fn stored(settled: Vec<(Arc<Shard>, Vec<RecordId>)>) -> Result<Commit, KinesisError> {
+pub(super) async fn wait_for_checkpoints(settled: Vec<(Arc<Shard>, Vec<RecordId>)>) -> Result<Commit, KinesisError> {
     let pending: Vec<_> =
         settled.into_iter().map(|(shard, record_ids)| (shard.commit_settled(&record_ids), shard)).collect();
     let outcome = |(pending, shard): (PendingCommit, Arc<Shard>)| async move { pending.wait(&shard).await };
@@ -56,13 +56,13 @@ pub(super) async fn stored(settled: Vec<(Arc<Shard>, Vec<RecordId>)>) -> Result<
 
 /// Settles deliveries of any shards without waiting.
 pub(crate) fn ack_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) {
-    settle(deliveries);
+    settle_all(deliveries);
 }
 
 /// Settles deliveries, and returns their tickets in the order of the first delivery of each shard.
-fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
+fn settle_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
     let mut ackers: Vec<Acker> = deliveries.into_iter().map(Into::into).collect();
-    let shards = by_shard(&ackers);
+    let shards = group_by_shard(&ackers);
     if ackers.iter().any(|acker| acker.split_record().is_some()) {
         ackers.into_iter().for_each(Acker::ack);
     } else {
@@ -70,25 +70,25 @@ fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<S
             shard.ack(record_ids);
         }
         for acker in &mut ackers {
-            acker.delivered.acked();
-            acker.delivered.note_settled();
+            acker.delivered.on_ack();
+            acker.delivered.mark_settled();
         }
     }
     shards
 }
 
 /// The tickets of each shard. Deliveries come in runs of one shard, so a shard is looked up once per run.
-fn by_shard(ackers: &[Acker]) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
+fn group_by_shard(ackers: &[Acker]) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
     let mut shards: Vec<(Arc<Shard>, Vec<RecordId>)> = Vec::new();
-    let mut places: BTreeMap<usize, usize> = BTreeMap::new();
+    let mut index_by_shard: BTreeMap<usize, usize> = BTreeMap::new();
     for run in ackers.chunk_by(|one, next| Arc::ptr_eq(&one.delivered.handle.state, &next.delivered.handle.state)) {
         let Some(first) = run.first() else { continue };
         let shard = &first.delivered.handle.state;
-        let place = *places.entry(Arc::as_ptr(shard).addr()).or_insert(shards.len());
-        if place == shards.len() {
+        let index = *index_by_shard.entry(Arc::as_ptr(shard).addr()).or_insert(shards.len());
+        if index == shards.len() {
             shards.push((Arc::clone(shard), Vec::with_capacity(run.len())));
         }
-        shards[place].1.extend(run.iter().map(|acker| acker.delivered.handle.ticket));
+        shards[index].1.extend(run.iter().map(|acker| acker.delivered.handle.record_id));
     }
     shards
 }

@@ -8,22 +8,22 @@ pub(super) struct PartStages {
     open: usize,
     /// The number of open parts at each stage after the first. Most pipelines have no resequencer, and then this
     /// allocates nothing.
-    ahead: Vec<(ResequenceStage, usize)>,
+    later_stages: Vec<(ResequenceStage, usize)>,
 }
 
 impl PartStages {
     pub(super) fn add(&mut self, stage: ResequenceStage, parts: usize) {
         self.open += parts;
-        match self.ahead.iter_mut().find(|(own, _)| *own == stage) {
+        match self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
             Some((_, count)) => *count += parts,
             None if stage == ResequenceStage::DELIVERED => {}
-            None => self.ahead.push((stage, parts)),
+            None => self.later_stages.push((stage, parts)),
         }
     }
 
     pub(super) fn remove(&mut self, stage: ResequenceStage) {
         self.open -= 1;
-        if let Some((_, count)) = self.ahead.iter_mut().find(|(own, _)| *own == stage) {
+        if let Some((_, count)) = self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
             *count -= 1;
         }
     }
@@ -33,11 +33,11 @@ impl PartStages {
     }
 
     /// The stage of the record: that of its hindmost part. None if no part is open.
-    pub(super) fn least(&self) -> Option<ResequenceStage> {
-        if self.open > self.ahead.iter().map(|(_, count)| count).sum() {
+    pub(super) fn min_stage(&self) -> Option<ResequenceStage> {
+        if self.open > self.later_stages.iter().map(|(_, count)| count).sum() {
             return Some(ResequenceStage::DELIVERED);
         }
-        self.ahead.iter().filter(|(_, count)| *count > 0).map(|(stage, _)| *stage).min()
+        self.later_stages.iter().filter(|(_, count)| *count > 0).map(|(stage, _)| *stage).min()
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
             if let Some(to) = to {
                 stages.add(to, 1);
             }
-            assert_eq!(stages.least(), least, "{from:?} to {to:?}");
+            assert_eq!(stages.min_stage(), least, "{from:?} to {to:?}");
         }
     }
 

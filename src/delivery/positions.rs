@@ -24,41 +24,42 @@ pub(crate) fn sink_positions<T>(deliveries: &[Delivery<T>]) -> Vec<(&Delivery<T>
         let Some(first) = run.first() else { continue };
         leases.entry((first.shard(), first.handle().key().shard, first.epoch())).or_default().extend(run);
     }
-    leases.into_values().filter_map(position).collect()
+    leases.into_values().filter_map(position_for_lease).collect()
 }
 
-fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Option<SinkPosition>)> {
-    deliveries.sort_by_key(|delivery| ticket(delivery));
+fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Option<SinkPosition>)> {
+    deliveries.sort_by_key(|delivery| record_id_of(delivery));
     let last = *deliveries.last()?;
     let shard = &last.handle().state;
     let batch = BatchFacts {
         is_in_order: last.stage() == ResequenceStage::SINK,
-        shape: deliveries.iter().map(|delivery| shape(delivery)).max()?,
+        shape: deliveries.iter().map(|delivery| batch_shape(delivery)).max()?,
         is_stored_by_user: shard.context.settings.position_sink == PositionSink::User,
     };
     if batch.is_exact() {
-        return Some((last, Some(last.own_position())));
+        return Some((last, Some(last.unchecked_position())));
     }
     // Earlier batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
-    let given = last.bypasses_resequencer().then(|| shard.last_exact_position());
+    let last_given = last.bypasses_resequencer().then(|| shard.last_exact_position());
     let is_ahead = |obstacle: &BlockingRecord| {
-        let has_passed = |stage| given.map_or(stage >= last.stage(), |given| Some(obstacle.record_id) <= given);
+        let has_passed =
+            |stage| last_given.map_or(stage >= last.stage(), |last_given| Some(obstacle.record_id) <= last_given);
         !obstacle.was_stage_reset && obstacle.stage.is_none_or(has_passed)
     };
     let held = whole_records(&deliveries, |_| false);
-    let mut seen = walk(&held, ticket(last), is_ahead);
+    let mut classify = obstacle_classifier(&held, record_id_of(last), is_ahead);
     let (reached, walked) =
-        match shard.position_limit(ticket(last).generation(), |obstacle| batch.can_pass(seen(obstacle))) {
-            Ok(reach) if reach.blocker_for(ticket(last)).is_none() => (ScanEnd::LastRecord, reach.last),
+        match shard.position_limit(record_id_of(last).generation(), |obstacle| batch.can_pass(classify(obstacle))) {
+            Ok(reach) if reach.blocker_for(record_id_of(last)).is_none() => (ScanEnd::LastRecord, reach.last),
             Ok(reach) => (ScanEnd::BeforeLast, reach.last),
             Err(GenerationOver) => (ScanEnd::Revoked, None),
         };
-    if reached == ScanEnd::LastRecord && given.is_some() {
-        shard.on_exact_position_taken(ticket(last));
+    if reached == ScanEnd::LastRecord && last_given.is_some() {
+        shard.on_exact_position_taken(record_id_of(last));
     }
     let position = match batch.coverage(reached) {
-        PositionCoverage::LastRecord => Some(last.own_position()),
-        PositionCoverage::LastScanned => walked.map(|place| shard.offer_position(last.epoch(), place)),
+        PositionCoverage::LastRecord => Some(last.unchecked_position()),
+        PositionCoverage::LastScanned => walked.map(|covered| shard.offer_position(last.epoch(), covered)),
         PositionCoverage::Nothing => None,
     };
     Some((last, position))
@@ -66,21 +67,22 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
 
 /// What has to be settled before a sink may store the position of a batch that has records of one generation in their
 /// order. The rest of a record that was cut by its keys comes in the next batches.
-pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<BlockingRecord> {
+pub(crate) fn blocking_record<T>(deliveries: &[Delivery<T>]) -> Option<BlockingRecord> {
     let (first, last) = deliveries.first().zip(deliveries.last())?;
     let shard = &last.handle().state;
     if !deliveries.iter().any(Delivery::is_part)
-        && shard.is_unsettled_prefix(ticket(first), ticket(last), deliveries.len())
+        && shard.is_unsettled_prefix(record_id_of(first), record_id_of(last), deliveries.len())
     {
         return None;
     }
     let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
-    let mut seen = walk(&held, ticket(last), |_| false);
-    let passes = |obstacle: &BlockingRecord| obstacle.record_id <= ticket(last) && !blocks_in_order(seen(obstacle));
-    shard.position_limit(ticket(last).generation(), passes).ok()?.blocker_for(ticket(last))
+    let mut classify = obstacle_classifier(&held, record_id_of(last), |_| false);
+    let passes =
+        |obstacle: &BlockingRecord| obstacle.record_id <= record_id_of(last) && !blocks_in_order(classify(obstacle));
+    shard.position_limit(record_id_of(last).generation(), passes).ok()?.blocker_for(record_id_of(last))
 }
 
-fn shape<T>(delivery: &Delivery<T>) -> BatchShape {
+fn batch_shape<T>(delivery: &Delivery<T>) -> BatchShape {
     match (delivery.is_regrouped(), delivery.is_part()) {
         (true, _) => BatchShape::Regrouped,
         (false, true) => BatchShape::Parts,
@@ -88,19 +90,19 @@ fn shape<T>(delivery: &Delivery<T>) -> BatchShape {
     }
 }
 
-fn ticket<T>(delivery: &Delivery<T>) -> RecordId {
-    delivery.handle().ticket
+fn record_id_of<T>(delivery: &Delivery<T>) -> RecordId {
+    delivery.handle().record_id
 }
 
 /// The records of which all open parts are among these sorted deliveries, or of which one `stands_for_all`.
-fn whole_records<T>(deliveries: &[&Delivery<T>], stands_for_all: impl Fn(&Delivery<T>) -> bool) -> Vec<RecordId> {
-    let records = deliveries.chunk_by(|one, next| ticket(one) == ticket(next));
-    let whole = records.filter(|parts| stands_for_all(parts[0]) || parts[0].open_parts() == Some(parts.len()));
-    whole.map(|parts| ticket(parts[0])).collect()
+fn whole_records<T>(deliveries: &[&Delivery<T>], counts_as_whole: impl Fn(&Delivery<T>) -> bool) -> Vec<RecordId> {
+    let records = deliveries.chunk_by(|one, next| record_id_of(one) == record_id_of(next));
+    let whole = records.filter(|parts| counts_as_whole(parts[0]) || parts[0].open_parts() == Some(parts.len()));
+    whole.map(|parts| record_id_of(parts[0])).collect()
 }
 
 /// How a batch sees each obstacle, if it holds these sorted records whole. Obstacles are asked for in their order.
-fn walk(
+fn obstacle_classifier(
     mut held: &[RecordId],
     last: RecordId,
     is_ahead: impl Fn(&BlockingRecord) -> bool,

@@ -15,7 +15,7 @@ use crate::{
     dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, StageArrival},
-        delivered_record::{DeliveredRecord, RecordHolder, RetryPlace, SplitRecord},
+        delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -73,7 +73,7 @@ pub struct Delivery<T = Bytes> {
 enum Payload<T> {
     /// The bytes in the acker's record, where `T` is bytes. The first clone of those bytes allocates, so the delivery
     /// clones them only on demand.
-    Kept {
+    Original {
         view: fn(&Bytes) -> &T,
         clone: fn(&Bytes) -> T,
     },
@@ -81,22 +81,22 @@ enum Payload<T> {
 }
 
 impl Payload<Bytes> {
-    const KEPT: Self = Self::Kept { view: |bytes| bytes, clone: Bytes::clone };
+    const ORIGINAL: Self = Self::Original { view: |bytes| bytes, clone: Bytes::clone };
 }
 
 impl<T> Payload<T> {
-    fn view<'a>(&'a self, kept: &'a Bytes) -> &'a T {
+    fn view<'a>(&'a self, original: &'a Bytes) -> &'a T {
         end_teardown();
         match self {
-            Self::Kept { view, .. } => view(kept),
+            Self::Original { view, .. } => view(original),
             Self::Mapped(payload) => payload,
         }
     }
 
-    fn take(self, kept: &Bytes) -> T {
+    fn take(self, original: &Bytes) -> T {
         end_teardown();
         match self {
-            Self::Kept { clone, .. } => clone(kept),
+            Self::Original { clone, .. } => clone(original),
             Self::Mapped(payload) => payload,
         }
     }
@@ -111,14 +111,14 @@ impl Delivery {
         record: RetainedRecord,
         attempts: u32,
     ) -> Self {
-        let handle = ShardHandle { state: shard, ticket: record_id, epoch };
-        let mut delivered = Box::new(DeliveredRecord::new(handle, RecordHolder::Whole(record), attempts));
+        let handle = ShardHandle { state: shard, record_id, epoch };
+        let mut delivered = Box::new(DeliveredRecord::new(handle, DeliveryUnit::Whole(record), attempts));
         delivered.open_verdict();
-        Self { payload: Payload::KEPT, acker: Acker { delivered } }
+        Self { payload: Payload::ORIGINAL, acker: Acker { delivered } }
     }
 
     /// A redelivery of this record.
-    pub(crate) fn again(shard: Arc<Shard>, epoch: u64, nacked: NackedRecord) -> Self {
+    pub(crate) fn from_nacked(shard: Arc<Shard>, epoch: u64, nacked: NackedRecord) -> Self {
         let NackedRecord { record_id, record, attempts, history, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
             settlement.mark_redelivered();
@@ -128,13 +128,13 @@ impl Delivery {
         delivered.is_redelivery = true;
         delivered.history = history;
         delivered.settlement = settlement;
-        delivered.review_history();
+        delivered.refresh_history();
         delivery
     }
 
     /// Gives up a record that is too old for its first delivery (A8).
-    pub(crate) fn expire(mut self, becomes: TooOld, reason: NackReason) {
-        self.acker.delivered.nack(Nack::TooOld(becomes), reason, RetryPlace::Stream);
+    pub(crate) fn expire(mut self, action: TooOld, reason: NackReason) {
+        self.acker.delivered.nack(Nack::TooOld(action), reason, RetryLocation::Stream);
     }
 }
 
@@ -243,10 +243,10 @@ impl<T> Delivery<T> {
     pub fn sink_position(&self) -> SinkPosition {
         // A single delivery has no other position to fall back on, so a wrong one can only be reported.
         let shard = &self.handle().state;
-        if self.bypasses_resequencer() && shard.on_position_taken(self.handle().ticket) {
+        if self.bypasses_resequencer() && shard.on_position_taken(self.handle().record_id) {
             shard.context.warn_of_late_record(&shard.id);
         }
-        self.own_position()
+        self.unchecked_position()
     }
 
     /// Whether the user stores its position, although it has passed no resequencer.
@@ -505,14 +505,14 @@ impl<T> Delivery<T> {
     }
 
     /// The whole record, with its payload as Kinesis returned it.
-    fn original(&self) -> Record {
+    fn original_record(&self) -> Record {
         let shard = &self.handle().state;
         self.acker.delivered.record.clone().into_record(Arc::clone(&shard.context.stream), shard.id.clone())
     }
 
     /// The bytes of the record as Kinesis returned it, or a part's share of them.
     pub(crate) fn bytes(&self) -> usize {
-        self.acker.split_record().map_or_else(|| self.acker.delivered.record.bytes(), |split| split.share)
+        self.acker.split_record().map_or_else(|| self.acker.delivered.record.bytes(), |split| split.bytes_per_part)
     }
 
     /// How many deliveries of this record are not settled. None if one has failed.
@@ -534,11 +534,11 @@ impl<T> Delivery<T> {
     }
 
     /// The [position](Self::sink_position) of the delivery, only for comparisons.
-    pub(crate) fn own_position(&self) -> SinkPosition {
+    pub(crate) fn unchecked_position(&self) -> SinkPosition {
         let delivered = &self.acker.delivered;
         delivered.handle.state.sink_position(
             delivered.handle.epoch,
-            (delivered.handle.ticket, delivered.record.extended_sequence_number()),
+            (delivered.handle.record_id, delivered.record.extended_sequence_number()),
         )
     }
 
@@ -548,8 +548,8 @@ impl<T> Delivery<T> {
     }
 
     /// Whether this is the first delivery of a record that an earlier owner has left among settled ones (A17).
-    pub(crate) fn is_new_leftover(&self) -> bool {
-        !self.is_redelivery() && self.handle().state.is_inherited_unsettled(self.handle().ticket)
+    pub(crate) fn is_new_inherited_unsettled(&self) -> bool {
+        !self.is_redelivery() && self.handle().state.is_inherited_unsettled(self.handle().record_id)
     }
 
     /// Whether the record is probably poison.
@@ -561,10 +561,10 @@ impl<T> Delivery<T> {
     }
 
     /// Notes that the record is probably poison, so that its failures spend attempts (B3).
-    pub(crate) fn suspect(&mut self, step: StepId) {
+    pub(crate) fn mark_suspect(&mut self, step: StepId) {
         let history = Some(FailureHistory::for_poison(step));
         match self.acker.split_record() {
-            Some(split) => lock(&split.verdicts).history = history,
+            Some(split) => lock(&split.outcomes).history = history,
             None => self.acker.delivered.history = history,
         }
     }
@@ -595,8 +595,8 @@ impl<T> Delivery<T> {
 
     /// Moves the delivery to the stage of a resequencer, or back to an earlier one.
     #[inline]
-    pub(crate) fn arrive(&mut self, stage: ResequenceStage) -> StageArrival {
-        self.acker.arrive(stage)
+    pub(crate) fn move_to_stage(&mut self, stage: ResequenceStage) -> StageArrival {
+        self.acker.move_to_stage(stage)
     }
 
     /// Notes that a fold is about to take it. Returns whether its record is whole then, or none if the record comes
@@ -607,7 +607,7 @@ impl<T> Delivery<T> {
         context.register_stage(ResequenceStage::SINK);
         let is_whole = self.acker.split_record().map_or(Some(true), |split| split.enter_fold(stores_position))?;
         if is_whole {
-            self.acker.delivered.arrived(ResequenceStage::SINK);
+            self.acker.delivered.on_stage_reached(ResequenceStage::SINK);
         }
         Some(is_whole)
     }
@@ -615,8 +615,8 @@ impl<T> Delivery<T> {
     /// Whether an earlier attempt of its record has reached the sink, of which it warns. Only the first delivery of an
     /// attempt says so.
     #[inline]
-    pub(crate) fn take_repeat(&self) -> bool {
-        let ShardHandle { state: shard, ticket: record_id, .. } = self.handle();
+    pub(crate) fn take_repeat_flag(&self) -> bool {
+        let ShardHandle { state: shard, record_id, .. } = self.handle();
         let repeats = self.is_redelivery() && shard.take_reached_sink(*record_id);
         if repeats {
             shard.context.warn_of_repeated_parts(&shard.id);
@@ -625,7 +625,7 @@ impl<T> Delivery<T> {
     }
 
     /// Notes that the delivery leaves the order of its shard.
-    pub(crate) fn regroup(&mut self) {
+    pub(crate) fn mark_regrouped(&mut self) {
         self.acker.delivered.is_regrouped = true;
     }
 
@@ -641,11 +641,11 @@ impl<T> Delivery<T> {
         step: StepId,
         nack: Nack,
         reason: NackReason,
-        place: RetryPlace,
+        location: RetryLocation,
     ) -> Option<(Self, Duration)> {
-        let disposition = self.acker.delivered.nack_in(UserFunction::Step(step), nack, reason, place);
-        let pause = if let Disposition::Redeliver(pause) = disposition { pause } else { Duration::ZERO };
-        (!self.acker.delivered.settled).then_some((self, pause))
+        let disposition = self.acker.delivered.nack_in_function(UserFunction::Step(step), nack, reason, location);
+        let delay = if let Disposition::Redeliver(delay) = disposition { delay } else { Duration::ZERO };
+        (!self.acker.delivered.settled).then_some((self, delay))
     }
 
     /// Begins the next attempt of a record that has waited with its holder. One that is too old by now goes to the
@@ -662,13 +662,13 @@ impl<T> Delivery<T> {
             counts.redeliveries += 1;
         });
         self.acker.delivered.open_verdict();
-        self.acker.delivered.review_history();
+        self.acker.delivered.refresh_history();
         Some(self)
     }
 
     /// Attaches a settlement, through which the watch learns the outcome of the record. A redelivery still has the
     /// settlement of its first delivery.
-    pub(crate) fn settlement(&mut self, watch: &OutcomeWatch, queue: u64) -> Arc<TrackedOutcome> {
+    pub(crate) fn track_outcome(&mut self, watch: &OutcomeWatch, queue: u64) -> Arc<TrackedOutcome> {
         let record_key = self.handle().key();
         let part = self.rank().id();
         SettlementNotifier::attach(&mut self.acker.delivered.settlement, watch, queue, record_key, part)
@@ -684,7 +684,7 @@ impl<T> TryFrom<&Delivery<T>> for DeadLetter {
     ///
     /// [`KinesisError::Invalid`] if the record is no dead letter.
     fn try_from(delivery: &Delivery<T>) -> Result<Self, KinesisError> {
-        Self::try_from(&delivery.original())
+        Self::try_from(&delivery.original_record())
     }
 }
 

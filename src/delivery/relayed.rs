@@ -22,7 +22,7 @@ pub(crate) struct SourceId {
 }
 
 impl SourceId {
-    pub(crate) fn of(acker: &Acker) -> Self {
+    pub(crate) fn from_acker(acker: &Acker) -> Self {
         let key = acker.delivered.handle.key();
         Self { shard: key.shard, generation: key.record_id.generation() }
     }
@@ -30,17 +30,17 @@ impl SourceId {
 
 /// Where a delivery stands in its source.
 #[derive(Clone, Debug)]
-pub(crate) struct SourcePlace {
-    pub(crate) ticket: RecordId,
+pub(crate) struct SourceOffset {
+    pub(crate) record_id: RecordId,
     pub(crate) rank: PartRank,
     /// Each attempt at a record is split anew. None for a whole record.
     split: Option<Weak<SplitRecord>>,
 }
 
-impl SourcePlace {
-    pub(crate) fn of(acker: &Acker) -> Self {
+impl SourceOffset {
+    pub(crate) fn from_acker(acker: &Acker) -> Self {
         let split = acker.split_record().map(Arc::downgrade);
-        Self { ticket: acker.delivered.handle.ticket, rank: acker.rank(), split }
+        Self { record_id: acker.delivered.handle.record_id, rank: acker.rank(), split }
     }
 
     /// Whether both are parts of one attempt at a record.
@@ -55,16 +55,16 @@ pub(crate) fn count_waiting_bytes(acker: &Acker, bytes: usize) -> WaitingBytesGu
 }
 
 /// The pause after a nack of this delivery (A7).
-pub(crate) fn redelivery_pause(acker: &Acker) -> Duration {
+pub(crate) fn redelivery_delay(acker: &Acker) -> Duration {
     acker.delivered.handle.settings().retries.backoff(acker.delivered.attempts)
 }
 
 /// What decides who sends the records of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SourceFacts {
+pub(crate) struct SourceStatus {
     pub(crate) validity: LeaseValidity,
-    pub(crate) course: ReadCourse,
-    pub(crate) next_start: NextStart,
+    pub(crate) read_status: SourceReadStatus,
+    pub(crate) restart_position: RestartPosition,
     /// Whether a nacked record comes again in this generation.
     pub(crate) redelivers: bool,
 }
@@ -75,24 +75,24 @@ pub(crate) enum LeaseValidity {
     Held,
     /// Another instance may have taken the lease, or a renewal may still succeed (E3).
     Expired,
-    Over,
+    Ended,
 }
 
 /// Whether the subscription runs, or what has ended it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadCourse {
+pub(crate) enum SourceReadStatus {
     Running,
     /// The program or a signal has asked for a close.
     Stopped,
     /// A bounded read has delivered all its records.
     Completed,
     /// The subscription has failed or was dropped. The drop after `take` looks like that of a cancelled pipeline.
-    CutOff,
+    Aborted,
 }
 
 /// Where the next start of the program reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NextStart {
+pub(crate) enum RestartPosition {
     AtCheckpoint,
     /// The leases are in memory.
     WithoutCheckpoint,
@@ -112,20 +112,20 @@ pub(crate) struct SourceLease {
 }
 
 impl SourceLease {
-    pub(crate) fn of(acker: &Acker) -> Self {
+    pub(crate) fn from_acker(acker: &Acker) -> Self {
         let handle = &acker.delivered.handle;
         Self {
             state: Arc::downgrade(&handle.state),
-            generation: handle.ticket.generation(),
+            generation: handle.record_id.generation(),
             shard: handle.id().clone(),
             epoch: handle.epoch,
-            latest: (handle.ticket, acker.delivered.record.sequence_number.clone()),
+            latest: (handle.record_id, acker.delivered.record.sequence_number.clone()),
         }
     }
 
     /// Notes another record of the source.
-    pub(crate) fn note(&mut self, acker: &Acker) {
-        let record_id = acker.delivered.handle.ticket;
+    pub(crate) fn update_latest(&mut self, acker: &Acker) {
+        let record_id = acker.delivered.handle.record_id;
         if record_id > self.latest.0 {
             self.latest = (record_id, acker.delivered.record.sequence_number.clone());
         }
@@ -133,7 +133,7 @@ impl SourceLease {
 
     /// Whether the row shows a later owner that works on the records of this source. One that is past them may have
     /// skipped them, as with `start_at`.
-    pub(crate) fn is_continued_in(&self, row: &Lease) -> bool {
+    pub(crate) fn has_successor_in(&self, row: &Lease) -> bool {
         let origin = row.checkpoint.as_ref().map(Checkpoint::origin);
         let checkpoint = origin.as_ref().and_then(Origin::record);
         let Some(checkpoint) = checkpoint.map(SequenceNumber::as_str) else { return false };
@@ -143,7 +143,7 @@ impl SourceLease {
     }
 
     /// Whether the subscription or any of its deliveries of this shard still exists.
-    pub(crate) fn exists(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.state.strong_count() > 0
     }
 
@@ -159,32 +159,32 @@ impl SourceLease {
             .is_some_and(|shard| !shard.is_open(record_id) && shard.assignment(self.generation).allows_delivery())
     }
 
-    pub(crate) fn facts(&self, now: Instant) -> Option<SourceFacts> {
+    pub(crate) fn status(&self, now: Instant) -> Option<SourceStatus> {
         let shard = self.state.upgrade()?;
         let context = &shard.context;
         let lifecycle = &context.lifecycle;
         // The course is read last, so that a lease which a close has released does not seem to be handed over.
         let redelivers = shard.assignment(self.generation).allows_delivery();
         let validity = match shard.view().held_until(self.epoch) {
-            Some(_) if !lifecycle.can_settle() => LeaseValidity::Over,
+            Some(_) if !lifecycle.can_settle() => LeaseValidity::Ended,
             Some(until) if now < until => LeaseValidity::Held,
             Some(_) => LeaseValidity::Expired,
-            None => LeaseValidity::Over,
+            None => LeaseValidity::Ended,
         };
-        let course = match lifecycle.cause() {
-            None => ReadCourse::Running,
-            Some(CloseCause::Request | CloseCause::Signal) => ReadCourse::Stopped,
-            Some(_) if lifecycle.close_request().is_some_and(|request| request.is_signal) => ReadCourse::Stopped,
-            Some(CloseCause::ReachedStop) => ReadCourse::Completed,
-            Some(_) => ReadCourse::CutOff,
+        let read_status = match lifecycle.cause() {
+            None => SourceReadStatus::Running,
+            Some(CloseCause::Request | CloseCause::Signal) => SourceReadStatus::Stopped,
+            Some(_) if lifecycle.close_request().is_some_and(|request| request.is_signal) => SourceReadStatus::Stopped,
+            Some(CloseCause::ReachedStop) => SourceReadStatus::Completed,
+            Some(_) => SourceReadStatus::Aborted,
         };
-        let next_start = if context.settings.start_at.is_some() {
-            NextStart::Forced
+        let restart_position = if context.settings.start_at.is_some() {
+            RestartPosition::Forced
         } else if context.has_leases_in_memory() {
-            NextStart::WithoutCheckpoint
+            RestartPosition::WithoutCheckpoint
         } else {
-            NextStart::AtCheckpoint
+            RestartPosition::AtCheckpoint
         };
-        Some(SourceFacts { validity, course, next_start, redelivers })
+        Some(SourceStatus { validity, read_status, restart_position, redelivers })
     }
 }

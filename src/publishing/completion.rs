@@ -23,7 +23,7 @@ impl Completion {
     #[inline]
     pub(super) fn detach(&mut self) {
         if let Self::Acker(acker) = self {
-            acker.detach();
+            acker.detach_from_page();
         }
     }
 

@@ -23,7 +23,7 @@ use self::{
     source::{Clearance, Departures, RelaySource, place_of},
 };
 use crate::{
-    delivery::relayed::{SourceId, SourceLease, redelivery_pause},
+    delivery::relayed::{SourceId, SourceLease, redelivery_delay},
     publishing::{
         error::PublishError,
         pending::{Held, SinkRecord},
@@ -90,12 +90,14 @@ impl Relays {
     #[inline]
     pub(super) fn enter(&mut self, record: Held, now: Instant) -> Option<Held> {
         let Some(acker) = record.completion.acker() else { return Some(record) };
-        let source =
-            self.sources.entry(SourceId::of(acker)).or_insert_with(|| RelaySource::new(SourceLease::of(acker)));
+        let source = self
+            .sources
+            .entry(SourceId::from_acker(acker))
+            .or_insert_with(|| RelaySource::new(SourceLease::from_acker(acker)));
         if source.records == 0 {
             source.refresh(now);
         }
-        source.lease.note(acker);
+        source.lease.update_latest(acker);
         self.reviewed_at.get_or_insert(now);
         source.enter(record, &mut self.departures);
         self.departures.to_send.pop_front()
@@ -109,7 +111,7 @@ impl Relays {
         // A record that can never be published would block its key for ever.
         if self.order == PublishOrder::ByKey && error.is_some_and(|error| !error.is_poison()) {
             source.failed_keys.miss(record.route.key, place_of(record));
-            let pause = record.completion.acker().map(redelivery_pause).unwrap_or_default();
+            let pause = record.completion.acker().map(redelivery_delay).unwrap_or_default();
             // The nack follows a moment later.
             self.redelivery_due = now + pause.min(LONGEST_FLUSH_PAUSE) + FRESH;
             self.needs_recall = true;
@@ -151,7 +153,7 @@ impl Relays {
                 source.refresh(now);
                 self.needs_recall |= source.policy != before;
                 source.release(&mut self.departures);
-            } else if source.failed_keys.is_empty() || !source.lease.exists() || later_shard == Some(id.shard) {
+            } else if source.failed_keys.is_empty() || !source.lease.is_alive() || later_shard == Some(id.shard) {
                 unused.push(*id);
             }
             later_shard = Some(id.shard);
@@ -231,5 +233,5 @@ impl Relays {
 
 #[inline]
 fn source_id(record: &SinkRecord) -> Option<SourceId> {
-    record.completion.acker().map(SourceId::of)
+    record.completion.acker().map(SourceId::from_acker)
 }

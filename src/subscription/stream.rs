@@ -20,7 +20,7 @@ use crate::{
     config::settings::OnDrop,
     delivery::{
         Delivery,
-        step::poll_scope::{self, Introduction},
+        step::poll_scope::{self, StepRegistration},
     },
     error::{ErrorClass, KinesisError},
     reading::read_ahead::PageStream,
@@ -102,7 +102,7 @@ pub struct Subscription {
     last_verdicts: LastVerdicts,
     /// The longest time for which the adapters that poll it have said that they hold a record.
     declared_wait: Duration,
-    introduction: Introduction,
+    introduction: StepRegistration,
     end: Option<StreamEnd>,
 }
 
@@ -128,7 +128,7 @@ impl Subscription {
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
             declared_wait: Duration::ZERO,
-            introduction: Introduction::default(),
+            introduction: StepRegistration::default(),
             end: None,
         }
     }
@@ -190,7 +190,7 @@ impl Subscription {
         cx: &mut Context<'_>,
         mut hides: impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
-        self.introduction.answer(&self.context);
+        self.introduction.register(&self.context);
         if self.end.is_some() {
             return Poll::Ready(None);
         }
@@ -334,7 +334,9 @@ impl Subscription {
                 self.check_events_at = Some(Instant::now());
             }
             // Leftovers are likely to fail again, so a probe goes on to the first record behind them.
-            Poll::Ready(Some(Ok(delivery))) if admitted.next_probe_at.is_some() && !delivery.is_new_leftover() => {
+            Poll::Ready(Some(Ok(delivery)))
+                if admitted.next_probe_at.is_some() && !delivery.is_new_inherited_unsettled() =>
+            {
                 self.context.breaker.on_probe_delivered();
                 // The shards take turns in a probe.
                 self.merge.set_aside();
@@ -406,7 +408,7 @@ impl Subscription {
         };
         match (shard.dequeue(nacked.record_id, by, now), redelivery) {
             (DeliveryDecision::Granted(_, epoch), Redelivery::Retry(nacked)) => {
-                let Some(becomes) = old else { return Some(Ok(Delivery::again(shard, epoch, nacked))) };
+                let Some(becomes) = old else { return Some(Ok(Delivery::from_nacked(shard, epoch, nacked))) };
                 let reason = self.context.report_too_old(&shard.id, becomes, Some(&nacked.reason));
                 shard.nack(NackedRecord { reason, ..nacked }, Nack::TooOld(becomes));
                 None
@@ -466,7 +468,7 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         self.context.pipeline.abandonment.on_subscription_drop(self.end);
         // `handle` and the steps that write chunks live on with the last deliveries, so the close has a drain.
-        let cause = if self.introduction.is_in_poll_of_ending() {
+        let cause = if self.introduction.is_polled_by_terminal_step() {
             CloseCause::InputMovedOn
         } else {
             // A program that nacks a record and breaks off has also dropped the unwritten rest of its chunk (A17).

@@ -112,7 +112,7 @@ impl<F: FnMut(&KinesisError)> Stream for Tolerant<F> {
         subscription.poll_item(cx, |error| {
             let hides = error.is_handled();
             if hides {
-                poll_scope::cleared(|| hidden(error));
+                poll_scope::with_cleared_scope(|| hidden(error));
             }
             hides
         })

@@ -14,7 +14,7 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::NackReason},
     delivery::{
         Delivery, TryMapError, commit_all,
-        step::{Assignment, Notice, ResequenceStage, ack_all, report_batch_nack, sink_positions},
+        step::{Assignment, ResequenceStage, StepEvent, ack_all, report_batch_nack, sink_positions},
     },
     error::KinesisError,
     types::{commit::Commit, sink_position::SinkPosition},
@@ -101,7 +101,7 @@ impl<T> Batch<T> {
         };
         let (shard, handle) = (first.shard(), first.handle());
         if self.was_read.load(Relaxed) {
-            handle.report(Notice::NoPosition);
+            handle.report(StepEvent::NoPosition);
             return Ok(self);
         }
         let problem = format!(
@@ -185,9 +185,9 @@ impl<T> Batch<T> {
         let skips_failed = self.skips_failed(stored);
         let stored = stored.filter(|_| !skips_failed);
         if let Some((first, stored)) = self.deliveries.first().zip(stored) {
-            first.handle().sink_has(stored);
+            first.handle().on_position_stored(stored);
         }
-        self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.own_position())))
+        self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.unchecked_position())))
     }
 
     /// Whether the sink has stored a position beyond a record that it did not write. That ends the subscription.
@@ -197,7 +197,7 @@ impl<T> Batch<T> {
         };
         let shard = first.handle();
         let is_skipped =
-            shard.take_failed_in_sink() && stored.is_some_and(|stored| stored.covers(&first.own_position()));
+            shard.take_failed_in_sink() && stored.is_some_and(|stored| stored.covers(&first.unchecked_position()));
         if is_skipped {
             let problem = format!(
                 "the handler failed record {} of shard {}, but stored a position beyond it; fail the whole batch with \

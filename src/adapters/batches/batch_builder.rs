@@ -21,7 +21,9 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, Buffered, FlushRequests, Notice, Panicked, ResequenceStage, ShardHandle, StoppedShards},
+        step::{
+            Assignment, Buffered, CaughtPanic, FlushRequests, ResequenceStage, ShardHandle, StepEvent, StoppedShards,
+        },
     },
 };
 
@@ -78,7 +80,7 @@ impl<T> WaitingBatch<T> {
 
     /// Whether a bound, a hand-over, the end of a shard or the end of the stream waits for its records.
     fn is_awaited(&self, max_wait: Duration) -> bool {
-        self.buffered.hold.is_awaited()
+        self.buffered.hold.blocks_subscription()
             || max_wait > ASSIGNMENT_RECHECK && self.shards().any(|shard| shard.assignment() != Assignment::Active)
     }
 }
@@ -153,7 +155,7 @@ impl<T> BatchBuilder<T> {
             }
         };
         if key.is_some() && delivery.stage() != ResequenceStage::SINK {
-            delivery.regroup();
+            delivery.mark_regrouped();
         }
         let displaces = self.make_place(&delivery, key, 1, weight);
         self.waiting[self.last].buffered.push(delivery);
@@ -186,7 +188,7 @@ impl<T> BatchBuilder<T> {
         }
         let (is_cut, mut closes) = (groups.len() > 1, false);
         for (key, weight, mut group) in groups {
-            group.iter_mut().filter(|_| is_cut).for_each(Delivery::regroup);
+            group.iter_mut().filter(|_| is_cut).for_each(Delivery::mark_regrouped);
             closes |= self.make_place(&group[0], key, group.len(), weight);
             for part in group {
                 self.waiting[self.last].buffered.push(part);
@@ -196,7 +198,7 @@ impl<T> BatchBuilder<T> {
         closes
     }
 
-    fn measure(&self, delivery: &Delivery<T>) -> Result<(Option<KeyHash>, usize), Panicked> {
+    fn measure(&self, delivery: &Delivery<T>) -> Result<(Option<KeyHash>, usize), CaughtPanic> {
         let weight = self.weights.as_ref().map_or(Ok(0), |(_, weigh)| weigh.of(delivery))?;
         let key = self.keys.as_ref().map(|(_, key)| key.of(delivery)).transpose()?;
         Ok((key, weight))
@@ -228,7 +230,7 @@ impl<T> BatchBuilder<T> {
         if place.is_some_and(|at| self.waiting[at].key != key && self.waiting[at].len() <= self.size / 10) {
             self.small_groups += 1;
             if self.small_groups == SMALL_GROUPS {
-                first.handle().report(Notice::SmallGroups);
+                first.handle().report(StepEvent::SmallGroups);
             }
         }
         let displaced =
@@ -268,7 +270,7 @@ impl<T> BatchBuilder<T> {
         let (most, _) = self.keys.as_ref()?;
         let mut open = self.waiting.iter().enumerate().filter(|(_, waiting)| !waiting.is_closed);
         let (at, oldest) = open.next().filter(|_| 1 + open.count() >= *most)?;
-        oldest.first().handle().report(Notice::ManyGroups(*most));
+        oldest.first().handle().report(StepEvent::TooManyGroups(*most));
         Some(at)
     }
 

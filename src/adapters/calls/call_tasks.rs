@@ -90,7 +90,7 @@ where
     let task = async move {
         let until_drained = pin!(poll_fn(|cx| {
             // The step drops its calls only once the close is over, when another instance may have the shard (L9).
-            if shard.is_past_drain() {
+            if shard.is_drain_expired() {
                 return Poll::Ready(None);
             }
             call.poll_unpin(cx).map(Some)

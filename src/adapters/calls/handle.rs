@@ -53,7 +53,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     pub(in crate::adapters) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
         Self {
             pipeline: Some(Pipeline { calls, source }),
-            input: StepInput::new(StepRole::Handles),
+            input: StepInput::new(StepRole::Handle),
             error: None,
             panic: None,
         }
@@ -214,7 +214,7 @@ where
             let began = Instant::now();
             let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.error, cx)));
             let input = &mut pipeline.project().calls.work.input;
-            input.note_busy_since(began);
+            input.record_busy_since(began);
             match polled {
                 Ok(Poll::Ready(())) => {}
                 // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.

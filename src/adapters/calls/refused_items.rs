@@ -15,15 +15,15 @@ use crate::{
     config::{redelivery::NackReason, timing::INITIAL_ITEM_BACKOFF},
     delivery::{
         Delivery,
-        step::{BeforeRetries, BufferedDelivery, EarlierCalls, Notice, Overload, leave_without_call},
+        step::{BufferedDelivery, OverloadBackoff, SavedAttempts, StepEvent, StepRetryState, nack_unstarted},
     },
     util::timer::Timer,
 };
 
 struct RefusedItem<T> {
     held: BufferedDelivery<T>,
-    before: Option<BeforeRetries>,
-    overload: Overload,
+    before: Option<SavedAttempts>,
+    overload: OverloadBackoff,
     slot: HeldSlot,
 }
 
@@ -46,9 +46,9 @@ impl<T> RefusedItem<T> {
             if self.before.is_none() && delivery.handle().is_suspended() && !delivery.has_failed_sibling() {
                 return work.suspend(self.slot, delivery);
             }
-            leave_without_call(delivery);
-        } else if let Some(delivery) = self.overload.unless_expired(delivery, now) {
-            let earlier = EarlierCalls { before: self.before, overload: Some(self.overload) };
+            nack_unstarted(delivery);
+        } else if let Some(delivery) = self.overload.expire_if_too_old(delivery, now) {
+            let earlier = StepRetryState { saved_attempts: self.before, overload: Some(self.overload) };
             return work.restart(self.slot, delivery, earlier, call);
         }
         work.free_slot(self.slot);
@@ -78,18 +78,18 @@ impl<T> RefusedItems<T> {
         &mut self,
         delivery: Delivery<T>,
         slot: HeldSlot,
-        earlier: EarlierCalls,
+        earlier: StepRetryState,
         (reason, retry_after): (NackReason, Duration),
     ) {
         let now = Instant::now();
-        delivery.handle().report(Notice::Overloaded(1, &reason));
+        delivery.handle().report(StepEvent::Overloaded(1, &reason));
         let mut overload =
-            earlier.overload.unwrap_or_else(|| Overload::begin(delivery.handle(), INITIAL_ITEM_BACKOFF, now));
-        let pause = overload.pause(delivery.handle(), reason, retry_after, now);
+            earlier.overload.unwrap_or_else(|| OverloadBackoff::start(delivery.handle(), INITIAL_ITEM_BACKOFF, now));
+        let pause = overload.on_refusal(delivery.handle(), reason, retry_after, now);
         let mut held = BufferedDelivery::new(delivery);
         held.keep_read_open();
         self.has_turn = false;
-        self.queue.add(RefusedItem { held, before: earlier.before, overload, slot }, pause, now);
+        self.queue.add(RefusedItem { held, before: earlier.saved_attempts, overload, slot }, pause, now);
     }
 
     /// Notes a call that has succeeded.
@@ -104,7 +104,7 @@ impl<T> RefusedItems<T> {
         if std::mem::take(&mut self.has_turn)
             && let Some(mut item) = self.queue.take_turn(now)
         {
-            item.overload.take_turn(now);
+            item.overload.on_early_retry(now);
             item.end_pause(work, call, now);
         }
         while let Some(item) = self.queue.next(now, identity, |item| item.waits_in_vain(now)) {

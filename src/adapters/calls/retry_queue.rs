@@ -17,26 +17,26 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, BeforeRetries, BufferedDelivery},
+        step::{Assignment, BufferedDelivery, SavedAttempts},
     },
     util::timer::Timer,
 };
 
 /// Whether a call would be in vain or is not allowed: the record comes again or is given up anyway, or is paused.
 pub(super) fn is_void<T>(delivery: &Delivery<T>) -> bool {
-    let standing = delivery.handle().standing();
+    let standing = delivery.handle().status();
     delivery.has_failed_sibling() || standing.assignment == Assignment::Revoked || standing.is_suspended
 }
 
 /// A delivery that waits. Dropping it nacks the delivery.
 pub(super) struct Retry<T> {
     held: BufferedDelivery<T>,
-    before: BeforeRetries,
+    before: SavedAttempts,
     queue: BusyQueue,
 }
 
 impl<T> Retry<T> {
-    pub(super) fn new(delivery: Delivery<T>, before: BeforeRetries, queue: BusyQueue) -> Self {
+    pub(super) fn new(delivery: Delivery<T>, before: SavedAttempts, queue: BusyQueue) -> Self {
         let mut held = BufferedDelivery::new(delivery);
         held.keep_read_open();
         Self { held, before, queue }
@@ -59,7 +59,7 @@ impl<T> Retry<T> {
 
 /// What follows the wait of a delivery.
 pub(super) enum Due<T> {
-    Again(Delivery<T>, BeforeRetries, BusyQueue),
+    Again(Delivery<T>, SavedAttempts, BusyQueue),
     GivenBack(BusyQueue),
 }
 
@@ -132,7 +132,7 @@ impl<T> RetryQueue<T> {
             let ((_, arrival), retry) = first.remove_entry();
             let is_wanted = retry.is_wanted();
             let delivery = retry.held.delivery.as_ref().filter(|_| is_wanted && self.is_failing);
-            match delivery.map(|delivery| delivery.handle().take_retry_turn(now)) {
+            match delivery.map(|delivery| delivery.handle().try_admit_retry(now)) {
                 Some(Err(next_probe)) => _ = self.waiting.insert((next_probe, arrival), retry),
                 Some(Ok(())) | None => return Some(retry.end(is_wanted, now)),
             }

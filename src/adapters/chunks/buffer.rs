@@ -14,7 +14,7 @@ use futures::Stream;
 
 use super::open_chunk::OpenChunk;
 use crate::{
-    delivery::step::{FlushRequests, MOST_WAITING, StepInput, StepRole, cancel_calls, poll_scope},
+    delivery::step::{FlushRequests, MAX_WAITING_ITEMS, StepInput, StepRole, cancel_calls, poll_scope},
     util::yielding::YieldPoint,
 };
 
@@ -148,7 +148,7 @@ impl<T, E> ChunkBuffer<T, E> {
         let polled = if has_failed { cancel_calls(|| poll(source)) } else { poll(source) };
         let Poll::Ready(next) = polled else { return None };
         if next.is_none() {
-            self.input.note_end();
+            self.input.on_end();
         }
         next
     }
@@ -159,7 +159,7 @@ impl<T, E> ChunkBuffer<T, E> {
         let waiting = self.full.len().saturating_mul(self.open.n).saturating_add(self.open.len());
         let after_next_chunk = waiting.saturating_sub(self.open.n);
         let awaits_parts = self.has_failed() && self.input.has_overtaken_parts();
-        (self.is_busy || awaits_parts) && after_next_chunk.saturating_add(after_error) < MOST_WAITING
+        (self.is_busy || awaits_parts) && after_next_chunk.saturating_add(after_error) < MAX_WAITING_ITEMS
     }
 
     #[inline]

@@ -115,10 +115,10 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
         let mut yield_point = YieldPoint::within_poll();
         loop {
             if let Some(call) = this.call.as_mut().as_pin_mut()
-                && let Poll::Ready(result) = poll_scope::cleared(|| call.try_poll(cx))
+                && let Poll::Ready(result) = poll_scope::with_cleared_scope(|| call.try_poll(cx))
             {
                 // An error of the source may be the only copy of a skipped record, which no restart brings back (A7).
-                if result.is_err() && buffer.input.has_skipped_a_record() {
+                if result.is_err() && buffer.input.has_skipped_record() {
                     buffer.take_failure()?;
                 }
                 result?;
@@ -132,7 +132,7 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
                 return Poll::Pending;
             }
             let Some(chunk) = ready!(buffer.poll_chunk(cx)) else { return Poll::Ready(buffer.take_failure()) };
-            this.call.set(Some(poll_scope::cleared(|| f(chunk))));
+            this.call.set(Some(poll_scope::with_cleared_scope(|| f(chunk))));
         }
     }
 }

@@ -82,7 +82,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     where
         S: Stream,
     {
-        let work = KeyedWork::new(source.size_hint().1, StepRole::Works, queue_by, n);
+        let work = KeyedWork::new(source.size_hint().1, StepRole::Worker, queue_by, n);
         Self { source, f, work, id: StepId::unique() }
     }
 
@@ -119,8 +119,8 @@ where
             None => this.source.as_mut().poll_next(cx),
         };
         let mut first_call = |mut delivery, _| {
-            let call = OwningCall::begin(*this.id, &mut delivery);
-            KeyedCall { future: call.run(|| poll_scope::cleared(|| (this.f)(delivery))), call }
+            let call = OwningCall::start(*this.id, &mut delivery);
+            KeyedCall { future: call.run(|| poll_scope::with_cleared_scope(|| (this.f)(delivery))), call }
         };
         ready!(this.work.yield_point.poll_proceed(cx));
         while let Poll::Ready(finished) = this.work.poll_finished(&mut poll_source, &mut first_call, cx)? {

@@ -22,7 +22,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{BufferedDelivery, OutcomeWatch, Panicked, RecordOutcome, ResequenceStage, TrackedOutcome},
+        step::{BufferedDelivery, CaughtPanic, OutcomeWatch, RecordOutcome, ResequenceStage, TrackedOutcome},
     },
 };
 
@@ -94,7 +94,7 @@ impl<T> KeyOrder<T> {
     /// Finds the queue of a delivery that has just come. None if it waits for no other.
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call costs each delivery more than the work")]
-    pub(super) fn assign(&mut self, delivery: &Delivery<T>) -> Result<Option<u64>, Panicked> {
+    pub(super) fn assign(&mut self, delivery: &Delivery<T>) -> Result<Option<u64>, CaughtPanic> {
         let of_shard = || self.hasher.hash_one((delivery.stream(), delivery.shard()));
         let queue = match &self.queue_by {
             QueueBy::Nothing => None,

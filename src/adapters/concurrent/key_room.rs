@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use foldhash::fast::RandomState;
 
-use crate::delivery::step::{Hold, ShardHandle, SharedLimitUsage, StoppedShards};
+use crate::delivery::step::{FlowControlHold, ShardHandle, SharedLimitUsage, StoppedShards};
 
 /// How many records of each shard wait behind work, and the backpressure on the shards that have their share.
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub(super) struct KeyRoom {
     /// By the serial number of the shard. No count is zero.
     shards: HashMap<usize, usize, RandomState>,
     total: usize,
-    stopped: HashMap<usize, Hold, RandomState>,
+    stopped: HashMap<usize, FlowControlHold, RandomState>,
     /// The stopped shards whose count has fallen since the last [`resume`](Self::resume).
     relieved: Vec<usize>,
 }
@@ -49,7 +49,7 @@ impl KeyRoom {
         let serial = shard.key().shard;
         if !self.allows_more(serial, bound, shards) {
             self.stopped.entry(serial).or_default().stop_shard(shard, list);
-            list.note_busy_keys(shard);
+            list.mark_busy_keys(shard);
         }
     }
 

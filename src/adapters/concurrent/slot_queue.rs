@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::delivery::step::{Hold, ShardHandle, StoppedShards};
+use crate::delivery::step::{FlowControlHold, ShardHandle, StoppedShards};
 
 /// Whether an item comes for the first time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,13 +18,13 @@ pub(super) struct SlotQueue<I> {
     new: VecDeque<I>,
     again: VecDeque<I>,
     last: ItemKind,
-    hold: Hold,
+    hold: FlowControlHold,
     has_backpressure: bool,
 }
 
 impl<I> SlotQueue<I> {
     pub(super) fn new() -> Self {
-        let hold = Hold::default();
+        let hold = FlowControlHold::default();
         Self { new: VecDeque::new(), again: VecDeque::new(), last: ItemKind::New, hold, has_backpressure: false }
     }
 

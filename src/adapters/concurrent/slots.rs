@@ -19,7 +19,8 @@ use super::{
     slot_turns::SlotTurns,
 };
 use crate::delivery::step::{
-    MOST_WAITING, Notice, RecordId, RecordKey, ShardCount, ShardHandle, SharedLimitUsage, StoppedShards, WatchedCalls,
+    MAX_WAITING_ITEMS, RecordId, RecordKey, ShardCount, ShardHandle, SharedLimitUsage, StepEvent, StoppedShards,
+    WatchedCalls,
 };
 
 /// A shard counts as idle once the step has had no item of it for this long.
@@ -223,7 +224,7 @@ impl<I> Slots<I> {
         if shard.held == 1 {
             self.holders += 1;
             if !self.has_timeout {
-                shard.watch = Some(WatchedCalls::of(&shard.shard));
+                shard.watch = Some(WatchedCalls::new(&shard.shard));
             }
         }
     }
@@ -234,7 +235,7 @@ impl<I> Slots<I> {
         let Some(shard) = &mut self.shards[index.0] else { return };
         // Only a shard whose calls end would gain from another slot.
         if self.taken < self.n && self.kept.has_lasted(Instant::now) && !shard.queue.is_empty() {
-            shard.shard.report(Notice::KeptSlot(self.n));
+            shard.shard.report(StepEvent::SlotWithheld(self.n));
         }
         self.turns.note_change();
         self.taken -= 1;
@@ -247,7 +248,7 @@ impl<I> Slots<I> {
             self.holders -= 1;
             self.remove_if_idle(index);
         } else if let Some(watch) = &shard.watch {
-            watch.one_has_ended();
+            watch.on_call_end();
         }
     }
 
@@ -359,7 +360,7 @@ impl<I> Slots<I> {
         if self.holders == 1 && self.shard_count() > 1 && self.turns.iter().all(|index| self.held_by(index) > 0) {
             return Demand::NewRecords;
         }
-        if self.lead.late().min(self.waiting + behind_keys) < MOST_WAITING {
+        if self.lead.late().min(self.waiting + behind_keys) < MAX_WAITING_ITEMS {
             Demand::WhatStepsHold
         } else {
             Demand::Nothing

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::delivery::{
     Delivery,
-    step::{Assignment, AssignmentStatus, BufferedDelivery, EarlierCalls, OutcomeWatch, ShardHandle, TrackedOutcome},
+    step::{Assignment, AssignmentStatus, BufferedDelivery, OutcomeWatch, ShardHandle, StepRetryState, TrackedOutcome},
 };
 
 /// The queue that a delivery keeps busy until it is released. None without a key.
@@ -37,7 +37,7 @@ impl<T> Queued<T> {
             && let Some(delivery) = &mut buffered.delivery
             && delivery.has_failed_sibling()
         {
-            *self = Self::Placeholder(delivery.settlement(watch, queue));
+            *self = Self::Placeholder(delivery.track_outcome(watch, queue));
         }
     }
 }
@@ -48,7 +48,7 @@ pub(super) enum Start {
     /// The first future of the delivery, which has made this queue busy.
     InQueue(u64),
     /// A retry, for which the queue has stayed busy.
-    Retry(Box<EarlierCalls>, BusyQueue),
+    Retry(Box<StepRetryState>, BusyQueue),
 }
 
 /// A delivery that waits only for a slot. Dropping it nacks the delivery.

@@ -22,8 +22,8 @@ use crate::{
     delivery::{
         AckSet, Delivery,
         step::{
-            BlockingRecord, GapWatch, Hold, Panicked, RecordId, RecordPosition, ResequenceStage, ShardHandle, SinkId,
-            StepId, guarded, wait_at_the_end,
+            BlockingRecord, CaughtPanic, FlowControlHold, GapWatch, RecordId, RecordPosition, ResequenceStage,
+            ShardHandle, SinkId, StepId, call_guarded, wait_after_input_end,
         },
     },
     position::sink::coverage::{FoldDecision, FoldPredecessor, FoldWait, decide_fold},
@@ -68,7 +68,7 @@ pub(super) struct ShardFolds<A> {
     /// How many folds had only earlier records. All generations count together, because a seek keeps the epoch.
     stragglers: Arc<AtomicU64>,
     watch: GapWatch,
-    hold: Hold,
+    hold: FlowControlHold,
 }
 
 struct Fold<A> {
@@ -106,7 +106,7 @@ impl<A> ShardFolds<A> {
             yielded: None,
             stragglers: Arc::clone(stragglers),
             watch: GapWatch::default(),
-            hold: Hold::default(),
+            hold: FlowControlHold::default(),
         }
     }
 
@@ -145,7 +145,7 @@ impl<A> ShardFolds<A> {
     fn fold_for(&mut self, record_id: RecordId, init: impl FnOnce() -> A) -> (&mut Fold<A>, bool) {
         let sink = self.sink.unwrap_or_default();
         let new = || {
-            let (value, acks) = (init(), AckSet::of_sink(sink));
+            let (value, acks) = (init(), AckSet::for_sink(sink));
             Fold { value, acks, weight: 0, first: record_id, last: record_id, since: Instant::now() }
         };
         if self.goes_into_open_fold(record_id) {
@@ -168,10 +168,10 @@ impl<A> ShardFolds<A> {
         (step, limits): (StepId, &FoldLimits),
         init: impl FnOnce(&Delivery<T>) -> A,
         add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
-    ) -> Result<bool, (Delivery<T>, Panicked)> {
+    ) -> Result<bool, (Delivery<T>, CaughtPanic)> {
         let (record_id, has_open) = (delivery.handle().key().record_id, self.open.is_some());
         let folds = &mut *self;
-        let added = guarded(step, &delivery, || {
+        let added = call_guarded(step, &delivery, || {
             let (fold, is_sealed) = Self::fold_for(folds, record_id, || init(&delivery));
             let weight = add(&mut fold.value, &delivery);
             (fold, is_sealed, weight)
@@ -204,7 +204,7 @@ impl<A> ShardFolds<A> {
             self.shard.rewind();
             return false;
         };
-        fold.acks.forget();
+        fold.acks.discard();
         true
     }
 
@@ -255,7 +255,7 @@ impl<A> ShardFolds<A> {
             return FoldReadiness::Complete(self.sink.and(reach.last));
         };
         let waited = match ended {
-            Some(since) if now - since >= wait_at_the_end(&self.shard) => FoldWait::FinalTimeout,
+            Some(since) if now - since >= wait_after_input_end(&self.shard) => FoldWait::FinalTimeout,
             None if now - fold.since < STRAGGLER_WAIT => FoldWait::WithinGracePeriod,
             _ => FoldWait::StragglerTimeout,
         };
@@ -268,7 +268,7 @@ impl<A> ShardFolds<A> {
 
     fn wait(&mut self, obstacle: &BlockingRecord, now: Instant) {
         if let Some(sink) = self.sink {
-            self.shard.note_waiting_sink(sink);
+            self.shard.register_waiting_sink(sink);
             if obstacle.stage.is_some_and(|stage| stage < ResequenceStage::SINK) {
                 self.watch.report_wait(&self.shard, obstacle, now);
             }
@@ -287,7 +287,7 @@ impl<A> ShardFolds<A> {
 
     /// Turns a fold into its result. None if all its records were rejected.
     fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<RecordPosition>) -> Option<Folded<A>> {
-        let (epoch, (record_id, number)) = acks.end(end)?;
+        let (epoch, (record_id, number)) = acks.extend_end(end)?;
         let ordinal = if self.yielded < Some(record_id) {
             self.yielded = Some(record_id);
             record_id.ordinal()

@@ -13,7 +13,7 @@ use crate::delivery::{
 pub(super) struct HeldRecords<T> {
     pub(super) shard: ShardHandle,
     held: BTreeMap<RecordId, HeldRecord<T>>,
-    /// [`ShardHandle::failed_parts`] at the last check.
+    /// [`ShardHandle::failed_part_count`] at the last check.
     failed_parts: usize,
     watch: GapWatch,
 }
@@ -54,7 +54,7 @@ impl<T> HeldRecords<T> {
     pub(super) fn pass(&mut self) -> Option<Vec<Delivery<T>>> {
         loop {
             let first = self.held.first_entry()?;
-            match self.shard.gap(first.get().stage) {
+            match self.shard.first_gap(first.get().stage) {
                 Ok(Some(gap)) if gap.record_id <= *first.key() => return None,
                 // A part that failed in another branch may have left the record at its stage.
                 Ok(_) if !first.get().parts.records[0].has_failed_sibling() => {
@@ -69,12 +69,12 @@ impl<T> HeldRecords<T> {
 
     /// Nacks what can never pass: failed attempts, and all behind a gap that this instance will not close.
     pub(super) fn recheck(&mut self, now: Instant) {
-        let failed_parts = self.shard.failed_parts();
+        let failed_parts = self.shard.failed_part_count();
         if std::mem::replace(&mut self.failed_parts, failed_parts) != failed_parts {
             self.held.retain(|_, record| !record.parts.records[0].has_failed_sibling());
         }
         let Some((record_id, first)) = self.held.first_key_value() else { return };
-        match self.shard.gap(first.stage) {
+        match self.shard.first_gap(first.stage) {
             Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().allows_delivery() => {
                 drop(self.held.split_off(&gap.record_id));
             }

@@ -6,7 +6,7 @@ use foldhash::HashMap;
 
 use crate::delivery::{
     Delivery,
-    step::{Notice, RecordId},
+    step::{RecordId, StepEvent},
 };
 
 /// How many keys are remembered at least. An upstream step holds no more records of a shard by default.
@@ -32,7 +32,7 @@ impl Overtaking {
         let key = (key, record.shard);
         let last = self.recent.insert(key, record.record_id).or_else(|| self.earlier.get(&key).copied());
         if last.is_some_and(|last| record.record_id.shares_generation(last) && record.record_id < last) {
-            delivery.handle().report(Notice::Overtaken(delivery.sequence_number()));
+            delivery.handle().report(StepEvent::OutOfOrder(delivery.sequence_number()));
         }
         if self.recent.len() >= KEYS {
             mem::swap(&mut self.recent, &mut self.earlier);

@@ -20,7 +20,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{
         Delivery,
-        step::{Buffered, ResequenceStage, SinkIntake, StageArrival, next_recheck, wait_at_the_end},
+        step::{Buffered, ResequenceStage, SinkIntake, StageArrival, next_recheck, wait_after_input_end},
     },
     util::timer::Timer,
 };
@@ -206,16 +206,17 @@ impl<T> Resequencer<T> {
         }
         let shard = delivery.handle().key().shard;
         if self.fed_by.replace(shard) != Some(shard) {
-            delivery.handle().note_intake(&self.intake);
+            delivery.handle().register_intake(&self.intake);
         }
-        let arrival = delivery.arrive(if self.feeds_sink { ResequenceStage::SINK } else { delivery.stage().next() });
+        let arrival =
+            delivery.move_to_stage(if self.feeds_sink { ResequenceStage::SINK } else { delivery.stage().next() });
         let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
-        (arrival != StageArrival::Next || has_lane()).then_some(arrival)
+        (arrival != StageArrival::InOrder || has_lane()).then_some(arrival)
     }
 
     fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
         let key = lane_key(&delivery);
-        if arrival == StageArrival::Void {
+        if arrival == StageArrival::Stale {
             self.lanes.entry(key).and_modify(|lane| lane.release(delivery.handle().key().record_id));
             delivery.nack_unseen();
         } else {
@@ -250,7 +251,7 @@ impl<T> Resequencer<T> {
             }
         }
         if let Source::Ended(since) = self.source {
-            self.lanes.retain(|_, lane| now - since < wait_at_the_end(&lane.shard));
+            self.lanes.retain(|_, lane| now - since < wait_after_input_end(&lane.shard));
         }
         None
     }

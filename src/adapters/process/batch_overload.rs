@@ -10,7 +10,7 @@ use super::{
 use crate::{
     adapters::batches::batch::Batch,
     config::{redelivery::NackReason, timing::INITIAL_BATCH_BACKOFF},
-    delivery::step::{Overload, OverloadPause, ShardHandle},
+    delivery::step::{OverloadBackoff, OverloadDelay, ShardHandle},
 };
 
 /// What a call has shown of the limit of its sink. An item that has failed in another way was within that limit.
@@ -54,7 +54,7 @@ pub(super) struct BatchOverload {
     pub(super) size: CallSize,
     call_started_at: Instant,
     /// Set from a refusal until the sink gives another answer.
-    overload: Option<Overload>,
+    overload: Option<OverloadBackoff>,
 }
 
 impl BatchOverload {
@@ -73,7 +73,7 @@ impl BatchOverload {
         acceptance: Acceptance,
         capacity: &mut SinkCapacity,
         now: Instant,
-    ) -> Option<OverloadPause> {
+    ) -> Option<OverloadDelay> {
         let started_at = self.call_started_at;
         match acceptance {
             Acceptance::Unknown => self.overload = None,
@@ -91,14 +91,15 @@ impl BatchOverload {
                     has_new_limits = self.size.on_refused(call, retry_after, capacity, now);
                 }
                 // A chunk begins with a record of another shard once the shard of its first record has left.
-                self.overload.take_if(|overload| !overload.is_of_shard(&first));
-                let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, INITIAL_BATCH_BACKOFF, now));
+                self.overload.take_if(|overload| !overload.is_for_shard(&first));
+                let overload =
+                    self.overload.get_or_insert_with(|| OverloadBackoff::start(&first, INITIAL_BATCH_BACKOFF, now));
                 // The step's spacing takes over. A pause of seconds would make each change of the limits take as long.
                 if has_new_limits {
                     overload.restart_backoff();
                 }
                 if !self.size.is_fallback() {
-                    return Some(overload.pause(&first, reason, retry_after, now));
+                    return Some(overload.on_refusal(&first, reason, retry_after, now));
                 }
             }
         }
@@ -107,14 +108,14 @@ impl BatchOverload {
 
     fn accepted(&mut self, now: Instant) {
         if let Some(overload) = self.overload.take() {
-            overload.accepted(now);
+            overload.on_accepted(now);
         }
     }
 
     /// Notes that a success has ended the pause early.
     pub(super) fn take_turn(&mut self, now: Instant) {
         if let Some(overload) = &mut self.overload {
-            overload.take_turn(now);
+            overload.on_early_retry(now);
         }
     }
 
@@ -123,9 +124,9 @@ impl BatchOverload {
         // The time in which a shard is paused must not count towards a stall.
         self.overload.take_if(|overload| overload.is_interrupted());
         let Some(overload) = &self.overload else { return false };
-        overload.extend_pause(now);
+        overload.extend_delay(now);
         if refused.deliveries.iter().any(|item| item.is_too_old(now)) {
-            *refused = refused.deliveries.drain(..).filter_map(|item| overload.unless_expired(item, now)).collect();
+            *refused = refused.deliveries.drain(..).filter_map(|item| overload.expire_if_too_old(item, now)).collect();
         }
         !refused.is_empty()
     }

@@ -37,9 +37,9 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Assignment, Buffered, Hold, Nack, Notice, OverloadPause, PanicPayload, RecordKey, ResequenceStage,
-            RetryPlace, SinkId, StepId, WaitingAdapter, ack_all, awaited, next_recheck, reason_of_panic,
-            report_batch_halving, report_batch_nack,
+            Assignment, Buffered, FlowControlHold, Nack, OverloadDelay, PanicPayload, RecordKey, ResequenceStage,
+            RetryLocation, SinkId, StepEvent, StepId, WaitingAdapter, ack_all, blocking_record, next_recheck,
+            panic_reason, report_batch_halving, report_batch_nack,
         },
     },
 };
@@ -106,7 +106,7 @@ pub(super) struct BatchParts<T> {
     trials: Option<Trials>,
     /// Since when the next part waits for records that are held elsewhere.
     waits_since: Option<Instant>,
-    _work: Option<Hold>,
+    _work: Option<FlowControlHold>,
 }
 
 /// What comes next for a batch.
@@ -126,7 +126,7 @@ pub(super) enum NextStep<T> {
 impl<T> BatchParts<T> {
     /// The whole batch is one part.
     pub(super) fn new(batch: Batch<T>, step: StepId, sink: Option<SinkId>, takes_trials: bool) -> Self {
-        let work = batch.deliveries.first().map(|first| Hold::of_work(first.handle()));
+        let work = batch.deliveries.first().map(|first| FlowControlHold::for_work(first.handle()));
         Self {
             first_shard: batch.deliveries.first().map_or(0, |first| first.handle().key().shard),
             kind: BatchKind::OfShard,
@@ -301,10 +301,10 @@ impl<T> BatchParts<T> {
     fn wait_for_earlier(&mut self, part: &Batch<T>) -> Option<Instant> {
         let since = self.waits_since.take();
         let sink = self.sink.filter(|_| is_for_position(part))?;
-        let (obstacle, now) = (awaited(&part.deliveries)?, Instant::now());
+        let (obstacle, now) = (blocking_record(&part.deliveries)?, Instant::now());
         let since = *self.waits_since.insert(since.unwrap_or(now));
         let shard = part.deliveries.first()?.handle();
-        shard.note_waiting_sink(sink);
+        shard.register_waiting_sink(sink);
         shard.report_wait(&obstacle, WaitingAdapter::Sink, now);
         Some(next_recheck(since, now))
     }
@@ -322,7 +322,7 @@ impl<T> BatchParts<T> {
 
     /// Notes what the last call has shown of the sink's limit. Returns the pause for which the batch has to keep its
     /// slot, if the sink has refused items and no fallback follows at once.
-    pub(super) fn take_overload_pause(&mut self, capacity: &mut SinkCapacity, now: Instant) -> Option<OverloadPause> {
+    pub(super) fn take_overload_pause(&mut self, capacity: &mut SinkCapacity, now: Instant) -> Option<OverloadDelay> {
         let acceptance = self.acceptance.take()?;
         let is_refused = matches!(acceptance, Acceptance::Limited { .. });
         let pause = self.overload.called(acceptance, capacity, now);
@@ -406,7 +406,7 @@ impl<T> BatchParts<T> {
     pub(super) fn panicked(&mut self, panic: PanicPayload) {
         // A sink of the library catches the panics of the user's function itself: no record is to blame for others.
         let (Some(first), None) = (self.called.deliveries.first(), &self.trials) else { resume_unwind(panic) };
-        let reason = reason_of_panic(first, self.called.deliveries.last(), panic);
+        let reason = panic_reason(first, self.called.deliveries.last(), panic);
         self.called(Ok::<_, Infallible>(CallAnswer::Failed(Meaning::Nack(Nack::Panicked), reason)));
     }
 
@@ -444,7 +444,7 @@ impl<T> BatchParts<T> {
                     self.call.succeeded(&shared.deliveries);
                 }
                 if is_for_position(&shared) {
-                    last.report(Notice::KeptBySink);
+                    last.report(StepEvent::KeptBySink);
                 }
                 return None;
             }
@@ -455,11 +455,11 @@ impl<T> BatchParts<T> {
             AfterCall::Settle(ends) => self.settle(part, ends),
             AfterCall::Halve(first, reason) => {
                 if let Some(record) = part.deliveries.first() {
-                    record.handle().report(Notice::BatchHalved);
+                    record.handle().report(StepEvent::BatchHalved);
                     if self.kind == BatchKind::Chunk {
                         report_batch_halving(&part.deliveries, &reason);
                     } else {
-                        record.call_failed(&reason);
+                        record.on_call_failure(&reason);
                     }
                 }
                 let second = part.split_off(first);
@@ -502,7 +502,7 @@ impl<T> BatchParts<T> {
             match end {
                 RecordEnd::Done => {
                     if self.is_halved || delivery.is_redelivery() {
-                        delivery.recovered();
+                        delivery.on_part_recovered();
                     }
                     done.push(delivery);
                 }
@@ -520,10 +520,10 @@ impl<T> BatchParts<T> {
         if let Some((last, _)) =
             kept.last().filter(|(last, _)| !done.is_empty() && last.stage() == ResequenceStage::SINK)
         {
-            last.handle().report(Notice::FailedInSink);
+            last.handle().report(StepEvent::FailedInSink);
         }
         if let Acceptance::Limited { refused, first, reason, .. } = &acceptance {
-            first.report(Notice::Overloaded(*refused, reason));
+            first.report(StepEvent::Overloaded(*refused, reason));
         }
         ack_all(done);
         self.keep(kept, pause, acceptance);
@@ -547,14 +547,14 @@ impl<T> BatchParts<T> {
         is_poison: bool,
     ) -> Option<(Delivery<T>, Duration)> {
         let place = match self.sink {
-            Some(_) => RetryPlace::HolderInOrder,
-            None if delivery.is_part() => RetryPlace::Holder,
-            None => RetryPlace::Stream,
+            Some(_) => RetryLocation::HolderInOrder,
+            None if delivery.is_part() => RetryLocation::Holder,
+            None => RetryLocation::Stream,
         };
         let attempt = delivery.attempt();
         let may_be_poison = matches!(nack, Nack::Retry(None) | Nack::Panicked);
         if is_poison && may_be_poison {
-            delivery.suspect(self.step);
+            delivery.mark_suspect(self.step);
         }
         let (delivery, pause) = delivery.nack_in_place(self.step, nack, reason, place)?;
         // The failure has spent no attempt, because the sink may be down.

@@ -15,7 +15,7 @@ impl CallStart {
         let mut starts: Vec<(ShardHandle, StepCall)> = Vec::new();
         for shard in deliveries.iter().map(Delivery::handle) {
             if !starts.iter().any(|(known, _)| known.shares_subscription(shard)) {
-                starts.push((shard.clone(), shard.begin_call(step)));
+                starts.push((shard.clone(), shard.start_call(step)));
             }
         }
         Self(starts)
@@ -26,7 +26,7 @@ impl CallStart {
     pub(super) fn succeeded<T>(&self, written: &[Delivery<T>]) {
         for (shard, call) in &self.0 {
             if written.iter().any(|delivery| delivery.handle().shares_subscription(shard)) {
-                shard.call_succeeded(*call);
+                shard.on_call_success(*call);
             }
         }
     }

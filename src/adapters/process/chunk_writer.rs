@@ -27,7 +27,7 @@ use crate::{
     adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
     delivery::{
         Delivery,
-        step::{CallLimit, Notice, RecordKey, StepId, poll_scope},
+        step::{CallLimit, RecordKey, StepEvent, StepId, poll_scope},
     },
 };
 
@@ -167,9 +167,9 @@ where
     pub(super) fn start(&mut self, mut chunk: Vec<Delivery<T>>, now: Instant) {
         // A call that has failed may have taken a position, and its halves need not be in the order of their shard. So
         // a position may only pass the rows of its own call (Z4).
-        chunk.iter_mut().for_each(Delivery::regroup);
+        chunk.iter_mut().for_each(Delivery::mark_regrouped);
         if let Some(first) = chunk.first() {
-            first.handle().report(Notice::BatchStarted);
+            first.handle().report(StepEvent::BatchStarted);
         }
         let singles = self.take_timed_out_rows(&mut chunk);
         self.state = self.advance(BatchParts::from_chunk(chunk, singles, self.id), now);
@@ -190,7 +190,9 @@ where
     /// Ready once the running call or the pause is over. The caller sets a timer for [`due_at`](Self::due_at).
     pub(super) fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<WriterEvent> {
         if let WriterState::Calling(call) = &mut self.state {
-            let Poll::Ready(finished) = poll_scope::cleared(|| call.as_mut().poll(cx)) else { return Poll::Pending };
+            let Poll::Ready(finished) = poll_scope::with_cleared_scope(|| call.as_mut().poll(cx)) else {
+                return Poll::Pending;
+            };
             self.state = WriterState::Idle;
             return Poll::Ready(finished.map_or(WriterEvent::CallFailed, |finished| self.finish_call(finished)));
         }

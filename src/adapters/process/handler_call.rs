@@ -49,7 +49,7 @@ impl<T, Fut> HandlerCall<T, Fut> {
         timeout: Option<Duration>,
         watch: Option<WatchedCalls>,
     ) -> Self {
-        let future = poll_scope::cleared(|| catch_unwind(AssertUnwindSafe(call_handler)));
+        let future = poll_scope::with_cleared_scope(|| catch_unwind(AssertUnwindSafe(call_handler)));
         let future = future.map_err(|panic| parts.panicked(panic)).ok();
         Self {
             future,

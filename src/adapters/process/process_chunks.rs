@@ -112,7 +112,7 @@ where
         R: Into<BatchFailures>,
         X: Display,
     {
-        let (source, mut buffer) = self.into_buffer(StepRole::ProcessesChunks);
+        let (source, mut buffer) = self.into_buffer(StepRole::ProcessChunks);
         buffer.input.set_length(source.size_hint().1);
         ProcessChunks {
             source: Some(source),
@@ -163,7 +163,7 @@ impl<S, T, E, F, Fut> ProcessChunks<S, T, E, F, Fut> {
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.writer.timeout = Some(timeout);
-        self.buffer.input.rule.timeout = Some(timeout);
+        self.buffer.input.drain_policy.call_timeout = Some(timeout);
         self
     }
 }
@@ -179,13 +179,13 @@ impl<S, T, E, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut> {
     /// Drops all that may hold a delivery, and acknowledges nothing.
     fn cancel(&mut self) {
         self.buffer.cancel(self.source.as_mut(), || self.writer.cancel());
-        self.buffer.input.note_saturation(false);
+        self.buffer.input.set_saturated(false);
     }
 }
 
 /// Tells the input of the subscription of a row. Behind a channel, the input has no other way to find it.
 fn register_row<T, E>(item: Result<Delivery<T>, E>, input: &mut StepInput) -> Result<Delivery<T>, E> {
-    item.inspect(|row| input.note_item(row.handle()))
+    item.inspect(|row| input.on_item(row.handle()))
 }
 
 impl<S, T, E, R, X, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut>
@@ -202,8 +202,8 @@ where
         loop {
             ready!(yield_point.poll_proceed(cx));
             // 1. The deadline of a close comes first, because a call that blocks its thread would put it off (L9).
-            if self.writer.is_busy() && self.buffer.input.is_past_drain() {
-                return self.buffer.input.poll_overdue(true, cx);
+            if self.writer.is_busy() && self.buffer.input.is_drain_expired() {
+                return self.buffer.input.poll_drain_expired(true, cx);
             }
             // 2. A call that has finished makes room for the next chunk, and its acks make room in the shards.
             let has_progressed = self.poll_writer(cx);
@@ -264,7 +264,7 @@ where
 
     /// Waits for the next timer. Breaks once the step has to give its rows up: after a close, an error or a standstill.
     fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
-        if self.buffer.input.poll_overdue(self.writer.is_busy(), cx).is_ready() {
+        if self.buffer.input.poll_drain_expired(self.writer.is_busy(), cx).is_ready() {
             return Poll::Ready(ControlFlow::Break(()));
         }
         let now = Instant::now();
@@ -287,7 +287,7 @@ where
             None if self.buffer.input.has_ended => *self.waiting_since.get_or_insert(now),
             None => return None,
         };
-        since.checked_add(self.buffer.input.limit_of_last_chunks(self.failed_at.is_some())?)
+        since.checked_add(self.buffer.input.final_chunks_timeout(self.failed_at.is_some())?)
     }
 }
 
@@ -305,9 +305,9 @@ where
         let mut this = self.project();
         let began = Instant::now();
         let polled = this.poll_phases(cx);
-        this.buffer.input.note_busy_since(began);
+        this.buffer.input.record_busy_since(began);
         if polled.is_pending() {
-            this.buffer.input.note_saturation(this.writer.is_busy());
+            this.buffer.input.set_saturated(this.writer.is_busy());
             return Poll::Pending;
         }
         let result = this.buffer.take_failure();

@@ -81,7 +81,7 @@ impl<T> ShardGate<T> {
     pub(super) fn admit(&mut self, rows: &mut Vec<Delivery<T>>) {
         let mut refused = HashMap::default();
         for (generation, shard) in generations(rows) {
-            let decided = decide(shard.standing(), self.earlier_rows(shard));
+            let decided = decide(shard.status(), self.earlier_rows(shard));
             if decided != RowDecision::Call {
                 refused.insert(generation, decided);
             }

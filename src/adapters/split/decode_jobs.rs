@@ -33,7 +33,7 @@ use crate::{
     config::redelivery::NackReason,
     delivery::{
         Delivery,
-        step::{Buffered, OpenRead, PanicPayload, StepId},
+        step::{Buffered, OpenReadGuard, PanicPayload, StepId},
     },
 };
 
@@ -77,7 +77,7 @@ pub(super) fn spawn_job<T: Send + 'static, U: Send + 'static, X: Display>(
 struct WaitingJob<T> {
     payloads: Vec<T>,
     deliveries: Buffered<Vec<Delivery<()>>>,
-    reads: Vec<OpenRead>,
+    reads: Vec<OpenReadGuard>,
     bytes: usize,
     most_records: usize,
 }
@@ -94,7 +94,7 @@ struct StartedJob<A> {
     started_at: Instant,
     deliveries: Buffered<vec::IntoIter<Delivery<()>>>,
     /// One for each record of a bounded read, because the records may be of several subscriptions.
-    reads: Vec<OpenRead>,
+    reads: Vec<OpenReadGuard>,
 }
 
 /// The jobs of one step, from the oldest on. Dropping it nacks their records.
@@ -153,7 +153,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         let Some(job) = self.waiting.back_mut() else { return };
         self.len += 1;
         job.bytes += delivery.bytes();
-        job.reads.extend(OpenRead::of(delivery.handle()));
+        job.reads.extend(OpenReadGuard::for_shard(delivery.handle()));
         job.deliveries.push(delivery.map(|payload| job.payloads.push(payload)));
         if job.is_full() {
             self.start_waiting();

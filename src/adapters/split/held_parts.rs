@@ -16,7 +16,7 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Assignment, Buffered, MOST_WAITING, Notice, RecordId, ShardHandle, StoppedShards, leave_without_call,
+            Assignment, Buffered, MAX_WAITING_ITEMS, RecordId, ShardHandle, StepEvent, StoppedShards, nack_unstarted,
             poll_scope,
         },
     },
@@ -46,7 +46,7 @@ impl<U> ShardParts<U> {
             if part.handle().key().record_id <= self.last_begun {
                 self.parts.records.push_back(part);
             } else {
-                leave_without_call(part);
+                nack_unstarted(part);
             }
         }
     }
@@ -78,7 +78,7 @@ impl<U> Drop for HeldParts<U> {
         if !self.has_ended
             && let Some(held) = self.shards.front()
         {
-            held.shard.report(Notice::DroppedParts(self.len));
+            held.shard.report(StepEvent::DroppedParts(self.len));
         }
     }
 }
@@ -207,7 +207,7 @@ impl<U> HeldParts<U> {
 
     /// Whether the input has yielded so many parts although a later step is full that it is polled no more.
     pub(super) fn is_overfull(&self) -> bool {
-        poll_scope::is_held_back() && self.lead.late().min(self.len) >= MOST_WAITING
+        poll_scope::is_held_back() && self.lead.late().min(self.len) >= MAX_WAITING_ITEMS
     }
 
     /// Lets the parts of these shards go on.
@@ -232,7 +232,7 @@ impl<U> HeldParts<U> {
 
     /// Lets all parts follow an error of the input, which has overtaken them.
     pub(super) fn release_behind_error(&mut self) {
-        self.shards.iter().for_each(|held| held.shard.note_overtaking_error());
+        self.shards.iter().for_each(|held| held.shard.mark_overtaken_by_error());
         self.release(|_| true);
     }
 

@@ -12,7 +12,7 @@ use pin_project::pin_project;
 use super::{decode_jobs::DecodeJobs, splitter::Splitter};
 use crate::delivery::{
     Delivery,
-    step::{Awaited, MOST_WAITING, StepInput, StepRole},
+    step::{DrainWait, MAX_WAITING_ITEMS, StepInput, StepRole},
 };
 
 /// The stream of [`DecodeEach::parallel`](crate::DecodeEach::parallel).
@@ -31,7 +31,7 @@ pub struct ParallelDecodeEach<S, T, U, E, F> {
 
 impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
     pub(super) fn new(source: S, jobs: DecodeJobs<T, U, F>) -> Self {
-        let mut input = StepInput::new(StepRole::Works);
+        let mut input = StepInput::new(StepRole::Worker);
         input.set_length(source.size_hint().1);
         Self { jobs, source, error: None, input }
     }
@@ -50,17 +50,17 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, 
     fn take_input(&mut self, is_waiting: bool, cx: &mut Context<'_>) {
         while !self.input.has_ended && self.error.is_none() {
             let is_full = self.jobs.is_full();
-            if is_full && (!is_waiting || self.input.may_be_channel || self.jobs.len() >= MOST_WAITING) {
+            if is_full && (!is_waiting || self.input.may_be_channel || self.jobs.len() >= MAX_WAITING_ITEMS) {
                 break;
             }
             match self.input.poll(is_full, cx, |cx| self.source.as_mut().poll_next(cx)) {
                 Poll::Ready(Some(Ok(delivery))) => {
-                    self.input.note_item(delivery.handle());
+                    self.input.on_item(delivery.handle());
                     self.jobs.push(delivery);
                 }
                 Poll::Ready(Some(Err(error))) => *self.error = Some(error),
                 Poll::Ready(None) => {
-                    self.input.note_end();
+                    self.input.on_end();
                     self.input.announce_end(self.jobs.len());
                 }
                 Poll::Pending => break,
@@ -71,13 +71,13 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, 
 
     /// Ready once the jobs have outlasted a close, or the end of the input (B9, L9).
     fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.input.poll_overdue(true, cx).is_ready() {
+        if self.input.poll_drain_expired(true, cx).is_ready() {
             return Poll::Ready(());
         }
         if self.input.is_open() {
             return Poll::Pending;
         }
-        self.input.poll_standstill(Awaited::Calls { has_timed_out: false }, self.jobs.len(), cx)
+        self.input.poll_progress_timeout(DrainWait::Calls { has_timed_out: false }, self.jobs.len(), cx)
     }
 }
 
@@ -93,7 +93,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDe
             }
             if this.jobs.poll_finished(cx).is_ready() {
                 // The next job runs while the later steps take the records of this one.
-                this.input.standstill.end();
+                this.input.no_progress.reset();
                 this.take_input(false, cx);
                 has_polled_source = false;
             } else if !has_polled_source {
@@ -102,7 +102,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDe
             } else if this.jobs.len() > 0 {
                 ready!(this.poll_overdue(cx));
                 this.jobs.clear();
-                this.input.note_end();
+                this.input.on_end();
             } else if let Some(error) = this.error.take() {
                 return Poll::Ready(Some(Err(error)));
             } else if this.input.has_ended {

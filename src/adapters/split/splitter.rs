@@ -12,7 +12,7 @@ use super::held_parts::HeldParts;
 use crate::{
     delivery::{
         Delivery,
-        step::{Buffered, Polled, StepInput, StepRole, poll_scope},
+        step::{Buffered, DeliveryPoll, StepInput, StepRole, poll_scope},
     },
     util::yielding::YieldPoint,
 };
@@ -29,8 +29,8 @@ pub(super) struct Splitter<U> {
 
 impl<U> Splitter<U> {
     pub(super) fn new() -> Self {
-        let input = StepInput::new(StepRole::Works);
-        let held = HeldParts::new(input.stopped().clone());
+        let input = StepInput::new(StepRole::Worker);
+        let held = HeldParts::new(input.stopped_shards().clone());
         Self { parts: Buffered::default(), held, input, yield_point: YieldPoint::between_items() }
     }
 
@@ -45,10 +45,10 @@ impl<U> Splitter<U> {
     #[inline]
     pub(super) fn poll_next<T, E>(
         &mut self,
-        mut poll_source: impl FnMut(&mut Context<'_>) -> Polled<T, E>,
+        mut poll_source: impl FnMut(&mut Context<'_>) -> DeliveryPoll<T, E>,
         mut decode: impl FnMut(Delivery<T>) -> Option<Delivery<Vec<U>>>,
         cx: &mut Context<'_>,
-    ) -> Polled<U, E> {
+    ) -> DeliveryPoll<U, E> {
         let mut is_source_pending = false;
         loop {
             if let Some(next) = self.parts.records.as_slice().first() {
@@ -63,7 +63,7 @@ impl<U> Splitter<U> {
             let wants_input = !is_source_pending && !self.held.has_ended && !self.held.is_overfull();
             if self.held.has_ended {
                 // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
-                let is_heard = self.input.is_heard();
+                let is_heard = self.input.is_polled_by_handle();
                 self.held.release(|shard| !is_heard || !shard.is_running() || shard.is_suspended());
                 self.input.announce_end(self.held.len());
             }
@@ -84,7 +84,7 @@ impl<U> Splitter<U> {
             }
             match self.input.poll(false, cx, &mut poll_source) {
                 Poll::Ready(Some(Ok(delivery))) => {
-                    delivery.handle().note_split();
+                    delivery.handle().mark_split();
                     if let Some(items) = decode(delivery) {
                         self.parts.records = self.held.admit(items.split(|items| items));
                     }

@@ -16,14 +16,14 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Buffered<C: Default + IntoIterator<Item: Into<Acker>>> {
     pub(crate) records: C,
-    pub(crate) hold: Hold,
+    pub(crate) hold: FlowControlHold,
 }
 
 impl<C: Default + IntoIterator<Item: Into<Acker>>> Buffered<C> {
     /// Holds records without counting their bytes. That suits the rest of a record or a batch on which work has begun.
     #[inline]
     pub(crate) fn new(records: C) -> Self {
-        Self { records, hold: Hold::default() }
+        Self { records, hold: FlowControlHold::default() }
     }
 
     /// Takes the records out. The hold lasts until this is dropped.
@@ -37,7 +37,7 @@ impl<T> Buffered<Vec<Delivery<T>>> {
     /// Adds a delivery, which counts against `max_buffered_bytes`.
     #[inline]
     pub(crate) fn push(&mut self, delivery: Delivery<T>) {
-        self.hold.count(&delivery);
+        self.hold.count_bytes(&delivery);
         self.records.push(delivery);
     }
 }
@@ -50,13 +50,13 @@ impl<C: Default + IntoIterator<Item: Into<Acker>>> Drop for Buffered<C> {
     }
 }
 
-/// Like [`Buffered`], for one delivery. Most records of lagging shards pass through one, so it has no whole [`Hold`].
+/// Like [`Buffered`], for one delivery. Most records of lagging shards pass through one, so it has no whole [`FlowControlHold`].
 #[derive(Debug)]
 pub(crate) struct BufferedDelivery<T> {
     /// None once it is taken. The bytes count and the read stays open until this is dropped.
     pub(crate) delivery: Option<Delivery<T>>,
     _bytes: WaitingBytesGuard,
-    read: Option<OpenRead>,
+    read: Option<OpenReadGuard>,
 }
 
 impl<T> BufferedDelivery<T> {
@@ -67,10 +67,10 @@ impl<T> BufferedDelivery<T> {
         Self { delivery: Some(delivery), _bytes: bytes, read: None }
     }
 
-    /// See [`Hold::keep_read_open`].
+    /// See [`FlowControlHold::keep_read_open`].
     #[inline]
     pub(crate) fn keep_read_open(&mut self) {
-        self.read = self.delivery.as_ref().and_then(|delivery| OpenRead::of(delivery.handle()));
+        self.read = self.delivery.as_ref().and_then(|delivery| OpenReadGuard::for_shard(delivery.handle()));
     }
 }
 
@@ -86,18 +86,18 @@ impl<T> Drop for BufferedDelivery<T> {
 
 /// What a holder asks of its subscription, until it drops this. A running handler and a fold have one without records.
 #[derive(Debug, Default)]
-pub(crate) struct Hold {
+pub(crate) struct FlowControlHold {
     /// The bytes of each run of records of one shard. Most holds have one run, which needs no allocation.
     earlier_runs: Vec<WaitingBytesGuard>,
     last_run: Option<WaitingBytesGuard>,
-    backpressure: Option<AppliedBackpressure>,
-    read: Option<OpenRead>,
+    backpressure: Option<BackpressureGuard>,
+    read: Option<OpenReadGuard>,
 }
 
-impl Hold {
+impl FlowControlHold {
     /// A hold that only [keeps the read open](Self::keep_read_open).
     #[inline]
-    pub(crate) fn of_work(shard: &ShardHandle) -> Self {
+    pub(crate) fn for_work(shard: &ShardHandle) -> Self {
         let mut hold = Self::default();
         hold.keep_read_open(shard);
         hold
@@ -106,7 +106,7 @@ impl Hold {
     /// A bounded read does not end meanwhile, since a record may still be nacked (B6).
     #[inline]
     pub(crate) fn keep_read_open(&mut self, shard: &ShardHandle) {
-        if let Some(read) = OpenRead::of(shard) {
+        if let Some(read) = OpenReadGuard::for_shard(shard) {
             self.read = Some(read);
         }
     }
@@ -114,7 +114,7 @@ impl Hold {
     /// The shard delivers no new records: they stay in their pages. Redeliveries continue. This also works through
     /// other combinators (B1).
     pub(crate) fn apply_backpressure(&mut self, shard: &ShardHandle) {
-        self.backpressure.get_or_insert_with(|| AppliedBackpressure::new(shard, None));
+        self.backpressure.get_or_insert_with(|| BackpressureGuard::new(shard, None));
     }
 
     /// Applies backpressure that also holds back the parts in an earlier `split_each`. So the holder must be able to
@@ -123,7 +123,7 @@ impl Hold {
         self.backpressure.get_or_insert_with(|| {
             // Only `split_each` needs the list, so other pipelines do not pay for it.
             let is_split = shard.state.context.pipeline.has_split_each.load(Ordering::Relaxed);
-            AppliedBackpressure::new(shard, is_split.then(|| stopped.clone()))
+            BackpressureGuard::new(shard, is_split.then(|| stopped.clone()))
         });
     }
 
@@ -133,21 +133,21 @@ impl Hold {
 
     /// Whether the subscription waits for this hold to end: a shard is at `max_buffered_bytes`, or a bounded read has
     /// nothing left to yield.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn blocks_subscription(&self) -> bool {
         self.earlier_runs.iter().chain(&self.last_run).any(WaitingBytesGuard::is_shard_full)
             || self.read.as_ref().is_some_and(|read| read.0.has_yielded_all())
     }
 
     #[inline]
-    fn count<T>(&mut self, delivery: &Delivery<T>) {
+    fn count_bytes<T>(&mut self, delivery: &Delivery<T>) {
         let (shard, bytes) = (&delivery.handle().state.returned_bytes, delivery.bytes());
         match &mut self.last_run {
             Some(run) if run.belongs_to(shard) => run.add(bytes),
-            _ => self.begin_run(shard, bytes),
+            _ => self.start_run(shard, bytes),
         }
     }
 
-    fn begin_run(&mut self, shard: &ShardWaitingBytes, bytes: usize) {
+    fn start_run(&mut self, shard: &ShardWaitingBytes, bytes: usize) {
         if let Some(earlier) = self.last_run.replace(shard.track_bytes(bytes)) {
             self.earlier_runs.push(earlier);
         }
@@ -155,12 +155,12 @@ impl Hold {
 }
 
 #[derive(Debug)]
-struct AppliedBackpressure {
+struct BackpressureGuard {
     shard: Arc<Shard>,
     listed_in: Option<StoppedShards>,
 }
 
-impl AppliedBackpressure {
+impl BackpressureGuard {
     fn new(shard: &ShardHandle, listed_in: Option<StoppedShards>) -> Self {
         shard.state.backpressure.fetch_add(1, Ordering::SeqCst);
         if let Some(stopped) = &listed_in {
@@ -170,7 +170,7 @@ impl AppliedBackpressure {
     }
 }
 
-impl Drop for AppliedBackpressure {
+impl Drop for BackpressureGuard {
     fn drop(&mut self) {
         if let Some(stopped) = &self.listed_in {
             stopped.remove(self.shard.serial);
@@ -181,26 +181,26 @@ impl Drop for AppliedBackpressure {
     }
 }
 
-/// The part of a [`Hold`] that keeps a bounded read open.
+/// The part of a [`FlowControlHold`] that keeps a bounded read open.
 #[derive(Debug)]
-pub(crate) struct OpenRead(Arc<SubscriptionContext>);
+pub(crate) struct OpenReadGuard(Arc<SubscriptionContext>);
 
-impl OpenRead {
+impl OpenReadGuard {
     /// None unless the read is bounded.
     #[inline]
-    pub(crate) fn of(shard: &ShardHandle) -> Option<Self> {
-        Self::of_subscription(&shard.state.context)
+    pub(crate) fn for_shard(shard: &ShardHandle) -> Option<Self> {
+        Self::for_subscription(&shard.state.context)
     }
 
     #[inline]
-    pub(super) fn of_subscription(context: &Arc<SubscriptionContext>) -> Option<Self> {
+    pub(super) fn for_subscription(context: &Arc<SubscriptionContext>) -> Option<Self> {
         context.settings.stop_at.as_ref()?;
         context.pipeline.pending_work.fetch_add(1, Ordering::Relaxed);
         Some(Self(Arc::clone(context)))
     }
 }
 
-impl Drop for OpenRead {
+impl Drop for OpenReadGuard {
     fn drop(&mut self) {
         if self.0.pipeline.pending_work.fetch_sub(1, Ordering::Release) == 1 {
             self.0.events.wake();

@@ -16,7 +16,7 @@ pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &Nack
     if !has_several_records(deliveries) {
         return;
     }
-    log_range(deliveries, reason);
+    log_failed_range(deliveries, reason);
     for delivery in deliveries {
         delivery.acker.delivered.failure_scope = FailureScope::Batch;
     }
@@ -27,11 +27,11 @@ pub(crate) fn report_batch_halving<T>(deliveries: &[Delivery<T>], reason: &NackR
     let Some(first) = deliveries.first() else { return };
     let is_in_batch = has_several_records(deliveries);
     if is_in_batch {
-        log_range(deliveries, reason);
+        log_failed_range(deliveries, reason);
     }
-    let setback =
+    let failure =
         AttemptFailure { part: first.acker.delivered.part_id(), is_in_batch, ..AttemptFailure::without_delay(reason) };
-    first.handle().state.on_attempt_failed(first.handle().ticket, &setback, false);
+    first.handle().state.on_attempt_failed(first.handle().record_id, &failure, false);
 }
 
 /// False if the deliveries are one record, or the parts of one record.
@@ -40,16 +40,16 @@ fn has_several_records<T>(deliveries: &[Delivery<T>]) -> bool {
 }
 
 /// Logs the range of the deliveries in the first of their shards that this instance still holds.
-fn log_range<T>(deliveries: &[Delivery<T>], reason: &NackReason) {
+fn log_failed_range<T>(deliveries: &[Delivery<T>], reason: &NackReason) {
     // The watchdog has its own advice for a nack without a reason.
     if !matches!(reason, NackReason::Because(_)) {
         return;
     }
     let handles = deliveries.iter().map(Delivery::handle);
     let Some(shard) = handles.clone().find(|shard| shard.assignment() != Assignment::Revoked) else { return };
-    let of_shard = deliveries.iter().filter(|delivery| delivery.handle().shares_generation(shard));
-    let first = of_shard.clone().min_by_key(|delivery| delivery.handle().ticket);
-    let last = of_shard.max_by_key(|delivery| delivery.handle().ticket);
+    let same_shard = deliveries.iter().filter(|delivery| delivery.handle().shares_generation(shard));
+    let first = same_shard.clone().min_by_key(|delivery| delivery.handle().record_id);
+    let last = same_shard.max_by_key(|delivery| delivery.handle().record_id);
     let Some((first, last)) = first.zip(last) else { return };
     let shards: HashSet<usize> = handles.map(|shard| shard.key().shard).collect();
     let batch = FailedBatch {

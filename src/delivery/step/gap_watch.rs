@@ -24,7 +24,7 @@ pub(crate) fn next_recheck(changed_at: Instant, now: Instant) -> Instant {
 
 /// How long an adapter waits for other tasks once its source has ended. If the subscription still runs, the user has
 /// cut the stream off, and the missing record may never come.
-pub(crate) fn wait_at_the_end(shard: &ShardHandle) -> Duration {
+pub(crate) fn wait_after_input_end(shard: &ShardHandle) -> Duration {
     if shard.is_running() { STRAGGLER_WAIT } else { shard.settings().drain_timeout / 2 }
 }
 

@@ -21,30 +21,30 @@ use foldhash::fast::RandomState;
 use crate::{delivery::shard_handle::ShardHandle, util::mutex::lock};
 
 /// How many items a step takes from the steps before it while it is full, at most. Then it stops polling them.
-pub(crate) const MOST_WAITING: usize = 10_000;
+pub(crate) const MAX_WAITING_ITEMS: usize = 10_000;
 
 /// The side of the step that can be full. Dropping it lets the others go on.
 #[derive(Debug, Default)]
 pub(super) struct HoldBack {
     /// A combinator such as `select_all` polls a stream again only after the stream has woken it.
-    held: Vec<Waker>,
+    wakers: Vec<Waker>,
     pub(super) stopped: StoppedShards,
 }
 
 impl HoldBack {
     /// Keeps the waker of a stream that has held back. One that has the step's `own` waker is polled whenever the step
     /// polls, and needs no wake.
-    pub(super) fn wake_later(&mut self, waker: Waker, own: &Waker) {
-        if !waker.will_wake(own) && !self.held.iter().any(|known| known.will_wake(&waker)) {
-            self.held.push(waker);
+    pub(super) fn wake_later(&mut self, waker: Waker, step_waker: &Waker) {
+        if !waker.will_wake(step_waker) && !self.wakers.iter().any(|known| known.will_wake(&waker)) {
+            self.wakers.push(waker);
         }
     }
 
     /// Lets those go on who have held back.
     #[inline]
     pub(super) fn release(&mut self) {
-        if !self.held.is_empty() {
-            wake_all(&mut self.held);
+        if !self.wakers.is_empty() {
+            wake_all(&mut self.wakers);
         }
     }
 }
@@ -55,16 +55,16 @@ impl Drop for HoldBack {
     }
 }
 
-fn wake_all(held: &mut Vec<Waker>) {
-    held.drain(..).for_each(Waker::wake);
+fn wake_all(wakers: &mut Vec<Waker>) {
+    wakers.drain(..).for_each(Waker::wake);
 }
 
-/// The shards that one step has [stopped](super::buffered::Hold::stop_shard). Clones share the list.
+/// The shards that one step has [stopped](super::buffered::FlowControlHold::stop_shard). Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StoppedShards(Arc<Stops>);
+pub(crate) struct StoppedShards(Arc<StoppedShardsInner>);
 
 #[derive(Debug, Default)]
-struct Stops {
+struct StoppedShardsInner {
     /// The holds of all shards, which spares each poll the lock.
     holds: AtomicUsize,
     by_serial: Mutex<HashMap<usize, ShardStop, RandomState>>,
@@ -74,7 +74,7 @@ struct Stops {
 struct ShardStop {
     holds: usize,
     /// The items wait behind busy keys, so one with another key could start.
-    is_for_keys: bool,
+    has_busy_keys: bool,
     wakers: Vec<Waker>,
 }
 
@@ -89,19 +89,19 @@ impl StoppedShards {
     }
 
     /// Notes that the shard was stopped because its items wait behind busy keys.
-    pub(crate) fn note_busy_keys(&self, shard: &ShardHandle) {
+    pub(crate) fn mark_busy_keys(&self, shard: &ShardHandle) {
         if !self.is_empty()
             && let Some(stop) = lock(&self.0.by_serial).get_mut(&shard.key().shard)
         {
-            stop.is_for_keys = true;
+            stop.has_busy_keys = true;
         }
     }
 
     /// False if the shard is not stopped.
-    pub(super) fn register(&self, shard: &ShardHandle, has_other_keys: bool, waker: &Waker) -> bool {
+    pub(super) fn register_if_stopped(&self, shard: &ShardHandle, has_other_keys: bool, waker: &Waker) -> bool {
         let mut stops = lock(&self.0.by_serial);
         let Some(stop) = stops.get_mut(&shard.key().shard) else { return false };
-        if stop.is_for_keys && has_other_keys {
+        if stop.has_busy_keys && has_other_keys {
             return false;
         }
         if !stop.wakers.iter().any(|known| known.will_wake(waker)) {

@@ -10,7 +10,7 @@ use crate::{
         redelivery::NackReason,
         timing::{EARLY_RETRY_INTERVAL, MAX_OVERLOAD_BACKOFF, MAX_RETRY_AFTER},
     },
-    delivery::{delivered_record::RetryPlace, record::Delivery, shard_handle::ShardHandle},
+    delivery::{delivered_record::RetryLocation, record::Delivery, shard_handle::ShardHandle},
     state::{
         failures::nack::Nack,
         watchdog::overloads::{OverloadId, RefusedRecord},
@@ -23,94 +23,102 @@ use crate::{
 
 /// The refusals of one item or batch in a row. The watchdog knows of them until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Overload {
+pub(crate) struct OverloadBackoff {
     shard: ShardHandle,
     id: OverloadId,
     since: Instant,
-    first_pause: Duration,
+    initial_delay: Duration,
     /// How many pauses there were.
-    pauses: u32,
-    turn_at: Instant,
+    backoff_count: u32,
+    early_retry_at: Instant,
     reason: NackReason,
 }
 
 /// When a refused item gets its next call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OverloadPause {
+pub(crate) struct OverloadDelay {
     pub(crate) until: Instant,
     /// From this time on, the success of another call may end the pause early.
-    pub(crate) turn_at: Instant,
+    pub(crate) early_retry_at: Instant,
 }
 
-impl Overload {
-    pub(crate) fn begin(shard: &ShardHandle, first_pause: Duration, now: Instant) -> Self {
+impl OverloadBackoff {
+    pub(crate) fn start(shard: &ShardHandle, initial_delay: Duration, now: Instant) -> Self {
         let id = lock(&shard.state.context.watchdog.overloads).new_id(shard.state.serial);
-        let turn_at = now + EARLY_RETRY_INTERVAL;
-        Self { shard: shard.clone(), id, since: now, first_pause, pauses: 0, turn_at, reason: NackReason::Nacked }
+        let early_retry_at = now + EARLY_RETRY_INTERVAL;
+        Self {
+            shard: shard.clone(),
+            id,
+            since: now,
+            initial_delay,
+            backoff_count: 0,
+            early_retry_at,
+            reason: NackReason::Nacked,
+        }
     }
 
     /// Notes a refusal that begins at the record `first`. `retry_after` is zero unless the sink has asked for a pause.
-    pub(crate) fn pause(
+    pub(crate) fn on_refusal(
         &mut self,
         first: &ShardHandle,
         reason: NackReason,
         retry_after: Duration,
         now: Instant,
-    ) -> OverloadPause {
+    ) -> OverloadDelay {
         let context = &self.shard.state.context;
-        let asked = retry_after.min(MAX_RETRY_AFTER);
-        self.pauses = self.pauses.saturating_add(1);
+        let requested = retry_after.min(MAX_RETRY_AFTER);
+        self.backoff_count = self.backoff_count.saturating_add(1);
         self.reason = reason.clone();
-        let until = now + draw_pause(self.first_pause, self.pauses, asked, &context.breaker.jitter);
-        let record = RefusedRecord { record_id: first.ticket, since: self.since, due_at: until, reason };
+        let until = now + jittered_delay(self.initial_delay, self.backoff_count, requested, &context.breaker.jitter);
+        let record = RefusedRecord { record_id: first.record_id, since: self.since, due_at: until, reason };
         lock(&context.watchdog.overloads).insert(self.id, record);
-        OverloadPause { until, turn_at: self.turn_at.max(now + asked) }
+        OverloadDelay { until, early_retry_at: self.early_retry_at.max(now + requested) }
     }
 
     /// Tells the watchdog that the pause still lasts. The spacing of a step can keep a batch beyond its own pause.
-    pub(crate) fn extend_pause(&self, now: Instant) {
+    pub(crate) fn extend_delay(&self, now: Instant) {
         lock(&self.shard.state.context.watchdog.overloads).extend_backoff(self.id, now);
     }
 
     /// Makes the next pause as short as the first one.
     pub(crate) fn restart_backoff(&mut self) {
-        self.pauses = 0;
+        self.backoff_count = 0;
     }
 
     /// Whether the refusals began at a record of the same shard as this record.
-    pub(crate) fn is_of_shard(&self, record: &ShardHandle) -> bool {
+    pub(crate) fn is_for_shard(&self, record: &ShardHandle) -> bool {
         self.shard.shares_shard(record)
     }
 
     /// Notes that a success has ended the pause early.
-    pub(crate) fn take_turn(&mut self, now: Instant) {
-        self.turn_at = now + EARLY_RETRY_INTERVAL;
+    pub(crate) fn on_early_retry(&mut self, now: Instant) {
+        self.early_retry_at = now + EARLY_RETRY_INTERVAL;
     }
 
     /// Notes that the sink has accepted the item, or some of the batch.
-    pub(crate) fn accepted(self, now: Instant) {
+    pub(crate) fn on_accepted(self, now: Instant) {
         lock(&self.shard.state.context.watchdog.overloads).on_accepted(now - self.since, now);
     }
 
     /// Whether the shard allows no further call for now: it is leaving or paused, or its lease is in doubt.
     pub(crate) fn is_interrupted(&self) -> bool {
-        let standing = self.shard.standing();
-        standing.is_suspended || !standing.assignment.allows_new_work()
+        let status = self.shard.status();
+        status.is_suspended || !status.assignment.allows_new_work()
     }
 
     /// Gives a refused delivery up if it exceeds `max_age` by now, and otherwise returns it.
-    pub(crate) fn unless_expired<T>(&self, mut delivery: Delivery<T>, now: Instant) -> Option<Delivery<T>> {
+    pub(crate) fn expire_if_too_old<T>(&self, mut delivery: Delivery<T>, now: Instant) -> Option<Delivery<T>> {
         let delivered = &mut delivery.acker.delivered;
         let shard = &delivered.handle.state;
         let context = &shard.context;
-        let Some(becomes) = context.check_max_age(delivered.record.arrived_at, now) else { return Some(delivery) };
-        let reason = context.report_too_old(&shard.id, becomes, Some(&self.reason));
-        delivered.nack(Nack::TooOld(becomes), reason, RetryPlace::Stream);
+        let Some(action) = context.check_max_age(delivered.record.arrived_at, now) else { return Some(delivery) };
+        let reason = context.report_too_old(&shard.id, action, Some(&self.reason));
+        delivered.nack(Nack::TooOld(action), reason, RetryLocation::Stream);
         None
     }
 }
 
-impl Drop for Overload {
+impl Drop for OverloadBackoff {
     fn drop(&mut self) {
         lock(&self.shard.state.context.watchdog.overloads).remove(self.id);
     }
@@ -129,10 +137,10 @@ impl<T> Delivery<T> {
 }
 
 /// The `nth` pause in a row. The items that were `asked` to wait for one time must not all come back at once.
-fn draw_pause(first: Duration, nth: u32, asked: Duration, jitter: &Jitter) -> Duration {
-    let own = jitter.equal_jitter(exponential_backoff(first, MAX_OVERLOAD_BACKOFF, nth));
-    let spread = (asked / 10).min(MAX_OVERLOAD_BACKOFF);
-    own.max(asked + jitter.equal_jitter(2 * spread).saturating_sub(spread))
+fn jittered_delay(initial: Duration, nth: u32, requested: Duration, jitter: &Jitter) -> Duration {
+    let backoff = jitter.equal_jitter(exponential_backoff(initial, MAX_OVERLOAD_BACKOFF, nth));
+    let spread = (requested / 10).min(MAX_OVERLOAD_BACKOFF);
+    backoff.max(requested + jitter.equal_jitter(2 * spread).saturating_sub(spread))
 }
 
 #[cfg(test)]
@@ -155,7 +163,7 @@ mod tests {
         let jitter = Jitter::new(1);
         for row @ (nth, asked, shortest, longest) in table {
             let draw =
-                |_| draw_pause(Duration::from_millis(100), nth, Duration::from_millis(asked), &jitter).as_millis();
+                |_| jittered_delay(Duration::from_millis(100), nth, Duration::from_millis(asked), &jitter).as_millis();
             let mut drawn: Vec<_> = (0..200).map(draw).collect();
             drawn.sort_unstable();
             let tenth = (longest - shortest) / 10;

@@ -12,13 +12,13 @@ use crate::{
 pub(crate) struct WatchedCalls(Arc<Shard>);
 
 impl WatchedCalls {
-    pub(crate) fn of(shard: &ShardHandle) -> Self {
+    pub(crate) fn new(shard: &ShardHandle) -> Self {
         shard.state.calls.on_step_started();
         Self(Arc::clone(&shard.state))
     }
 
     #[inline]
-    pub(crate) fn one_has_ended(&self) {
+    pub(crate) fn on_call_end(&self) {
         self.0.calls.on_call_ended();
     }
 }
@@ -33,17 +33,17 @@ impl Drop for WatchedCalls {
 #[derive(Debug)]
 pub(super) struct WatchedChunkCall {
     context: Arc<SubscriptionContext>,
-    number: usize,
+    call_id: usize,
 }
 
 impl WatchedChunkCall {
-    pub(super) fn begin(context: &Arc<SubscriptionContext>, limit: CallLimit) -> Self {
-        Self { context: Arc::clone(context), number: context.watchdog.chunk_calls.start(limit) }
+    pub(super) fn start(context: &Arc<SubscriptionContext>, limit: CallLimit) -> Self {
+        Self { context: Arc::clone(context), call_id: context.watchdog.chunk_calls.start(limit) }
     }
 }
 
 impl Drop for WatchedChunkCall {
     fn drop(&mut self) {
-        self.context.watchdog.chunk_calls.end(self.number);
+        self.context.watchdog.chunk_calls.end(self.call_id);
     }
 }

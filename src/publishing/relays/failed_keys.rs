@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    delivery::relayed::{PartRank, SourcePlace},
+    delivery::relayed::{PartRank, SourceOffset},
     state::progress::tracker::RecordId,
 };
 
@@ -28,7 +28,7 @@ pub(super) type WaitOrder = (RecordId, u64);
 
 #[derive(Debug)]
 struct MissingRecord {
-    last_failed: SourcePlace,
+    last_failed: SourceOffset,
     parts: BTreeSet<PartRank>,
 }
 
@@ -60,19 +60,19 @@ impl<T> FailedKeys<T> {
     }
 
     /// Notes that a record is nacked.
-    pub(super) fn miss(&mut self, key: u64, place: SourcePlace) {
+    pub(super) fn miss(&mut self, key: u64, place: SourceOffset) {
         let key = self.0.entry(key).or_insert_with(|| FailedKey { missing: BTreeMap::new(), waiting: BTreeMap::new() });
-        let mut parts = key.missing.remove(&place.ticket).map(|missing| missing.parts).unwrap_or_default();
+        let mut parts = key.missing.remove(&place.record_id).map(|missing| missing.parts).unwrap_or_default();
         parts.insert(place.rank);
-        key.missing.insert(place.ticket, MissingRecord { last_failed: place, parts });
+        key.missing.insert(place.record_id, MissingRecord { last_failed: place, parts });
     }
 
-    pub(super) fn ahead_of(&self, key: u64, place: &SourcePlace) -> Option<FailureAhead> {
+    pub(super) fn ahead_of(&self, key: u64, place: &SourceOffset) -> Option<FailureAhead> {
         let missing = &self.0.get(&key)?.missing;
-        if missing.get(&place.ticket).is_some_and(|own| own.last_failed.is_sibling_of(place)) {
+        if missing.get(&place.record_id).is_some_and(|own| own.last_failed.is_sibling_of(place)) {
             return Some(FailureAhead::Sibling);
         }
-        missing.range(..place.ticket).next().map(|_| FailureAhead::EarlierRecord)
+        missing.range(..place.record_id).next().map(|_| FailureAhead::EarlierRecord)
     }
 
     /// Keeps a record that has an [earlier one](FailureAhead::EarlierRecord) ahead.
@@ -81,12 +81,12 @@ impl<T> FailedKeys<T> {
     }
 
     /// Notes that a record is being sent. Returns those that have waited for it, in order.
-    pub(super) fn pass(&mut self, id: u64, place: &SourcePlace) -> Vec<T> {
+    pub(super) fn pass(&mut self, id: u64, place: &SourceOffset) -> Vec<T> {
         let Some(key) = self.0.get_mut(&id) else { return Vec::new() };
-        if let Some(missing) = key.missing.get_mut(&place.ticket) {
+        if let Some(missing) = key.missing.get_mut(&place.record_id) {
             missing.parts.remove(&place.rank);
             if missing.parts.is_empty() {
-                key.missing.remove(&place.ticket);
+                key.missing.remove(&place.record_id);
             }
         }
         let free = key.take_free().map(|(_, record)| record).collect();

@@ -3,7 +3,7 @@
 //! **A record is given back only if somebody will read it again.** And a job ends with all its work: after `take` or a
 //! bounded read, the lease is released while the program still waits for its sink.
 
-use crate::delivery::relayed::{LeaseValidity, NextStart, ReadCourse, SourceFacts};
+use crate::delivery::relayed::{LeaseValidity, RestartPosition, SourceReadStatus, SourceStatus};
 
 /// What a sink does with the records of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,30 +34,33 @@ pub(in crate::publishing) enum FeedState {
     Failed,
 }
 
-pub(super) fn send_policy(facts: SourceFacts, feeding: FeedState) -> SendPolicy {
-    use ReadCourse::{Completed, Running, Stopped};
-    match (facts.validity, facts.course, facts.next_start) {
+pub(super) fn send_policy(facts: SourceStatus, feeding: FeedState) -> SendPolicy {
+    use SourceReadStatus::{Completed, Running, Stopped};
+    match (facts.validity, facts.read_status, facts.restart_position) {
         // After `take`, the subscription still runs while `forward` closes the sink.
         (LeaseValidity::Expired, Running, _) if feeding == FeedState::Closed => SendPolicy::Send,
-        (LeaseValidity::Expired, Running, _) | (LeaseValidity::Expired, Stopped, NextStart::AtCheckpoint) => {
+        (LeaseValidity::Expired, Running, _) | (LeaseValidity::Expired, Stopped, RestartPosition::AtCheckpoint) => {
             SendPolicy::Suspend
         }
-        (LeaseValidity::Over, Running, _) | (LeaseValidity::Over, Stopped, NextStart::AtCheckpoint) => {
+        (LeaseValidity::Ended, Running, _) | (LeaseValidity::Ended, Stopped, RestartPosition::AtCheckpoint) => {
             SendPolicy::GiveBack
         }
-        (LeaseValidity::Over, _, NextStart::AtCheckpoint) if feeding == FeedState::Failed => SendPolicy::GiveBack,
+        (LeaseValidity::Ended, _, RestartPosition::AtCheckpoint) if feeding == FeedState::Failed => {
+            SendPolicy::GiveBack
+        }
         // The next reader may have another range, and so would not read these records.
-        (LeaseValidity::Held | LeaseValidity::Expired, ..) | (_, Completed, _) | (.., NextStart::Forced) => {
+        (LeaseValidity::Held | LeaseValidity::Expired, ..) | (_, Completed, _) | (.., RestartPosition::Forced) => {
             SendPolicy::Send
         }
-        (LeaseValidity::Over, ..) => SendPolicy::SendUntilTaken,
+        (LeaseValidity::Ended, ..) => SendPolicy::SendUntilTaken,
     }
 }
 
-pub(super) fn behind_failure(facts: SourceFacts) -> BehindFailure {
+pub(super) fn behind_failure(facts: SourceStatus) -> BehindFailure {
     if facts.redelivers {
         BehindFailure::Wait
-    } else if facts.course == ReadCourse::Running || facts.next_start == NextStart::AtCheckpoint {
+    } else if facts.read_status == SourceReadStatus::Running || facts.restart_position == RestartPosition::AtCheckpoint
+    {
         BehindFailure::GiveBack
     } else {
         BehindFailure::Send
@@ -68,13 +71,14 @@ pub(super) fn behind_failure(facts: SourceFacts) -> BehindFailure {
 mod tests {
     use super::{
         FeedState::{Closed, Failed, Open},
-        LeaseValidity::{Expired, Held, Over},
-        ReadCourse::{Completed, CutOff, Running, Stopped},
+        LeaseValidity::{Ended, Expired, Held},
         SendPolicy::{GiveBack, Send, SendUntilTaken, Suspend},
+        SourceReadStatus::{Aborted, Completed, Running, Stopped},
         *,
     };
 
-    const STARTS: [NextStart; 3] = [NextStart::AtCheckpoint, NextStart::WithoutCheckpoint, NextStart::Forced];
+    const STARTS: [RestartPosition; 3] =
+        [RestartPosition::AtCheckpoint, RestartPosition::WithoutCheckpoint, RestartPosition::Forced];
 
     // P6
     #[test]
@@ -87,15 +91,20 @@ mod tests {
             (Expired, Running, Closed, [Send; 3]),
             (Expired, Stopped, Closed, [Suspend, Send, Send]),
             (Expired, Completed, Open, [Send; 3]),
-            (Over, Running, Open, [GiveBack; 3]),
-            (Over, Stopped, Open, [GiveBack, SendUntilTaken, Send]),
-            (Over, Completed, Open, [Send; 3]),
-            (Over, Completed, Failed, [GiveBack, Send, Send]),
-            (Over, CutOff, Open, [SendUntilTaken, SendUntilTaken, Send]),
-            (Over, CutOff, Failed, [GiveBack, SendUntilTaken, Send]),
+            (Ended, Running, Open, [GiveBack; 3]),
+            (Ended, Stopped, Open, [GiveBack, SendUntilTaken, Send]),
+            (Ended, Completed, Open, [Send; 3]),
+            (Ended, Completed, Failed, [GiveBack, Send, Send]),
+            (Ended, Aborted, Open, [SendUntilTaken, SendUntilTaken, Send]),
+            (Ended, Aborted, Failed, [GiveBack, SendUntilTaken, Send]),
         ];
-        for row @ (validity, course, feeding, policies) in table {
-            let facts = STARTS.map(|next_start| SourceFacts { validity, course, next_start, redelivers: false });
+        for row @ (validity, read_status, feeding, policies) in table {
+            let facts = STARTS.map(|restart_position| SourceStatus {
+                validity,
+                read_status,
+                restart_position,
+                redelivers: false,
+            });
             assert_eq!(facts.map(|facts| send_policy(facts, feeding)), policies, "{row:?}");
         }
     }
@@ -105,9 +114,14 @@ mod tests {
     fn a_key_passes_a_failed_record_only_if_that_never_comes_again() {
         use BehindFailure::{GiveBack, Send, Wait};
         let table =
-            [(Running, true, [Wait; 3]), (Running, false, [GiveBack; 3]), (CutOff, false, [GiveBack, Send, Send])];
-        for row @ (course, redelivers, expected) in table {
-            let facts = STARTS.map(|next_start| SourceFacts { validity: Held, course, next_start, redelivers });
+            [(Running, true, [Wait; 3]), (Running, false, [GiveBack; 3]), (Aborted, false, [GiveBack, Send, Send])];
+        for row @ (read_status, redelivers, expected) in table {
+            let facts = STARTS.map(|restart_position| SourceStatus {
+                validity: Held,
+                read_status,
+                restart_position,
+                redelivers,
+            });
             assert_eq!(facts.map(behind_failure), expected, "{row:?}");
         }
     }

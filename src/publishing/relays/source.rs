@@ -9,7 +9,7 @@ use super::{
     policy::{BehindFailure, FeedState, SendPolicy, behind_failure, send_policy},
 };
 use crate::{
-    delivery::relayed::{NextStart, SourceLease, SourcePlace},
+    delivery::relayed::{RestartPosition, SourceLease, SourceOffset},
     publishing::pending::{Held, SinkRecord},
 };
 
@@ -122,7 +122,7 @@ impl RelaySource {
             }
             Clearance::AwaitRedelivery => {
                 self.hold_back(&mut record);
-                self.failed_keys.wait(key, (place.ticket, arrival), record);
+                self.failed_keys.wait(key, (place.record_id, arrival), record);
             }
             Clearance::GiveBack => {
                 if self.policy != SendPolicy::GiveBack {
@@ -139,11 +139,11 @@ impl RelaySource {
     /// Looks at the lease. A source that was given back stays so.
     pub(super) fn refresh(&mut self, now: Instant) {
         if self.policy != SendPolicy::GiveBack
-            && let Some(facts) = self.lease.facts(now)
+            && let Some(facts) = self.lease.status(now)
         {
             self.policy = send_policy(facts, self.feeding);
             self.behind_failure = behind_failure(facts);
-            self.is_resumed = facts.next_start == NextStart::AtCheckpoint;
+            self.is_resumed = facts.restart_position == RestartPosition::AtCheckpoint;
         }
     }
 
@@ -184,6 +184,6 @@ impl RelaySource {
     }
 }
 
-pub(super) fn place_of(record: &SinkRecord) -> SourcePlace {
-    SourcePlace::of(record.completion.acker().expect("a relayed record has an acker"))
+pub(super) fn place_of(record: &SinkRecord) -> SourceOffset {
+    SourceOffset::from_acker(record.completion.acker().expect("a relayed record has an acker"))
 }

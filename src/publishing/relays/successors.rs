@@ -30,7 +30,7 @@ impl SuccessorSearch {
             let Ok(leases) = subscription.read_leases_for_stream(&subscription.stream).await else { continue };
             let rows: BTreeMap<_, _> = leases.rows.iter().map(|row| (&row.key.shard, row)).collect();
             for (id, lease) in released {
-                if rows.get(&lease.shard).is_some_and(|row| lease.is_continued_in(row)) {
+                if rows.get(&lease.shard).is_some_and(|row| lease.has_successor_in(row)) {
                     taken.push(id);
                 }
             }

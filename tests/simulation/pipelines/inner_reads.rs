@@ -84,8 +84,8 @@ async fn nothing_travels_into_a_function_of_the_user_or_out_of_it() {
     let scope = || (poll_scope::is_held_back(), poll_scope::total_linger());
     let flush = FlushRequests::from_now();
     let _lingering = poll_scope::linger(seconds(1));
-    StepInput::new(StepRole::Works).poll(true, &mut Context::from_waker(Waker::noop()), |_| {
-        poll_scope::cleared(|| {
+    StepInput::new(StepRole::Worker).poll(true, &mut Context::from_waker(Waker::noop()), |_| {
+        poll_scope::with_cleared_scope(|| {
             poll_scope::request_flush(&context);
             assert_eq!((scope(), flush.any()), ((false, seconds(0)), true));
         });

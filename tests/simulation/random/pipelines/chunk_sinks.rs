@@ -103,7 +103,7 @@ async fn process_chunks<'a>(
 fn check_leases(world: &World, chunk: &Batch<Payload>) {
     world.oracle().note(&format!("a call has {:?}", items(chunk)));
     for row in chunk {
-        let standing = row.handle().standing();
+        let standing = row.handle().status();
         if standing.is_suspended || standing.assignment == Assignment::Revoked || !row.lease().is_held() {
             world.oracle().violate(format!("unleased: {:?} gets a call at {standing:?}", row.payload().item));
         }

@@ -135,7 +135,7 @@ pub(super) async fn write(world: &Arc<World>, flow: Flow, relaying: Relaying) ->
         let acker = Acker::from(delivery);
         let mut submissions = lock(&submissions);
         let record = Outgoing::new(relaying.key_of(item).to_string(), submissions.len().to_string());
-        submissions.push(Submission { item, lease: acker.lease(), source: SourceLease::of(&acker) });
+        submissions.push(Submission { item, lease: acker.lease(), source: SourceLease::from_acker(&acker) });
         (record, acker)
     });
     if relaying.feeding == Feeding::Forward {

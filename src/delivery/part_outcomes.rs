@@ -25,7 +25,7 @@ pub(super) struct FailedPart {
 
 impl FailedPart {
     /// A reject outranks an attempt that counts, and that one an attempt that does not. Then the longest pause wins.
-    fn rank(&self) -> impl Ord + use<> {
+    fn severity(&self) -> impl Ord + use<> {
         (
             self.nack == Nack::Reject,
             self.attempts,
@@ -37,9 +37,9 @@ impl FailedPart {
 
 /// The outcomes and the stages of the parts of one record.
 #[derive(Debug, Default)]
-pub(super) struct PartVerdicts {
+pub(super) struct PartOutcomes {
     /// None while no part has failed.
-    pub(super) worst: Option<FailedPart>,
+    pub(super) worst_failure: Option<FailedPart>,
     pub(super) history: Option<FailureHistory>,
     /// The history of the part that a step has last counted towards an outage, among those that it retries in place.
     pub(super) last_counted: Option<FailureHistory>,
@@ -51,11 +51,11 @@ pub(super) struct PartVerdicts {
     pub(super) is_folded: bool,
 }
 
-impl PartVerdicts {
-    pub(super) fn add(&mut self, part: FailedPart, settlement: Option<SettlementNotifier>) {
+impl PartOutcomes {
+    pub(super) fn add_failure(&mut self, part: FailedPart, settlement: Option<SettlementNotifier>) {
         self.settlements.extend(settlement);
-        if self.worst.as_ref().is_none_or(|worst| part.rank() > worst.rank()) {
-            self.worst = Some(part);
+        if self.worst_failure.as_ref().is_none_or(|worst| part.severity() > worst.severity()) {
+            self.worst_failure = Some(part);
         }
     }
 }

@@ -12,7 +12,7 @@ use futures::{
     task::AtomicWaker,
 };
 
-use super::{buffered::OpenRead, watched_calls::WatchedChunkCall};
+use super::{buffered::OpenReadGuard, watched_calls::WatchedChunkCall};
 use crate::{
     error::{KinesisError, service::StoreError},
     state::{
@@ -24,35 +24,35 @@ use crate::{
 };
 
 /// `Sync`, as the streams are that keep one.
-type Wait<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
+type SyncBoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
 
 /// A subscription that a step has found.
-pub(super) struct Source {
+pub(super) struct SourceSubscription {
     pub(super) context: Arc<SubscriptionContext>,
-    report: MaybeDone<Wait<Arc<CloseReport>>>,
+    report: MaybeDone<SyncBoxFuture<Arc<CloseReport>>>,
     /// Completes when the drain of a requested close ends.
-    pub(super) drain: Fuse<Wait<()>>,
+    pub(super) drain_expiry: Fuse<SyncBoxFuture<()>>,
     /// The step's polls reach the subscription. Otherwise its input may be a mere chunk of the deliveries.
     pub(super) is_polled: bool,
     pub(super) announced_end: Option<InputEndGuard>,
     /// Set while the step lacks a slot.
     pub(super) saturation: Option<StopwatchGuard>,
-    pub(super) open_read: Option<OpenRead>,
+    pub(super) open_read: Option<OpenReadGuard>,
     pub(super) chunk_call: Option<WatchedChunkCall>,
     /// None until the step first [listens](Self::listen_for_waiting_shards).
     listener: Option<Arc<AtomicWaker>>,
 }
 
-impl Source {
+impl SourceSubscription {
     pub(super) fn new(context: &Arc<SubscriptionContext>, is_polled: bool) -> Self {
         let lifecycle = Arc::clone(&context.lifecycle);
-        let report = maybe_done::<Wait<_>>(Box::pin(async move { lifecycle.wait_over().await }));
+        let report = maybe_done::<SyncBoxFuture<_>>(Box::pin(async move { lifecycle.wait_over().await }));
         let lifecycle = Arc::clone(&context.lifecycle);
-        let drain: Wait<()> = Box::pin(async move { lifecycle.wait_request_deadline().await });
+        let drain: SyncBoxFuture<()> = Box::pin(async move { lifecycle.wait_request_deadline().await });
         Self {
             context: Arc::clone(context),
             report,
-            drain: drain.fuse(),
+            drain_expiry: drain.fuse(),
             is_polled,
             announced_end: None,
             saturation: None,
@@ -78,7 +78,7 @@ impl Source {
         if let MaybeDone::Done(report) = &self.report { Some(report) } else { None }
     }
 
-    pub(super) fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.report.poll_unpin(cx));
         if let (Some(CloseCause::InputMovedOn), Some(report)) = (self.context.lifecycle.cause(), self.report()) {
             self.context.warn_of_dropped_subscription(report.given_back.iter().map(|shard| shard.deliveries).sum());
@@ -94,7 +94,7 @@ impl Source {
     }
 
     /// Whether the subscription has closed only because the input is done with it, and has left no call that hangs.
-    pub(super) fn is_used_up(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         let Some(report) = self.report() else { return false };
         let is_dropped = matches!(self.context.lifecycle.cause(), Some(CloseCause::InputMovedOn));
         report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.close_request().is_none()
