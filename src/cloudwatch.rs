@@ -55,7 +55,7 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 /// | `Losses` | Errors of the class [`Loss`](crate::ErrorClass::Loss) since the previous line. |
 /// | `GivenUp` | Records [spent](crate::ShardStats::spent) since the previous line. |
 /// | `Acked` | Deliveries acknowledged since the previous line. |
-/// | `Starts` | 1 in the first line of a subscription, and 0 in its later lines. |
+/// | `PlannerStart` | 1 in the first line of a subscription, and 0 in its later lines. |
 ///
 /// The lags include paused shards. The last line has the lags and the stall of the second before the close.
 ///

@@ -28,7 +28,7 @@ use std::{
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    coordination::expiry::Unobserved,
+    coordination::expiry::UnobservedTime,
     lease::Lease,
     state::service::siblings::{LeaseShare, LeaseShares},
     types::id::ShardId,
@@ -62,7 +62,7 @@ pub(crate) enum BalanceBy {
 
 /// The load of a shard with this weight. An idle shard costs a little, too, which spreads idle shards evenly and keeps
 /// single records from moving them. A row can hold anything, so the weight has a bound that no shard reaches.
-pub(crate) fn load_of(weight: u64) -> u64 {
+pub(crate) fn load_from_weight(weight: u64) -> u64 {
     512 + weight.min(1 << 30)
 }
 
@@ -74,13 +74,13 @@ pub(crate) struct Balance<'a> {
     /// The shards that may be requested of each owner, with their loads.
     movable: BTreeMap<&'a str, BTreeMap<&'a ShardId, u64>>,
     /// The shares of the other streams together.
-    elsewhere: &'a LeaseShares,
+    other_streams: &'a LeaseShares,
 }
 
 impl<'a> Balance<'a> {
     /// `me` holds or is about to hold `own`, besides what it has requested of `held`.
-    pub(crate) fn new(me: &'a str, own: LeaseShare, held: &[HeldShard<'a>], elsewhere: &'a LeaseShares) -> Self {
-        let mut balance = Self { me, shares: BTreeMap::from([(me, own)]), movable: BTreeMap::new(), elsewhere };
+    pub(crate) fn new(me: &'a str, own: LeaseShare, held: &[HeldShard<'a>], other_streams: &'a LeaseShares) -> Self {
+        let mut balance = Self { me, shares: BTreeMap::from([(me, own)]), movable: BTreeMap::new(), other_streams };
         for held in held {
             balance.shares.entry(held.owner).or_default();
             let requester = match held.request {
@@ -97,56 +97,57 @@ impl<'a> Balance<'a> {
     }
 
     /// Moves shards to this instance until it has its share or `max_leases`. Returns those that it must request.
-    pub(crate) fn even_out(&mut self, measure: BalanceBy, max_leases: usize) -> Vec<&'a ShardId> {
-        let mut wanted = Vec::new();
+    pub(crate) fn rebalance(&mut self, measure: BalanceBy, max_leases: usize) -> Vec<&'a ShardId> {
+        let mut to_request = Vec::new();
         while let Some((owner, shard)) = self.next_move(measure, max_leases) {
             let load = self.movable.get_mut(owner).and_then(|shards| shards.remove(shard)).unwrap_or(0);
             let moved = LeaseShare { leases: 1, load };
             self.shares.entry(owner).and_modify(|share| *share = *share - moved);
             self.shares.entry(self.me).and_modify(|share| *share = *share + moved);
-            wanted.push(shard);
+            to_request.push(shard);
         }
-        wanted
+        to_request
     }
 
     /// The shard to request first, and its owner. None if this instance has its share.
     pub(crate) fn next_move(&self, measure: BalanceBy, max_leases: usize) -> Option<(&'a str, &'a ShardId)> {
         match measure {
             _ if self.shares[self.me].leases >= max_leases => None,
-            BalanceBy::Leases => self.by_leases(),
-            BalanceBy::Load(margin) => self.by_load(margin),
+            BalanceBy::Leases => self.next_move_by_leases(),
+            BalanceBy::Load(margin) => self.next_move_by_load(margin),
         }
     }
 
     /// All instances with a share in any stream, and the leases of this one.
     pub(crate) fn members(&self) -> (BTreeSet<Arc<str>>, usize) {
         let here = self.shares.keys().map(|owner| Arc::from(*owner));
-        (here.chain(self.elsewhere.keys().cloned()).collect(), self.total(self.me).leases)
+        (here.chain(self.other_streams.keys().cloned()).collect(), self.total_share(self.me).leases)
     }
 
     pub(crate) fn into_shares(self) -> LeaseShares {
         self.shares.into_iter().map(|(owner, share)| (owner.into(), share)).collect()
     }
 
-    fn total(&self, owner: &str) -> LeaseShare {
-        self.shares[owner] + self.elsewhere.get(owner).copied().unwrap_or_default()
+    fn total_share(&self, owner: &str) -> LeaseShare {
+        self.shares[owner] + self.other_streams.get(owner).copied().unwrap_or_default()
     }
 
-    fn by_leases(&self) -> Option<(&'a str, &'a ShardId)> {
-        let counts = |owner| (self.shares[owner].leases, self.total(owner).leases);
+    fn next_move_by_leases(&self) -> Option<(&'a str, &'a ShardId)> {
+        let counts = |owner| (self.shares[owner].leases, self.total_share(owner).leases);
         let (mine, my_total) = counts(self.me);
         // A shard that a weighing instance took for the totals would move on by load, and come back for the totals.
-        let totals_count = self.total(self.me).load == 0;
-        let has_more = |(leases, total)| leases >= mine + 2 || totals_count && leases > mine && total >= my_total + 2;
-        let firsts = self.movable.iter().filter_map(|(owner, shards)| Some((*owner, *shards.keys().next()?)));
-        firsts.filter(|(owner, _)| has_more(counts(owner))).min_by_key(|(owner, _)| Reverse(counts(owner)))
+        let compares_totals = self.total_share(self.me).load == 0;
+        let has_more =
+            |(leases, total)| leases >= mine + 2 || compares_totals && leases > mine && total >= my_total + 2;
+        let first_shards = self.movable.iter().filter_map(|(owner, shards)| Some((*owner, *shards.keys().next()?)));
+        first_shards.filter(|(owner, _)| has_more(counts(owner))).min_by_key(|(owner, _)| Reverse(counts(owner)))
     }
 
     /// Of the busiest owner that can give a shard, the one that comes closest to half the difference.
-    fn by_load(&self, margin: u64) -> Option<(&'a str, &'a ShardId)> {
-        let mine = self.total(self.me).load;
+    fn next_move_by_load(&self, margin: u64) -> Option<(&'a str, &'a ShardId)> {
+        let mine = self.total_share(self.me).load;
         let best = self.movable.iter().filter_map(|(owner, shards)| {
-            let theirs = self.total(owner).load;
+            let theirs = self.total_share(owner).load;
             let fitting = shards.iter().filter(|(_, load)| (mine + **load) * (100 + margin) < theirs * 100);
             let (shard, _) = fitting.min_by_key(|(_, load)| (theirs - mine).abs_diff(2 * **load))?;
             Some((theirs, *owner, *shard))
@@ -157,15 +158,15 @@ impl<'a> Balance<'a> {
 
 /// What this instance requested and has not received yet, with the epoch of the row and since when.
 #[derive(Debug, Default)]
-pub(crate) struct OpenRequests(BTreeMap<ShardId, (u64, Instant)>);
+pub(crate) struct PendingHandOvers(BTreeMap<ShardId, (u64, Instant)>);
 
-impl OpenRequests {
+impl PendingHandOvers {
     /// Records the open requests in all rows.
-    pub(crate) fn observe(&mut self, rows: &[Lease], me: &Arc<str>, unobserved: Unobserved, now: Instant) {
+    pub(crate) fn observe(&mut self, rows: &[Lease], me: &Arc<str>, unobserved: UnobservedTime, now: Instant) {
         let open = rows.iter().filter(|row| row.wanted_by.as_ref() == Some(me) && row.owner.as_ref() != Some(me));
         let requests = open.map(|row| {
-            let before = self.0.get(&row.key.shard).filter(|(epoch, _)| *epoch == row.epoch);
-            let since = before.map_or(now, |(_, since)| unobserved.leave_out(*since, now));
+            let previous = self.0.get(&row.key.shard).filter(|(epoch, _)| *epoch == row.epoch);
+            let since = previous.map_or(now, |(_, since)| unobserved.adjust_start(*since, now));
             (row.key.shard.clone(), (row.epoch, since))
         });
         self.0 = requests.collect();
@@ -176,13 +177,13 @@ impl OpenRequests {
     }
 
     /// Whether an owner may still release a shard within this time after the request.
-    pub(crate) fn has_pending(&self, patience: Duration, now: Instant) -> bool {
-        self.0.values().any(|(_, since)| now < *since + patience)
+    pub(crate) fn has_pending(&self, timeout: Duration, now: Instant) -> bool {
+        self.0.values().any(|(_, since)| now < *since + timeout)
     }
 
     /// Whether the owner had this long to release the shard and did not.
-    pub(crate) fn is_overdue(&self, shard: &ShardId, patience: Duration, now: Instant) -> bool {
-        self.0.get(shard).is_some_and(|(_, since)| now >= *since + patience)
+    pub(crate) fn is_overdue(&self, shard: &ShardId, timeout: Duration, now: Instant) -> bool {
+        self.0.get(shard).is_some_and(|(_, since)| now >= *since + timeout)
     }
 }
 
@@ -191,7 +192,7 @@ mod tests {
     use super::*;
     use crate::lease::{LeaseKey, Seen};
 
-    const ALL: Unobserved = Unobserved::Part(Duration::ZERO);
+    const ALL: UnobservedTime = UnobservedTime::Partial(Duration::ZERO);
 
     /// A fleet as text: in `A:0,1>B,2! C:`, A holds the shards 0 to 2 and C holds none. B requested shard 1, and shard
     /// 2 cannot move.
@@ -224,7 +225,7 @@ mod tests {
     fn asks(me: &str, own: usize, max_leases: usize, text: &str) -> String {
         let fleet = fleet(text);
         let (own, elsewhere) = (LeaseShare { leases: own, load: 0 }, LeaseShares::new());
-        let wanted = Balance::new(me, own, &held(&fleet), &elsewhere).even_out(BalanceBy::Leases, max_leases);
+        let wanted = Balance::new(me, own, &held(&fleet), &elsewhere).rebalance(BalanceBy::Leases, max_leases);
         let wanted: Vec<&str> = wanted.into_iter().map(ShardId::as_str).collect();
         wanted.join(",")
     }
@@ -239,7 +240,7 @@ mod tests {
         for (own, mine, others, asks) in [(0, 0, 0, false), (0, 0, 1, true), (0, 3, 3, false), (1, 0, 9, false)] {
             let elsewhere = LeaseShares::from([(me.into(), holding(mine)), (other.into(), holding(others))]);
             let mut balance = Balance::new(me, holding(own), &held, &elsewhere);
-            let wanted = balance.even_out(BalanceBy::Leases, usize::MAX);
+            let wanted = balance.rebalance(BalanceBy::Leases, usize::MAX);
             assert_eq!(
                 (wanted.len(), balance.into_shares()[me].leases),
                 (usize::from(asks), own + usize::from(asks)),
@@ -303,7 +304,7 @@ mod tests {
                 .collect();
             let share = |load| LeaseShare { leases: 1, load };
             let elsewhere = LeaseShares::from([("me".into(), share(mine)), ("A".into(), share(theirs))]);
-            let wanted = Balance::new("me", share(own), &held, &elsewhere).even_out(BalanceBy::Load(15), usize::MAX);
+            let wanted = Balance::new("me", share(own), &held, &elsewhere).rebalance(BalanceBy::Load(15), usize::MAX);
             let load = |shard: &ShardId| held[shard.as_str().parse::<usize>().unwrap()].load;
             assert_eq!(wanted.into_iter().map(load).collect::<Vec<_>>(), expected, "{what}");
         }
@@ -334,7 +335,7 @@ mod tests {
                     .collect();
                 let elsewhere = LeaseShares::new();
                 for shard in Balance::new(&names[me], LeaseShare::default(), &held, &elsewhere)
-                    .even_out(BalanceBy::Leases, usize::MAX)
+                    .rebalance(BalanceBy::Leases, usize::MAX)
                 {
                     requesters[shard.as_str().parse::<usize>().unwrap()] = Some(me);
                 }
@@ -388,7 +389,7 @@ mod tests {
     fn a_request_is_overdue_when_the_same_owner_does_not_release_the_shard() {
         let (start, patience, shard) = (Instant::now(), Duration::from_secs(40), ShardId::new("a"));
         let after = |seconds| start + Duration::from_secs(seconds);
-        let (me, mut requests) = (Arc::from("me"), OpenRequests::default());
+        let (me, mut requests) = (Arc::from("me"), PendingHandOvers::default());
         requests.observe(&[row("A", "me", 1)], &me, ALL, after(0));
         requests.observe(&[row("A", "me", 1)], &me, ALL, after(39));
         assert!(!requests.is_overdue(&shard, patience, after(39)));

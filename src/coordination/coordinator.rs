@@ -28,12 +28,12 @@ use tokio::{
 };
 use tracing::Instrument;
 
-pub(crate) use self::seek::{Beginning, Seek};
-use self::{listing::Sightings, opener::Opener};
+pub(crate) use self::seek::{SeekRequest, StreamStartInfo};
+use self::{listing::Sightings, opener::ShardOpener};
 use crate::{
     coordination::{
-        first_read::{FirstRead, endpoints, log_unread_table},
-        planner::{Action, FleetGauges, Input, ListingResult, Local, Planner, StartVerdict},
+        first_read::{FirstTableRead, endpoints, log_unread_table},
+        planner::{FleetGauges, ListingResult, LocalState, Planner, PlannerAction, PlannerInput, StartDecision},
     },
     error::{KinesisError, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Lease, Leases},
@@ -50,17 +50,17 @@ use crate::{
 
 mod listing;
 mod opener;
+mod read_probe;
 mod requests;
 mod seek;
-mod trial;
 mod unconfirmed_takes;
 
 /// How many calls on the lease store, or for first iterators, are in flight at once. The service limits both per shard
 /// or table, and this number reaches no limit per account.
-const CALLS_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// Tells `subscribe` that the first pass is done, or why the subscription cannot start.
-pub(crate) type Ready = oneshot::Sender<Result<(), KinesisError>>;
+pub(crate) type ReplySender = oneshot::Sender<Result<(), KinesisError>>;
 
 /// A call that runs while the coordinator waits for other events, too.
 type InFlight<T> = Option<BoxFuture<'static, T>>;
@@ -70,17 +70,17 @@ struct Coordinator {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     planner: Planner,
-    opener: Opener,
-    beginning: Beginning,
-    seeks: mpsc::UnboundedReceiver<Seek>,
+    opener: ShardOpener,
+    start_info: StreamStartInfo,
+    seeks: mpsc::UnboundedReceiver<SeekRequest>,
     /// `subscribe`, or the seek under way.
-    caller: Option<Ready>,
+    pending_reply: Option<ReplySender>,
     listing: InFlight<ListingResult>,
     /// What the pages of that listing have shown.
     sightings: Sightings,
-    rows: InFlight<Result<Leases, StoreError>>,
-    first_read: FirstRead,
-    trial: InFlight<()>,
+    table_read: InFlight<Result<Leases, StoreError>>,
+    first_read: FirstTableRead,
+    read_probe: InFlight<()>,
 }
 
 impl Drop for Coordinator {
@@ -93,100 +93,100 @@ impl Drop for Coordinator {
 pub(crate) fn start(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
-    (beginning, plan): (Beginning, StartSettings),
-    (opened, seeks): (mpsc::UnboundedSender<PageStream>, mpsc::UnboundedReceiver<Seek>),
-    ready: Ready,
+    (start_info, plan): (StreamStartInfo, StartSettings),
+    (pages_sender, seeks): (mpsc::UnboundedSender<PageStream>, mpsc::UnboundedReceiver<SeekRequest>),
+    ready: ReplySender,
 ) -> JoinHandle<()> {
     let [consumer, stream, owner] = [&context.consumer, &context.stream, &context.owner].map(Arc::clone);
     let span = tracing::error_span!("coordinator", %stream, %consumer);
     let (identity, mut settings) = (SubscriptionIdentity { consumer, stream, owner }, context.settings.clone());
     settings.balance_by_throughput &= context.store.keeps_weights();
     let coordinator = Coordinator {
-        planner: Planner::new(identity, settings, beginning.starts(plan), Instant::now()),
-        opener: Opener::new(Arc::clone(&context), Arc::clone(&shards), opened),
+        planner: Planner::new(identity, settings, start_info.planner_start(plan), Instant::now()),
+        opener: ShardOpener::new(Arc::clone(&context), Arc::clone(&shards), pages_sender),
         context,
         shards,
-        beginning,
+        start_info,
         seeks,
-        caller: Some(ready),
+        pending_reply: Some(ready),
         listing: None,
         sightings: Sightings::default(),
-        rows: None,
-        first_read: FirstRead::NotBegun,
-        trial: None,
+        table_read: None,
+        first_read: FirstTableRead::NotStarted,
+        read_probe: None,
     };
     tokio::spawn(coordinator.run().instrument(span))
 }
 
 impl Coordinator {
     async fn run(mut self) {
-        let _ends = FailSubscriptionOnDrop(Arc::clone(&self.context));
+        let _end_guard = FailSubscriptionOnDrop(Arc::clone(&self.context));
         loop {
             while let Some(action) = self.planner.poll_action() {
                 self.perform(action).await;
             }
             let Some(input) = self.next_input().await else { break };
-            self.tell(input);
+            self.handle_input(input);
         }
         // A caller that still waits learns of the close from its dropped channel.
-        self.caller = None;
+        self.pending_reply = None;
         self.opener.release_unconfirmed().await;
         if self.planner.has_requests() {
-            requests::withdraw(&self.context).await;
+            requests::withdraw_all(&self.context).await;
         }
     }
 
     /// None if the subscription closes.
-    async fn next_input(&mut self) -> Option<Input> {
+    async fn next_input(&mut self) -> Option<PlannerInput> {
         let (context, is_idle) = (Arc::clone(&self.context), self.planner.is_idle());
         loop {
             let seek = select! {
                 biased;
                 _ = context.lifecycle.wait_closing() => return None,
-                rows = finished(&mut self.rows) => {
+                rows = await_in_flight(&mut self.table_read) => {
                     if rows.is_ok() {
-                        self.first_read = FirstRead::DoneOrReported;
+                        self.first_read = FirstTableRead::DoneOrReported;
                     }
-                    return Some(Input::Rows(rows));
+                    return Some(PlannerInput::RowsRead(rows));
                 }
                 () = sleep_until_some(self.first_read.due_at()) => {
                     log_unread_table(&context);
-                    self.first_read = FirstRead::DoneOrReported;
+                    self.first_read = FirstTableRead::DoneOrReported;
                     continue;
                 }
                 Some(seek) = self.seeks.recv(), if self.planner.may_seek() => seek,
                 () = context.wakeups.listing_requested(), if is_idle => {
-                    return Some(Input::ListWanted { shard_ended: context.wakeups.take_shard_ended() });
+                    return Some(PlannerInput::ListingRequested { shard_ended: context.wakeups.take_shard_ended() });
                 }
-                listing = finished(&mut self.listing) => return Some(Input::Listed(listing)),
-                () = finished(&mut self.trial) => continue,
-                () = context.wakeups.pass_requested(), if is_idle => return Some(Input::PassWanted),
-                () = sleep_until_some(self.planner.poll_timeout()) => return Some(Input::Timeout),
+                listing = await_in_flight(&mut self.listing) => return Some(PlannerInput::Listed(listing)),
+                () = await_in_flight(&mut self.read_probe) => continue,
+                () = context.wakeups.pass_requested(), if is_idle => return Some(PlannerInput::PassRequested),
+                () = sleep_until_some(self.planner.poll_timeout()) => return Some(PlannerInput::Timeout),
             };
-            self.caller = Some(seek.done);
+            self.pending_reply = Some(seek.done);
             select! {
                 biased;
                 _ = context.lifecycle.wait_closing() => return None,
-                to = self.beginning.resolve(&context, seek.position) => match to {
-                    Ok(to) => return Some(Input::Seek(to)),
-                    Err(refused) => self.answer(Err(refused)),
+                to = self.start_info.resolve_seek(&context, seek.position) => match to {
+                    Ok(to) => return Some(PlannerInput::Seek(to)),
+                    Err(error) => self.reply(Err(error)),
                 },
             }
         }
     }
 
-    fn tell(&mut self, input: Input) {
+    fn handle_input(&mut self, input: PlannerInput) {
         let (shards, health, now) = (self.shards.all(), &self.context.read_health, Instant::now());
         let siblings = self.context.siblings();
-        let mut local = Local {
+        let mut local = LocalState {
             shards: shards.iter().map(|shard| (shard.id.clone(), shard.view())).collect(),
             children: shards.iter().flat_map(|shard| shard.take_children()).collect(),
-            unfinished: shards.iter().flat_map(|shard| shard.take_unfinished_ancestors()).collect(),
+            unfinished_in_sink: shards.iter().flat_map(|shard| shard.take_unfinished_ancestors()).collect(),
             sightings: mem::take(&mut *lock(&self.sightings)),
-            pause: health.backoff(),
-            is_trial_due: health.is_read_probe_due(now),
-            elsewhere: LeaseShares::new(),
-            cadence: siblings.interval_origin(),
+            take_delay: health.backoff(),
+            is_read_probe_due: health.is_read_probe_due(now),
+            other_streams: LeaseShares::new(),
+            schedule_origin: siblings.interval_origin(),
             failures: self
                 .context
                 .ongoing_failures()
@@ -194,46 +194,46 @@ impl Coordinator {
                 .filter_map(|failing| failing.error.interrupted_work())
                 .collect(),
         };
-        siblings.with_shares(&self.context.stream, |elsewhere| {
-            local.elsewhere.clone_from(elsewhere);
+        siblings.with_shares(&self.context.stream, |other_streams| {
+            local.other_streams.clone_from(other_streams);
             self.planner.handle(input, &local, now);
             Some(self.planner.shares().clone())
         });
     }
 
-    async fn perform(&mut self, action: Action) {
+    async fn perform(&mut self, action: PlannerAction) {
         let context = &self.context;
         match action {
-            Action::List => {
+            PlannerAction::ListShards => {
                 let listing = listing::list(Arc::clone(context), Arc::clone(&self.sightings), Instant::now());
                 self.listing = Some(listing.boxed());
             }
-            Action::ReadRows(consistency) => {
-                self.first_read.begin(Instant::now());
-                self.rows = Some(read_rows(Arc::clone(context), consistency).boxed());
+            PlannerAction::ReadRows(consistency) => {
+                self.first_read.start(Instant::now());
+                self.table_read = Some(read_rows(Arc::clone(context), consistency).boxed());
             }
-            Action::LookUp(shards) => {
+            PlannerAction::LookUp(shards) => {
                 let lookups = listing::look_up(context, shards).await;
-                self.tell(Input::LookedUp(lookups));
+                self.handle_input(PlannerInput::LookedUp(lookups));
             }
-            Action::KeepFirstStart(time) => *lock(&context.unstored_first_start) = time,
-            Action::Open(steps) => {
+            PlannerAction::KeepFirstStart(time) => *lock(&context.unstored_first_start) = time,
+            PlannerAction::Open(steps) => {
                 let outcomes = self.opener.open_all(steps).await;
-                self.tell(Input::Opened(outcomes));
+                self.handle_input(PlannerInput::Opened(outcomes));
             }
-            Action::Ask(rows) => requests::ask(context, rows).await,
-            Action::Delete(rows) => requests::delete(context, rows).await,
-            Action::End(rows) => requests::end(context, rows).await,
-            Action::Trial(shard) => {
-                self.trial.get_or_insert_with(|| trial::try_read(Arc::clone(context), shard).boxed());
+            PlannerAction::RequestLeases(rows) => requests::request_leases(context, rows).await,
+            PlannerAction::DeleteRows(rows) => requests::delete_rows(context, rows).await,
+            PlannerAction::StoreShardEnds(rows) => requests::store_shard_ends(context, rows).await,
+            PlannerAction::ProbeRead(shard) => {
+                self.read_probe.get_or_insert_with(|| read_probe::run(Arc::clone(context), shard).boxed());
             }
-            Action::CheckStream => context.wakeups.request_stream_check_now(),
-            Action::StartOver => self.shards.all().iter().for_each(|shard| shard.reset()),
-            Action::Listed(closed) => {
+            PlannerAction::CheckStream => context.wakeups.request_stream_check_now(),
+            PlannerAction::ResetAllShards => self.shards.all().iter().for_each(|shard| shard.reset()),
+            PlannerAction::ApplyListing(closed) => {
                 closed.iter().filter_map(|shard| self.shards.get(shard)).for_each(|shard| shard.set_closed());
                 self.shards.all().iter().for_each(|shard| shard.clear_reader_gave_up());
             }
-            Action::Seen(ready) => {
+            PlannerAction::UpdateReadyShards(ready) => {
                 // The rows show what became of earlier takes, and this pass makes those again that are still needed.
                 self.opener.unconfirmed.resolve(ready.iter().filter_map(|(_, row)| row.as_ref()));
                 let without_row = ready.iter().filter(|(_, row)| row.is_none());
@@ -248,45 +248,45 @@ impl Coordinator {
                     self.shards.get_or_insert(context, &listed.id).update_from_listing(&listed, row.as_ref());
                 }
             }
-            Action::Succeeded(parents) => {
+            PlannerAction::MarkFinishedParents(parents) => {
                 self.shards.all().iter().for_each(|shard| shard.set_has_ready_child(parents.contains(&shard.id)));
             }
-            Action::Leave(shard) => {
-                self.with(&shard, |shard| _ = shard.leave(LeaveReason::Drain { until: self.drained_at() }));
+            PlannerAction::Leave(shard) => {
+                self.with_shard(&shard, |shard| _ = shard.leave(LeaveReason::Drain { until: self.drain_deadline() }));
             }
-            Action::HandOver(row, requester) => self.hand_over(&row, &requester),
-            Action::Forget(shard) => self.shards.remove(&shard),
-            Action::Report(shard, error) => match shard.as_ref().and_then(|shard| self.shards.get(shard)) {
+            PlannerAction::HandOver(row, requester) => self.hand_over(&row, &requester),
+            PlannerAction::Forget(shard) => self.shards.remove(&shard),
+            PlannerAction::Report(shard, error) => match shard.as_ref().and_then(|shard| self.shards.get(shard)) {
                 Some(shard) => shard.report(error),
                 None => context.report(shard, error),
             },
-            Action::ReportDeferred(at, error) => {
+            PlannerAction::ReportDeferred(at, error) => {
                 context.record_loss(&error);
                 context.events.push_deferred_error(at, error);
             }
-            Action::HeldBack(error) => context.set_held_back_error(error),
-            Action::Fail(error) => context.fail(error),
-            Action::Gauges(FleetGauges { awaited, unowned, others_in_sight }) => {
+            PlannerAction::SetHeldBackError(error) => context.set_held_back_error(error),
+            PlannerAction::Fail(error) => context.fail(error),
+            PlannerAction::UpdateGauges(FleetGauges { awaited, unowned, has_live_peers }) => {
                 context.gauges.awaited_shards.store(awaited, Ordering::Relaxed);
                 context.gauges.unowned_shards.store(unowned, Ordering::Relaxed);
-                context.gauges.has_live_peers.store(others_in_sight, Ordering::Relaxed);
+                context.gauges.has_live_peers.store(has_live_peers, Ordering::Relaxed);
             }
-            Action::Idle(work) => context.on_work_succeeded(work),
-            Action::AllRead(is_all_read) => context.events.set_finishing(is_all_read),
-            Action::SeekDone(result) => self.answer(result),
-            Action::EndPass => self.tell(Input::PassEnded),
-            Action::Start(verdict) => self.conclude_start(verdict).await,
+            PlannerAction::ClearFailure(work) => context.on_work_succeeded(work),
+            PlannerAction::SetAllRead(is_all_read) => context.events.set_finishing(is_all_read),
+            PlannerAction::CompleteSeek(result) => self.reply(result),
+            PlannerAction::EndPass => self.handle_input(PlannerInput::PassEnded),
+            PlannerAction::ApplyStartDecision(decision) => self.apply_start_decision(decision).await,
         }
     }
 
-    fn with(&self, shard: &ShardId, step: impl FnOnce(&Shard)) {
+    fn with_shard(&self, shard: &ShardId, action: impl FnOnce(&Shard)) {
         if let Some(shard) = self.shards.get(shard) {
-            step(&shard);
+            action(&shard);
         }
     }
 
     /// Until when the open deliveries of a shard that leaves now may be settled.
-    fn drained_at(&self) -> Instant {
+    fn drain_deadline(&self) -> Instant {
         Instant::now() + self.context.settings.drain_timeout
     }
 
@@ -295,7 +295,7 @@ impl Coordinator {
         if self
             .shards
             .get(shard)
-            .is_some_and(|shard| shard.leave(LeaveReason::HandOver { epoch, until: self.drained_at() }))
+            .is_some_and(|shard| shard.leave(LeaveReason::HandOver { epoch, until: self.drain_deadline() }))
         {
             // The rest of its page is no longer here, so the stream may have more to read.
             self.context.events.set_finishing(false);
@@ -306,22 +306,22 @@ impl Coordinator {
         }
     }
 
-    fn answer(&mut self, result: Result<(), KinesisError>) {
+    fn reply(&mut self, result: Result<(), KinesisError>) {
         // It fails only if the caller dropped its future.
-        let _ = self.caller.take().map(|caller| caller.send(result));
+        let _ = self.pending_reply.take().map(|caller| caller.send(result));
     }
 
-    async fn conclude_start(&mut self, verdict: StartVerdict) {
+    async fn apply_start_decision(&mut self, decision: StartDecision) {
         let mut errors = self.context.ongoing_failures().into_iter().map(|failing| failing.error);
-        match (verdict, errors.find(|error| matches!(error, KinesisError::Store { .. }))) {
-            (StartVerdict::Started, _) => self.answer(Ok(())),
-            (StartVerdict::Again, Some(error)) => self.context.log_start_without_leases(&error),
-            (StartVerdict::Failed, Some(KinesisError::Store { stream, shard, action, source })) => {
-                self.answer(Err(KinesisError::Store { stream, shard, action, source: source.into_start_failure() }));
+        match (decision, errors.find(|error| matches!(error, KinesisError::Store { .. }))) {
+            (StartDecision::Started, _) => self.reply(Ok(())),
+            (StartDecision::Retry, Some(error)) => self.context.log_start_without_leases(&error),
+            (StartDecision::Failed, Some(KinesisError::Store { stream, shard, action, source })) => {
+                self.reply(Err(KinesisError::Store { stream, shard, action, source: source.into_start_failure() }));
                 self.context.lifecycle.wait_closing().await;
             }
             // A forced start waits for the listing, or the failure has ended since.
-            (StartVerdict::Again | StartVerdict::Failed, _) => {}
+            (StartDecision::Retry | StartDecision::Failed, _) => {}
         }
     }
 }
@@ -341,7 +341,7 @@ async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) 
 /// # Cancel safety
 ///
 /// Cancel safe: the next call continues with the same one.
-async fn finished<T>(call: &mut InFlight<T>) -> T {
+async fn await_in_flight<T>(call: &mut InFlight<T>) -> T {
     let Some(in_flight) = call else { return pending().await };
     let result = in_flight.await;
     *call = None;

@@ -11,7 +11,7 @@ use crate::types::id::ShardId;
 #[derive(Debug, Default)]
 pub(super) struct DueQueue {
     by_shard: HashMap<ShardId, Instant, RandomState>,
-    in_order: BTreeSet<(Instant, ShardId)>,
+    by_time: BTreeSet<(Instant, ShardId)>,
 }
 
 impl DueQueue {
@@ -20,27 +20,27 @@ impl DueQueue {
         let before = match at {
             Some(at) if self.by_shard.get(shard) == Some(&at) => return,
             Some(at) => {
-                self.in_order.insert((at, shard.clone()));
+                self.by_time.insert((at, shard.clone()));
                 self.by_shard.insert(shard.clone(), at)
             }
             None => self.by_shard.remove(shard),
         };
         if let Some(before) = before {
-            self.in_order.remove(&(before, shard.clone()));
+            self.by_time.remove(&(before, shard.clone()));
         }
     }
 
     /// The earliest due time.
-    pub(super) fn next(&self) -> Option<Instant> {
-        self.in_order.first().map(|(at, _)| *at)
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.by_time.first().map(|(at, _)| *at)
     }
 
     /// Removes and returns the shards that are due by this time.
-    pub(super) fn take_due(&mut self, by: Instant) -> Vec<ShardId> {
+    pub(super) fn take_due(&mut self, deadline: Instant) -> Vec<ShardId> {
         let mut taken = Vec::new();
-        while let Some(first) = self.in_order.pop_first() {
-            if first.0 > by {
-                self.in_order.insert(first);
+        while let Some(first) = self.by_time.pop_first() {
+            if first.0 > deadline {
+                self.by_time.insert(first);
                 break;
             }
             self.by_shard.remove(&first.1);
@@ -66,9 +66,9 @@ mod tests {
         }
         due.set(&"c".into(), None);
         due.set(&"d".into(), None);
-        assert_eq!((due.next(), due.take_due(at(0))), (Some(at(1)), vec![]));
-        assert_eq!((due.take_due(at(4)), due.next()), (vec!["a".into()], Some(at(5))));
-        assert_eq!((due.take_due(at(5)), due.next()), (vec!["b".into()], None));
+        assert_eq!((due.next_due(), due.take_due(at(0))), (Some(at(1)), vec![]));
+        assert_eq!((due.take_due(at(4)), due.next_due()), (vec!["a".into()], Some(at(5))));
+        assert_eq!((due.take_due(at(5)), due.next_due()), (vec!["b".into()], None));
         assert!(due.by_shard.is_empty());
     }
 }

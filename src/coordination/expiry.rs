@@ -10,7 +10,7 @@
 //! protects the row.
 //!
 //! **Only time in which the observer could look counts.** While the lease store is away, no owner can renew. An
-//! observer that counted this time would find every lease expired after an outage. See [`TableReads`].
+//! observer that counted this time would find every lease expired after an outage. See [`TableReadTracker`].
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The longest time to live of another owner that counts.
-const LONGEST_TTL: Duration = Duration::from_hours(1);
+const MAX_PEER_TTL: Duration = Duration::from_hours(1);
 
 /// The reads of the lease table that succeeded.
 ///
@@ -31,47 +31,47 @@ const LONGEST_TTL: Duration = Duration::from_hours(1);
 /// More than three intervals, and more than half a time to live, are an outage: no row is known to have stood still
 /// since before.
 #[derive(Debug)]
-pub(crate) struct TableReads {
+pub(crate) struct TableReadTracker {
     interval: Duration,
-    outage: Duration,
-    last: Option<Instant>,
+    outage_threshold: Duration,
+    last_response_at: Option<Instant>,
 }
 
 /// What does not count of the time between two reads of the lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unobserved {
+pub(crate) enum UnobservedTime {
     /// This part of the time between the reads does not count.
-    Part(Duration),
+    Partial(Duration),
     /// Neither the time between the reads nor the time before them counts.
     Outage,
 }
 
-impl TableReads {
+impl TableReadTracker {
     /// For an instance that reads the leases once per `interval`, and whose leases live for `ttl`.
     pub(crate) fn new(interval: Duration, ttl: Duration) -> Self {
-        Self { interval, outage: (3 * interval).max(ttl / 2), last: None }
+        Self { interval, outage_threshold: (3 * interval).max(ttl / 2), last_response_at: None }
     }
 
     /// Notes a read that succeeded, and returns what does not count of the time since the last one. The time that a
     /// read takes is time in which the observer looks: a large table is slow to read, and its owners can still renew.
-    pub(crate) fn answered(&mut self, asked_at: Instant, answered_at: Instant) -> Unobserved {
-        let last = self.last.replace(answered_at);
-        let time = last.map_or(Duration::ZERO, |last| asked_at.saturating_duration_since(last));
-        if time < 2 * self.interval {
-            Unobserved::Part(Duration::ZERO)
-        } else if time <= self.outage {
-            Unobserved::Part(time.saturating_sub(self.interval))
+    pub(crate) fn record_read(&mut self, requested_at: Instant, received_at: Instant) -> UnobservedTime {
+        let last = self.last_response_at.replace(received_at);
+        let gap = last.map_or(Duration::ZERO, |last| requested_at.saturating_duration_since(last));
+        if gap < 2 * self.interval {
+            UnobservedTime::Partial(Duration::ZERO)
+        } else if gap <= self.outage_threshold {
+            UnobservedTime::Partial(gap.saturating_sub(self.interval))
         } else {
-            Unobserved::Outage
+            UnobservedTime::Outage
         }
     }
 }
 
-impl Unobserved {
+impl UnobservedTime {
     /// The time from which to count what began at `since` and has gone on until `now`.
-    pub(crate) fn leave_out(self, since: Instant, now: Instant) -> Instant {
+    pub(crate) fn adjust_start(self, since: Instant, now: Instant) -> Instant {
         match self {
-            Self::Part(time) => (since + time).min(now),
+            Self::Partial(time) => (since + time).min(now),
             Self::Outage => now,
         }
     }
@@ -79,20 +79,20 @@ impl Unobserved {
 
 /// The last state of each row, and since when the row has been in it.
 #[derive(Debug, Default)]
-pub(crate) struct ExpiryWatch {
-    seen: BTreeMap<ShardId, LastSeen>,
+pub(crate) struct ExpiryTracker {
+    seen: BTreeMap<ShardId, ObservedLease>,
     /// When the rows were asked for: a slow answer shows them as they were at any time since.
-    asked_at: Option<Instant>,
+    requested_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct LastSeen {
+struct ObservedLease {
     state: Seen,
     owner: Option<Arc<str>>,
     wanted_by: Option<Arc<str>>,
     /// The time to live that the owner named.
     ttl: Option<Duration>,
-    since: Instant,
+    unchanged_since: Instant,
     /// When the row was first seen in this state. Unlike `since`, this leaves in the time in which nobody looked.
     changed_at: Instant,
     /// The holder has written to the row while this instance watched.
@@ -101,40 +101,40 @@ struct LastSeen {
 
 /// How long a lease lives without a write: the longer one of the observer's time to live and the owner's. A row can
 /// hold anything, so the owner's has a bound.
-pub(crate) fn time_to_live(owners: Option<Duration>, observers: Duration) -> Duration {
-    owners.map_or(observers, |owners| owners.min(LONGEST_TTL).max(observers))
+pub(crate) fn effective_ttl(owner_ttl: Option<Duration>, observer_ttl: Duration) -> Duration {
+    owner_ttl.map_or(observer_ttl, |owner_ttl| owner_ttl.min(MAX_PEER_TTL).max(observer_ttl))
 }
 
-impl LastSeen {
+impl ObservedLease {
     /// Whether the owner has written nothing since. Another instance's request for the shard moves the counter once; it
     /// does not show that the owner lives.
     fn is_unchanged(&self, row: &Lease) -> bool {
-        let asks = u64::from(self.wanted_by != row.wanted_by);
+        let request_writes = u64::from(self.wanted_by != row.wanted_by);
         self.owner == row.owner
             && self.state.epoch == row.epoch
-            && self.state.counter.checked_add(asks) == Some(row.counter)
+            && self.state.counter.checked_add(request_writes) == Some(row.counter)
     }
 }
 
-impl ExpiryWatch {
+impl ExpiryTracker {
     /// The rows that are observed next were asked for at this time.
-    pub(crate) fn asked(&mut self, at: Instant) {
-        self.asked_at = Some(at);
+    pub(crate) fn set_requested_at(&mut self, at: Instant) {
+        self.requested_at = Some(at);
     }
 
     /// Records the state of all rows, and forgets rows that no longer exist.
-    pub(crate) fn observe(&mut self, rows: &[Lease], unobserved: Unobserved, now: Instant) {
+    pub(crate) fn observe(&mut self, rows: &[Lease], unobserved: UnobservedTime, now: Instant) {
         let seen = rows.iter().map(|row| {
             let last = self.seen.get(&row.key.shard);
-            let before = last.filter(|last| last.is_unchanged(row));
-            let last = LastSeen {
+            let unchanged = last.filter(|last| last.is_unchanged(row));
+            let last = ObservedLease {
                 state: row.seen(),
                 owner: row.owner.clone(),
                 wanted_by: row.wanted_by.clone(),
                 ttl: row.ttl,
-                since: before.map_or(now, |last| unobserved.leave_out(last.since, now)),
-                changed_at: before.map_or(now, |last| last.changed_at),
-                is_alive: last.is_some() && before.is_none_or(|last| last.is_alive),
+                unchanged_since: unchanged.map_or(now, |last| unobserved.adjust_start(last.unchanged_since, now)),
+                changed_at: unchanged.map_or(now, |last| last.changed_at),
+                is_alive: last.is_some() && unchanged.is_none_or(|last| last.is_alive),
             };
             (row.key.shard.clone(), last)
         });
@@ -144,8 +144,8 @@ impl ExpiryWatch {
     /// Whether the lease has expired: its row has not changed for the time to live of this instance, and for that of
     /// its owner.
     pub(crate) fn is_expired(&self, shard: &ShardId, ttl: Duration, now: Instant) -> bool {
-        let now = self.judged_at(now);
-        self.seen.get(shard).is_some_and(|last| now >= last.since + time_to_live(last.ttl, ttl))
+        let now = self.observed_until(now);
+        self.seen.get(shard).is_some_and(|last| now >= last.unchanged_since + effective_ttl(last.ttl, ttl))
     }
 
     /// Whether the holder of the lease has written to its row while this instance watched. Of one that never did,
@@ -156,24 +156,24 @@ impl ExpiryWatch {
 
     /// Whether the row has not changed for this long.
     pub(crate) fn is_unchanged_for(&self, shard: &ShardId, time: Duration, now: Instant) -> bool {
-        let now = self.judged_at(now);
-        self.seen.get(shard).is_some_and(|last| now >= last.since + time)
+        let now = self.observed_until(now);
+        self.seen.get(shard).is_some_and(|last| now >= last.unchanged_since + time)
     }
 
     /// Whether the row is as it was this long ago, whether or not its owner could write meanwhile.
-    pub(crate) fn is_same_as(&self, shard: &ShardId, ago: Duration, now: Instant) -> bool {
-        self.seen.get(shard).is_some_and(|last| self.judged_at(now) >= last.changed_at + ago)
+    pub(crate) fn is_unchanged_with_outages(&self, shard: &ShardId, duration: Duration, now: Instant) -> bool {
+        self.seen.get(shard).is_some_and(|last| self.observed_until(now) >= last.changed_at + duration)
     }
 
     /// The time up to which the rows are known to stand still: when they were asked for.
-    pub(crate) fn judged_at(&self, now: Instant) -> Instant {
-        self.asked_at.map_or(now, |asked_at| asked_at.min(now))
+    pub(crate) fn observed_until(&self, now: Instant) -> Instant {
+        self.requested_at.map_or(now, |requested_at| requested_at.min(now))
     }
 
     /// When the next lease of another instance expires after `now`, if no row changes until then.
     pub(crate) fn next_expiry(&self, me: &str, ttl: Duration, now: Instant) -> Option<Instant> {
-        let of_others = self.seen.values().filter(|last| last.owner.as_deref().is_some_and(|owner| owner != me));
-        of_others.map(|last| last.since + time_to_live(last.ttl, ttl)).filter(|at| *at > now).min()
+        let peer_leases = self.seen.values().filter(|last| last.owner.as_deref().is_some_and(|owner| owner != me));
+        peer_leases.map(|last| last.unchanged_since + effective_ttl(last.ttl, ttl)).filter(|at| *at > now).min()
     }
 }
 
@@ -185,7 +185,7 @@ mod tests {
     const TTL: Duration = Duration::from_secs(10);
 
     /// All the time between two reads counts.
-    const ALL: Unobserved = Unobserved::Part(Duration::ZERO);
+    const ALL: UnobservedTime = UnobservedTime::Partial(Duration::ZERO);
 
     fn row(epoch: u64, counter: u64) -> Lease {
         Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(epoch, counter)).with_owner(Some("other".into()))
@@ -198,18 +198,19 @@ mod tests {
     // E1, E3
     #[test]
     fn slow_reads_count_as_time_in_which_the_observer_looks() {
-        let (start, mut reads) = (Instant::now(), TableReads::new(Duration::from_secs(3), TTL));
+        let (start, mut reads) = (Instant::now(), TableReadTracker::new(Duration::from_secs(3), TTL));
         let after = |seconds| start + Duration::from_secs(seconds);
-        let seen = [(0, 20), (23, 43), (46, 66)].map(|(asked, answered)| reads.answered(after(asked), after(answered)));
+        let seen =
+            [(0, 20), (23, 43), (46, 66)].map(|(asked, answered)| reads.record_read(after(asked), after(answered)));
         assert_eq!(seen, [ALL; 3]);
-        assert_eq!(reads.answered(after(80), after(81)), Unobserved::Outage);
+        assert_eq!(reads.record_read(after(80), after(81)), UnobservedTime::Outage);
     }
 
     // E3
     #[test]
     fn a_lease_expires_when_its_row_does_not_change_for_its_time_to_live() {
         let (start, shard) = (Instant::now(), ShardId::new("a"));
-        let mut expiry = ExpiryWatch::default();
+        let mut expiry = ExpiryTracker::default();
         expiry.observe(&[row(1, 1)], ALL, start);
         expiry.observe(&[row(1, 1)], ALL, start + seconds(9));
         assert!(!expiry.is_unchanged_for(&shard, TTL, start + seconds(9)));
@@ -220,7 +221,7 @@ mod tests {
     #[test]
     fn a_counter_that_moves_restarts_the_time_to_live() {
         let (start, shard) = (Instant::now(), ShardId::new("a"));
-        let mut expiry = ExpiryWatch::default();
+        let mut expiry = ExpiryTracker::default();
         expiry.observe(&[row(1, 1)], ALL, start);
         expiry.observe(&[row(1, 2)], ALL, start + seconds(9));
         assert!(!expiry.is_unchanged_for(&shard, TTL, start + seconds(18)));
@@ -232,7 +233,7 @@ mod tests {
     fn a_request_does_not_show_that_the_owner_lives_but_a_write_next_to_it_does() {
         let (start, shard) = (Instant::now(), ShardId::new("a"));
         for (counter, expires) in [(2, true), (3, false)] {
-            let mut expiry = ExpiryWatch::default();
+            let mut expiry = ExpiryTracker::default();
             expiry.observe(&[row(1, 1)], ALL, start);
             let asked = Lease { wanted_by: Some("me".into()), ..row(1, counter) };
             expiry.observe(std::slice::from_ref(&asked), ALL, start + seconds(9));
@@ -245,7 +246,7 @@ mod tests {
     #[test]
     fn the_next_expiry_is_of_another_instances_lease_that_has_not_expired_yet() {
         let (start, ttl) = (Instant::now(), TTL);
-        let mut expiry = ExpiryWatch::default();
+        let mut expiry = ExpiryTracker::default();
         expiry.observe(&[row(1, 1)], ALL, start);
         assert_eq!(expiry.next_expiry("me", ttl, start + seconds(9)), Some(start + seconds(10)));
         assert_eq!(expiry.next_expiry("me", ttl, start + seconds(10)), None);
@@ -259,7 +260,7 @@ mod tests {
         let table = [(None, 10, 10), (Some(5), 10, 10), (Some(60), 10, 60), (Some(1_000_000), 10, 3_600)];
         for (owners, own, expires) in table {
             let (start, shard) = (Instant::now(), ShardId::new("a"));
-            let mut expiry = ExpiryWatch::default();
+            let mut expiry = ExpiryTracker::default();
             expiry.observe(&[Lease { ttl: owners.map(seconds), ..row(1, 1) }], ALL, start);
             let is_expired = |second| expiry.is_expired(&shard, seconds(own), start + seconds(second));
             assert_eq!((is_expired(expires - 1), is_expired(expires)), (false, true), "{owners:?}");
@@ -283,10 +284,10 @@ mod tests {
         ];
         for (ttl, reads, expires) in table {
             let (start, shard, ttl) = (Instant::now(), ShardId::new("a"), seconds(ttl));
-            let (mut table_reads, mut expiry) = (TableReads::new(seconds(3), ttl), ExpiryWatch::default());
+            let (mut table_reads, mut expiry) = (TableReadTracker::new(seconds(3), ttl), ExpiryTracker::default());
             for read in reads {
                 let now = start + seconds(*read);
-                expiry.observe(&[row(1, 1)], table_reads.answered(now, now), now);
+                expiry.observe(&[row(1, 1)], table_reads.record_read(now, now), now);
             }
             let is_expired = |second| expiry.is_unchanged_for(&shard, ttl, start + seconds(second));
             assert_eq!((is_expired(expires - 1), is_expired(expires)), (false, true), "{reads:?}");
@@ -296,6 +297,6 @@ mod tests {
     // E3
     #[test]
     fn a_row_that_was_never_seen_has_not_expired() {
-        assert!(!ExpiryWatch::default().is_unchanged_for(&ShardId::new("a"), TTL, Instant::now()));
+        assert!(!ExpiryTracker::default().is_unchanged_for(&ShardId::new("a"), TTL, Instant::now()));
     }
 }

@@ -10,27 +10,27 @@ use tokio::time::{Duration, Instant};
 use crate::{lease::Endpoints, state::context::SubscriptionContext};
 
 /// How long the table may stay unread before the log has an error.
-pub(crate) const UNREAD_LIMIT: Duration = Duration::from_secs(50);
+pub(crate) const UNREAD_TABLE_THRESHOLD: Duration = Duration::from_secs(50);
 
 /// How far a subscription is with its first successful read of the leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FirstRead {
-    NotBegun,
+pub(super) enum FirstTableRead {
+    NotStarted,
     DueAt(Instant),
     DoneOrReported,
 }
 
-impl FirstRead {
-    pub(super) fn begin(&mut self, now: Instant) {
-        if *self == Self::NotBegun {
-            *self = Self::DueAt(now + UNREAD_LIMIT);
+impl FirstTableRead {
+    pub(super) fn start(&mut self, now: Instant) {
+        if *self == Self::NotStarted {
+            *self = Self::DueAt(now + UNREAD_TABLE_THRESHOLD);
         }
     }
 
     pub(super) fn due_at(self) -> Option<Instant> {
         match self {
             Self::DueAt(at) => Some(at),
-            Self::NotBegun | Self::DoneOrReported => None,
+            Self::NotStarted | Self::DoneOrReported => None,
         }
     }
 }
@@ -47,7 +47,7 @@ pub(crate) fn endpoints(context: &SubscriptionContext) -> Arc<Endpoints> {
 pub(crate) fn log_unread_table(context: &SubscriptionContext) {
     let endpoint = context.siblings().endpoints.store.get().map(String::as_str);
     tracing::error!(
-        stream = %context.stream, endpoint, waited = ?UNREAD_LIMIT,
+        stream = %context.stream, endpoint, waited = ?UNREAD_TABLE_THRESHOLD,
         "the lease table has not been read since the start, so no shard is read: check the endpoint, that no firewall \
          drops the calls to it, and the table's capacity"
     );

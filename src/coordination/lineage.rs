@@ -3,7 +3,7 @@
 //!
 //! A shard is read after every parent that the stream still lists. The parent's row tells whether it was read to its
 //! end. Children do not wait for two kinds of parents without a row: those that this consumer passed over
-//! ([`ShardVerdict::PassedOver`]), and those whose row was deleted, which a checkpoint of a descendant shows.
+//! ([`ShardReadiness::Skipped`]), and those whose row was deleted, which a checkpoint of a descendant shows.
 //!
 //! **A shard that is passed over stays passed over.** Under LATEST, a shard that was closed before the subscription
 //! began, and of whose line nothing was ever read, has nothing to offer. The first listing decides this once. If that
@@ -23,22 +23,22 @@ use crate::{
 
 /// How far the consumer has read a shard that has a lease row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum LeaseProgress {
     /// The shard is to be read from its oldest record, so its row says nothing about its ancestors.
-    Open,
+    NotStarted,
     /// There is a checkpoint before the end of the shard.
-    Begun,
+    Started,
     /// The end of the shard is stored.
     Ended,
     /// The row is malformed, so nobody can tell.
     Unreadable,
 }
 
-impl From<Option<&Checkpoint>> for Progress {
+impl From<Option<&Checkpoint>> for LeaseProgress {
     fn from(checkpoint: Option<&Checkpoint>) -> Self {
         match checkpoint {
-            None | Some(Checkpoint::Since(..=0)) => Self::Open,
-            Some(Checkpoint::Since(_) | Checkpoint::At(_) | Checkpoint::After(_)) => Self::Begun,
+            None | Some(Checkpoint::Since(..=0)) => Self::NotStarted,
+            Some(Checkpoint::Since(_) | Checkpoint::At(_) | Checkpoint::After(_)) => Self::Started,
             Some(Checkpoint::ShardEnd) => Self::Ended,
         }
     }
@@ -46,11 +46,11 @@ impl From<Option<&Checkpoint>> for Progress {
 
 /// What to do with a listed shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ShardVerdict {
+pub(crate) enum ShardReadiness {
     /// The shard may be read. Where it opens without a checkpoint depends on its ancestry.
     Ready(Ancestry),
     /// The shard waits until these parents are read to their end.
-    Waits(BTreeSet<ShardId>),
+    WaitsForParents(BTreeSet<ShardId>),
     /// The shard was read to its end.
     Done,
     /// The shard's row is malformed. The shard is not read, and its children wait.
@@ -58,7 +58,7 @@ pub(crate) enum ShardVerdict {
     /// The shard was closed before the subscription began, no instance ever read it or an ancestor of it, and the plan
     /// is to read new records only: it has nothing to offer (H5). Its children are no children in the sense of R6, even
     /// if some of them have checkpoints by now: those without a checkpoint still open at the tip.
-    PassedOver,
+    Skipped,
 }
 
 /// The shards of the first complete listing of a subscription. All others appeared later.
@@ -67,38 +67,39 @@ pub(crate) struct InitialShards {
     /// For each shard, whether it is passed over if it is unread: it was closed, and the plan would open it at the tip.
     /// This is decided once. A shard that closes later was open when the subscription began, so its records since then
     /// must be read.
-    shards: BTreeMap<ShardId, bool>,
+    skip_if_unread: BTreeMap<ShardId, bool>,
     /// The shards among them of whose ancestors the consumer had no lease.
-    new_lines: BTreeSet<ShardId>,
+    new_lineages: BTreeSet<ShardId>,
     /// The consumer had leases of shards that the first listing lacks. So a shard whose parents nobody knows any more
     /// may descend from one of them.
-    lost_lines: bool,
+    has_unlisted_rows: bool,
 }
 
 impl InitialShards {
     pub(crate) fn new<'a>(start: &ResolvedStart, listed: impl IntoIterator<Item = &'a ListedShard>) -> Self {
         let shards =
             listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.skips_if_closed(&shard.id)));
-        Self { shards: shards.collect(), new_lines: BTreeSet::new(), lost_lines: false }
+        Self { skip_if_unread: shards.collect(), new_lineages: BTreeSet::new(), has_unlisted_rows: false }
     }
 
     /// Enters the first listing alone, and the shards that had rows then.
-    pub(crate) fn with_rows(mut self, first: &[ListedShard], rows: &BTreeSet<&ShardId>) -> Self {
-        let listed: BTreeSet<&ShardId> = first.iter().map(|shard| &shard.id).collect();
-        self.lost_lines = !rows.is_subset(&listed);
-        for shard in parents_first(&first.iter().map(ListedShard::as_stream_shard).collect::<Vec<_>>()) {
-            let is_new =
-                |parent| if listed.contains(parent) { self.new_lines.contains(parent) } else { !self.lost_lines };
+    pub(crate) fn with_rows(mut self, first_listing: &[ListedShard], rows: &BTreeSet<&ShardId>) -> Self {
+        let listed: BTreeSet<&ShardId> = first_listing.iter().map(|shard| &shard.id).collect();
+        self.has_unlisted_rows = !rows.is_subset(&listed);
+        for shard in parents_first(&first_listing.iter().map(ListedShard::as_stream_shard).collect::<Vec<_>>()) {
+            let is_new = |parent| {
+                if listed.contains(parent) { self.new_lineages.contains(parent) } else { !self.has_unlisted_rows }
+            };
             if shard.parents.iter().all(|parent| !rows.contains(parent) && is_new(parent)) {
-                self.new_lines.insert(shard.id.clone());
+                self.new_lineages.insert(shard.id.clone());
             }
         }
         self
     }
 
     /// `is_below_read`: the consumer has read a parent of the shard.
-    fn ancestry(&self, shard: &ShardId, is_below_read: bool) -> Ancestry {
-        match (is_below_read || !self.shards.contains_key(shard), self.new_lines.contains(shard)) {
+    fn ancestry(&self, shard: &ShardId, is_parent_read: bool) -> Ancestry {
+        match (is_parent_read || !self.skip_if_unread.contains_key(shard), self.new_lineages.contains(shard)) {
             (false, _) => Ancestry::Root,
             (true, true) => Ancestry::NewLineage,
             (true, false) => Ancestry::KnownLineage,
@@ -106,12 +107,12 @@ impl InitialShards {
     }
 
     fn skips_unread(&self, shard: &ShardId) -> bool {
-        self.shards.get(shard).is_some_and(|skips| *skips)
+        self.skip_if_unread.get(shard).is_some_and(|skips| *skips)
     }
 }
 
 /// The parents of every listed shard.
-type Parents<'a> = BTreeMap<&'a ShardId, &'a [ShardId]>;
+type ParentMap<'a> = BTreeMap<&'a ShardId, &'a [ShardId]>;
 
 /// A verdict on every listed shard.
 ///
@@ -119,83 +120,90 @@ type Parents<'a> = BTreeMap<&'a ShardId, &'a [ShardId]>;
 ///
 /// Nearly linear in shards and parents. If the parents of a listing form a circle, the edge that closes it is ignored,
 /// so that no shard waits without an end.
-pub(crate) fn verdicts<'a>(
+pub(crate) fn classify_shards<'a>(
     listed: impl IntoIterator<Item = &'a ListedShard>,
-    known: &BTreeMap<ShardId, Progress>,
+    row_progress: &BTreeMap<ShardId, LeaseProgress>,
     initial: &InitialShards,
-) -> BTreeMap<ShardId, ShardVerdict> {
+) -> BTreeMap<ShardId, ShardReadiness> {
     let listed = parents_first(&listed.into_iter().map(ListedShard::as_stream_shard).collect::<Vec<_>>());
     let parents = listed.iter().map(|StreamShard { id, parents, .. }| (*id, *parents)).collect();
     let order: Vec<_> = listed.iter().map(|shard| shard.id).collect();
-    let has_checkpoint = |progress| matches!(progress, Progress::Begun | Progress::Ended);
-    let read_below = ancestors_of(&order, &parents, known, has_checkpoint);
-    let unreadable_below = ancestors_of(&order, &parents, known, |progress| progress == Progress::Unreadable);
-    let mut verdicts = BTreeMap::new();
+    let has_checkpoint = |progress| matches!(progress, LeaseProgress::Started | LeaseProgress::Ended);
+    let with_read_descendant = ancestors_of_matching(&order, &parents, row_progress, has_checkpoint);
+    let with_unreadable_descendant =
+        ancestors_of_matching(&order, &parents, row_progress, |progress| progress == LeaseProgress::Unreadable);
+    let mut readiness = BTreeMap::new();
     for id in order {
-        let above = ParentsRead::of(id, &parents, known, initial.lost_lines, &verdicts);
-        let verdict = match known.get(id) {
-            Some(Progress::Ended) => ShardVerdict::Done,
-            Some(Progress::Unreadable) => ShardVerdict::Unreadable,
-            None if initial.skips_unread(id) && above.unread.is_empty() && !above.read => {
+        let parent_progress =
+            ParentProgress::for_shard(id, &parents, row_progress, initial.has_unlisted_rows, &readiness);
+        let shard_readiness = match row_progress.get(id) {
+            Some(LeaseProgress::Ended) => ShardReadiness::Done,
+            Some(LeaseProgress::Unreadable) => ShardReadiness::Unreadable,
+            None if initial.skips_unread(id) && parent_progress.unread.is_empty() && !parent_progress.is_any_read => {
                 // If a descendant may have a checkpoint, the others open at their oldest record rather than at the tip.
-                if unreadable_below.contains(id) { ShardVerdict::Done } else { ShardVerdict::PassedOver }
+                if with_unreadable_descendant.contains(id) { ShardReadiness::Done } else { ShardReadiness::Skipped }
             }
-            None if read_below.contains(id) => ShardVerdict::Done,
-            _ if above.unread.is_empty() => ShardVerdict::Ready(initial.ancestry(id, above.read)),
-            _ => ShardVerdict::Waits(above.unread),
+            None if with_read_descendant.contains(id) => ShardReadiness::Done,
+            _ if parent_progress.unread.is_empty() => {
+                ShardReadiness::Ready(initial.ancestry(id, parent_progress.is_any_read))
+            }
+            _ => ShardReadiness::WaitsForParents(parent_progress.unread),
         };
-        verdicts.insert(id.clone(), verdict);
+        readiness.insert(id.clone(), shard_readiness);
     }
-    verdicts
+    readiness
 }
 
 /// How far the parents of one shard were read.
-struct ParentsRead {
+struct ParentProgress {
     /// Listed parents that must be read first.
     unread: BTreeSet<ShardId>,
     /// At least one parent was read: to its end, or until the stream removed it.
-    read: bool,
+    is_any_read: bool,
 }
 
-impl ParentsRead {
+impl ParentProgress {
     /// A listed parent has its verdict before its children do, except on an edge that closes a circle.
-    fn of(
+    fn for_shard(
         id: &ShardId,
-        parents: &Parents<'_>,
-        known: &BTreeMap<ShardId, Progress>,
-        lost_lines: bool,
-        verdicts: &BTreeMap<ShardId, ShardVerdict>,
+        parents: &ParentMap<'_>,
+        row_progress: &BTreeMap<ShardId, LeaseProgress>,
+        has_unlisted_rows: bool,
+        readiness: &BTreeMap<ShardId, ShardReadiness>,
     ) -> Self {
-        let mut above = Self { unread: BTreeSet::new(), read: false };
+        let mut progress = Self { unread: BTreeSet::new(), is_any_read: false };
         for parent in parents[id] {
-            match verdicts.get(parent) {
-                Some(ShardVerdict::Ready(_) | ShardVerdict::Waits(_) | ShardVerdict::Unreadable) => {
-                    above.unread.insert(parent.clone());
+            match readiness.get(parent) {
+                Some(ShardReadiness::Ready(_) | ShardReadiness::WaitsForParents(_) | ShardReadiness::Unreadable) => {
+                    progress.unread.insert(parent.clone());
                 }
-                Some(ShardVerdict::Done) => above.read = true,
-                Some(ShardVerdict::PassedOver) => {}
-                None => above.read |= !parents.contains_key(parent) && (lost_lines || known.contains_key(parent)),
+                Some(ShardReadiness::Done) => progress.is_any_read = true,
+                Some(ShardReadiness::Skipped) => {}
+                None => {
+                    progress.is_any_read |=
+                        !parents.contains_key(parent) && (has_unlisted_rows || row_progress.contains_key(parent))
+                }
             }
         }
-        above
+        progress
     }
 }
 
 /// The shards that have a descendant with such a row. If a descendant has a checkpoint, a shard without a row counts as
 /// read (H6).
-fn ancestors_of<'a>(
+fn ancestors_of_matching<'a>(
     parents_first: &[&'a ShardId],
-    parents: &Parents<'a>,
-    known: &BTreeMap<ShardId, Progress>,
-    has: impl Fn(Progress) -> bool,
+    parents: &ParentMap<'a>,
+    row_progress: &BTreeMap<ShardId, LeaseProgress>,
+    predicate: impl Fn(LeaseProgress) -> bool,
 ) -> BTreeSet<&'a ShardId> {
-    let mut above = BTreeSet::new();
+    let mut ancestors = BTreeSet::new();
     for id in parents_first.iter().rev() {
-        if above.contains(id) || known.get(*id).copied().is_some_and(&has) {
-            above.extend(parents[id]);
+        if ancestors.contains(id) || row_progress.get(*id).copied().is_some_and(&predicate) {
+            ancestors.extend(parents[id]);
         }
     }
-    above
+    ancestors
 }
 
 #[cfg(test)]
@@ -205,7 +213,7 @@ mod tests {
     use super::*;
     use crate::{position::Position, types::extended_sequence_number::ExtendedSequenceNumber};
 
-    type Rows = BTreeMap<ShardId, Progress>;
+    type Rows = BTreeMap<ShardId, LeaseProgress>;
 
     /// `c!<p,q` is a closed shard `c` with the parents `p` and `q`.
     fn listing(text: &str) -> Vec<ListedShard> {
@@ -226,10 +234,10 @@ mod tests {
         let row = |word: &str| {
             let (shard, progress) = word.split_once('=').unwrap();
             let progress = match progress {
-                "open" => Progress::Open,
-                "begun" => Progress::Begun,
-                "ended" => Progress::Ended,
-                "spoilt" => Progress::Unreadable,
+                "open" => LeaseProgress::NotStarted,
+                "begun" => LeaseProgress::Started,
+                "ended" => LeaseProgress::Ended,
+                "spoilt" => LeaseProgress::Unreadable,
                 _ => panic!("{word}"),
             };
             (shard.into(), progress)
@@ -247,17 +255,17 @@ mod tests {
         ResolvedStart::new(position, false, 9)
     }
 
-    fn text(verdicts: &BTreeMap<ShardId, ShardVerdict>) -> String {
-        let word = |(id, verdict): (&ShardId, &ShardVerdict)| match verdict {
-            ShardVerdict::Ready(Ancestry::Root) => format!("{id}:ready"),
-            ShardVerdict::Ready(_) => format!("{id}:child"),
-            ShardVerdict::Waits(parents) => {
+    fn text(verdicts: &BTreeMap<ShardId, ShardReadiness>) -> String {
+        let word = |(id, verdict): (&ShardId, &ShardReadiness)| match verdict {
+            ShardReadiness::Ready(Ancestry::Root) => format!("{id}:ready"),
+            ShardReadiness::Ready(_) => format!("{id}:child"),
+            ShardReadiness::WaitsForParents(parents) => {
                 let parents: Vec<_> = parents.iter().map(ShardId::as_str).collect();
                 format!("{id}:after({})", parents.join(","))
             }
-            ShardVerdict::Done => format!("{id}:done"),
-            ShardVerdict::Unreadable => format!("{id}:unreadable"),
-            ShardVerdict::PassedOver => format!("{id}:passed"),
+            ShardReadiness::Done => format!("{id}:done"),
+            ShardReadiness::Unreadable => format!("{id}:unreadable"),
+            ShardReadiness::Skipped => format!("{id}:passed"),
         };
         verdicts.iter().map(word).collect::<Vec<_>>().join(" ")
     }
@@ -267,7 +275,7 @@ mod tests {
         for (name, from, listings, known, expected) in table {
             let (first, now) = listings.split_once('/').unwrap_or((listings, listings));
             let initial = InitialShards::new(&plan(from), &listing(first));
-            assert_eq!(text(&verdicts(&listing(now), &rows(known), &initial)), *expected, "{name}");
+            assert_eq!(text(&classify_shards(&listing(now), &rows(known), &initial)), *expected, "{name}");
         }
     }
 
@@ -446,8 +454,11 @@ mod tests {
         for shards in [deep, wide] {
             let listed = listing(&format!("s0! {}", shards.join(" ")));
             let initial = InitialShards::new(&plan("horizon"), &listed);
-            let verdicts = verdicts(&listed, &Rows::new(), &initial);
-            assert_eq!(verdicts.values().filter(|verdict| matches!(verdict, ShardVerdict::Waits(_))).count(), 999);
+            let verdicts = classify_shards(&listed, &Rows::new(), &initial);
+            assert_eq!(
+                verdicts.values().filter(|verdict| matches!(verdict, ShardReadiness::WaitsForParents(_))).count(),
+                999
+            );
         }
     }
 
@@ -495,12 +506,13 @@ mod tests {
         (shards.clone(), shards)
     }
 
-    fn progress() -> impl Strategy<Value = Vec<Option<Progress>>> {
-        let states = [None, None, Some(Progress::Open), Some(Progress::Begun), Some(Progress::Ended)];
+    fn progress() -> impl Strategy<Value = Vec<Option<LeaseProgress>>> {
+        let states =
+            [None, None, Some(LeaseProgress::NotStarted), Some(LeaseProgress::Started), Some(LeaseProgress::Ended)];
         vec(proptest::sample::select(states.to_vec()), 32)
     }
 
-    fn known(states: Vec<Option<Progress>>) -> Rows {
+    fn known(states: Vec<Option<LeaseProgress>>) -> Rows {
         states.into_iter().enumerate().filter_map(|(n, state)| Some((shard(n, vec![]).id, state?))).collect()
     }
 
@@ -519,26 +531,26 @@ mod tests {
             let (listed, rows) = (listing(shards), listing(rows));
             let rows = rows.iter().map(|row| &row.id).collect();
             let initial = InitialShards::new(&plan("horizon"), &listed).with_rows(&listed, &rows);
-            assert_eq!(initial.new_lines.iter().map(ShardId::as_str).collect::<Vec<_>>().join(" "), new, "{shards}");
+            assert_eq!(initial.new_lineages.iter().map(ShardId::as_str).collect::<Vec<_>>().join(" "), new, "{shards}");
         }
     }
 
     fn has_checkpoint_below(id: &ShardId, listed: &[ListedShard], known: &Rows) -> bool {
         listed.iter().filter(|shard| shard.parents.contains(id)).any(|child| {
-            matches!(known.get(&child.id), Some(Progress::Begun | Progress::Ended))
+            matches!(known.get(&child.id), Some(LeaseProgress::Started | LeaseProgress::Ended))
                 || has_checkpoint_below(&child.id, listed, known)
         })
     }
 
     /// Reads one ready shard after the other to its end. Returns the verdicts on the shards that could not be read.
-    fn read_all(listed: &[ListedShard], mut known: Rows, initial: &InitialShards) -> Vec<ShardVerdict> {
+    fn read_all(listed: &[ListedShard], mut known: Rows, initial: &InitialShards) -> Vec<ShardReadiness> {
         for _ in listed {
-            let verdicts = verdicts(listed, &known, initial);
-            let ready = verdicts.into_iter().find(|(_, verdict)| matches!(verdict, ShardVerdict::Ready(_)));
-            known.extend(ready.map(|(id, _)| (id, Progress::Ended)));
+            let verdicts = classify_shards(listed, &known, initial);
+            let ready = verdicts.into_iter().find(|(_, verdict)| matches!(verdict, ShardReadiness::Ready(_)));
+            known.extend(ready.map(|(id, _)| (id, LeaseProgress::Ended)));
         }
-        let left = verdicts(listed, &known, initial).into_values();
-        left.filter(|verdict| !matches!(verdict, ShardVerdict::Done | ShardVerdict::PassedOver)).collect()
+        let left = classify_shards(listed, &known, initial).into_values();
+        left.filter(|verdict| !matches!(verdict, ShardReadiness::Done | ShardReadiness::Skipped)).collect()
     }
 
     proptest! {
@@ -548,15 +560,15 @@ mod tests {
             (first, listed) in history(), states in progress(), from in prop_oneof!["latest", "horizon"],
         ) {
             let known = known(states);
-            let verdicts = verdicts(&listed, &known, &InitialShards::new(&plan(&from), &first));
+            let verdicts = classify_shards(&listed, &known, &InitialShards::new(&plan(&from), &first));
             prop_assert_eq!(verdicts.len(), listed.len());
-            let ready = listed.iter().filter(|shard| matches!(verdicts[&shard.id], ShardVerdict::Ready(_)));
+            let ready = listed.iter().filter(|shard| matches!(verdicts[&shard.id], ShardReadiness::Ready(_)));
             for parent in ready.flat_map(|shard| &shard.parents).filter(|parent| verdicts.contains_key(parent)) {
                 let read = match known.get(parent) {
-                    Some(progress) => *progress == Progress::Ended,
+                    Some(progress) => *progress == LeaseProgress::Ended,
                     None => has_checkpoint_below(parent, &listed, &known),
                 };
-                prop_assert!(read || verdicts[parent] == ShardVerdict::PassedOver, "{parent}: {}", text(&verdicts));
+                prop_assert!(read || verdicts[parent] == ShardReadiness::Skipped, "{parent}: {}", text(&verdicts));
             }
         }
 
@@ -566,8 +578,8 @@ mod tests {
             (first, listed) in history(), states in progress(), from in prop_oneof!["latest", "horizon"],
         ) {
             let known = known(states);
-            let verdicts = verdicts(&listed, &known, &InitialShards::new(&plan(&from), &first));
-            for (id, _) in verdicts.iter().filter(|(_, verdict)| **verdict == ShardVerdict::PassedOver) {
+            let verdicts = classify_shards(&listed, &known, &InitialShards::new(&plan(&from), &first));
+            for (id, _) in verdicts.iter().filter(|(_, verdict)| **verdict == ShardReadiness::Skipped) {
                 prop_assert_eq!(&from, "latest");
                 prop_assert!(first.iter().any(|shard| shard.id == *id && shard.closed));
                 prop_assert!(!known.contains_key(id));

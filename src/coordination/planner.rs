@@ -1,4 +1,4 @@
-//! The decisions of the coordinator, without calls, locks or a clock: [`Input`]s and the time go in, and [`Action`]s
+//! The decisions of the coordinator, without calls, locks or a clock: [`PlannerInput`]s and the time go in, and [`Action`]s
 //! come out.
 //!
 //! **No leader and no messages.** Instances see each other only in the lease rows, which each instance reads once per
@@ -18,9 +18,9 @@
 //! - [`first_start`]: where a shard without a row opens under `latest` and `ago`.
 //! - [`removed`]: which shards and rows no longer belong to the stream.
 //! - [`unreadable`], [`namesake`] and [`unowned`]: what to say about shards that nobody reads.
-//! - [`schedule`] and [`requested_passes`]: when to list, and how soon a requested pass may follow.
+//! - [`schedule`] and [`pass_limiter`]: when to list, and how soon a requested pass may follow.
 //! - [`rest`]: whether a cheaper read is enough.
-//! - [`start_verdict`]: whether `subscribe` returns, waits or fails.
+//! - [`start_decision`]: whether `subscribe` returns, waits or fails.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -31,26 +31,27 @@ use std::{
 use tokio::time::{Duration, Instant};
 
 pub(crate) use self::io::{
-    Action, FleetGauges, Input, ListingResult, Local, Purpose, ReaderPlan, StartVerdict, Step, StepOutcome,
+    FleetGauges, ListingResult, LocalState, OpenOutcome, OpenPurpose, OpenStep, PlannerAction, PlannerInput,
+    ReaderPlan, StartDecision,
 };
 use self::{
-    namesake::Namesake,
-    pass::{Pass, PassNotes},
-    requested_passes::RequestedPasses,
-    resets::{RESET_LIMIT, Resets},
-    rest::Rest,
-    scene::Knowledge,
+    activity::FleetActivity,
+    name_collision::NameCollisionCheck,
+    pass::{PassInfo, PassState},
+    pass_context::PlannerState,
+    pass_limiter::PassRateLimiter,
+    rebalancer::Rebalancer,
+    resets::{PendingResets, RESET_TIMEOUT},
     schedule::ListingSchedule,
-    sharing::Sharing,
-    stream::{NewerStream, StreamState, Verdicts},
+    stream::{NewerStreamCheck, ReadinessMap, StreamState},
     table::LeaseTable,
-    takes::Takes,
-    unowned::Unowned,
-    unreadable::UnreadableRows,
+    takes::TakePlan,
+    unowned::UnownedWarning,
+    unreadable::UnreadableRowReporter,
 };
 use crate::{
     config::settings::Settings,
-    coordination::lineage::ShardVerdict,
+    coordination::lineage::ShardReadiness,
     error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Leases, is_same_stream},
     position::start::ResolvedStart,
@@ -58,19 +59,19 @@ use crate::{
     types::id::ShardId,
 };
 
+mod activity;
 mod first_start;
 mod io;
-mod namesake;
+mod name_collision;
 mod ownership;
 mod pass;
+mod pass_context;
+mod pass_limiter;
+mod rebalancer;
 mod removed;
-mod requested_passes;
 mod resets;
-mod rest;
-mod scene;
 mod schedule;
-mod sharing;
-mod start_verdict;
+mod start_decision;
 mod stream;
 mod table;
 mod takes;
@@ -79,22 +80,22 @@ mod unreadable;
 
 /// How long `subscribe` waits for Kinesis: for the first listing and the first iterators (L5). What comes later opens
 /// at the same moment, too.
-const FIRST_PASS_LIMIT: Duration = Duration::from_secs(5);
+const FIRST_PASS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shard whose reader gave up is tried again after the next listing, at most this much later.
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const GIVE_UP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The longest pause between two passes while `subscribe` or a seek waits. The store has its own retries below this.
-const AWAITED_PAUSE: Duration = Duration::from_secs(1);
+const URGENT_PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bounds of the quicker reads of the table while this instance awaits shards: the shortest renewal interval that
 /// can be set, and the default one.
-const QUICK: Duration = Duration::from_millis(10);
-const USUAL: Duration = Duration::from_secs(3);
+const MIN_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How far `subscribe` is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum StartupPhase {
     AwaitsListing,
     /// The planner has made passes since this time.
     Starting(Instant),
@@ -103,7 +104,7 @@ enum Stage {
 
 /// Where the subscription begins.
 #[derive(Debug)]
-pub(crate) struct Starts {
+pub(crate) struct PlannerStart {
     /// When the stream was created, in Unix milliseconds.
     pub(crate) created: Option<i64>,
     pub(crate) initial: ResolvedStart,
@@ -113,75 +114,75 @@ pub(crate) struct Starts {
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Planner {
-    known: Knowledge,
+    state: PlannerState,
     started_at: Instant,
-    stage: Stage,
-    pass: Pass,
-    notes: PassNotes,
+    phase: StartupPhase,
+    pass: PassState,
+    pass_info: PassInfo,
     /// A shard ended, or a listing showed something new, since the last pass began.
     has_new_shards: bool,
     /// The last pass asked for shards.
-    has_asked: bool,
+    has_requested: bool,
     /// How many shards had ended here at the last input.
-    ended_here: usize,
-    sharing: Sharing,
-    rest: Rest,
-    newer_stream: NewerStream,
-    resets: Resets,
+    locally_ended_count: usize,
+    rebalancer: Rebalancer,
+    activity: FleetActivity,
+    newer_stream: NewerStreamCheck,
+    resets: PendingResets,
     listings: ListingSchedule,
-    requested_passes: RequestedPasses,
-    unowned: Unowned,
-    namesake: Namesake,
-    unreadable: UnreadableRows,
-    actions: VecDeque<Action>,
+    pass_limiter: PassRateLimiter,
+    unowned_warning: UnownedWarning,
+    name_collision: NameCollisionCheck,
+    unreadable: UnreadableRowReporter,
+    actions: VecDeque<PlannerAction>,
 }
 
 impl Planner {
     /// A planner whose first action is a listing.
-    pub(crate) fn new(identity: SubscriptionIdentity, settings: Settings, starts: Starts, now: Instant) -> Self {
+    pub(crate) fn new(identity: SubscriptionIdentity, settings: Settings, starts: PlannerStart, now: Instant) -> Self {
         let mut planner = Self {
             started_at: now,
-            stage: Stage::AwaitsListing,
-            pass: Pass::Due(now + FIRST_PASS_LIMIT),
-            notes: PassNotes::new(now, now),
+            phase: StartupPhase::AwaitsListing,
+            pass: PassState::Due(now + FIRST_PASS_TIMEOUT),
+            pass_info: PassInfo::new(now, now),
             has_new_shards: false,
-            has_asked: false,
-            ended_here: 0,
-            sharing: Sharing::default(),
-            rest: Rest::default(),
-            newer_stream: NewerStream::default(),
-            resets: Resets::new(starts.forced, now + 2 * settings.lease_ttl),
+            has_requested: false,
+            locally_ended_count: 0,
+            rebalancer: Rebalancer::default(),
+            activity: FleetActivity::default(),
+            newer_stream: NewerStreamCheck::default(),
+            resets: PendingResets::new(starts.forced, now + 2 * settings.lease_ttl),
             listings: ListingSchedule::new(settings.list_interval, now),
-            requested_passes: RequestedPasses::new(settings.renew_interval / 2, now),
-            unowned: Unowned::default(),
-            namesake: Namesake::default(),
-            unreadable: UnreadableRows::default(),
+            pass_limiter: PassRateLimiter::new(settings.renew_interval / 2, now),
+            unowned_warning: UnownedWarning::default(),
+            name_collision: NameCollisionCheck::default(),
+            unreadable: UnreadableRowReporter::default(),
             actions: VecDeque::new(),
-            known: Knowledge {
+            state: PlannerState {
                 stream: StreamState::new(starts.created, starts.initial),
                 table: LeaseTable::new(Arc::clone(&identity.owner), &settings, now),
                 identity,
                 settings,
             },
         };
-        planner.list();
+        planner.start_listing();
         planner
     }
 
     /// The next thing to do.
-    pub(crate) fn poll_action(&mut self) -> Option<Action> {
+    pub(crate) fn poll_action(&mut self) -> Option<PlannerAction> {
         self.actions.pop_front()
     }
 
-    /// When the planner needs [`Input::Timeout`].
+    /// When the planner needs [`PlannerInput::Timeout`].
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let pass = if let Pass::Due(at) | Pass::AwaitsListing(_, at) = self.pass { Some(at) } else { None };
+        let pass = if let PassState::Due(at) | PassState::AwaitsListing(_, at) = self.pass { Some(at) } else { None };
         pass.into_iter().chain(self.listings.due_at()).min()
     }
 
     /// Whether the planner takes requests for a listing or a pass now.
     pub(crate) fn is_idle(&self) -> bool {
-        self.stage == Stage::Running && matches!(self.pass, Pass::Due(_))
+        self.phase == StartupPhase::Running && matches!(self.pass, PassState::Due(_))
     }
 
     /// Whether the planner takes a seek now.
@@ -191,178 +192,191 @@ impl Planner {
 
     /// Whether rows may hold a request of this instance.
     pub(crate) fn has_requests(&self) -> bool {
-        self.has_asked || self.known.table.has_requests()
+        self.has_requested || self.state.table.has_requests()
     }
 
     /// The shares of the stream after the last pass, with what that has asked for.
     pub(crate) fn shares(&self) -> &LeaseShares {
-        &self.sharing.shares
+        &self.rebalancer.shares
     }
 
     /// Enters an input.
-    pub(crate) fn handle(&mut self, input: Input, local: &Local, now: Instant) {
-        self.known.stream.shards.add_children(&local.children, now);
-        local.sightings.iter().for_each(|(shard, at)| self.known.stream.shards.saw(shard, *at));
-        self.known.stream.reopened.extend(local.unfinished.iter().cloned());
-        self.has_new_shards |= !local.unfinished.is_empty();
+    pub(crate) fn handle(&mut self, input: PlannerInput, local: &LocalState, now: Instant) {
+        self.state.stream.shards.add_children(&local.children, now);
+        local.sightings.iter().for_each(|(shard, at)| self.state.stream.shards.record_sighting(shard, *at));
+        self.state.stream.reopened.extend(local.unfinished_in_sink.iter().cloned());
+        self.has_new_shards |= !local.unfinished_in_sink.is_empty();
         // A pass under way may see an end before the request for a listing arrives.
         let ended_here = local.count(ShardView::ended_here);
-        if ended_here > mem::replace(&mut self.ended_here, ended_here) {
-            self.listings.become_eager(now);
+        if ended_here > mem::replace(&mut self.locally_ended_count, ended_here) {
+            self.listings.extend_eager_period(now);
         }
-        let is_listing = matches!(input, Input::Listed(_));
-        let is_wanted = match input {
-            Input::Rows(rows) => return self.rows_came(rows, local, now),
-            Input::LookedUp(lookups) => {
-                let removed = self.known.stream.shards.apply_lookups(lookups, now);
-                self.known.stream.removed.extend(removed);
+        let is_listing = matches!(input, PlannerInput::Listed(_));
+        let is_pass_requested = match input {
+            PlannerInput::RowsRead(rows) => return self.on_rows(rows, local, now),
+            PlannerInput::LookedUp(lookups) => {
+                let removed = self.state.stream.shards.apply_lookups(lookups, now);
+                self.state.stream.removed.extend(removed);
                 return self.act_on_rows(local, now);
             }
-            Input::Opened(outcomes) => return self.opened(outcomes, local, now),
-            Input::PassEnded => return self.pass_ended(local, now),
-            Input::Seek(to) => return self.seek(to, local, now),
-            Input::Timeout => false,
-            Input::PassWanted => true,
-            Input::ListWanted { shard_ended } => {
+            PlannerInput::Opened(outcomes) => return self.on_opened(outcomes, local, now),
+            PlannerInput::PassEnded => return self.on_pass_ended(local, now),
+            PlannerInput::Seek(to) => return self.on_seek(to, local, now),
+            PlannerInput::Timeout => false,
+            PlannerInput::PassRequested => true,
+            PlannerInput::ListingRequested { shard_ended } => {
                 self.listings.request(now);
                 self.has_new_shards |= shard_ended;
-                !self.misses_children(local, now)
+                !self.awaits_child_shards(local, now)
             }
-            Input::Listed(listing) => self.listed(listing, local, now),
+            PlannerInput::Listed(listing) => self.on_listing(listing, local, now),
         };
         if self.listings.due_at().is_some_and(|at| now >= at) {
-            self.list();
+            self.start_listing();
         }
-        if is_wanted {
-            self.rest = Rest::Busy;
+        if is_pass_requested {
+            self.activity = FleetActivity::Busy;
         }
-        match mem::replace(&mut self.pass, Pass::Reading(Consistency::Strong)) {
-            Pass::Due(at) => self.pass_if_due(at, is_wanted, now),
-            Pass::AwaitsListing(leases, until) if is_listing || now >= until => self.apply_rows(leases, local, now),
+        match mem::replace(&mut self.pass, PassState::Reading(Consistency::Strong)) {
+            PassState::Due(at) => self.start_pass_if_due(at, is_pass_requested, now),
+            PassState::AwaitsListing(leases, until) if is_listing || now >= until => {
+                self.apply_rows(leases, local, now)
+            }
             // Rows that are about to come are younger than the event.
             pass => self.pass = pass,
         }
     }
 
-    fn list(&mut self) {
-        self.listings.begin();
-        self.newer_stream.asked();
-        self.actions.push_back(Action::List);
+    fn start_listing(&mut self) {
+        self.listings.on_started();
+        self.newer_stream.on_listing_started();
+        self.actions.push_back(PlannerAction::ListShards);
     }
 
     /// Returns whether a pass should follow: the listing showed something new, or something waited for it.
-    fn listed(&mut self, ListingResult { begun, created, shards }: ListingResult, local: &Local, now: Instant) -> bool {
-        let blank = Local::default();
-        let is_recreated = !is_same_stream(created, self.known.stream.created);
-        let local = if is_recreated { &blank } else { local };
+    fn on_listing(
+        &mut self,
+        ListingResult { started_at, created, shards }: ListingResult,
+        local: &LocalState,
+        now: Instant,
+    ) -> bool {
+        let empty_local = LocalState::default();
+        let is_recreated = !is_same_stream(created, self.state.stream.created);
+        let local = if is_recreated { &empty_local } else { local };
         if is_recreated {
-            self.known.stream = StreamState::new(created, ResolvedStart::RECREATED);
-            self.resets.start_over(&self.known.identity.stream);
-            self.actions.push_back(Action::StartOver);
+            self.state.stream = StreamState::new(created, ResolvedStart::RECREATED);
+            self.resets.on_stream_recreated(&self.state.identity.stream);
+            self.actions.push_back(PlannerAction::ResetAllShards);
         }
         if created.is_some() {
-            self.known.stream.created = self.known.stream.created.or(created);
-            self.newer_stream.checked();
+            self.state.stream.created = self.state.stream.created.or(created);
+            self.newer_stream.on_creation_time_checked();
         }
-        let before = self.known.stream.shards.changes();
+        let previous_changes = self.state.stream.shards.change_count();
         if let Some(shards) = shards {
-            self.listings.completed(now);
-            self.known.stream.list(shards, (begun, now), local);
+            self.listings.on_success(now);
+            self.state.stream.apply_listing(shards, (started_at, now), local);
         }
         // The end of a shard must not wait for a slow lease table (H2).
-        let closed = self.known.stream.shards.takeable().filter(|shard| shard.closed);
-        self.actions.push_back(Action::Listed(closed.map(|shard| shard.id.clone()).collect()));
-        self.listings.end(self.known.stream.shards.is_empty() || self.misses_children(local, now), now);
-        self.has_new_shards |= self.known.stream.shards.changes() != before;
-        let is_awaited =
-            self.listings.is_awaited(now) || !self.known.stream.is_open() || self.known.settings.stop_at.is_some();
+        let closed = self.state.stream.shards.takeable().filter(|shard| shard.closed);
+        self.actions.push_back(PlannerAction::ApplyListing(closed.map(|shard| shard.id.clone()).collect()));
+        self.listings.schedule_next(self.state.stream.shards.is_empty() || self.awaits_child_shards(local, now), now);
+        self.has_new_shards |= self.state.stream.shards.change_count() != previous_changes;
+        let is_awaited = self.listings.is_awaited(now)
+            || !self.state.stream.is_initialized()
+            || self.state.settings.stop_at.is_some();
         let has_given_up = local.count(|view| view.reader_gave_up() && !view.is_held()) > 0;
-        is_awaited || self.has_new_shards || has_given_up || !self.to_look_up(local).is_empty()
+        is_awaited || self.has_new_shards || has_given_up || !self.shards_to_look_up(local).is_empty()
     }
 
-    fn to_look_up(&self, local: &Local) -> Vec<ShardId> {
-        removed::to_look_up(self.known.scene(local), &self.resets)
+    fn shards_to_look_up(&self, local: &LocalState) -> Vec<ShardId> {
+        removed::shards_to_look_up(self.state.context(local), &self.resets)
     }
 
-    fn misses_children(&self, local: &Local, now: Instant) -> bool {
-        !self.known.settings.is_scripted && self.listings.is_eager(now) && self.known.stream.misses_children(local)
+    fn awaits_child_shards(&self, local: &LocalState, now: Instant) -> bool {
+        !self.state.settings.is_scripted && self.listings.is_eager(now) && self.state.stream.lacks_child_shards(local)
     }
 
-    fn seek(&mut self, to: ResolvedStart, local: &Local, now: Instant) {
-        if let Some(shard) = to.named_shard().filter(|shard| !local.of(shard).can_reposition()) {
-            let refused =
-                KinesisError::NotHeld { stream: Arc::clone(&self.known.identity.stream), shard: shard.clone() };
-            return self.actions.push_back(Action::SeekDone(Err(refused)));
+    fn on_seek(&mut self, target: ResolvedStart, local: &LocalState, now: Instant) {
+        if let Some(shard) = target.named_shard().filter(|shard| !local.view(shard).can_reposition()) {
+            let error = KinesisError::NotHeld { stream: Arc::clone(&self.state.identity.stream), shard: shard.clone() };
+            return self.actions.push_back(PlannerAction::CompleteSeek(Err(error)));
         }
-        self.resets.seek(to, now);
-        self.known.stream.reopened.clear();
-        self.rest = Rest::Busy;
-        self.actions.push_back(Action::AllRead(false));
-        self.begin_pass(now);
+        self.resets.start_seek(target, now);
+        self.state.stream.reopened.clear();
+        self.activity = FleetActivity::Busy;
+        self.actions.push_back(PlannerAction::SetAllRead(false));
+        self.start_pass(now);
     }
 
     /// Begins the pass that is due at `at`, or one that is wanted. Shards that can be read now never wait.
-    fn pass_if_due(&mut self, mut at: Instant, is_wanted: bool, now: Instant) {
-        match self.stage {
-            Stage::AwaitsListing if is_wanted || now >= at => {
-                if !is_wanted {
+    fn start_pass_if_due(&mut self, mut due_at: Instant, is_pass_requested: bool, now: Instant) {
+        match self.phase {
+            StartupPhase::AwaitsListing if is_pass_requested || now >= due_at => {
+                if !is_pass_requested {
                     tracing::warn!("the first listing of the shards takes long, so they open later");
                 }
-                (self.stage, at) = (Stage::Starting(now), now);
+                (self.phase, due_at) = (StartupPhase::Starting(now), now);
             }
-            Stage::Running if is_wanted && self.has_new_shards => at = now,
-            Stage::Running if is_wanted => at = self.requested_passes.admit(now).map_or_else(|to| to.min(at), |()| now),
+            StartupPhase::Running if is_pass_requested && self.has_new_shards => due_at = now,
+            StartupPhase::Running if is_pass_requested => {
+                due_at = self.pass_limiter.try_acquire(now).map_or_else(|to| to.min(due_at), |()| now)
+            }
             _ => {}
         }
-        if now >= at { self.begin_pass(now) } else { self.pass = Pass::Due(at) }
+        if now >= due_at { self.start_pass(now) } else { self.pass = PassState::Due(due_at) }
     }
 
-    fn begin_pass(&mut self, now: Instant) {
-        let begun_at = if self.stage == Stage::Running { now } else { self.listings.completed_at() };
-        let consistency = self.rest.consistency();
-        (self.pass, self.notes) = (Pass::Reading(consistency), PassNotes::new(begun_at, now));
+    fn start_pass(&mut self, now: Instant) {
+        let triggered_at = if self.phase == StartupPhase::Running { now } else { self.listings.completed_at() };
+        let consistency = self.activity.consistency();
+        (self.pass, self.pass_info) = (PassState::Reading(consistency), PassInfo::new(triggered_at, now));
         self.has_new_shards = false;
-        self.actions.push_back(Action::ReadRows(consistency));
+        self.actions.push_back(PlannerAction::ReadRows(consistency));
     }
 
     /// Ends the pass if these rows, which may be stale, show that there is still nothing to do. Else it begins anew.
-    fn glance(&mut self, leases: Leases, local: &Local, now: Instant) {
-        if self.rest == Rest::Resting && self.known.table.has_same_owners(&leases) {
-            self.known.table.observe(leases, local, self.notes.asked_at, now);
-            if self.is_calm(local) {
+    fn on_eventual_read(&mut self, leases: Leases, local: &LocalState, now: Instant) {
+        if self.activity == FleetActivity::Idle && self.state.table.has_same_owners(&leases) {
+            self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);
+            if self.has_nothing_to_do(local) {
                 self.listings.take_ended();
                 return self.end_pass();
             }
         }
-        self.rest = Rest::Busy;
-        self.begin_pass(now);
+        self.activity = FleetActivity::Busy;
+        self.start_pass(now);
     }
 
     /// Whether a pass over the last rows would do nothing.
-    fn is_calm(&mut self, local: &Local) -> bool {
-        let (scene, mut takes) = (self.known.scene(local), Takes::default());
-        let is_quiet = self.stage == Stage::Running && self.resets.is_idle() && rest::is_undisturbed(scene);
-        let Some(verdicts) = is_quiet.then(|| self.verdicts(local)).flatten() else { return false };
-        takes.add_ready(scene, &verdicts, &self.resets);
-        takes.is_empty() && self.sharing.asks(scene, &takes.would_take).is_empty() && self.to_look_up(local).is_empty()
+    fn has_nothing_to_do(&mut self, local: &LocalState) -> bool {
+        let (ctx, mut takes) = (self.state.context(local), TakePlan::default());
+        let is_steady = self.phase == StartupPhase::Running && self.resets.is_idle() && activity::is_steady_state(ctx);
+        let Some(readiness) = is_steady.then(|| self.readiness(local)).flatten() else { return false };
+        takes.add_ready(ctx, &readiness, &self.resets);
+        takes.is_empty()
+            && self.rebalancer.leases_to_request(ctx, &takes.requestable).is_empty()
+            && self.shards_to_look_up(local).is_empty()
     }
 
-    fn rows_came(&mut self, rows: Result<Leases, StoreError>, local: &Local, now: Instant) {
-        let (shards, patience) = (&self.known.stream.shards, self.known.settings.renew_interval);
-        let is_stale = || shards.takeable().any(|shard| !shards.was_seen_lately(&shard.id, now));
+    fn on_rows(&mut self, rows: Result<Leases, StoreError>, local: &LocalState, now: Instant) {
+        let (shards, interval) = (&self.state.stream.shards, self.state.settings.renew_interval);
+        let is_stale = || shards.takeable().any(|shard| !shards.was_seen_recently(&shard.id, now));
         match rows {
-            Ok(leases) if matches!(self.pass, Pass::Reading(Consistency::Eventual)) => self.glance(leases, local, now),
-            Ok(leases) if now >= self.notes.asked_at + patience && is_stale() => {
-                self.pass = Pass::AwaitsListing(leases, now + patience);
+            Ok(leases) if matches!(self.pass, PassState::Reading(Consistency::Eventual)) => {
+                self.on_eventual_read(leases, local, now)
+            }
+            Ok(leases) if now >= self.pass_info.rows_requested_at + interval && is_stale() => {
+                self.pass = PassState::AwaitsListing(leases, now + interval);
                 if !self.listings.is_in_flight() {
-                    self.list();
+                    self.start_listing();
                 }
             }
             Ok(leases) => self.apply_rows(leases, local, now),
             Err(source) => {
-                self.rest = Rest::Busy;
-                let stream = Arc::clone(&self.known.identity.stream);
-                self.resets.rows_failed(KinesisError::Store {
+                self.activity = FleetActivity::Busy;
+                let stream = Arc::clone(&self.state.identity.stream);
+                self.resets.on_table_read_failure(KinesisError::Store {
                     stream,
                     shard: None,
                     action: "reading the leases",
@@ -373,226 +387,240 @@ impl Planner {
         }
     }
 
-    fn apply_rows(&mut self, leases: Leases, local: &Local, now: Instant) {
-        self.notes.after_listing = self.listings.take_ended();
-        self.known.table.observe(leases, local, self.notes.asked_at, now);
-        if self.stage == Stage::Running && self.newer_stream.is_suspected(&self.known.table, self.known.stream.created)
+    fn apply_rows(&mut self, leases: Leases, local: &LocalState, now: Instant) {
+        self.pass_info.follows_listing = self.listings.take_ended();
+        self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);
+        if self.phase == StartupPhase::Running
+            && self.newer_stream.is_suspected(&self.state.table, self.state.stream.created)
         {
-            self.actions.push_back(Action::CheckStream);
+            self.actions.push_back(PlannerAction::CheckStream);
             return self.end_pass();
         }
-        let (stream, owner) = (Arc::clone(&self.known.identity.stream), Arc::clone(&self.known.identity.owner));
-        if let Some(row) = self.known.table.find_twin(local) {
+        let (stream, owner) = (Arc::clone(&self.state.identity.stream), Arc::clone(&self.state.identity.owner));
+        if let Some(row) = self.state.table.find_duplicate_owner(local) {
             let twin = KinesisError::DuplicateOwner { stream, shard: row.key.shard.clone(), owner, epoch: row.epoch };
-            self.actions.push_back(Action::Fail(twin));
+            self.actions.push_back(PlannerAction::Fail(twin));
             return self.end_pass();
         }
-        let scene = self.known.scene(local);
-        let of_namesake = self.namesake.enter(scene);
-        self.actions.push_back(Action::HeldBack(unreadable::held_back(scene).or(of_namesake)));
-        self.actions.extend(self.unreadable.reports(scene));
+        let ctx = self.state.context(local);
+        let collision_error = self.name_collision.check(ctx);
+        self.actions.push_back(PlannerAction::SetHeldBackError(unreadable::held_back_error(ctx).or(collision_error)));
+        self.actions.extend(self.unreadable.reports(ctx));
         // A listing older than the pass says nothing about a row that appeared since.
-        let listed_at = Some(self.listings.completed_at()).filter(|at| *at >= self.notes.begun_at).unwrap_or(now);
-        let was_open = self.known.stream.is_open();
-        if self.known.stream.open(&self.known.table, &self.known.settings, listed_at) {
+        let listed_at =
+            Some(self.listings.completed_at()).filter(|at| *at >= self.pass_info.triggered_at).unwrap_or(now);
+        let was_open = self.state.stream.is_initialized();
+        if self.state.stream.initialize(&self.state.table, &self.state.settings, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
-            tracing::error!(error = %ErrorChain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
-            self.actions.push_back(Action::Report(None, error));
+            tracing::error!(error = %ErrorChain(&error), "ignoring the checkpoints of the old stream; {}", name_collision::ADVICE);
+            self.actions.push_back(PlannerAction::Report(None, error));
         }
-        let unlisted = self.to_look_up(local);
-        if !was_open && self.known.stream.is_open() {
-            self.known.table.log_leases_of_others();
-            self.known.stream.shards.forget_unlisted_parents(&unlisted);
+        let unlisted = self.shards_to_look_up(local);
+        if !was_open && self.state.stream.is_initialized() {
+            self.state.table.log_leases_of_others();
+            self.state.stream.shards.forget_unlisted_parents(&unlisted);
         }
         if unlisted.is_empty() {
             self.act_on_rows(local, now);
         } else {
-            self.pass = Pass::LookingUp;
-            self.actions.push_back(Action::LookUp(unlisted));
+            self.pass = PassState::LookingUp;
+            self.actions.push_back(PlannerAction::LookUp(unlisted));
         }
     }
 
     /// The part of a pass that follows the lookups: it leaves removed shards, hands shards over, and opens shards.
-    fn act_on_rows(&mut self, local: &Local, now: Instant) {
-        self.actions.push_back(removed::end(self.known.scene(local)));
-        let defers_losses = removed::defers_losses(self.known.scene(local), &self.resets);
-        for shard in mem::take(&mut self.known.stream.removed) {
-            match removed::leave(self.known.scene(local), &shard, defers_losses) {
+    fn act_on_rows(&mut self, local: &LocalState, now: Instant) {
+        self.actions.push_back(removed::store_ends_action(self.state.context(local)));
+        let defers_losses = removed::defers_losses(self.state.context(local), &self.resets);
+        for shard in mem::take(&mut self.state.stream.removed) {
+            match removed::removal_actions(self.state.context(local), &shard, defers_losses) {
                 Some(actions) => self.actions.extend(actions),
-                None => self.known.stream.removed.push(shard),
+                None => self.state.stream.removed.push(shard),
             }
         }
-        if self.resets.is_seeking() && self.known.stream.is_open() {
-            self.known.stream.add_unlisted(&self.known.table);
+        if self.resets.is_seeking() && self.state.stream.is_initialized() {
+            self.state.stream.add_unlisted(&self.state.table);
         }
-        self.actions.extend(sharing::hand_overs(&self.known.table));
+        self.actions.extend(rebalancer::hand_overs(&self.state.table));
         self.open_shards(local, now);
     }
 
-    fn verdicts(&self, local: &Local) -> Option<Verdicts> {
-        self.known.stream.verdicts(&self.known.table, local, self.resets.progress(self.known.scene(local)))
+    fn readiness(&self, local: &LocalState) -> Option<ReadinessMap> {
+        self.state.stream.readiness(&self.state.table, local, self.resets.progress_overrides(self.state.context(local)))
     }
 
     /// Opens the shards that are ready, and the first ones of a reset.
-    fn open_shards(&mut self, local: &Local, now: Instant) {
-        let (scene, mut takes, mut seen) = (self.known.scene(local), Takes::default(), Vec::new());
-        if self.known.stream.is_open() {
-            self.resets.begin_pass(scene);
+    fn open_shards(&mut self, local: &LocalState, now: Instant) {
+        let (ctx, mut takes, mut seen) = (self.state.context(local), TakePlan::default(), Vec::new());
+        if self.state.stream.is_initialized() {
+            self.resets.start_pass(ctx);
         }
-        let (due, mut succeeded) = (self.resets.due(scene, now), BTreeSet::new());
-        if let Some(verdicts) = self.verdicts(local) {
-            takes.add_resets(scene, &verdicts, due);
-            takes.add_ready(scene, &verdicts, &self.resets);
-            let is_ready = |shard: &ShardId| matches!(verdicts.get(shard), Some(ShardVerdict::Ready(_)));
-            let ready = self.known.stream.shards.takeable().filter(|shard| is_ready(&shard.id));
-            seen.extend(ready.map(|shard| (shard.clone(), self.known.table.row(&shard.id).cloned())));
-            succeeded = self.known.stream.succeeded(&verdicts);
+        let (due, mut finished_parents) = (self.resets.due_writes(ctx, now), BTreeSet::new());
+        if let Some(readiness) = self.readiness(local) {
+            takes.add_resets(ctx, &readiness, due);
+            takes.add_ready(ctx, &readiness, &self.resets);
+            let is_ready = |shard: &ShardId| matches!(readiness.get(shard), Some(ShardReadiness::Ready(_)));
+            let ready = self.state.stream.shards.takeable().filter(|shard| is_ready(&shard.id));
+            seen.extend(ready.map(|shard| (shard.clone(), self.state.table.row(&shard.id).cloned())));
+            finished_parents = self.state.stream.finished_parents(&readiness);
         }
-        let (steps, unowned) = takes.steps(scene);
-        self.unowned.enter(unowned, &self.known.settings, now);
+        let (steps, unowned) = takes.drain_steps(ctx);
+        self.unowned_warning.update(unowned, &self.state.settings, now);
         let is_awaited = |shard: &&ShardId| {
-            let is_held = self.known.table.row(shard).is_some_and(|row| row.owner.is_some());
-            is_held && self.known.stream.held_by_others.contains(*shard) && !local.of(shard).was_opened()
+            let is_held = self.state.table.row(shard).is_some_and(|row| row.owner.is_some());
+            is_held && self.state.stream.held_by_others.contains(*shard) && !local.view(shard).was_opened()
         };
-        let is_early = now < self.started_at + 2 * self.known.settings.lease_ttl;
-        let awaited = if is_early { takes.would_take.iter().filter(is_awaited).count() } else { 0 };
-        let gauges = FleetGauges { awaited, unowned, others_in_sight: self.known.table.has_others_in_sight() };
-        self.actions.extend([Action::Seen(seen), Action::Succeeded(succeeded), Action::Gauges(gauges)]);
+        let is_early = now < self.started_at + 2 * self.state.settings.lease_ttl;
+        let awaited = if is_early { takes.requestable.iter().filter(is_awaited).count() } else { 0 };
+        let gauges = FleetGauges { awaited, unowned, has_live_peers: self.state.table.has_live_peers() };
+        self.actions.extend([
+            PlannerAction::UpdateReadyShards(seen),
+            PlannerAction::MarkFinishedParents(finished_parents),
+            PlannerAction::UpdateGauges(gauges),
+        ]);
         if takes.has_given_up {
-            self.listings.due_by(now + TRY_AGAIN_AFTER);
+            self.listings.schedule_by(now + GIVE_UP_RETRY_DELAY);
         }
-        self.listings.enter_stale_sightings(takes.stale_sightings > 0, self.notes.after_listing, now);
-        if self.known.stream.first_start.is_some() {
-            self.actions.push_back(Action::KeepFirstStart(first_start::written_by(&steps)));
+        self.listings.record_stale_sightings(takes.stale_sightings > 0, self.pass_info.follows_listing, now);
+        if self.state.stream.first_start.is_some() {
+            self.actions.push_back(PlannerAction::KeepFirstStart(first_start::time_to_store(&steps)));
         }
-        self.pass = Pass::Opening(takes.would_take);
-        self.open(steps);
+        self.pass = PassState::Opening(takes.requestable);
+        self.queue_open_steps(steps);
     }
 
-    fn open(&mut self, mut steps: Vec<Step>) {
-        let until = (self.stage != Stage::Running).then(|| self.started_at + FIRST_PASS_LIMIT);
+    fn queue_open_steps(&mut self, mut steps: Vec<OpenStep>) {
+        let deadline = (self.phase != StartupPhase::Running).then(|| self.started_at + FIRST_PASS_TIMEOUT);
         for step in &mut steps {
-            step.reader.iter_mut().for_each(|reader| reader.awaited_until = until);
-            let old = self.known.stream.checkpoint(&self.known.table, &step.shard.id);
-            if let (Purpose::Reset(_), Some(old)) = (step.purpose, old) {
-                let (shard, new) = (&step.shard.id, &step.place.checkpoint);
+            step.reader.iter_mut().for_each(|reader| reader.startup_deadline = deadline);
+            let old = self.state.stream.checkpoint(&self.state.table, &step.shard.id);
+            if let (OpenPurpose::Reset(_), Some(old)) = (step.purpose, old) {
+                let (shard, new) = (&step.shard.id, &step.position.checkpoint);
                 tracing::info!(%shard, %old, %new, "overwriting the checkpoint for a seek or a forced start");
             }
         }
-        self.actions.push_back(Action::Open(steps));
+        self.actions.push_back(PlannerAction::Open(steps));
     }
 
     /// Enters what became of the steps, and opens the shards of a reset whose parents are done now.
-    fn opened(&mut self, outcomes: Vec<(Step, StepOutcome)>, local: &Local, now: Instant) {
+    fn on_opened(&mut self, outcomes: Vec<(OpenStep, OpenOutcome)>, local: &LocalState, now: Instant) {
         let has_outcomes = !outcomes.is_empty();
-        self.notes.has_unconfirmed |=
-            outcomes.iter().any(|(_, outcome)| matches!(outcome, StepOutcome::Unconfirmed(_)));
-        for (Step { shard, take, .. }, outcome) in outcomes {
+        self.pass_info.has_unconfirmed_take |=
+            outcomes.iter().any(|(_, outcome)| matches!(outcome, OpenOutcome::Unconfirmed(_)));
+        for (OpenStep { shard, take, .. }, outcome) in outcomes {
             if let Some(take) = &take {
-                self.known.table.ownership.take_sent(take);
+                self.state.table.ownership.on_take_sent(take);
             }
-            if let (Some(take), StepOutcome::Refused { is_taken }) = (&take, &outcome) {
-                self.known.table.ownership.take_refused(take);
-                self.notes.is_repeated |= !is_taken || self.resets.has(&shard.id);
+            if let (Some(take), OpenOutcome::Refused { is_taken }) = (&take, &outcome) {
+                self.state.table.ownership.on_take_refused(take);
+                self.pass_info.needs_retry |= !is_taken || self.resets.contains(&shard.id);
             }
-            self.resets.enter(&shard.id, outcome);
+            self.resets.on_open_outcome(&shard.id, outcome);
         }
-        let (scene, mut takes) = (self.known.scene(local), Takes::default());
-        let due = if has_outcomes { self.resets.due(scene, now) } else { Vec::new() };
-        if let Some(verdicts) = (!due.is_empty()).then(|| self.verdicts(local)).flatten() {
-            takes.add_resets(scene, &verdicts, due);
+        let (ctx, mut takes) = (self.state.context(local), TakePlan::default());
+        let due = if has_outcomes { self.resets.due_writes(ctx, now) } else { Vec::new() };
+        if let Some(readiness) = (!due.is_empty()).then(|| self.readiness(local)).flatten() {
+            takes.add_resets(ctx, &readiness, due);
         }
-        let (steps, _) = takes.steps(scene);
+        let (steps, _) = takes.drain_steps(ctx);
         if takes.stale_sightings > 0 {
-            self.listings.enter_stale_sightings(true, self.notes.after_listing, now);
+            self.listings.record_stale_sightings(true, self.pass_info.follows_listing, now);
         }
-        if steps.is_empty() { self.tidy(local, now) } else { self.open(steps) }
+        if steps.is_empty() { self.rebalance_and_clean_up(local, now) } else { self.queue_open_steps(steps) }
     }
 
     /// The part of a pass that follows the takes.
-    fn tidy(&mut self, local: &Local, now: Instant) {
-        let Pass::Opening(would_take) = &self.pass else { return };
-        let scene = self.known.scene(local);
-        let asks = self.sharing.asks(scene, would_take);
-        self.has_asked = !asks.is_empty();
-        if !self.notes.has_unconfirmed {
-            self.actions.push_back(Action::KeepFirstStart(None));
+    fn rebalance_and_clean_up(&mut self, local: &LocalState, now: Instant) {
+        let PassState::Opening(requestable) = &self.pass else { return };
+        let ctx = self.state.context(local);
+        let requests = self.rebalancer.leases_to_request(ctx, requestable);
+        self.has_requested = !requests.is_empty();
+        if !self.pass_info.has_unconfirmed_take {
+            self.actions.push_back(PlannerAction::KeepFirstStart(None));
         }
-        self.actions.push_back(Action::Ask(asks));
-        if local.is_trial_due && local.count(ShardView::counts_toward_max_leases) == 0 {
-            self.actions.extend(would_take.first().cloned().map(Action::Trial));
+        self.actions.push_back(PlannerAction::RequestLeases(requests));
+        if local.is_read_probe_due && local.count(ShardView::counts_toward_max_leases) == 0 {
+            self.actions.extend(requestable.first().cloned().map(PlannerAction::ProbeRead));
         }
-        if !self.notes.has_unconfirmed && !self.has_asked && local.count(ShardView::is_held) == 0 {
-            self.actions.push_back(Action::Idle(SubscriptionWork::WriteLeases));
-            self.actions.extend(local.pause.is_none().then_some(Action::Idle(SubscriptionWork::ReadShards)));
+        if !self.pass_info.has_unconfirmed_take && !self.has_requested && local.count(ShardView::is_held) == 0 {
+            self.actions.push_back(PlannerAction::ClearFailure(SubscriptionWork::WriteLeases));
+            self.actions.extend(
+                local.take_delay.is_none().then_some(PlannerAction::ClearFailure(SubscriptionWork::ReadShards)),
+            );
         }
-        if self.known.settings.stop_at.is_some() {
-            let is_waiting = self.has_asked || self.listings.is_in_flight() || self.misses_children(local, now);
-            let is_all_read = || self.verdicts(local).is_some_and(|verdicts| scene.is_all_read(&verdicts));
-            self.actions.push_back(Action::AllRead(!is_waiting && !self.resets.is_writing_seek() && is_all_read()));
+        if self.state.settings.stop_at.is_some() {
+            let is_waiting = self.has_requested || self.listings.is_in_flight() || self.awaits_child_shards(local, now);
+            let is_all_read = || self.readiness(local).is_some_and(|readiness| ctx.is_all_read(&readiness));
+            self.actions
+                .push_back(PlannerAction::SetAllRead(!is_waiting && !self.resets.is_writing_seek() && is_all_read()));
         }
-        if self.notes.after_listing {
-            self.actions.push_back(Action::Delete(removed::stale_rows(scene)));
-            for shard in removed::forgotten(scene) {
-                self.known.table.ownership.forget(&shard);
-                self.actions.push_back(Action::Forget(shard));
+        if self.pass_info.follows_listing {
+            self.actions.push_back(PlannerAction::DeleteRows(removed::stale_rows(ctx)));
+            for shard in removed::shards_to_forget(ctx) {
+                self.state.table.ownership.forget(&shard);
+                self.actions.push_back(PlannerAction::Forget(shard));
             }
         }
-        let is_calm = !self.has_asked && !self.notes.has_unconfirmed && self.is_calm(local);
-        self.rest.enter(is_calm, &self.known.settings, now);
+        let is_idle = !self.has_requested && !self.pass_info.has_unconfirmed_take && self.has_nothing_to_do(local);
+        self.activity.record_pass(is_idle, &self.state.settings, now);
         self.end_pass();
     }
 
     fn end_pass(&mut self) {
-        self.pass = Pass::Ending;
-        self.actions.push_back(Action::EndPass);
+        self.pass = PassState::Ending;
+        self.actions.push_back(PlannerAction::EndPass);
     }
 
     /// Answers those who wait, and sets the time of the next pass.
-    fn pass_ended(&mut self, local: &Local, now: Instant) {
-        self.actions.extend(self.resets.seek_result(&self.known.identity.stream, now).map(Action::SeekDone));
+    fn on_pass_ended(&mut self, local: &LocalState, now: Instant) {
+        self.actions
+            .extend(self.resets.take_seek_result(&self.state.identity.stream, now).map(PlannerAction::CompleteSeek));
         // A lease may have expired meanwhile, because takes need time.
-        let expires = self.known.table.next_expiry(self.known.table.read_at.max(self.notes.asked_at));
-        let interval = self.read_interval() * self.rest.intervals(self.known.scene(local));
-        let mut next = expires.into_iter().fold(schedule::on_cadence(local.cadence, interval, now), Instant::min);
-        if self.notes.is_repeated {
-            next = self.requested_passes.admit(now).map_or_else(|at| at.min(next), |()| now);
+        let expires = self.state.table.next_expiry(self.state.table.read_at.max(self.pass_info.rows_requested_at));
+        let interval = self.read_interval() * self.activity.interval_multiplier(self.state.context(local));
+        let mut next =
+            expires.into_iter().fold(schedule::next_aligned_tick(local.schedule_origin, interval, now), Instant::min);
+        if self.pass_info.needs_retry {
+            next = self.pass_limiter.try_acquire(now).map_or_else(|at| at.min(next), |()| now);
         }
-        if let Stage::Starting(since) = self.stage {
-            let is_slow = now >= self.notes.asked_at + self.known.settings.renew_interval;
-            let awaits_rows = self.resets.is_writing() && now < self.started_at + RESET_LIMIT;
-            let verdict = match start_verdict::judge(local.failures.iter().copied(), is_slow, now - since) {
-                StartVerdict::Started if awaits_rows => StartVerdict::Again,
-                verdict => verdict,
+        if let StartupPhase::Starting(since) = self.phase {
+            let is_slow = now >= self.pass_info.rows_requested_at + self.state.settings.renew_interval;
+            let awaits_rows = self.resets.is_writing() && now < self.started_at + RESET_TIMEOUT;
+            let decision = match start_decision::decide(local.failures.iter().copied(), is_slow, now - since) {
+                StartDecision::Started if awaits_rows => StartDecision::Retry,
+                decision => decision,
             };
-            self.actions.push_back(Action::Start(verdict));
-            match verdict {
-                StartVerdict::Started => self.start(),
-                StartVerdict::Again | StartVerdict::Failed => {
-                    next = now + AWAITED_PAUSE.min(self.known.settings.renew_interval);
+            self.actions.push_back(PlannerAction::ApplyStartDecision(decision));
+            match decision {
+                StartDecision::Started => self.finish_startup(),
+                StartDecision::Retry | StartDecision::Failed => {
+                    next = now + URGENT_PASS_INTERVAL.min(self.state.settings.renew_interval);
                 }
             }
         }
-        self.pass = Pass::Due(next);
+        self.pass = PassState::Due(next);
     }
 
-    fn start(&mut self) {
-        self.stage = Stage::Running;
-        if !self.known.stream.is_listed() {
-            self.known.stream.start = self.known.stream.start.clone().for_late_listing();
+    fn finish_startup(&mut self) {
+        self.phase = StartupPhase::Running;
+        if !self.state.stream.is_listed() {
+            self.state.stream.start = self.state.stream.start.clone().for_late_listing();
         }
-        self.resets.listed_late();
+        self.resets.mark_listed_late();
     }
 
     /// How soon to read the leases again: after a renewal interval, or earlier while a seek waits or others are about
     /// to release shards to this instance. An owner with a short time to live soon takes a released shard back.
     fn read_interval(&self) -> Duration {
-        let others = self.known.table.rows().filter(|row| !self.known.table.is_in_my_name(row));
-        let others_ttl =
-            others.filter_map(|row| row.ttl).min().filter(|_| self.has_asked || self.known.table.awaits_hand_over());
-        let quicker = others_ttl.map(|ttl| (ttl / 3).clamp(QUICK, USUAL));
-        let seeking = self.resets.is_seeking().then_some(AWAITED_PAUSE);
-        quicker.into_iter().chain(seeking).fold(self.known.settings.renew_interval, Duration::min)
+        let others = self.state.table.rows().filter(|row| !self.state.table.has_my_owner_id(row));
+        let others_ttl = others
+            .filter_map(|row| row.ttl)
+            .min()
+            .filter(|_| self.has_requested || self.state.table.awaits_hand_over());
+        let hand_over_interval =
+            others_ttl.map(|ttl| (ttl / 3).clamp(MIN_HAND_OVER_POLL_INTERVAL, MAX_HAND_OVER_POLL_INTERVAL));
+        let seek_interval = self.resets.is_seeking().then_some(URGENT_PASS_INTERVAL);
+        hand_over_interval.into_iter().chain(seek_interval).fold(self.state.settings.renew_interval, Duration::min)
     }
 }
 

@@ -63,7 +63,7 @@ use crate::{
 };
 
 /// How many renewals, and writes for leases that are being given up, are under way at once, unless they are late.
-const BOUNDED_CALLS_AT_ONCE: usize = 96;
+const MAX_BOUNDED_CALLS: usize = 96;
 
 /// A call that is done: its shard, the call, when it was sent, and the response of the store.
 type StoreResponse = (Arc<Shard>, InFlightOp, Instant, Result<Write, StoreError>);
@@ -74,11 +74,11 @@ pub(crate) struct LeaseRenewer {
     shards: Arc<Shards>,
     in_flight: FuturesUnordered<BoxFuture<'static, Box<StoreResponse>>>,
     /// Each ends with its shard.
-    notes: FuturesUnordered<BoxFuture<'static, Arc<Shard>>>,
+    position_updates: FuturesUnordered<BoxFuture<'static, Arc<Shard>>>,
     /// When to check single shards between the rounds.
     due: DueQueue,
     /// How many of the calls in flight are bounded ones.
-    bounded: usize,
+    bounded_in_flight: usize,
     /// Shards whose call waits until fewer are in flight.
     waiting: BTreeSet<ShardId>,
     /// From when on no call waits for others, because the deadline of the close is near.
@@ -104,9 +104,9 @@ pub(crate) fn run(
         context,
         shards,
         in_flight: FuturesUnordered::new(),
-        notes: FuturesUnordered::new(),
+        position_updates: FuturesUnordered::new(),
         due: DueQueue::default(),
-        bounded: 0,
+        bounded_in_flight: 0,
         waiting: BTreeSet::new(),
         unbounded_from: None,
         report,
@@ -117,7 +117,7 @@ pub(crate) fn run(
 impl LeaseRenewer {
     async fn run(mut self, coordinator: JoinHandle<()>) {
         let context = Arc::clone(&self.context);
-        let _ends = EndOnDrop { context: Arc::clone(&context), shards: Arc::clone(&self.shards) };
+        let _exit_guard = RenewerExitGuard { context: Arc::clone(&context), shards: Arc::clone(&self.shards) };
         select! {
             biased;
             _ = context.lifecycle.wait_closing() => {}
@@ -145,7 +145,7 @@ impl LeaseRenewer {
     async fn release_all(&mut self, coordinator: &mut Fuse<JoinHandle<()>>) {
         let until = self.context.lifecycle.wait_closing().await;
         if !coordinator.is_terminated() {
-            self.leave(until);
+            self.drain_all(until);
             // Once the coordinator has ended, in whatever way, it takes no more leases.
             select! {
                 biased;
@@ -153,7 +153,7 @@ impl LeaseRenewer {
                 () = self.work_until(|_| false) => {}
             }
         }
-        self.leave(until);
+        self.drain_all(until);
         self.work_until(|shards| !shards.all().iter().any(|shard| shard.view().is_held())).await;
         // A cancelled call that still computes would write after those of the program's next subscription (B14).
         self.context.pipeline.parallel_polls.close();
@@ -161,7 +161,7 @@ impl LeaseRenewer {
     }
 
     /// Stops reading every shard. Open deliveries may be settled until then.
-    fn leave(&self, until: Instant) {
+    fn drain_all(&self, until: Instant) {
         for shard in self.shards.all() {
             shard.leave(LeaveReason::Drain { until });
         }
@@ -170,57 +170,57 @@ impl LeaseRenewer {
     /// Makes the calls that are due, until no call is in flight and the shards are done.
     async fn work_until(&mut self, done: impl Fn(&Shards) -> bool) {
         let context = Arc::clone(&self.context);
-        let mut rounds = interval(context.settings.round_interval());
-        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut scan_interval = interval(context.settings.round_interval());
+        scan_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // With a call in flight it cannot be done. Testing that first spares checking every shard after each call.
         while !(self.in_flight.is_empty() && done(&self.shards)) {
             select! {
                 biased;
                 // Rounds go before responses: a busy user can produce responses without an end, and renewals depend on
                 // the rounds.
-                _ = rounds.tick() => self.round(),
-                Some(response) = self.in_flight.next() => self.complete(*response),
-                Some(shard) = self.notes.next() => self.send(&shard),
-                shards = context.wakeups.due_shards() => self.send_woken(&shards),
-                () = sleep_until_some(self.due.next()) => self.send_due(),
+                _ = scan_interval.tick() => self.scan_all_shards(),
+                Some(response) = self.in_flight.next() => self.on_response(*response),
+                Some(shard) = self.position_updates.next() => self.dispatch(&shard),
+                shards = context.wakeups.due_shards() => self.dispatch_woken(&shards),
+                () = sleep_until_some(self.due.next_due()) => self.dispatch_due(),
             }
         }
     }
 
     /// Checks the shards that asked for a write at once.
-    fn send_woken(&mut self, shards: &BTreeSet<ShardId>) {
+    fn dispatch_woken(&mut self, shards: &BTreeSet<ShardId>) {
         for shard_id in shards {
             if let Some(shard) = self.shards.get(shard_id) {
-                self.send(&shard);
+                self.dispatch(&shard);
             }
         }
     }
 
     /// Checks the shards that are due, or will be within a few milliseconds.
-    fn send_due(&mut self) {
+    fn dispatch_due(&mut self) {
         for shard_id in self.due.take_due(Instant::now() + TIMER_SLACK) {
             if let Some(shard) = self.shards.get(&shard_id) {
-                self.send(&shard);
+                self.dispatch(&shard);
             }
         }
     }
 
     /// Checks every shard: it finds acks, which notify nobody, and new leases.
-    fn round(&mut self) {
+    fn scan_all_shards(&mut self) {
         let now = Instant::now();
         for shard in self.shards.all() {
             shard.warn_if_unanswered(now);
-            self.send(&shard);
+            self.dispatch(&shard);
         }
     }
 
     /// Starts the call that is due for this shard, if there is one.
-    fn send(&mut self, shard: &Arc<Shard>) {
+    fn dispatch(&mut self, shard: &Arc<Shard>) {
         let now = Instant::now();
-        if let Some((generation, note)) = shard.next_position_update(now) {
-            self.notes.push(send_note(Arc::clone(shard), generation, note).boxed());
+        if let Some((generation, update)) = shard.next_position_update(now) {
+            self.position_updates.push(send_position_update(Arc::clone(shard), generation, update).boxed());
         }
-        let is_busy = self.bounded >= BOUNDED_CALLS_AT_ONCE && self.unbounded_from.is_none_or(|from| now < from);
+        let is_busy = self.bounded_in_flight >= MAX_BOUNDED_CALLS && self.unbounded_from.is_none_or(|from| now < from);
         let op = match shard.next_op(now, is_busy) {
             NextOp::None => return self.due.set(&shard.id, shard.next_op_at(now)),
             NextOp::WaitsUntil(until) => {
@@ -231,7 +231,7 @@ impl LeaseRenewer {
             NextOp::Send(op) => op,
         };
         self.due.set(&shard.id, None);
-        self.bounded += usize::from(op.is_bounded);
+        self.bounded_in_flight += usize::from(op.is_bounded);
         let (context, shard) = (Arc::clone(&self.context), Arc::clone(shard));
         self.in_flight.push(
             async move {
@@ -239,22 +239,22 @@ impl LeaseRenewer {
                     StoreOp::Save(..) => traces::settle(&shard, op.held.epoch),
                     StoreOp::Renew | StoreOp::Release => Span::none(),
                 };
-                let answer = pin!(call_store(&context, &op)).instrument(span.clone()).await;
-                traces::record_settle_result(&span, &answer);
-                Box::new((shard, op, now, answer))
+                let result = pin!(call_store(&context, &op)).instrument(span.clone()).await;
+                traces::record_settle_result(&span, &result);
+                Box::new((shard, op, now, result))
             }
             .boxed(),
         );
     }
 
     /// Applies the response to a call, and starts the next call for its shard.
-    fn complete(&mut self, (shard, op, sent_at, answer): StoreResponse) {
-        if answer.is_ok() {
+    fn on_response(&mut self, (shard, op, sent_at, result): StoreResponse) {
+        if result.is_ok() {
             self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
         }
-        match answer {
-            Ok(Write::Applied(())) => self.applied(&shard, &op, sent_at),
-            Ok(Write::Refused(row)) => self.refused(&shard, &op, row),
+        match result {
+            Ok(Write::Applied(())) => self.on_write_applied(&shard, &op, sent_at),
+            Ok(Write::Refused(row)) => self.on_write_refused(&shard, &op, row),
             Err(error) => {
                 // The coordinator reports an unreadable row, and does so less often.
                 if shard.on_store_failure(&op, &error, Instant::now()) && error.kind() != StoreErrorKind::UnreadableRow
@@ -263,20 +263,20 @@ impl LeaseRenewer {
                 }
             }
         }
-        self.send(&shard);
+        self.dispatch(&shard);
         if op.is_bounded {
-            self.bounded -= 1;
-            while self.bounded < BOUNDED_CALLS_AT_ONCE
+            self.bounded_in_flight -= 1;
+            while self.bounded_in_flight < MAX_BOUNDED_CALLS
                 && let Some(shard_id) = self.waiting.pop_first()
             {
                 if let Some(shard) = self.shards.get(&shard_id) {
-                    self.send(&shard);
+                    self.dispatch(&shard);
                 }
             }
         }
     }
 
-    fn applied(&mut self, shard: &Shard, op: &InFlightOp, sent_at: Instant) {
+    fn on_write_applied(&mut self, shard: &Shard, op: &InFlightOp, sent_at: Instant) {
         if !shard.on_store_success(op, sent_at) {
             return;
         }
@@ -288,7 +288,7 @@ impl LeaseRenewer {
             shard.warn_if_undrained();
             shard.warn_if_acks_truncated();
             shard.check_claim_conflict(op.held.epoch);
-            self.close(shard);
+            self.retire_shard(shard);
             if shard.view().sink_epoch() > op.held.epoch {
                 self.context.wakeups.request_pass();
             }
@@ -296,11 +296,11 @@ impl LeaseRenewer {
     }
 
     /// The lease belongs to another instance now.
-    fn refused(&mut self, shard: &Shard, op: &InFlightOp, row: Option<Lease>) {
+    fn on_write_refused(&mut self, shard: &Shard, op: &InFlightOp, row: Option<Lease>) {
         if !shard.is_held_under(&op.held) {
             return;
         }
-        self.close(shard);
+        self.retire_shard(shard);
         if op.store_op == StoreOp::Release {
             return;
         }
@@ -320,7 +320,7 @@ impl LeaseRenewer {
     }
 
     /// Retires a shard. While the subscription closes, its open deliveries go into the report.
-    fn close(&mut self, shard: &Shard) {
+    fn retire_shard(&mut self, shard: &Shard) {
         if !self.context.lifecycle.is_running() {
             shard.report_unsettled(&mut self.report);
         }
@@ -330,7 +330,7 @@ impl LeaseRenewer {
     fn finish(mut self) {
         for shard in self.shards.all().into_iter().filter(|shard| shard.view().is_held()) {
             self.report.unsaved.push(shard.id.clone());
-            self.close(&shard);
+            self.retire_shard(&shard);
         }
         self.shards.all().iter().for_each(|shard| shard.report_read(&mut self.report));
         tracing::info!(report = %self.report, "the subscription is closed");
@@ -340,12 +340,12 @@ impl LeaseRenewer {
 
 /// Ends the subscription when its renewer ends in any way. So nobody is left waiting if a lease store panics or the
 /// runtime shuts down.
-struct EndOnDrop {
+struct RenewerExitGuard {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
 }
 
-impl Drop for EndOnDrop {
+impl Drop for RenewerExitGuard {
     fn drop(&mut self) {
         if self.context.lifecycle.is_over() {
             return;
@@ -371,9 +371,9 @@ impl Drop for EndOnDrop {
     }
 }
 
-async fn send_note(shard: Arc<Shard>, generation: u64, note: PositionUpdate) -> Arc<Shard> {
+async fn send_position_update(shard: Arc<Shard>, generation: u64, update: PositionUpdate) -> Arc<Shard> {
     if let Some(calls) = SinkCalls::for_shard(&shard) {
-        shard.on_position_update_result(generation, &note, calls.update_position(&note).await);
+        shard.on_position_update_result(generation, &update, calls.update_position(&update).await);
     }
     shard
 }

@@ -5,7 +5,7 @@
 //! shard.
 //!
 //! **When a shard is removed.** One listing lacks it and the service denied that this shard exists (H6). Or two
-//! complete listings at least 10 s apart lack it, and no [`Lookup`] has found it in between. Until then the shard stays
+//! complete listings at least 10 s apart lack it, and no [`LookupResult`] has found it in between. Until then the shard stays
 //! here unchanged and its children wait for it.
 //!
 //! **Inferred shards.** A shard can be known before any listing shows it: from its lease row, or as the parent of a
@@ -18,11 +18,11 @@ use tokio::time::{Duration, Instant};
 use crate::{kinesis::ListedShard, lease::Lease, position::Checkpoint, types::id::ShardId};
 
 /// How far apart two listings that lack a shard must be for the shard to count as removed.
-const MISSING_FOR: Duration = Duration::from_secs(10);
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// What Kinesis has answered about a shard that a listing lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lookup {
+pub(crate) enum LookupResult {
     Found,
     NotFound,
     /// Kinesis refuses the call, as when a consumer with enhanced fan-out lacks the permission.
@@ -35,7 +35,7 @@ pub(crate) struct ShardList {
     shards: BTreeMap<ShardId, KnownShard>,
     removed: BTreeSet<ShardId>,
     has_listed: bool,
-    changes: u64,
+    change_count: u64,
 }
 
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl ShardList {
         self.shards.get(shard).map(|known| &known.shard)
     }
 
-    pub(crate) fn has(&self, shard: &ShardId) -> bool {
+    pub(crate) fn contains(&self, shard: &ShardId) -> bool {
         self.shards.contains_key(shard)
     }
 
@@ -133,18 +133,21 @@ impl ShardList {
 
     /// Whether the shard existed and was removed. A shard that was never seen may just be newer than the last listing.
     pub(crate) fn is_removed(&self, shard: &ShardId) -> bool {
-        self.removed.contains(shard) && !self.has(shard)
+        self.removed.contains(shard) && !self.contains(shard)
     }
 
     /// Whether the shard was seen so recently that no instance can consider it removed yet. A removed shard may have
     /// had a row that was deleted.
-    pub(crate) fn was_seen_lately(&self, shard: &ShardId, now: Instant) -> bool {
-        self.shards.get(shard).and_then(|known| known.seen_at).is_some_and(|seen_at| now < seen_at + MISSING_FOR)
+    pub(crate) fn was_seen_recently(&self, shard: &ShardId, now: Instant) -> bool {
+        self.shards
+            .get(shard)
+            .and_then(|known| known.seen_at)
+            .is_some_and(|seen_at| now < seen_at + REMOVAL_GRACE_PERIOD)
     }
 
     /// Counts the shards that appeared, were closed or were removed. While the number stays the same, nothing is new.
-    pub(crate) fn changes(&self) -> u64 {
-        self.changes
+    pub(crate) fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -152,7 +155,7 @@ impl ShardList {
     }
 
     /// A page of a listing under way showed the shard at this time.
-    pub(crate) fn saw(&mut self, shard: &ShardId, at: Instant) {
+    pub(crate) fn record_sighting(&mut self, shard: &ShardId, at: Instant) {
         if let Some(known) = self.shards.get_mut(shard) {
             known.seen_at = known.seen_at.map(|seen_at| seen_at.max(at));
         }
@@ -161,45 +164,46 @@ impl ShardList {
     /// Applies a complete listing that was made between these two times, and returns the shards that it proves removed.
     /// Each shard comes with the time when its page came.
     /// `denied` tells whether the service denied that this shard exists.
-    pub(crate) fn list(
+    pub(crate) fn apply_listing(
         &mut self,
         listing: Vec<(ListedShard, Instant)>,
-        (begun, done): (Instant, Instant),
-        denied: impl Fn(&ShardId) -> bool,
+        (started_at, finished_at): (Instant, Instant),
+        is_not_found: impl Fn(&ShardId) -> bool,
     ) -> Vec<RemovedShard> {
         let mut missing = std::mem::take(&mut self.shards);
         let mut parents = Vec::new();
         for (shard, at) in listing {
             let mut known = KnownShard::new(shard, at);
-            if let Some(before) = missing.remove(&known.shard.id).filter(|before| before.source == ShardSource::Kinesis)
+            if let Some(previous) =
+                missing.remove(&known.shard.id).filter(|previous| previous.source == ShardSource::Kinesis)
             {
-                self.changes += u64::from(before.shard.closed != known.shard.closed);
+                self.change_count += u64::from(previous.shard.closed != known.shard.closed);
                 // Its parent may have named it while the listing was under way.
-                known.seen_at = known.seen_at.max(before.seen_at);
+                known.seen_at = known.seen_at.max(previous.seen_at);
             } else {
-                self.changes += 1;
+                self.change_count += 1;
                 parents.extend(known.shard.parents.iter().filter(|_| self.has_listed).cloned());
             }
             self.shards.insert(known.shard.id.clone(), known);
         }
         let mut removed = Vec::new();
         for (id, mut known) in missing {
-            let since = *known.missing_since.get_or_insert(done);
-            if begun >= since + MISSING_FOR || denied(&id) {
-                self.changes += 1;
+            let since = *known.missing_since.get_or_insert(finished_at);
+            if started_at >= since + REMOVAL_GRACE_PERIOD || is_not_found(&id) {
+                self.change_count += 1;
                 self.removed.insert(id.clone());
                 removed.push(RemovedShard { shard: id, was_inferred: known.is_inferred(), report_at: None });
             } else {
                 self.shards.insert(id, known);
             }
         }
-        self.add_parents(parents, done);
+        self.add_parents(parents, finished_at);
         self.has_listed = true;
         removed
     }
 
     /// Applies the results of lookups, and returns the shards that they prove removed.
-    pub(crate) fn apply_lookups(&mut self, lookups: Vec<(ShardId, Lookup)>, now: Instant) -> Vec<RemovedShard> {
+    pub(crate) fn apply_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, now: Instant) -> Vec<RemovedShard> {
         let parents: BTreeSet<ShardId> = self.shards().flat_map(|shard| shard.parents.iter().cloned()).collect();
         let mut removed = Vec::new();
         for (id, lookup) in lookups {
@@ -207,12 +211,12 @@ impl ShardList {
             let is_removed = match lookup {
                 // The last listing may still show the parents of a new shard as open. So the shard is read only if
                 // another listing lacks it too.
-                Lookup::Found if known.source == ShardSource::Child => {
+                LookupResult::Found if known.source == ShardSource::Child => {
                     known.source = ShardSource::ChildAndLookup;
                     known.missing_since = None;
                     false
                 }
-                Lookup::Found => {
+                LookupResult::Found => {
                     // An inferred shard has only been assumed to be closed.
                     let is_listed_as_closed = known.source == ShardSource::Kinesis && known.shard.closed;
                     known.shard.closed = is_listed_as_closed || parents.contains(&id);
@@ -221,13 +225,13 @@ impl ShardList {
                     false
                 }
                 // Kinesis may deny a new shard for a moment, and a listed shard after the stream was recreated.
-                Lookup::NotFound => {
+                LookupResult::NotFound => {
                     known.is_inferred() && matches!(known.source, ShardSource::Row | ShardSource::FirstListingChild)
                 }
-                Lookup::Refused => known.is_inferred() && known.source == ShardSource::FirstListingChild,
+                LookupResult::Refused => known.is_inferred() && known.source == ShardSource::FirstListingChild,
             };
             if is_removed {
-                let report_at = known.missing_since.map(|since| since + MISSING_FOR);
+                let report_at = known.missing_since.map(|since| since + REMOVAL_GRACE_PERIOD);
                 self.shards.remove(&id);
                 self.removed.insert(id.clone());
                 removed.push(RemovedShard { shard: id, was_inferred: true, report_at });
@@ -239,11 +243,11 @@ impl ShardList {
     /// Adds the parents that the `first` listing, made at that time, names and lacks, unless they have `rows`.
     pub(crate) fn add_unlisted_parents(
         &mut self,
-        first: &[ListedShard],
+        first_listing: &[ListedShard],
         rows: &BTreeSet<&ShardId>,
         listed_at: Instant,
     ) {
-        for id in first.iter().flat_map(|shard| &shard.parents).filter(|parent| !rows.contains(parent)) {
+        for id in first_listing.iter().flat_map(|shard| &shard.parents).filter(|parent| !rows.contains(parent)) {
             let inferred = || KnownShard::inferred(id, &[], ShardSource::FirstListingChild, listed_at);
             self.shards.entry(id.clone()).or_insert_with(inferred);
         }
@@ -280,8 +284,8 @@ impl ShardList {
     /// was not read to its end although a child of it was read had been removed before, so it is not added.
     pub(crate) fn add_from_rows(&mut self, rows: &[&Lease], listed_at: Instant) {
         let read = rows.iter().filter(|row| !matches!(row.checkpoint, None | Some(Checkpoint::Since(_))));
-        let passed: BTreeSet<&ShardId> = read.flat_map(|row| &row.parents).collect();
-        for row in rows.iter().filter(|row| row.is_ended() || !passed.contains(&row.key.shard)) {
+        let with_read_child: BTreeSet<&ShardId> = read.flat_map(|row| &row.parents).collect();
+        for row in rows.iter().filter(|row| row.is_ended() || !with_read_child.contains(&row.key.shard)) {
             let inferred = || KnownShard::inferred(&row.key.shard, &row.parents, ShardSource::Row, listed_at);
             self.shards.entry(row.key.shard.clone()).or_insert_with(inferred);
         }
@@ -316,7 +320,8 @@ mod tests {
     }
 
     fn list(shard_list: &mut ShardList, shards: &[&str], now: Instant) -> Vec<ShardId> {
-        let removed = shard_list.list(at(now, shards.iter().map(|id| shard(id)).collect()), (now, now), |_| false);
+        let removed =
+            shard_list.apply_listing(at(now, shards.iter().map(|id| shard(id)).collect()), (now, now), |_| false);
         removed.into_iter().map(|removed| removed.shard).collect()
     }
 
@@ -339,7 +344,7 @@ mod tests {
         list(&mut shard_list, &["a"], start);
         list(&mut shard_list, &[], start + seconds(1));
         let slow = (start + seconds(5), start + seconds(12));
-        assert!(shard_list.list(Vec::new(), slow, |_| false).is_empty());
+        assert!(shard_list.apply_listing(Vec::new(), slow, |_| false).is_empty());
         assert_eq!(list(&mut shard_list, &[], start + seconds(11)), ["a".into()]);
     }
 
@@ -359,9 +364,9 @@ mod tests {
     fn a_shard_that_the_service_denies_is_removed_with_the_first_listing_that_lacks_it() {
         let (mut shard_list, start) = (ShardList::default(), Instant::now());
         list(&mut shard_list, &["a", "b"], start);
-        let removed = shard_list.list(at(start, vec![shard("b")]), (start, start), |id| id.as_str() == "a");
+        let removed = shard_list.apply_listing(at(start, vec![shard("b")]), (start, start), |id| id.as_str() == "a");
         assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: false, .. }] if shard.as_str() == "a"));
-        assert!(shard_list.list(at(start, vec![shard("b")]), (start, start), |_| true).is_empty());
+        assert!(shard_list.apply_listing(at(start, vec![shard("b")]), (start, start), |_| true).is_empty());
     }
 
     // H6
@@ -369,21 +374,21 @@ mod tests {
     fn a_listing_after_the_first_infers_the_parents_that_it_lacks() {
         let (mut shard_list, start) = (ShardList::default(), Instant::now());
         let child = |id: &str, parent: &str| ListedShard { parents: vec![parent.into()], ..shard(id) };
-        shard_list.list(at(start, vec![child("b", "a")]), (start, start), |_| false);
+        shard_list.apply_listing(at(start, vec![child("b", "a")]), (start, start), |_| false);
         assert_eq!(ids(shard_list.shards()), ["b"]);
         let later = start + seconds(1);
-        shard_list.list(at(later, vec![child("b", "a"), child("d", "c")]), (later, later), |_| false);
+        shard_list.apply_listing(at(later, vec![child("b", "a"), child("d", "c")]), (later, later), |_| false);
         assert_eq!((ids(shard_list.shards()), ids(shard_list.takeable())), (vec!["b", "c", "d"], vec!["b", "d"]));
         // A listing shows the parent now, but not the parent's own parent.
-        shard_list.list(at(later, vec![child("d", "c"), child("c", "b2")]), (later, later), |_| false);
+        shard_list.apply_listing(at(later, vec![child("d", "c"), child("c", "b2")]), (later, later), |_| false);
         assert_eq!(
             (ids(shard_list.shards()), ids(shard_list.takeable())),
             (vec!["b", "b2", "c", "d"], vec!["b", "c", "d"])
         );
         let shard_list = &mut ShardList::default();
-        shard_list.list(at(start, Vec::new()), (start, start), |_| false);
-        shard_list.list(at(later, vec![child("d", "c")]), (later, later), |_| false);
-        let removed = shard_list.list(
+        shard_list.apply_listing(at(start, Vec::new()), (start, start), |_| false);
+        shard_list.apply_listing(at(later, vec![child("d", "c")]), (later, later), |_| false);
+        let removed = shard_list.apply_listing(
             at(start + seconds(11), vec![child("d", "c")]),
             (start + seconds(11), start + seconds(11)),
             |_| false,
@@ -394,7 +399,7 @@ mod tests {
     // H6
     #[test]
     fn a_lookup_decides_at_once_about_a_shard_that_no_listing_has_shown() {
-        use Lookup::{Found, NotFound, Refused};
+        use LookupResult::{Found, NotFound, Refused};
         // The shard and the result; whether the shard is then known, whether it is takeable, and whether it is missing.
         let table = [
             ("row", Found, (true, true, false)),
@@ -409,14 +414,18 @@ mod tests {
         for (id, lookup, expected) in table {
             let (mut shard_list, now, id) = (ShardList::default(), Instant::now(), ShardId::from(id));
             let first = vec![shard("listed"), ListedShard { parents: vec!["parent".into()], ..shard("child") }];
-            shard_list.list(at(now, first.clone()), (now, now), |_| false);
+            shard_list.apply_listing(at(now, first.clone()), (now, now), |_| false);
             shard_list.add_unreadable([ShardId::from("row")].iter(), now);
             shard_list.add_unlisted_parents(&first, &BTreeSet::new(), now);
-            shard_list.list(at(now, first[1..].to_vec()), (now, now), |_| false);
+            shard_list.apply_listing(at(now, first[1..].to_vec()), (now, now), |_| false);
             let removed = shard_list.apply_lookups(vec![(id.clone(), lookup)], now);
             let is_missing = shard_list.missing().any(|missing| *missing == id);
-            assert_eq!((shard_list.has(&id), shard_list.is_takeable(&id), is_missing), expected, "{id}, {lookup:?}");
-            assert_eq!(removed.is_empty(), shard_list.has(&id), "{id}, {lookup:?}");
+            assert_eq!(
+                (shard_list.contains(&id), shard_list.is_takeable(&id), is_missing),
+                expected,
+                "{id}, {lookup:?}"
+            );
+            assert_eq!(removed.is_empty(), shard_list.contains(&id), "{id}, {lookup:?}");
         }
     }
 
@@ -426,13 +435,13 @@ mod tests {
         let (mut shard_list, now, parent) = (ShardList::default(), Instant::now(), ShardId::from("parent"));
         list(&mut shard_list, &["a"], now);
         shard_list.add_children(&[ListedShard { parents: vec!["a".into(), parent.clone()], ..shard("child") }], now);
-        for lookup in [Lookup::NotFound, Lookup::Refused, Lookup::Found] {
+        for lookup in [LookupResult::NotFound, LookupResult::Refused, LookupResult::Found] {
             assert!(shard_list.apply_lookups(vec![(parent.clone(), lookup)], now).is_empty(), "{lookup:?}");
-            assert!(shard_list.has(&parent) && !shard_list.is_takeable(&parent), "{lookup:?}");
+            assert!(shard_list.contains(&parent) && !shard_list.is_takeable(&parent), "{lookup:?}");
         }
         assert_eq!(shard_list.missing().count(), 0);
         list(&mut shard_list, &["a", "child"], now);
-        shard_list.apply_lookups(vec![(parent.clone(), Lookup::Found)], now);
+        shard_list.apply_lookups(vec![(parent.clone(), LookupResult::Found)], now);
         assert!(shard_list.is_takeable(&parent));
     }
 
@@ -451,18 +460,18 @@ mod tests {
     fn a_sighting_is_as_young_as_its_page() {
         let (mut shard_list, start) = (ShardList::default(), Instant::now());
         let listing = vec![(shard("a"), start + seconds(1)), (shard("b"), start + seconds(30))];
-        shard_list.list(listing, (start, start + seconds(30)), |_| false);
+        shard_list.apply_listing(listing, (start, start + seconds(30)), |_| false);
         let seen = |shard_list: &ShardList, time| {
-            ["a", "b"].map(|id| shard_list.was_seen_lately(&id.into(), start + seconds(time)))
+            ["a", "b"].map(|id| shard_list.was_seen_recently(&id.into(), start + seconds(time)))
         };
         assert_eq!((seen(&shard_list, 30), seen(&shard_list, 40)), ([false, true], [false, false]));
         // The first page of the next listing came.
-        shard_list.saw(&"a".into(), start + seconds(41));
-        shard_list.saw(&"x".into(), start + seconds(41));
+        shard_list.record_sighting(&"a".into(), start + seconds(41));
+        shard_list.record_sighting(&"x".into(), start + seconds(41));
         assert_eq!((seen(&shard_list, 50), seen(&shard_list, 51)), ([true, false], [false, false]));
         // A shard that only its row or its child shows has not been seen.
         shard_list.add_unreadable([ShardId::from("c")].iter(), start);
-        shard_list.saw(&"c".into(), start + seconds(60));
-        assert!(!shard_list.was_seen_lately(&"c".into(), start + seconds(60)));
+        shard_list.record_sighting(&"c".into(), start + seconds(60));
+        assert!(!shard_list.was_seen_recently(&"c".into(), start + seconds(60)));
     }
 }

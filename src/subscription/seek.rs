@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    coordination::coordinator::Seek, error::KinesisError, position::KinesisPosition,
+    coordination::coordinator::SeekRequest, error::KinesisError, position::KinesisPosition,
     state::context::SubscriptionContext,
 };
 
@@ -25,11 +25,11 @@ use crate::{
 #[derive(Clone)]
 pub struct Seeker {
     context: Arc<SubscriptionContext>,
-    seeks: mpsc::UnboundedSender<Seek>,
+    seeks: mpsc::UnboundedSender<SeekRequest>,
 }
 
 impl Seeker {
-    pub(crate) fn new(context: Arc<SubscriptionContext>, seeks: mpsc::UnboundedSender<Seek>) -> Self {
+    pub(crate) fn new(context: Arc<SubscriptionContext>, seeks: mpsc::UnboundedSender<SeekRequest>) -> Self {
         Self { context, seeks }
     }
 
@@ -74,7 +74,7 @@ impl Seeker {
         }
         position.check("position")?;
         let (done, outcome) = oneshot::channel();
-        let seek = Seek { position, done };
+        let seek = SeekRequest { position, done };
         self.seeks.send(seek).map_err(|_| KinesisError::NotConnected)?;
         outcome.await.unwrap_or(Err(KinesisError::NotConnected))
     }

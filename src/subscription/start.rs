@@ -14,8 +14,8 @@ use crate::telemetry;
 use crate::{
     config::stream_arn::StreamArn,
     coordination::{
-        coordinator::{self, Beginning},
-        first_read::{UNREAD_LIMIT, endpoints, log_unread_table},
+        coordinator::{self, StreamStartInfo},
+        first_read::{UNREAD_TABLE_THRESHOLD, endpoints, log_unread_table},
         renewer,
     },
     dead_letters,
@@ -119,7 +119,7 @@ pub(crate) async fn start_with(
 async fn plan_start(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
-) -> Result<(Beginning, StartSettings), KinesisError> {
+) -> Result<(StreamStartInfo, StartSettings), KinesisError> {
     let beginning = checked_streams(context, quota).await?;
     let present = beginning.present();
     let plan = present.start_settings(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
@@ -135,7 +135,10 @@ async fn plan_start(
 
 /// Waits until the stream can be read, its dead-letter stream exists, and its consumer of enhanced fan-out is active.
 /// Creates those that may be created (L4).
-async fn checked_streams(context: &SubscriptionContext, quota: &DescribeLimiter) -> Result<Beginning, KinesisError> {
+async fn checked_streams(
+    context: &SubscriptionContext,
+    quota: &DescribeLimiter,
+) -> Result<StreamStartInfo, KinesisError> {
     let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
     let first = quota.describe_queued(&*context.service, &context.stream).await;
     let described = usable(context, quota, &context.stream, create, first).await;
@@ -168,7 +171,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &DescribeLimiter)
     }
     check_name_before(context, created_at).await?;
     consumer::initialize(context, &arn).await?;
-    Ok(Beginning::new(present, created_at))
+    Ok(StreamStartInfo::new(present, created_at))
 }
 
 /// Refuses the ARN of a stream that this consumer has read under its name: leases belong to what the user gave, so the
@@ -176,7 +179,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &DescribeLimiter)
 async fn check_name_before(context: &SubscriptionContext, created: Option<i64>) -> Result<(), KinesisError> {
     let (Some(StreamArn { name, .. }), Some(_)) = (StreamArn::parse(&context.stream), created) else { return Ok(()) };
     let by_arn = Box::pin(endpoints(context).scope(leases_of(context, &context.stream)));
-    if !notify_if_slow(UNREAD_LIMIT, by_arn, || log_unread_table(context)).await?.rows.is_empty() {
+    if !notify_if_slow(UNREAD_TABLE_THRESHOLD, by_arn, || log_unread_table(context)).await?.rows.is_empty() {
         return Ok(());
     }
     let by_name = match leases_of(context, name).await {

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use futures::{StreamExt, future::ready, stream};
 use tokio::time::{Duration, Instant, timeout};
 
-use super::CALLS_AT_ONCE;
+use super::MAX_CONCURRENT_CALLS;
 use crate::{
-    coordination::{planner::ListingResult, shard_list::Lookup},
+    coordination::{planner::ListingResult, shard_list::LookupResult},
     error::{
         ErrorClass, KinesisError,
         chain::ErrorChain,
@@ -34,26 +34,30 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks Kinesis whether it has these shards. A shard has no result if its call fails transiently or takes too long, and
 /// the next pass asks again.
-pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, Lookup)> {
+pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, LookupResult)> {
     let look_up = |shard: ShardId| async move {
         let Err(failure) = context.service.get_shard_iterator(&context.stream, &shard, &Origin::Latest).await else {
-            return Some((shard, Lookup::Found));
+            return Some((shard, LookupResult::Found));
         };
         tracing::debug!(%shard, error = %ErrorChain(&failure), "the lookup of an unlisted shard has failed");
         match failure.kind() {
-            FailureKind::NotFound => Some((shard, Lookup::NotFound)),
-            FailureKind::Denied | FailureKind::Rejected => Some((shard, Lookup::Refused)),
+            FailureKind::NotFound => Some((shard, LookupResult::NotFound)),
+            FailureKind::Denied | FailureKind::Rejected => Some((shard, LookupResult::Refused)),
             _ => None,
         }
     };
-    let lookups = stream::iter(shards).map(look_up).buffer_unordered(CALLS_AT_ONCE).filter_map(ready);
+    let lookups = stream::iter(shards).map(look_up).buffer_unordered(MAX_CONCURRENT_CALLS).filter_map(ready);
     lookups.take_until(timeout(LOOKUP_TIMEOUT, context.lifecycle.wait_closing())).collect().await
 }
 
 /// Lists the shards, and checks the stream's creation time first if a failed call requested that. Reports a failure.
-pub(super) async fn list(context: Arc<SubscriptionContext>, sightings: Sightings, begun: Instant) -> ListingResult {
-    let created = if context.wakeups.take_stream_check() { created(&context).await } else { None };
-    let shards = shards(&context, &sightings).await;
+pub(super) async fn list(
+    context: Arc<SubscriptionContext>,
+    sightings: Sightings,
+    started_at: Instant,
+) -> ListingResult {
+    let created = if context.wakeups.take_stream_check() { fetch_creation_time(&context).await } else { None };
+    let shards = list_or_detect_deletion(&context, &sightings).await;
     match &shards {
         Ok(_) => context.on_work_succeeded(SubscriptionWork::ListShards),
         Err(error) if error.class() == ErrorClass::Fatal => context.fail(error.clone()),
@@ -62,11 +66,11 @@ pub(super) async fn list(context: Arc<SubscriptionContext>, sightings: Sightings
             context.report(None, error.clone());
         }
     }
-    ListingResult { begun, created, shards: shards.ok() }
+    ListingResult { started_at, created, shards: shards.ok() }
 }
 
 /// When the stream was created. A failure of this call is not reported: the listing that follows reports it.
-async fn created(context: &SubscriptionContext) -> Option<i64> {
+async fn fetch_creation_time(context: &SubscriptionContext) -> Option<i64> {
     let described = context.service.describe(&context.stream).await;
     if described.is_err() {
         context.wakeups.request_stream_check();
@@ -74,8 +78,11 @@ async fn created(context: &SubscriptionContext) -> Option<i64> {
     described.ok()?.created_at
 }
 
-async fn shards(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, KinesisError> {
-    let failure = match list_all(context, sightings).await {
+async fn list_or_detect_deletion(
+    context: &SubscriptionContext,
+    sightings: &Sightings,
+) -> Result<Vec<ListedAt>, KinesisError> {
+    let failure = match list_all_pages(context, sightings).await {
         Ok(listed) => return Ok(listed),
         Err(failure) => failure,
     };
@@ -94,7 +101,7 @@ async fn shards(context: &SubscriptionContext, sightings: &Sightings) -> Result<
 pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
 
 /// All shards of the stream, page by page.
-async fn list_all(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, ServiceFailure> {
+async fn list_all_pages(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, ServiceFailure> {
     let mut pages = ListingPages::default();
     loop {
         let page = context.service.list(pages.next_request(&context.stream)).await?;

@@ -3,7 +3,7 @@
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
 
-use super::CALLS_AT_ONCE;
+use super::MAX_CONCURRENT_CALLS;
 use crate::{
     error::{chain::ErrorChain, service::FailureKind, work::SubscriptionWork},
     lease::{Held, Lease, Take, Write},
@@ -14,17 +14,17 @@ use crate::{
 
 /// How often a request is made or taken back whose row changes meanwhile. Its owner writes once per renewal or
 /// checkpoint.
-const TRIES: u32 = 5;
+const MAX_WRITE_ATTEMPTS: u32 = 5;
 
 /// Requests these leases.
-pub(super) async fn ask(context: &SubscriptionContext, rows: Vec<Lease>) {
-    stream::iter(rows).for_each_concurrent(CALLS_AT_ONCE, |row| ask_for(context, row)).await;
+pub(super) async fn request_leases(context: &SubscriptionContext, rows: Vec<Lease>) {
+    stream::iter(rows).for_each_concurrent(MAX_CONCURRENT_CALLS, |row| request_lease(context, row)).await;
 }
 
 /// Requests one lease, also if its owner renews it meanwhile.
-async fn ask_for(context: &SubscriptionContext, mut row: Lease) {
+async fn request_lease(context: &SubscriptionContext, mut row: Lease) {
     let shard_id = row.key.shard.clone();
-    for _ in 0..TRIES {
+    for _ in 0..MAX_WRITE_ATTEMPTS {
         match context.call_store_with_timeout("ask", context.store.ask(&row.key, row.seen(), &context.owner)).await {
             Ok(Write::Applied(())) => {
                 context.on_work_succeeded(SubscriptionWork::WriteLeases);
@@ -53,7 +53,7 @@ async fn ask_for(context: &SubscriptionContext, mut row: Lease) {
 
 /// Takes back what this instance asked for and did not get, because it closes. A shard that its owner releases from
 /// now on is free for all at once.
-pub(super) async fn withdraw(context: &SubscriptionContext) {
+pub(super) async fn withdraw_all(context: &SubscriptionContext) {
     let rows = match context
         .call_store_with_timeout("read_leases", context.store.read_leases(&context.consumer, &context.stream))
         .await
@@ -63,12 +63,12 @@ pub(super) async fn withdraw(context: &SubscriptionContext) {
             return tracing::debug!(error = %ErrorChain(&error), "the requests for shards were not taken back");
         }
     };
-    let asked = rows.into_iter().filter(|row| row.wanted_by.as_ref() == Some(&context.owner));
-    stream::iter(asked).for_each_concurrent(CALLS_AT_ONCE, |row| withdraw_ask(context, row)).await;
+    let requested = rows.into_iter().filter(|row| row.wanted_by.as_ref() == Some(&context.owner));
+    stream::iter(requested).for_each_concurrent(MAX_CONCURRENT_CALLS, |row| withdraw_request(context, row)).await;
 }
 
-async fn withdraw_ask(context: &SubscriptionContext, mut row: Lease) {
-    for _ in 0..TRIES {
+async fn withdraw_request(context: &SubscriptionContext, mut row: Lease) {
+    for _ in 0..MAX_WRITE_ATTEMPTS {
         match context.call_store_with_timeout("withdraw_ask", context.store.withdraw_ask(&row.key, row.seen())).await {
             // The owner wrote meanwhile.
             Ok(Write::Refused(Some(newer))) if newer.wanted_by == row.wanted_by => row = newer,
@@ -85,12 +85,12 @@ async fn withdraw_ask(context: &SubscriptionContext, mut row: Lease) {
 
 /// Stores the end of each of these shards that Kinesis denies. One that only the listings lack must still be read.
 /// After a failure, the next start reports the shard again.
-pub(super) async fn end(context: &SubscriptionContext, rows: Vec<Lease>) {
+pub(super) async fn store_shard_ends(context: &SubscriptionContext, rows: Vec<Lease>) {
     let end = |row: Lease| async move {
-        let place = context.service.get_shard_iterator(&context.stream, &row.key.shard, &Origin::Latest);
+        let lookup = context.service.get_shard_iterator(&context.stream, &row.key.shard, &Origin::Latest);
         let take = Take::new(row.key.clone(), &*context.owner).with_seen(Some(row.seen()));
         let take = take.with_parents(row.parents).with_stream_created(row.stream_created);
-        if let Ok(Err(failure)) = timeout(context.settings.renew_interval, place).await
+        if let Ok(Err(failure)) = timeout(context.settings.renew_interval, lookup).await
             && failure.kind() == FailureKind::NotFound
             && let Ok(Write::Applied(taken)) = context.call_store_with_timeout("take", context.store.take(&take)).await
         {
@@ -101,16 +101,16 @@ pub(super) async fn end(context: &SubscriptionContext, rows: Vec<Lease>) {
             _ = context.call_store_with_timeout("release", context.store.release(&held)).await;
         }
     };
-    stream::iter(rows).for_each_concurrent(CALLS_AT_ONCE, end).await;
+    stream::iter(rows).for_each_concurrent(MAX_CONCURRENT_CALLS, end).await;
 }
 
 /// Deletes these rows. The pass after the next listing tries again where that fails.
-pub(super) async fn delete(context: &SubscriptionContext, rows: Vec<Lease>) {
+pub(super) async fn delete_rows(context: &SubscriptionContext, rows: Vec<Lease>) {
     let delete = |row: Lease| async move {
         if let Err(error) = context.call_store_with_timeout("delete", context.store.delete(&row.key, row.seen())).await
         {
             tracing::debug!(error = %ErrorChain(&error), "the row of a removed shard was not deleted");
         }
     };
-    stream::iter(rows).for_each_concurrent(CALLS_AT_ONCE, delete).await;
+    stream::iter(rows).for_each_concurrent(MAX_CONCURRENT_CALLS, delete).await;
 }

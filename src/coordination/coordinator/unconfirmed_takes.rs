@@ -22,7 +22,7 @@ pub(super) struct UnconfirmedTakes {
     /// The takes since the leases were read last.
     sent: Vec<SentTake>,
     /// The epoch that an applied take has left, and its acks. The mark in the row is invalid under that epoch.
-    inherited: BTreeMap<ShardId, (u64, QuietMark)>,
+    inherited_acks: BTreeMap<ShardId, (u64, QuietMark)>,
 }
 
 impl UnconfirmedTakes {
@@ -34,11 +34,11 @@ impl UnconfirmedTakes {
     pub(super) fn resolve<'a>(&mut self, rows: impl Iterator<Item = &'a Lease>) {
         for row in rows {
             let shard = &row.key.shard;
-            let applied = self.sent.iter().find(|sent| sent.take.key == row.key && was_left_by(&sent.take, row));
+            let applied = self.sent.iter().find(|sent| sent.take.key == row.key && is_applied_in(&sent.take, row));
             if let Some(acks) = applied.and_then(|sent| sent.acks.clone()) {
-                self.inherited.insert(shard.clone(), (row.epoch, acks));
-            } else if self.inherited.get(shard).is_some_and(|(epoch, _)| row.is_foreign || row.epoch > *epoch) {
-                self.inherited.remove(shard);
+                self.inherited_acks.insert(shard.clone(), (row.epoch, acks));
+            } else if self.inherited_acks.get(shard).is_some_and(|(epoch, _)| row.is_foreign || row.epoch > *epoch) {
+                self.inherited_acks.remove(shard);
             }
         }
         self.sent.clear();
@@ -46,7 +46,7 @@ impl UnconfirmedTakes {
 
     /// The acks for a take that directly follows an applied one.
     pub(super) fn acks_for(&self, take: &Take) -> Option<QuietMark> {
-        let (epoch, acks) = self.inherited.get(&take.key.shard)?;
+        let (epoch, acks) = self.inherited_acks.get(&take.key.shard)?;
         (*epoch == take.seen?.epoch).then(|| acks.clone())
     }
 
@@ -60,7 +60,7 @@ impl UnconfirmedTakes {
 /// Whether the row is as this take leaves it, apart from a request of another instance. One with further writes may be
 /// renewed by another process with the same owner id (E4). Before that process's first write, the row cannot tell the
 /// two takes apart.
-pub(super) fn was_left_by(take: &Take, row: &Lease) -> bool {
+pub(super) fn is_applied_in(take: &Take, row: &Lease) -> bool {
     let before = take.seen.unwrap_or(Seen::new(0, 0));
     let writes = 1 + u64::from(row.wanted_by.is_some());
     row.owner.as_ref() == Some(&take.owner)
@@ -99,7 +99,7 @@ mod tests {
                 takes.resolve(read.iter());
             }
             assert_eq!(takes.acks_for(&take("a", rows.last().map(Lease::seen))).is_some(), keeps, "{rows:?}");
-            assert_eq!(takes.inherited.len(), usize::from(keeps), "{rows:?}");
+            assert_eq!(takes.inherited_acks.len(), usize::from(keeps), "{rows:?}");
         }
     }
 

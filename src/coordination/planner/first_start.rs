@@ -7,7 +7,7 @@
 //! **While an instance has such rows left to write, its other rows keep the time in the mark `began/1`.** Otherwise the
 //! first records of busy shards would erase the time, and an instance that joins just then would read old records.
 
-use super::io::{Purpose, Step};
+use super::io::{OpenPurpose, OpenStep};
 use crate::{
     lease::{Lease, marks},
     position::Checkpoint,
@@ -43,9 +43,9 @@ impl FirstStart {
 }
 
 /// The time of the first start, if one of these steps is to write it into a row.
-pub(super) fn written_by(steps: &[Step]) -> Option<i64> {
-    let first_places = steps.iter().filter(|step| step.purpose == Purpose::Begin);
-    earliest(first_places.filter_map(|step| step.place.checkpoint.time()))
+pub(super) fn time_to_store(steps: &[OpenStep]) -> Option<i64> {
+    let initial_steps = steps.iter().filter(|step| step.purpose == OpenPurpose::Initial);
+    earliest(initial_steps.filter_map(|step| step.position.checkpoint.time()))
 }
 
 /// The earliest time other than 0, which stands for the oldest record, as in the row of a child shard.

@@ -8,7 +8,7 @@ use std::{
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    coordination::shard_list::Lookup,
+    coordination::shard_list::LookupResult,
     error::{
         KinesisError,
         service::{ServiceFailure, StoreError},
@@ -27,23 +27,23 @@ use crate::{
 
 /// Something that happened.
 #[derive(Debug)]
-pub(crate) enum Input {
+pub(crate) enum PlannerInput {
     /// The time of [`poll_timeout`](super::Planner::poll_timeout) has come.
     Timeout,
     /// Another task asks for a pass over the rows.
-    PassWanted,
+    PassRequested,
     /// A shard ended, or the service denied one.
-    ListWanted { shard_ended: bool },
-    /// The user asks for a seek. [`Action::SeekDone`] answers it.
+    ListingRequested { shard_ended: bool },
+    /// The user asks for a seek. [`Action::CompleteSeek`] answers it.
     Seek(ResolvedStart),
-    /// The result of [`Action::List`].
+    /// The result of [`Action::ListShards`].
     Listed(ListingResult),
     /// The result of [`Action::ReadRows`].
-    Rows(Result<Leases, StoreError>),
+    RowsRead(Result<Leases, StoreError>),
     /// The results of [`Action::LookUp`]. A shard is missing if its call has failed and is worth repeating.
-    LookedUp(Vec<(ShardId, Lookup)>),
+    LookedUp(Vec<(ShardId, LookupResult)>),
     /// The results of [`Action::Open`]. A step is missing if the subscription closes.
-    Opened(Vec<(Step, StepOutcome)>),
+    Opened(Vec<(OpenStep, OpenOutcome)>),
     /// All actions up to [`Action::EndPass`] are done.
     PassEnded,
 }
@@ -51,7 +51,7 @@ pub(crate) enum Input {
 /// The result of a listing.
 #[derive(Debug)]
 pub(crate) struct ListingResult {
-    pub(crate) begun: Instant,
+    pub(crate) started_at: Instant,
     /// When the stream was created. None if nothing requested the check, or if the service did not say.
     pub(crate) created: Option<i64>,
     /// Each shard, and when its page came. None if the listing failed.
@@ -60,63 +60,63 @@ pub(crate) struct ListingResult {
 
 /// What this instance knows of itself at the time of an input.
 #[derive(Debug, Default)]
-pub(crate) struct Local {
+pub(crate) struct LocalState {
     pub(crate) shards: BTreeMap<ShardId, ShardView>,
     /// The shards that the last pages of their parents named since the input before.
     pub(crate) children: Vec<ListedShard>,
     /// The shards whose end the sink was found to lack since the input before, each with the epoch of its row.
-    pub(crate) unfinished: Vec<(ShardId, u64)>,
+    pub(crate) unfinished_in_sink: Vec<(ShardId, u64)>,
     /// The shards that a listing under way has shown since the input before.
     pub(crate) sightings: Vec<(ShardId, Instant)>,
     /// If this instance could not read: how long a lease must have stood free before it takes it (R10).
-    pub(crate) pause: Option<Duration>,
-    pub(crate) is_trial_due: bool,
+    pub(crate) take_delay: Option<Duration>,
+    pub(crate) is_read_probe_due: bool,
     /// The shares of the other streams of this consumer that this instance reads, together (E7).
-    pub(crate) elsewhere: LeaseShares,
+    pub(crate) other_streams: LeaseShares,
     /// The time from which their routine passes count their interval.
-    pub(crate) cadence: Option<Instant>,
+    pub(crate) schedule_origin: Option<Instant>,
     /// The work that fails at present.
     pub(crate) failures: Vec<(SubscriptionWork, Recovery)>,
 }
 
-impl Local {
-    pub(super) fn of(&self, shard: &ShardId) -> ShardView {
+impl LocalState {
+    pub(super) fn view(&self, shard: &ShardId) -> ShardView {
         self.shards.get(shard).copied().unwrap_or_default()
     }
 
-    pub(super) fn count(&self, has: impl Fn(&ShardView) -> bool) -> usize {
-        self.shards.values().filter(|view| has(view)).count()
+    pub(super) fn count(&self, predicate: impl Fn(&ShardView) -> bool) -> usize {
+        self.shards.values().filter(|view| predicate(view)).count()
     }
 }
 
 /// Something for the coordinator to do. It does them in order.
 #[derive(Debug)]
-pub(crate) enum Action {
-    List,
+pub(crate) enum PlannerAction {
+    ListShards,
     ReadRows(Consistency),
     /// Ask Kinesis whether it has these shards, which the last listing lacks.
     LookUp(Vec<ShardId>),
     /// Keep the time of the consumer's first start in the held rows, or stop keeping it (R5).
     KeepFirstStart(Option<i64>),
     /// Take or move these shards, concurrently.
-    Open(Vec<Step>),
+    Open(Vec<OpenStep>),
     /// Ask the holders of these rows for their shards.
-    Ask(Vec<Lease>),
-    Delete(Vec<Lease>),
+    RequestLeases(Vec<Lease>),
+    DeleteRows(Vec<Lease>),
     /// Store the end of these shards, which are gone.
-    End(Vec<Lease>),
+    StoreShardEnds(Vec<Lease>),
     /// Read this shard once, which shows whether this instance can read again.
-    Trial(ShardId),
+    ProbeRead(ShardId),
     /// List at once, and ask when the stream was created.
     CheckStream,
     /// Forget all about every shard: the stream was recreated.
-    StartOver,
+    ResetAllShards,
     /// A listing has ended, and these shards are closed. Shards whose readers gave up may be taken again.
-    Listed(Vec<ShardId>),
+    ApplyListing(Vec<ShardId>),
     /// The given shards are ready to be read. Each comes with its row, if it has one.
-    Seen(Vec<(ListedShard, Option<Lease>)>),
+    UpdateReadyShards(Vec<(ListedShard, Option<Lease>)>),
     /// The given shards are read to their end, and a child of each is ready or done.
-    Succeeded(BTreeSet<ShardId>),
+    MarkFinishedParents(BTreeSet<ShardId>),
     /// Stop reading a shard that left the stream.
     Leave(ShardId),
     /// Hand the shard of this row over to the instance that asks for it.
@@ -126,60 +126,60 @@ pub(crate) enum Action {
     /// Report a loss that a subscription which is not tolerant yields only at this time.
     ReportDeferred(Instant, KinesisError),
     /// The error about a shard that its lease row holds back, if there is one.
-    HeldBack(Option<KinesisError>),
+    SetHeldBackError(Option<KinesisError>),
     Fail(KinesisError),
-    Gauges(FleetGauges),
+    UpdateGauges(FleetGauges),
     /// No call of this work is made, so no success would end an old failure.
-    Idle(SubscriptionWork),
+    ClearFailure(SubscriptionWork),
     /// Whether a bounded read has read everything.
-    AllRead(bool),
-    SeekDone(Result<(), KinesisError>),
+    SetAllRead(bool),
+    CompleteSeek(Result<(), KinesisError>),
     EndPass,
-    Start(StartVerdict),
+    ApplyStartDecision(StartDecision),
 }
 
-/// See [`Gauges`](crate::state::context::gauges::Gauges).
+/// See [`UpdateGauges`](crate::state::context::gauges::UpdateGauges).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FleetGauges {
     pub(crate) awaited: usize,
     pub(crate) unowned: usize,
-    pub(crate) others_in_sight: bool,
+    pub(crate) has_live_peers: bool,
 }
 
 /// What `subscribe` does after a pass of the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StartVerdict {
+pub(crate) enum StartDecision {
     Started,
-    Again,
+    Retry,
     Failed,
 }
 
 /// Opening one shard at one place.
 #[derive(Debug)]
-pub(crate) struct Step {
+pub(crate) struct OpenStep {
     pub(crate) shard: ListedShard,
     /// None if this instance holds the lease already.
     pub(crate) take: Option<Take>,
-    pub(crate) place: OpeningPosition,
+    pub(crate) position: OpeningPosition,
     /// The move that the row records.
-    pub(crate) moved: Option<RepositionMark>,
+    pub(crate) last_move: Option<RepositionMark>,
     /// The settled records after the checkpoint, as the last owner has listed them (A17).
     pub(crate) acks: Option<QuietMark>,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: OpenPurpose,
     /// None if only the row is written, and the lease is released again.
     pub(crate) reader: Option<ReaderPlan>,
 }
 
 /// Why a shard is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum OpenPurpose {
     /// To continue at the checkpoint of the shard's row.
     Resume,
     /// The shard's row has no checkpoint.
-    Begin,
+    Initial,
     /// The shard's row has no checkpoint, and gets one that counts from this start. A sink of the user's may know the
     /// shard from an earlier one, so the take stores no checkpoint, and the first write a tentative one.
-    BeginTentatively,
+    TentativeInitial,
     /// A seek or a forced start. The step is done once the row holds the place, and has failed at this time.
     Reset(Instant),
 }
@@ -194,14 +194,14 @@ pub(crate) struct ReaderPlan {
     /// When a bounded read has stopped at the checkpoint (H7).
     pub(crate) stopped_at: Option<i64>,
     /// `subscribe` has not returned, and waits for the first iterator until this time (L5).
-    pub(crate) awaited_until: Option<Instant>,
+    pub(crate) startup_deadline: Option<Instant>,
     /// Without a checkpoint, the shard opens at its oldest record instead of at the consumer's first start (R5).
     pub(crate) is_first_start_unknown: bool,
 }
 
 /// What became of a step.
 #[derive(Debug)]
-pub(crate) enum StepOutcome {
+pub(crate) enum OpenOutcome {
     Done,
     /// Another instance wrote to the row first. `is_taken`: it has taken the lease.
     Refused {
@@ -212,7 +212,7 @@ pub(crate) enum StepOutcome {
     /// The lease ended before the row held the place.
     Interrupted,
     /// The row does not hold the place in time.
-    Unstored(StoreError),
+    CheckpointNotStored(StoreError),
     /// The shard has no iterator at the place, and stays where it was.
-    Unplaced(ServiceFailure),
+    IteratorFailed(ServiceFailure),
 }

@@ -11,7 +11,7 @@ use crate::{
 
 /// How far the pass is.
 #[derive(Debug)]
-pub(super) enum Pass {
+pub(super) enum PassState {
     /// The next one begins at this time.
     Due(Instant),
     Reading(Consistency),
@@ -27,20 +27,26 @@ pub(super) enum Pass {
 
 /// What the last pass, or the one under way, has met.
 #[derive(Debug)]
-pub(super) struct PassNotes {
+pub(super) struct PassInfo {
     /// When the pass was triggered, and when it asked for the rows.
-    pub(super) begun_at: Instant,
-    pub(super) asked_at: Instant,
+    pub(super) triggered_at: Instant,
+    pub(super) rows_requested_at: Instant,
     /// A listing ended since the pass before.
-    pub(super) after_listing: bool,
+    pub(super) follows_listing: bool,
     /// A take has no response.
-    pub(super) has_unconfirmed: bool,
+    pub(super) has_unconfirmed_take: bool,
     /// A row had changed and may still be free.
-    pub(super) is_repeated: bool,
+    pub(super) needs_retry: bool,
 }
 
-impl PassNotes {
-    pub(super) fn new(begun_at: Instant, asked_at: Instant) -> Self {
-        Self { begun_at, asked_at, after_listing: false, has_unconfirmed: false, is_repeated: false }
+impl PassInfo {
+    pub(super) fn new(triggered_at: Instant, rows_requested_at: Instant) -> Self {
+        Self {
+            triggered_at,
+            rows_requested_at,
+            follows_listing: false,
+            has_unconfirmed_take: false,
+            needs_retry: false,
+        }
     }
 }

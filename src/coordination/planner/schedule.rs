@@ -7,9 +7,9 @@ use tokio::time::{Duration, Instant};
 const EAGER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The end of an interval that begins now, or of the one under way if all count from `cadence` (E7).
-pub(super) fn on_cadence(cadence: Option<Instant>, interval: Duration, now: Instant) -> Instant {
-    let gone = cadence.and_then(|cadence| (now - cadence).as_nanos().checked_rem(interval.as_nanos()));
-    now + interval.saturating_sub(Duration::from_nanos_u128(gone.unwrap_or(0)))
+pub(super) fn next_aligned_tick(origin: Option<Instant>, interval: Duration, now: Instant) -> Instant {
+    let elapsed_nanos = origin.and_then(|origin| (now - origin).as_nanos().checked_rem(interval.as_nanos()));
+    now + interval.saturating_sub(Duration::from_nanos_u128(elapsed_nanos.unwrap_or(0)))
 }
 
 /// The state of the listings.
@@ -17,7 +17,7 @@ pub(super) fn on_cadence(cadence: Option<Instant>, interval: Duration, now: Inst
 pub(super) struct ListingSchedule {
     /// Between two routine listings.
     interval: Duration,
-    state: State,
+    state: ListingState,
     /// Until then, a listing that lacks the children of an ended shard is repeated after [`EAGER_INTERVAL`].
     eager_until: Instant,
     /// When the last complete listing was done.
@@ -29,13 +29,13 @@ pub(super) struct ListingSchedule {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ListingState {
     Waiting {
         due: Instant,
     },
     InFlight {
         /// Another listing was requested meanwhile: this one was sent before the reason for it.
-        again: bool,
+        needs_repeat: bool,
     },
 }
 
@@ -44,7 +44,7 @@ impl ListingSchedule {
     pub(super) fn new(interval: Duration, now: Instant) -> Self {
         Self {
             interval,
-            state: State::Waiting { due: now },
+            state: ListingState::Waiting { due: now },
             eager_until: now,
             completed_at: now,
             ended_since_pass: false,
@@ -55,23 +55,23 @@ impl ListingSchedule {
     /// When the next listing is due. None while one is in flight.
     pub(super) fn due_at(&self) -> Option<Instant> {
         match self.state {
-            State::Waiting { due } => Some(due),
-            State::InFlight { .. } => None,
+            ListingState::Waiting { due } => Some(due),
+            ListingState::InFlight { .. } => None,
         }
     }
 
     pub(super) fn is_in_flight(&self) -> bool {
-        matches!(self.state, State::InFlight { .. })
+        matches!(self.state, ListingState::InFlight { .. })
     }
 
     /// A listing begins.
-    pub(super) fn begin(&mut self) {
-        self.state = State::InFlight { again: false };
+    pub(super) fn on_started(&mut self) {
+        self.state = ListingState::InFlight { needs_repeat: false };
     }
 
     /// Lists at this time at the latest.
-    pub(super) fn due_by(&mut self, at: Instant) {
-        if let State::Waiting { due } = &mut self.state {
+    pub(super) fn schedule_by(&mut self, at: Instant) {
+        if let ListingState::Waiting { due } = &mut self.state {
             *due = at.min(*due);
         }
     }
@@ -79,40 +79,40 @@ impl ListingSchedule {
     /// A shard ended or was denied: lists at once, or again at once if a listing is in flight. Listings stay eager for
     /// one interval.
     pub(super) fn request(&mut self, now: Instant) {
-        self.become_eager(now);
+        self.extend_eager_period(now);
         self.state = match self.state {
-            State::Waiting { .. } => State::Waiting { due: now },
-            State::InFlight { .. } => State::InFlight { again: true },
+            ListingState::Waiting { .. } => ListingState::Waiting { due: now },
+            ListingState::InFlight { .. } => ListingState::InFlight { needs_repeat: true },
         };
     }
 
-    pub(super) fn become_eager(&mut self, now: Instant) {
+    pub(super) fn extend_eager_period(&mut self, now: Instant) {
         self.eager_until = now + self.interval;
     }
 
     /// Enters whether a pass left out shards that no recent listing shows. Then a listing is due at once, unless one is
     /// in flight or the pass followed one.
-    pub(super) fn enter_stale_sightings(&mut self, is_needed: bool, after_listing: bool, now: Instant) {
+    pub(super) fn record_stale_sightings(&mut self, is_needed: bool, follows_listing: bool, now: Instant) {
         self.is_needed = is_needed;
-        if is_needed && !after_listing && !self.is_in_flight() {
-            self.state = State::Waiting { due: now };
+        if is_needed && !follows_listing && !self.is_in_flight() {
+            self.state = ListingState::Waiting { due: now };
         }
     }
 
     /// A complete listing was done.
-    pub(super) fn completed(&mut self, now: Instant) {
+    pub(super) fn on_success(&mut self, now: Instant) {
         self.completed_at = now;
     }
 
     /// A listing ended, complete or not, and the next one is scheduled. `eagerly` says that this one showed no shard,
     /// or lacks the children of an ended shard.
-    pub(super) fn end(&mut self, eagerly: bool, now: Instant) {
+    pub(super) fn schedule_next(&mut self, retry_soon: bool, now: Instant) {
         let due = match self.state {
-            State::InFlight { again: true } => now,
-            _ if eagerly => now + self.interval.min(EAGER_INTERVAL),
+            ListingState::InFlight { needs_repeat: true } => now,
+            _ if retry_soon => now + self.interval.min(EAGER_INTERVAL),
             _ => now + self.interval,
         };
-        self.state = State::Waiting { due };
+        self.state = ListingState::Waiting { due };
         self.ended_since_pass = true;
     }
 
@@ -187,10 +187,10 @@ mod tests {
             for (seconds, step) in steps {
                 let now = after(start, *seconds);
                 match step {
-                    Begin => schedule.begin(),
+                    Begin => schedule.on_started(),
                     Request => schedule.request(now),
-                    Stale(after_listing) => schedule.enter_stale_sightings(true, *after_listing, now),
-                    End(eagerly) => schedule.end(*eagerly, now),
+                    Stale(after_listing) => schedule.record_stale_sightings(true, *after_listing, now),
+                    End(eagerly) => schedule.schedule_next(*eagerly, now),
                 }
             }
             assert_eq!(schedule.due_at(), due.map(|seconds| after(start, seconds)), "{what}");
@@ -202,8 +202,8 @@ mod tests {
     fn an_interval_below_a_second_is_also_the_eager_one() {
         let (start, interval) = (Instant::now(), Duration::from_millis(200));
         let mut schedule = ListingSchedule::new(interval, start);
-        schedule.begin();
-        schedule.end(true, start);
+        schedule.on_started();
+        schedule.schedule_next(true, start);
         assert_eq!(schedule.due_at(), Some(start + interval));
     }
 
@@ -215,9 +215,9 @@ mod tests {
         schedule.request(start);
         assert!(schedule.is_eager(after(start, 29)) && schedule.is_awaited(after(start, 29)));
         assert!(!schedule.is_eager(after(start, 30)) && !schedule.is_awaited(after(start, 30)));
-        schedule.enter_stale_sightings(true, true, after(start, 40));
+        schedule.record_stale_sightings(true, true, after(start, 40));
         assert!(schedule.is_awaited(after(start, 40)) && !schedule.is_eager(after(start, 40)));
-        schedule.enter_stale_sightings(false, true, after(start, 41));
+        schedule.record_stale_sightings(false, true, after(start, 41));
         assert!(!schedule.is_awaited(after(start, 41)));
     }
 
@@ -226,12 +226,12 @@ mod tests {
         let start = Instant::now();
         let mut schedule = ListingSchedule::new(INTERVAL, start);
         assert!(!schedule.take_ended());
-        schedule.begin();
-        schedule.end(true, after(start, 5));
+        schedule.on_started();
+        schedule.schedule_next(true, after(start, 5));
         assert_eq!((schedule.take_ended(), schedule.take_ended(), schedule.completed_at()), (true, false, start));
-        schedule.begin();
-        schedule.completed(after(start, 9));
-        schedule.end(false, after(start, 9));
+        schedule.on_started();
+        schedule.on_success(after(start, 9));
+        schedule.schedule_next(false, after(start, 9));
         assert_eq!((schedule.take_ended(), schedule.completed_at()), (true, after(start, 9)));
     }
 }

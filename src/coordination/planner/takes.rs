@@ -15,14 +15,14 @@ use tokio::time::{Duration, Instant};
 
 use super::{
     first_start::FirstStart,
-    io::{Purpose, ReaderPlan, Step},
-    resets::Resets,
-    scene::Scene,
-    stream::Verdicts,
-    table::Holder,
+    io::{OpenPurpose, OpenStep, ReaderPlan},
+    pass_context::PassContext,
+    resets::PendingResets,
+    stream::ReadinessMap,
+    table::LeaseHolder,
 };
 use crate::{
-    coordination::lineage::ShardVerdict,
+    coordination::lineage::ShardReadiness,
     kinesis::ListedShard,
     lease::marks,
     position::{
@@ -36,8 +36,8 @@ use crate::{
 };
 
 /// A step, and how it competes for the room under `max_leases`.
-struct Candidate {
-    step: Step,
+struct OpenCandidate {
+    step: OpenStep,
     /// The lease is this instance's own already, or was released for it.
     is_preferred: bool,
     /// The shard's row is written even if there is no room to read the shard.
@@ -46,33 +46,33 @@ struct Candidate {
 
 /// The result of looking for shards to open.
 #[derive(Default)]
-pub(super) struct Takes {
-    candidates: Vec<Candidate>,
+pub(super) struct TakePlan {
+    candidates: Vec<OpenCandidate>,
     /// Shards that other instances hold and that this one would take if they were free. It requests no others.
-    pub(super) would_take: BTreeSet<ShardId>,
+    pub(super) requestable: BTreeSet<ShardId>,
     /// How many shards must be listed again before they can be taken.
     pub(super) stale_sightings: usize,
     /// Whether a shard whose reader gave up waits for the next listing.
     pub(super) has_given_up: bool,
 }
 
-impl Takes {
+impl TakePlan {
     /// Adds the shards that are ready and free, and that no reset has a claim on.
-    pub(super) fn add_ready(&mut self, scene: Scene<'_>, verdicts: &Verdicts, resets: &Resets) {
-        let Scene { stream, table, local, .. } = scene;
-        let pause = table.holds_back(local);
-        let family = LazyCell::new(|| Arc::new(scene.family()));
-        for shard in stream.shards.takeable().filter(|shard| !local.of(&shard.id).is_held()) {
-            let Some(ShardVerdict::Ready(ancestry)) = verdicts.get(&shard.id) else { continue };
-            if local.of(&shard.id).reader_gave_up() {
+    pub(super) fn add_ready(&mut self, ctx: PassContext<'_>, readiness: &ReadinessMap, resets: &PendingResets) {
+        let PassContext { stream, table, local, .. } = ctx;
+        let take_delay = table.take_delay(local);
+        let family = LazyCell::new(|| Arc::new(ctx.family()));
+        for shard in stream.shards.takeable().filter(|shard| !local.view(&shard.id).is_held()) {
+            let Some(ShardReadiness::Ready(ancestry)) = readiness.get(&shard.id) else { continue };
+            if local.view(&shard.id).reader_gave_up() {
                 self.has_given_up = true;
-            } else if !table.holder(&shard.id).is_free() {
-                self.would_take.insert(shard.id.clone());
-            } else if !resets.has(&shard.id)
-                && !leaves_to_others(scene, &shard.id, pause)
-                && self.is_fresh(scene, shard)
+            } else if !table.holder(&shard.id).is_takeable() {
+                self.requestable.insert(shard.id.clone());
+            } else if !resets.contains(&shard.id)
+                && !defers_to_peers(ctx, &shard.id, take_delay)
+                && self.check_fresh(ctx, shard)
             {
-                self.candidates.push(ready(scene, shard, *ancestry, &family));
+                self.candidates.push(ready_candidate(ctx, shard, *ancestry, &family));
             }
         }
     }
@@ -80,40 +80,41 @@ impl Takes {
     /// Adds the shards whose rows a reset writes now, each with its place and the time by which it must be stored.
     pub(super) fn add_resets(
         &mut self,
-        scene: Scene<'_>,
-        verdicts: &Verdicts,
+        ctx: PassContext<'_>,
+        readiness: &ReadinessMap,
         due: Vec<(ShardId, OpeningPosition, Instant)>,
     ) {
-        let Scene { stream, table, local, .. } = scene;
-        let pause = table.holds_back(local);
-        for (id, place, until) in due {
-            let Some(shard) = stream.shards.get(&id).filter(|shard| self.is_fresh(scene, shard)) else { continue };
-            let view = local.of(&id);
+        let PassContext { stream, table, local, .. } = ctx;
+        let take_delay = table.take_delay(local);
+        for (id, position, deadline) in due {
+            let Some(shard) = stream.shards.get(&id).filter(|shard| self.check_fresh(ctx, shard)) else { continue };
+            let view = local.view(&id);
             let may_read = if view.is_held() {
                 view.can_reposition()
             } else {
-                !view.reader_gave_up() && !leaves_to_others(scene, &id, pause)
+                !view.reader_gave_up() && !defers_to_peers(ctx, &id, take_delay)
             };
-            let is_ready = matches!(verdicts.get(&id), Some(ShardVerdict::Ready(_))) && !place.checkpoint.is_end();
+            let is_ready =
+                matches!(readiness.get(&id), Some(ShardReadiness::Ready(_))) && !position.checkpoint.is_end();
             let reader = ReaderPlan {
                 sink: SinkClaimMode::FenceOnly,
                 quiet_until: None,
                 stopped_at: None,
-                awaited_until: None,
+                startup_deadline: None,
                 is_first_start_unknown: false,
             };
-            let step = Step {
+            let step = OpenStep {
                 shard: shard.clone(),
-                take: (!view.is_held()).then(|| scene.take(shard, Some(&place.checkpoint))),
-                place,
-                moved: None,
+                take: (!view.is_held()).then(|| ctx.build_take(shard, Some(&position.checkpoint))),
+                position,
+                last_move: None,
                 acks: None,
-                purpose: Purpose::Reset(until),
+                purpose: OpenPurpose::Reset(deadline),
                 reader: (may_read && is_ready).then_some(reader),
             };
-            self.candidates.push(Candidate {
+            self.candidates.push(OpenCandidate {
                 step,
-                is_preferred: table.holder(&id) == Holder::Mine,
+                is_preferred: table.holder(&id) == LeaseHolder::Mine,
                 must_be_stored: true,
             });
         }
@@ -125,29 +126,29 @@ impl Takes {
     }
 
     /// Whether the shard has a row or was listed lately. Counts it if not.
-    fn is_fresh(&mut self, Scene { stream, table, .. }: Scene<'_>, shard: &ListedShard) -> bool {
-        let is_fresh = table.row(&shard.id).is_some() || stream.shards.was_seen_lately(&shard.id, table.read_at);
+    fn check_fresh(&mut self, PassContext { stream, table, .. }: PassContext<'_>, shard: &ListedShard) -> bool {
+        let is_fresh = table.row(&shard.id).is_some() || stream.shards.was_seen_recently(&shard.id, table.read_at);
         self.stale_sightings += usize::from(!is_fresh);
         is_fresh
     }
 
     /// The steps within `max_leases`, and how many shards stay without an owner for lack of room.
-    pub(super) fn steps(&mut self, scene: Scene<'_>) -> (Vec<Step>, usize) {
-        let mut room = scene.settings.max_leases.saturating_sub(scene.local.count(ShardView::counts_toward_max_leases));
-        let needs_room = |step: &Step| step.take.is_some() && step.reader.is_some();
-        let wanted = self.candidates.iter().filter(|candidate| needs_room(&candidate.step)).count();
-        if wanted > room {
+    pub(super) fn drain_steps(&mut self, ctx: PassContext<'_>) -> (Vec<OpenStep>, usize) {
+        let mut capacity = ctx.settings.max_leases.saturating_sub(ctx.local.count(ShardView::counts_toward_max_leases));
+        let needs_capacity = |step: &OpenStep| step.take.is_some() && step.reader.is_some();
+        let wanted = self.candidates.iter().filter(|candidate| needs_capacity(&candidate.step)).count();
+        if wanted > capacity {
             self.candidates.sort_by_key(|candidate| !candidate.is_preferred);
         }
         // A shard that must be listed again before it can be taken needs room, too.
-        let unowned = (wanted + self.stale_sightings).saturating_sub(room);
+        let unowned = (wanted + self.stale_sightings).saturating_sub(capacity);
         let mut steps = Vec::new();
-        for Candidate { step, must_be_stored, .. } in self.candidates.drain(..) {
-            if !needs_room(&step) || room > 0 {
-                room -= usize::from(needs_room(&step));
+        for OpenCandidate { step, must_be_stored, .. } in self.candidates.drain(..) {
+            if !needs_capacity(&step) || capacity > 0 {
+                capacity -= usize::from(needs_capacity(&step));
                 steps.push(step);
             } else if must_be_stored {
-                steps.push(Step { reader: None, ..step });
+                steps.push(OpenStep { reader: None, ..step });
             }
         }
         (steps, unowned)
@@ -155,51 +156,51 @@ impl Takes {
 }
 
 /// The take of a shard that is ready.
-fn ready(
-    scene: Scene<'_>,
+fn ready_candidate(
+    ctx: PassContext<'_>,
     shard: &ListedShard,
     ancestry: Ancestry,
     family: &LazyCell<Arc<LineageSnapshot>, impl FnOnce() -> Arc<LineageSnapshot>>,
-) -> Candidate {
-    let Scene { stream, table, settings, .. } = scene;
+) -> OpenCandidate {
+    let PassContext { stream, table, settings, .. } = ctx;
     let (id, checkpoint) = (&shard.id, stream.checkpoint(table, &shard.id));
-    let asks_sink = settings.resumes_from_sink();
+    let sink_decides = settings.resumes_from_sink();
     let Marks { quiet_until, stopped_at, reposition: moved, .. } =
         checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
-    let place = checkpoint.map_or_else(|| stream.start.first_position(id, ancestry), |row| row.clone().into());
+    let position = checkpoint.map_or_else(|| stream.start.first_position(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
-        sink: if asks_sink {
+        sink: if sink_decides {
             SinkClaimMode::ResolveStart(Arc::clone(family), ancestry)
         } else {
             SinkClaimMode::FenceOnly
         },
-        quiet_until: quiet_until.filter(|_| !asks_sink),
+        quiet_until: quiet_until.filter(|_| !sink_decides),
         stopped_at,
-        awaited_until: None,
+        startup_deadline: None,
         is_first_start_unknown: ancestry != Ancestry::KnownLineage && stream.first_start == Some(FirstStart::Unknown),
     };
     let purpose = match checkpoint {
-        Some(_) => Purpose::Resume,
-        None if asks_sink && !settings.sink_takes_position_updates() && stream.start.is_relative(id, ancestry) => {
-            Purpose::BeginTentatively
+        Some(_) => OpenPurpose::Resume,
+        None if sink_decides && !settings.sink_takes_position_updates() && stream.start.is_relative(id, ancestry) => {
+            OpenPurpose::TentativeInitial
         }
-        None => Purpose::Begin,
+        None => OpenPurpose::Initial,
     };
-    let step = Step {
+    let step = OpenStep {
         shard: shard.clone(),
-        take: Some(scene.take(shard, (purpose == Purpose::Begin).then_some(&place.checkpoint))),
-        place,
-        moved,
+        take: Some(ctx.build_take(shard, (purpose == OpenPurpose::Initial).then_some(&position.checkpoint))),
+        position,
+        last_move: moved,
         acks: checkpoint.and(table.row(id)).and_then(ack_mark::from_last_owner),
         purpose,
         reader: Some(reader),
     };
     let must_be_stored = checkpoint.is_none() && stream.start.must_be_stored(id, ancestry);
-    Candidate { step, is_preferred: table.holder(id) == Holder::Mine, must_be_stored }
+    OpenCandidate { step, is_preferred: table.holder(id) == LeaseHolder::Mine, must_be_stored }
 }
 
 /// Whether this instance, which could not read, leaves a free lease to those that can (R10).
-fn leaves_to_others(Scene { table, .. }: Scene<'_>, shard: &ShardId, pause: Option<Duration>) -> bool {
-    let is_mine = || table.row(shard).is_some_and(|row| table.is_in_my_name(row));
-    pause.is_some_and(|pause| !is_mine() && !table.is_unchanged_for(shard, pause))
+fn defers_to_peers(PassContext { table, .. }: PassContext<'_>, shard: &ShardId, take_delay: Option<Duration>) -> bool {
+    let is_mine = || table.row(shard).is_some_and(|row| table.has_my_owner_id(row));
+    take_delay.is_some_and(|take_delay| !is_mine() && !table.is_unchanged_for(shard, take_delay))
 }

@@ -12,7 +12,7 @@ struct Driven {
     planner: Planner,
     now: Instant,
     /// What the last pass answered.
-    verdict: Option<StartVerdict>,
+    verdict: Option<StartDecision>,
 }
 
 impl Driven {
@@ -20,14 +20,18 @@ impl Driven {
         let now = Instant::now();
         let identity = SubscriptionIdentity { consumer: "c".into(), stream: "s".into(), owner: "me".into() };
         let [initial, forced] = [Position::Latest, forced].map(|position| ResolvedStart::new(position, false, 9));
-        let starts = Starts { created: None, initial, forced: Some(forced) };
+        let starts = PlannerStart { created: None, initial, forced: Some(forced) };
         let mut planner = Planner::new(identity, Settings::default(), starts, now);
         let shard = |id: &str, parents: &[&str]| {
             let parents = parents.iter().map(|parent| ShardId::from(*parent)).collect();
             (ListedShard { id: id.into(), parents, closed: id == "p", hash_keys: None }, now)
         };
         let shards = Some(vec![shard("p", &[]), shard("b", &["p"]), shard("c", &["p"])]);
-        planner.handle(Input::Listed(ListingResult { begun: now, created: None, shards }), &Local::default(), now);
+        planner.handle(
+            PlannerInput::Listed(ListingResult { started_at: now, created: None, shards }),
+            &LocalState::default(),
+            now,
+        );
         Self { planner, now, verdict: None }
     }
 
@@ -42,20 +46,23 @@ impl Driven {
                 .with_owner(owner)
                 .with_checkpoint(Some(checkpoint))
         };
-        let (mut rounds, mut inputs) = (Vec::new(), vec![Input::Timeout]);
+        let (mut rounds, mut inputs) = (Vec::new(), vec![PlannerInput::Timeout]);
         while let Some(input) = inputs.pop() {
-            self.planner.handle(input, &Local::default(), self.now);
+            self.planner.handle(input, &LocalState::default(), self.now);
             while let Some(action) = self.planner.poll_action() {
                 match action {
-                    Action::ReadRows(_) => inputs.push(Input::Rows(Ok(rows.split_whitespace().map(row).collect()))),
-                    Action::Open(steps) => {
+                    PlannerAction::ReadRows(_) => {
+                        inputs.push(PlannerInput::RowsRead(Ok(rows.split_whitespace().map(row).collect())))
+                    }
+                    PlannerAction::Open(steps) => {
                         rounds.extend(
                             Some(steps.iter().map(text).collect::<Vec<_>>().join(" ")).filter(|t| !t.is_empty()),
                         );
-                        inputs.push(Input::Opened(steps.into_iter().map(|step| outcome(step, failing)).collect()));
+                        inputs
+                            .push(PlannerInput::Opened(steps.into_iter().map(|step| outcome(step, failing)).collect()));
                     }
-                    Action::EndPass => inputs.push(Input::PassEnded),
-                    Action::Start(verdict) => self.verdict = Some(verdict),
+                    PlannerAction::EndPass => inputs.push(PlannerInput::PassEnded),
+                    PlannerAction::ApplyStartDecision(verdict) => self.verdict = Some(verdict),
                     _ => {}
                 }
             }
@@ -65,16 +72,16 @@ impl Driven {
     }
 }
 
-fn text(step: &Step) -> String {
-    let place = step.place.checkpoint.to_string().replace("since ", "").replace(" ms", "");
+fn text(step: &OpenStep) -> String {
+    let place = step.position.checkpoint.to_string().replace("since ", "").replace(" ms", "");
     format!("{}={place}{}", step.shard.id, if step.reader.is_some() { "!" } else { "" })
 }
 
-fn outcome(step: Step, failing: &str) -> (Step, StepOutcome) {
+fn outcome(step: OpenStep, failing: &str) -> (OpenStep, OpenOutcome) {
     let outcome = if step.shard.id.as_str() == failing {
-        StepOutcome::Unconfirmed(StoreError::new("down"))
+        OpenOutcome::Unconfirmed(StoreError::new("down"))
     } else {
-        StepOutcome::Done
+        OpenOutcome::Done
     };
     (step, outcome)
 }
@@ -95,7 +102,7 @@ fn a_reset_writes_parents_first_and_leaves_the_line_of_a_peer() {
     for (position, rows, expected) in table {
         let mut driven = Driven::new(position.clone());
         assert_eq!(driven.pass(rows, ""), expected, "{position:?}, {rows}");
-        assert_eq!(driven.verdict, Some(StartVerdict::Started), "{position:?}, {rows}");
+        assert_eq!(driven.verdict, Some(StartDecision::Started), "{position:?}, {rows}");
     }
 }
 
@@ -103,8 +110,8 @@ fn a_reset_writes_parents_first_and_leaves_the_line_of_a_peer() {
 #[test]
 fn a_start_waits_for_a_parent_whose_write_fails_and_moves_no_child_before_it() {
     let mut driven = Driven::new(Position::Horizon);
-    assert_eq!((&*driven.pass("p=end b=5 c=6", "p"), driven.verdict), ("p=0!", Some(StartVerdict::Again)));
-    assert_eq!((&*driven.pass("p=end b=5 c=6", ""), driven.verdict), ("p=0!, b=0 c=0", Some(StartVerdict::Started)));
+    assert_eq!((&*driven.pass("p=end b=5 c=6", "p"), driven.verdict), ("p=0!", Some(StartDecision::Retry)));
+    assert_eq!((&*driven.pass("p=end b=5 c=6", ""), driven.verdict), ("p=0!, b=0 c=0", Some(StartDecision::Started)));
 }
 
 // R6, E5

@@ -6,17 +6,17 @@ use crate::config::settings::Settings;
 
 /// Whether ready shards stay without an owner because this instance is at its `max_leases`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Unowned {
+pub(super) enum UnownedWarning {
     #[default]
     None,
     Since(Instant),
     Warned,
 }
 
-impl Unowned {
+impl UnownedWarning {
     /// Enters how many shards stay without an owner, and warns if that lasts.
-    pub(super) fn enter(&mut self, unowned: usize, settings: &Settings, now: Instant) {
-        if self.is_to_warn(unowned, settings.lease_ttl, now) {
+    pub(super) fn update(&mut self, unowned: usize, settings: &Settings, now: Instant) {
+        if self.should_warn(unowned, settings.lease_ttl, now) {
             tracing::warn!(
                 unowned,
                 max_leases = settings.max_leases,
@@ -27,7 +27,7 @@ impl Unowned {
 
     /// Enters how many shards stay without an owner. Returns true once when there were some for a time to live, in
     /// which other instances could have taken them.
-    fn is_to_warn(&mut self, unowned: usize, ttl: Duration, now: Instant) -> bool {
+    fn should_warn(&mut self, unowned: usize, ttl: Duration, now: Instant) -> bool {
         match *self {
             _ if unowned == 0 => *self = Self::None,
             Self::None => *self = Self::Since(now),
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn a_warning_of_unowned_shards_comes_once_after_a_time_to_live() {
         let (start, ttl) = (Instant::now(), Duration::from_secs(10));
-        let mut unowned = Unowned::default();
+        let mut unowned = UnownedWarning::default();
         // Seconds, how many shards are unowned, and whether to warn.
         let table = [
             (0, 2, false),
@@ -62,7 +62,7 @@ mod tests {
         ];
         for (seconds, count, warns) in table {
             let now = start + Duration::from_secs(seconds);
-            assert_eq!(unowned.is_to_warn(count, ttl, now), warns, "{seconds} s");
+            assert_eq!(unowned.should_warn(count, ttl, now), warns, "{seconds} s");
         }
     }
 }

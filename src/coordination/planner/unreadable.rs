@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::time::{Duration, Instant};
 
-use super::{io::Action, scene::Scene};
+use super::{io::PlannerAction, pass_context::PassContext};
 use crate::{
     error::{KinesisError, chain::ErrorChain},
     lease::UnreadableLease,
@@ -22,19 +22,19 @@ const REPORT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// When each unreadable row was last reported.
 #[derive(Debug, Default)]
-pub(super) struct UnreadableRows {
-    reported: BTreeMap<ShardId, Instant>,
+pub(super) struct UnreadableRowReporter {
+    reported_at: BTreeMap<ShardId, Instant>,
 }
 
-impl UnreadableRows {
+impl UnreadableRowReporter {
     /// Enters all rows that are unreadable now, and returns those to report.
     fn due_reports<'a>(&mut self, rows: &'a [UnreadableLease], now: Instant) -> Vec<&'a UnreadableLease> {
-        self.reported.retain(|shard, _| rows.iter().any(|row| row.key.shard == *shard));
+        self.reported_at.retain(|shard, _| rows.iter().any(|row| row.key.shard == *shard));
         let mut due = Vec::new();
         for row in rows {
-            let last = self.reported.get(&row.key.shard);
+            let last = self.reported_at.get(&row.key.shard);
             if last.is_none_or(|last| now >= *last + REPORT_INTERVAL) {
-                self.reported.insert(row.key.shard.clone(), now);
+                self.reported_at.insert(row.key.shard.clone(), now);
                 due.push(row);
             }
         }
@@ -42,28 +42,30 @@ impl UnreadableRows {
     }
 
     /// An error for each row that is malformed, when it appears and every few minutes.
-    pub(super) fn reports(&mut self, Scene { identity, table, .. }: Scene<'_>) -> Vec<Action> {
+    pub(super) fn reports(&mut self, PassContext { identity, table, .. }: PassContext<'_>) -> Vec<PlannerAction> {
         let mut actions = Vec::new();
         for row in self.due_reports(&table.unreadable, table.read_at) {
-            let (shard, error) = (&row.key.shard, error_of(&identity.stream, row));
+            let (shard, error) = (&row.key.shard, row_error(&identity.stream, row));
             tracing::error!(
                 %shard, error = %ErrorChain(&error),
                 "the shard is held back, and its children wait: its lease row is malformed"
             );
-            actions.push(Action::Report(Some(shard.clone()), error));
+            actions.push(PlannerAction::Report(Some(shard.clone()), error));
         }
         actions
     }
 }
 
 /// The error about a shard that its unreadable row holds back.
-pub(super) fn held_back(Scene { identity, stream, table, local, .. }: Scene<'_>) -> Option<KinesisError> {
+pub(super) fn held_back_error(
+    PassContext { identity, stream, table, local, .. }: PassContext<'_>,
+) -> Option<KinesisError> {
     let is_held_back =
-        |row: &&UnreadableLease| stream.shards.has(&row.key.shard) && !local.of(&row.key.shard).can_reposition();
-    table.unreadable.iter().find(is_held_back).map(|row| error_of(&identity.stream, row))
+        |row: &&UnreadableLease| stream.shards.contains(&row.key.shard) && !local.view(&row.key.shard).can_reposition();
+    table.unreadable.iter().find(is_held_back).map(|row| row_error(&identity.stream, row))
 }
 
-fn error_of(stream: &Arc<str>, row: &UnreadableLease) -> KinesisError {
+fn row_error(stream: &Arc<str>, row: &UnreadableLease) -> KinesisError {
     KinesisError::Store {
         stream: Arc::clone(stream),
         shard: Some(row.key.shard.clone()),
@@ -81,7 +83,7 @@ mod tests {
     #[test]
     fn an_unreadable_row_is_reported_when_it_appears_and_every_five_minutes() {
         let start = Instant::now();
-        let mut reports = UnreadableRows::default();
+        let mut reports = UnreadableRowReporter::default();
         // Seconds, the unreadable rows, and which of them to report.
         let table: [(u64, &[&str], &[&str]); 7] = [
             (0, &["a"], &["a"]),

@@ -20,37 +20,37 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use tokio::time::{Duration, Instant};
 
-use super::{io::Action, scene::Scene, table::LeaseTable};
+use super::{io::PlannerAction, pass_context::PassContext, table::LeaseTable};
 use crate::{
-    coordination::balance::{Balance, BalanceBy, HandOverRequest, HeldShard, load_of},
+    coordination::balance::{Balance, BalanceBy, HandOverRequest, HeldShard, load_from_weight},
     lease::Lease,
     state::service::siblings::{LeaseShare, LeaseShares},
     types::id::ShardId,
 };
 
 /// The margin at which loads count as uneven, and the one to which they are then evened out.
-const UNEVEN: BalanceBy = BalanceBy::Load(20);
-const EVEN: BalanceBy = BalanceBy::Load(10);
+const TRIGGER_MARGIN: BalanceBy = BalanceBy::Load(20);
+const TARGET_MARGIN: BalanceBy = BalanceBy::Load(10);
 
 /// The hand-over of every shard that another instance requested.
-pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = Action> {
-    table.rows().filter(|row| table.is_in_my_name(row)).filter_map(|row| {
+pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = PlannerAction> {
+    table.rows().filter(|row| table.has_my_owner_id(row)).filter_map(|row| {
         let requester = row.wanted_by.as_ref().filter(|requester| **requester != table.me)?;
-        Some(Action::HandOver(row.clone(), Arc::clone(requester)))
+        Some(PlannerAction::HandOver(row.clone(), Arc::clone(requester)))
     })
 }
 
 /// The shares of the stream.
 #[derive(Debug, Default)]
-pub(super) struct Sharing {
+pub(super) struct Rebalancer {
     /// After the last pass, with what that has asked for.
     pub(super) shares: LeaseShares,
-    imbalance: Imbalance,
+    imbalance: ImbalanceTracker,
 }
 
 /// Whether an imbalance of loads is more than noise.
 #[derive(Debug, Default)]
-struct Imbalance {
+struct ImbalanceTracker {
     /// Since when every pass has found this instance below its share.
     since: Option<Instant>,
     /// The instances at the last pass and the leases of this one, and when either last changed.
@@ -58,70 +58,72 @@ struct Imbalance {
     changed_at: Option<Instant>,
 }
 
-impl Imbalance {
+impl ImbalanceTracker {
     /// Enters a pass. Returns whether shards should move.
-    fn is_due(
+    fn should_rebalance(
         &mut self,
         is_uneven: bool,
         members: (BTreeSet<Arc<str>>, usize),
-        memory: Duration,
+        window: Duration,
         now: Instant,
     ) -> bool {
         if self.members != members {
             (self.members, self.changed_at) = (members, Some(now));
         }
         self.since = is_uneven.then(|| self.since.unwrap_or(now));
-        self.since.is_some_and(|since| now >= since + 2 * memory || self.changed_at.is_some_and(|at| now < at + memory))
+        self.since.is_some_and(|since| now >= since + 2 * window || self.changed_at.is_some_and(|at| now < at + window))
     }
 }
 
-impl Sharing {
+impl Rebalancer {
     /// The rows whose leases this instance needs for the fleet to be even.
-    pub(super) fn asks(&mut self, scene: Scene<'_>, would_take: &BTreeSet<ShardId>) -> Vec<Lease> {
-        let Scene { table, local, settings, .. } = scene;
-        let most = if table.holds_back(local).is_some() { 0 } else { settings.max_leases };
-        let mut held: Vec<HeldShard<'_>> = table.rows().filter_map(|row| held_shard(scene, row, would_take)).collect();
+    pub(super) fn leases_to_request(&mut self, ctx: PassContext<'_>, requestable: &BTreeSet<ShardId>) -> Vec<Lease> {
+        let PassContext { table, local, settings, .. } = ctx;
+        let max_leases = if table.take_delay(local).is_some() { 0 } else { settings.max_leases };
+        let mut held: Vec<HeldShard<'_>> = table.rows().filter_map(|row| held_shard(ctx, row, requestable)).collect();
         let weight = |shard: &ShardId| table.row(shard).and_then(|row| row.weight);
-        let is_weighed = settings.balance_by_throughput && held.iter().all(|held| weight(held.shard).is_some());
-        let load = |shard: &ShardId| if is_weighed { load_of(weight(shard).unwrap_or(0)) } else { 0 };
+        let uses_weights = settings.balance_by_throughput && held.iter().all(|held| weight(held.shard).is_some());
+        let load = |shard: &ShardId| if uses_weights { load_from_weight(weight(shard).unwrap_or(0)) } else { 0 };
         for held in &mut held {
             held.load = load(held.shard);
         }
         // Under this owner id, `held` contains only the leases that others requested, and those of a twin. Some may
         // have been released since the rows were read.
-        let given: BTreeSet<&ShardId> =
+        let handed_over: BTreeSet<&ShardId> =
             held.iter().filter(|held| *held.owner == *table.me).map(|held| held.shard).collect();
-        let own = local.shards.iter().filter(|(shard, view)| view.counts_toward_share() && !given.contains(shard));
+        let own =
+            local.shards.iter().filter(|(shard, view)| view.counts_toward_share() && !handed_over.contains(shard));
         let own = own.fold(LeaseShare::default(), |own, (shard, _)| own + LeaseShare { leases: 1, load: load(shard) });
-        let mut balance = Balance::new(&table.me, own, &held, &local.elsewhere);
+        let mut balance = Balance::new(&table.me, own, &held, &local.other_streams);
 
-        let is_uneven = is_weighed && balance.next_move(UNEVEN, most).is_some();
-        let is_due = self.imbalance.is_due(is_uneven, balance.members(), settings.weight_window(), table.read_at);
-        let measure = if is_weighed { is_due.then_some(EVEN) } else { Some(BalanceBy::Leases) };
-        let mut wanted = measure.map_or_else(Vec::new, |measure| balance.even_out(measure, most));
+        let is_uneven = uses_weights && balance.next_move(TRIGGER_MARGIN, max_leases).is_some();
+        let is_due =
+            self.imbalance.should_rebalance(is_uneven, balance.members(), settings.weight_window(), table.read_at);
+        let measure = if uses_weights { is_due.then_some(TARGET_MARGIN) } else { Some(BalanceBy::Leases) };
+        let mut to_request = measure.map_or_else(Vec::new, |measure| balance.rebalance(measure, max_leases));
         self.shares = balance.into_shares();
-        wanted.sort();
-        wanted.into_iter().filter_map(|shard| table.row(shard).cloned()).collect()
+        to_request.sort();
+        to_request.into_iter().filter_map(|shard| table.row(shard).cloned()).collect()
     }
 }
 
 /// Who holds the shard of a row, or is about to. For this instance's own shards, the row counts only if another
 /// instance requested the shard: the instance knows the others better from its own state.
-fn held_shard<'a>(scene: Scene<'_>, row: &'a Lease, would_take: &BTreeSet<ShardId>) -> Option<HeldShard<'a>> {
-    let (table, shard, me) = (scene.table, &row.key.shard, &*scene.table.me);
-    if row.is_ended() || !row.is_of_stream(scene.stream.created) || table.is_expired(shard) {
+fn held_shard<'a>(ctx: PassContext<'_>, row: &'a Lease, requestable: &BTreeSet<ShardId>) -> Option<HeldShard<'a>> {
+    let (table, shard, me) = (ctx.table, &row.key.shard, &*ctx.table.me);
+    if row.is_ended() || !row.is_of_stream(ctx.stream.created) || table.is_expired(shard) {
         return None;
     }
     let (owner, request) = match (row.owner.as_deref(), row.wanted_by.as_deref()) {
-        (Some(owner), Some(requester)) if requester == me && table.is_overdue(shard) => {
+        (Some(owner), Some(requester)) if requester == me && table.is_hand_over_overdue(shard) => {
             (owner, HandOverRequest::Unmovable)
         }
         (Some(owner), Some(requester)) => (owner, HandOverRequest::By(requester)),
         // Other instances count the rows of a twin for this owner id (E4). If this one did not, shards could move for
         // ever, and no twin would keep a lease for long enough to be noticed.
-        (Some(owner), None) if owner == me && table.ownership.has(row) => return None,
+        (Some(owner), None) if owner == me && table.ownership.owns(row) => return None,
         // Another program knows no requests, and may fail on a row that changed.
-        (Some(owner), None) if would_take.contains(shard) && !row.is_foreign => (owner, HandOverRequest::None),
+        (Some(owner), None) if requestable.contains(shard) && !row.is_foreign => (owner, HandOverRequest::None),
         (Some(owner), None) => (owner, HandOverRequest::Unmovable),
         (None, Some(requester)) if requester != me => (requester, HandOverRequest::By(requester)),
         (None, _) => return None,
@@ -136,7 +138,7 @@ mod tests {
     // E8
     #[test]
     fn an_imbalance_must_last_unless_the_members_have_just_changed() {
-        let (start, mut imbalance) = (Instant::now(), Imbalance::default());
+        let (start, mut imbalance) = (Instant::now(), ImbalanceTracker::default());
         // Seconds, the members, this one's leases, whether the loads are uneven, and whether shards move.
         let table = [
             (0, "a b", 4, true, true),
@@ -153,7 +155,11 @@ mod tests {
         for (seconds, members, leases, is_uneven, moves) in table {
             let (members, now) =
                 ((members.split(' ').map(Arc::from).collect(), leases), start + Duration::from_secs(seconds));
-            assert_eq!(imbalance.is_due(is_uneven, members, Duration::from_secs(30), now), moves, "{seconds} s");
+            assert_eq!(
+                imbalance.should_rebalance(is_uneven, members, Duration::from_secs(30), now),
+                moves,
+                "{seconds} s"
+            );
         }
     }
 }

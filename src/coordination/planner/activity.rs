@@ -13,77 +13,77 @@ use std::collections::BTreeSet;
 use md5::{Digest, Md5};
 use tokio::time::Instant;
 
-use super::{removed, scene::Scene};
+use super::{pass_context::PassContext, removed};
 use crate::{
     config::settings::Settings,
     lease::{Consistency, Lease},
     state::shard::ShardView,
 };
 
-const WATCHERS: usize = 4;
+const WATCHER_COUNT: usize = 4;
 
 /// The renewal intervals between two glances of an instance that does not keep watch. A lease lives at least as long.
-const RESTING_INTERVALS: u32 = 3;
+const IDLE_INTERVAL_MULTIPLIER: u32 = 3;
 
 /// For how long there has been nothing to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Rest {
+pub(super) enum FleetActivity {
     #[default]
     Busy,
-    CalmSince(Instant),
-    Resting,
+    QuietSince(Instant),
+    Idle,
 }
 
-impl Rest {
+impl FleetActivity {
     /// Enters whether a pass has left nothing to do.
-    pub(super) fn enter(&mut self, is_calm: bool, settings: &Settings, now: Instant) {
+    pub(super) fn record_pass(&mut self, has_nothing_to_do: bool, settings: &Settings, now: Instant) {
         *self = match *self {
-            _ if !is_calm => Self::Busy,
-            Self::Busy => Self::CalmSince(now),
-            Self::CalmSince(since) if now < since + 2 * settings.lease_ttl => *self,
-            Self::CalmSince(_) | Self::Resting => Self::Resting,
+            _ if !has_nothing_to_do => Self::Busy,
+            Self::Busy => Self::QuietSince(now),
+            Self::QuietSince(since) if now < since + 2 * settings.lease_ttl => *self,
+            Self::QuietSince(_) | Self::Idle => Self::Idle,
         };
     }
 
     /// How the next pass reads the rows.
     pub(super) fn consistency(self) -> Consistency {
-        if self == Self::Resting { Consistency::Eventual } else { Consistency::Strong }
+        if self == Self::Idle { Consistency::Eventual } else { Consistency::Strong }
     }
 
     /// The renewal intervals until the next routine pass.
-    pub(super) fn intervals(self, scene: Scene<'_>) -> u32 {
-        if self == Self::Resting && !keeps_watch(scene) { RESTING_INTERVALS } else { 1 }
+    pub(super) fn interval_multiplier(self, ctx: PassContext<'_>) -> u32 {
+        if self == Self::Idle && !is_watcher(ctx) { IDLE_INTERVAL_MULTIPLIER } else { 1 }
     }
 }
 
 /// Under `max_leases` every instance keeps watch, because the first four may have no room.
-fn keeps_watch(Scene { table, settings, .. }: Scene<'_>) -> bool {
+fn is_watcher(PassContext { table, settings, .. }: PassContext<'_>) -> bool {
     let owners: BTreeSet<&str> =
         table.rows().filter(|row| !row.is_foreign).filter_map(|row| row.owner.as_deref()).collect();
     let rank = Md5::digest(table.me.as_bytes());
-    let before = owners.into_iter().filter(|owner| Md5::digest(owner.as_bytes()) < rank);
-    settings.max_leases < usize::MAX || before.count() < WATCHERS
+    let lower_ranked = owners.into_iter().filter(|owner| Md5::digest(owner.as_bytes()) < rank);
+    settings.max_leases < usize::MAX || lower_ranked.count() < WATCHER_COUNT
 }
 
 /// Whether every lease is renewed by an owner who keeps it, and nothing fails or waits to be tidied up.
-pub(super) fn is_undisturbed(scene: Scene<'_>) -> bool {
-    let Scene { stream, table, local, settings, .. } = scene;
+pub(super) fn is_steady_state(ctx: PassContext<'_>) -> bool {
+    let PassContext { stream, table, local, settings, .. } = ctx;
     let is_steady = |row: &Lease| {
-        let (shard, view) = (&row.key.shard, local.of(&row.key.shard));
-        let is_renewed = if table.is_in_my_name(row) {
+        let (shard, view) = (&row.key.shard, local.view(&row.key.shard));
+        let is_renewed = if table.has_my_owner_id(row) {
             view.counts_toward_max_leases() && view.held_until(row.epoch).is_some_and(|until| until > table.read_at)
         } else {
-            table.is_elsewhere(shard) && !table.is_late(shard)
+            table.is_held_by_live_peer(shard) && !table.has_missed_renewal(shard)
         };
         row.is_of_stream(stream.created) && (row.owner.is_none() || is_renewed && row.wanted_by.is_none())
     };
     settings.stop_at.is_none()
         && local.failures.is_empty()
-        && local.pause.is_none()
+        && local.take_delay.is_none()
         && stream.removed.is_empty()
         && table.unreadable.is_empty()
         && table.rows().all(is_steady)
-        && table.rows().filter(|row| table.is_in_my_name(row)).count() == local.count(ShardView::is_held)
-        && removed::stale_rows(scene).is_empty()
-        && removed::forgotten(scene).is_empty()
+        && table.rows().filter(|row| table.has_my_owner_id(row)).count() == local.count(ShardView::is_held)
+        && removed::stale_rows(ctx).is_empty()
+        && removed::shards_to_forget(ctx).is_empty()
 }

@@ -7,20 +7,20 @@
 use tokio::time::{Duration, Instant};
 
 /// How many requested passes may follow each other at once.
-const AT_ONCE: u32 = 4;
+const MAX_BURST: u32 = 4;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct RequestedPasses {
+pub(super) struct PassRateLimiter {
     /// The distance between two of many.
-    distance: Duration,
+    interval: Duration,
     /// When as many passes will be due at this distance as were made.
     used_until: Instant,
 }
 
-impl RequestedPasses {
-    pub(super) fn new(distance: Duration, now: Instant) -> Self {
-        Self { distance, used_until: now }
+impl PassRateLimiter {
+    pub(super) fn new(interval: Duration, now: Instant) -> Self {
+        Self { interval, used_until: now }
     }
 
     /// Counts a pass that was asked for, if it may start now.
@@ -28,13 +28,13 @@ impl RequestedPasses {
     /// # Errors
     ///
     /// Returns the time at which the pass may start, if it may not start now.
-    pub(super) fn admit(&mut self, now: Instant) -> Result<(), Instant> {
+    pub(super) fn try_acquire(&mut self, now: Instant) -> Result<(), Instant> {
         let used_until = self.used_until.max(now);
-        let at_once = self.distance * (AT_ONCE - 1);
-        if used_until > now + at_once {
-            return Err(used_until - at_once);
+        let burst_window = self.interval * (MAX_BURST - 1);
+        if used_until > now + burst_window {
+            return Err(used_until - burst_window);
         }
-        self.used_until = used_until + self.distance;
+        self.used_until = used_until + self.interval;
         Ok(())
     }
 }
@@ -48,7 +48,7 @@ mod tests {
     fn a_few_requested_passes_start_at_once_and_many_keep_a_distance() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        let mut passes = RequestedPasses::new(Duration::from_millis(1_500), start);
+        let mut passes = PassRateLimiter::new(Duration::from_millis(1_500), start);
         // The millisecond of the request, and when the pass may start.
         let table = [
             (0, 0),
@@ -67,7 +67,7 @@ mod tests {
         ];
         for (asked, starts) in table {
             let expected = if asked == starts { Ok(()) } else { Err(at(starts)) };
-            assert_eq!(passes.admit(at(asked)), expected, "{asked} ms");
+            assert_eq!(passes.try_acquire(at(asked)), expected, "{asked} ms");
         }
     }
 }

@@ -7,37 +7,39 @@
 
 use std::time::Duration;
 
-use super::io::StartVerdict;
+use super::io::StartDecision;
 use crate::error::work::{Recovery, SubscriptionWork};
 
 /// How long the first pass repeats a read of the leases that fails.
-const START_LIMIT: Duration = Duration::from_mins(1);
+const FAILING_READ_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// After this time it no longer repeats a read that takes too long. A read may be under way at that time.
-const SLOW_LIMIT: Duration = Duration::from_secs(5);
+const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Judges the failures of a pass of the start: pure. `is_slow`: the read of the leases took too long. `waited`: the
 /// time since the first one began.
-pub(super) fn judge(
+pub(super) fn decide(
     failures: impl IntoIterator<Item = (SubscriptionWork, Recovery)>,
     is_slow: bool,
     waited: Duration,
-) -> StartVerdict {
-    let mut verdict = StartVerdict::Started;
+) -> StartDecision {
+    let mut decision = StartDecision::Started;
     for failure in failures {
         match failure {
             (SubscriptionWork::ReadLeases | SubscriptionWork::WriteLeases, Recovery::NeedsOperator) => {
-                return StartVerdict::Failed;
+                return StartDecision::Failed;
             }
             (SubscriptionWork::ReadLeases, Recovery::Automatic | Recovery::Uncertain)
-                if is_slow && waited >= SLOW_LIMIT => {}
-            (SubscriptionWork::ReadLeases, _) if !is_slow && waited >= START_LIMIT => verdict = StartVerdict::Failed,
-            (SubscriptionWork::ReadLeases, _) => verdict = StartVerdict::Again,
+                if is_slow && waited >= SLOW_READ_TIMEOUT => {}
+            (SubscriptionWork::ReadLeases, _) if !is_slow && waited >= FAILING_READ_TIMEOUT => {
+                decision = StartDecision::Failed
+            }
+            (SubscriptionWork::ReadLeases, _) => decision = StartDecision::Retry,
             // A take that failed is repeated by the next pass, and the other shards are read meanwhile.
             _ => {}
         }
     }
-    verdict
+    decision
 }
 
 #[cfg(test)]
@@ -50,32 +52,32 @@ mod tests {
         let (person, time) = (Recovery::NeedsOperator, Recovery::Automatic);
         // The failures, whether the read was slow, the seconds waited, and the verdict.
         let table = [
-            (vec![], false, 0, StartVerdict::Started),
-            (vec![(SubscriptionWork::ReadLeases, person)], false, 0, StartVerdict::Failed),
-            (vec![(SubscriptionWork::WriteLeases, person)], false, 0, StartVerdict::Failed),
-            (vec![(SubscriptionWork::ReadLeases, time)], false, 59, StartVerdict::Again),
-            (vec![(SubscriptionWork::ReadLeases, time)], false, 60, StartVerdict::Failed),
-            (vec![(SubscriptionWork::ReadLeases, Recovery::Uncertain)], false, 59, StartVerdict::Again),
-            (vec![(SubscriptionWork::ReadLeases, Recovery::Uncertain)], false, 60, StartVerdict::Failed),
-            (vec![(SubscriptionWork::WriteLeases, Recovery::Uncertain)], false, 60, StartVerdict::Started),
-            (vec![(SubscriptionWork::ReadLeases, time)], true, 4, StartVerdict::Again),
-            (vec![(SubscriptionWork::ReadLeases, time)], true, 5, StartVerdict::Started),
+            (vec![], false, 0, StartDecision::Started),
+            (vec![(SubscriptionWork::ReadLeases, person)], false, 0, StartDecision::Failed),
+            (vec![(SubscriptionWork::WriteLeases, person)], false, 0, StartDecision::Failed),
+            (vec![(SubscriptionWork::ReadLeases, time)], false, 59, StartDecision::Retry),
+            (vec![(SubscriptionWork::ReadLeases, time)], false, 60, StartDecision::Failed),
+            (vec![(SubscriptionWork::ReadLeases, Recovery::Uncertain)], false, 59, StartDecision::Retry),
+            (vec![(SubscriptionWork::ReadLeases, Recovery::Uncertain)], false, 60, StartDecision::Failed),
+            (vec![(SubscriptionWork::WriteLeases, Recovery::Uncertain)], false, 60, StartDecision::Started),
+            (vec![(SubscriptionWork::ReadLeases, time)], true, 4, StartDecision::Retry),
+            (vec![(SubscriptionWork::ReadLeases, time)], true, 5, StartDecision::Started),
             (
                 vec![(SubscriptionWork::ReadLeases, time), (SubscriptionWork::WriteLeases, person)],
                 true,
                 5,
-                StartVerdict::Failed,
+                StartDecision::Failed,
             ),
-            (vec![(SubscriptionWork::WriteLeases, time)], false, 60, StartVerdict::Started),
+            (vec![(SubscriptionWork::WriteLeases, time)], false, 60, StartDecision::Started),
             (
                 vec![(SubscriptionWork::ListShards, person), (SubscriptionWork::ReadShards, person)],
                 false,
                 60,
-                StartVerdict::Started,
+                StartDecision::Started,
             ),
         ];
         for (failures, is_slow, waited, verdict) in table {
-            assert_eq!(judge(failures.clone(), is_slow, Duration::from_secs(waited)), verdict, "{failures:?}");
+            assert_eq!(decide(failures.clone(), is_slow, Duration::from_secs(waited)), verdict, "{failures:?}");
         }
     }
 }

@@ -5,11 +5,14 @@
 
 use tokio::time::Instant;
 
-use super::{scene::Scene, table::Holder};
+use super::{pass_context::PassContext, table::LeaseHolder};
 use crate::{
     error::{KinesisError, chain::ErrorChain},
     lease::Lease,
 };
+
+/// Users filter logs by target, so the target does not follow the path of this module.
+const LOG_TARGET: &str = "kinesis_stream::coordination::planner::namesake";
 
 /// The cause that looks like a recreated stream, and its cure.
 pub(super) const ADVICE: &str = "if streams of this name in several regions or accounts share the lease table, they \
@@ -17,21 +20,26 @@ pub(super) const ADVICE: &str = "if streams of this name in several regions or a
 
 /// See the module.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Namesake {
+pub(super) enum NameCollisionCheck {
     #[default]
     None,
     SeenSince(Instant),
     Reported,
 }
 
-impl Namesake {
+impl NameCollisionCheck {
     /// Enters the rows. Returns the error for the health, once such a row has outlasted two times to live.
-    pub(super) fn enter(&mut self, Scene { stream, table, settings, .. }: Scene<'_>) -> Option<KinesisError> {
-        let is_of_namesake = |row: &&Lease| {
+    pub(super) fn check(
+        &mut self,
+        PassContext { stream, table, settings, .. }: PassContext<'_>,
+    ) -> Option<KinesisError> {
+        let is_colliding = |row: &&Lease| {
             let shard = &row.key.shard;
-            !row.is_of_stream(stream.created) && stream.shards.has(shard) && table.holder(shard) == Holder::Peer
+            !row.is_of_stream(stream.created)
+                && stream.shards.contains(shard)
+                && table.holder(shard) == LeaseHolder::Peer
         };
-        let Some(row) = table.rows().find(is_of_namesake) else {
+        let Some(row) = table.rows().find(is_colliding) else {
             *self = Self::None;
             return None;
         };
@@ -41,7 +49,7 @@ impl Namesake {
         match *self {
             Self::None => *self = Self::SeenSince(table.read_at),
             Self::SeenSince(since) if table.read_at >= since + 2 * settings.lease_ttl => {
-                tracing::error!(error = %ErrorChain(&error), "the leases belong to another stream: shards are not read");
+                tracing::error!( target: LOG_TARGET, error = %ErrorChain(&error), "the leases belong to another stream: shards are not read");
                 *self = Self::Reported;
             }
             Self::SeenSince(_) | Self::Reported => {}
