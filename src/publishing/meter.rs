@@ -36,7 +36,7 @@ mod nothing {
             Self
         }
 
-        pub(in crate::publishing) fn call(&self, _: &'static str, _: Duration, _: bool) {}
+        pub(in crate::publishing) fn record_call(&self, _: &'static str, _: Duration, _: bool) {}
 
         pub(in crate::publishing) fn export(
             &mut self,

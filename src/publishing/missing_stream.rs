@@ -7,10 +7,10 @@ use tokio::time::{Duration, Instant};
 
 /// How long a stream may stay missing without a response between. Some seconds are enough for a new stream, and a
 /// mistyped name is reported soon.
-pub(super) const APPEARS_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const NOT_FOUND_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// After this long without a request the count begins anew. It is longer than any pause between two attempts.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+const RESET_AFTER_IDLE: Duration = Duration::from_secs(30);
 
 /// See the module.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,16 +21,16 @@ pub(super) struct MissingStream {
 
 impl MissingStream {
     /// Notes that the stream answered.
-    pub(super) fn answered(&mut self) {
+    pub(super) fn on_found(&mut self) {
         self.missing = None;
     }
 
     /// Notes that the stream was not found. Returns whether it has been missing for too long to wait any longer.
-    pub(super) fn stays_missing(&mut self, now: Instant) -> bool {
-        let before = self.missing.filter(|(_, last)| now < *last + FORGOTTEN_AFTER);
+    pub(super) fn on_not_found(&mut self, now: Instant) -> bool {
+        let before = self.missing.filter(|(_, last)| now < *last + RESET_AFTER_IDLE);
         let since = before.map_or(now, |(since, _)| since);
         self.missing = Some((since, now));
-        now >= since + APPEARS_WITHIN
+        now >= since + NOT_FOUND_GRACE_PERIOD
     }
 }
 
@@ -47,13 +47,13 @@ mod tests {
         for (seconds, answers, gives_up) in table {
             let now = start + Duration::from_secs(seconds);
             if answers {
-                stream.answered();
+                stream.on_found();
             } else {
-                assert_eq!(stream.stays_missing(now), gives_up, "{seconds} s");
+                assert_eq!(stream.on_not_found(now), gives_up, "{seconds} s");
             }
         }
-        assert!(stream.stays_missing(start + Duration::from_secs(11)));
+        assert!(stream.on_not_found(start + Duration::from_secs(11)));
         // After a while without a request, the stream gets its time again.
-        assert!(!stream.stays_missing(start + Duration::from_secs(41)));
+        assert!(!stream.on_not_found(start + Duration::from_secs(41)));
     }
 }

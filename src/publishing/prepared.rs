@@ -5,53 +5,53 @@ use bytes::Bytes;
 use crate::{error::KinesisError, kinesis::BatchWriter, publishing::record::Outgoing, wire::envelope};
 
 /// The memory that a record takes in addition to its data and key, roughly.
-const OVERHEAD: usize = 256;
+const RECORD_OVERHEAD: usize = 256;
 
 /// What a record counts at least, in bytes. A shard stores 1,000 records or 1 MiB a second, so a smaller record uses as
 /// much of it as one of this size.
-pub(super) const LEAST_COST: usize = 1 << 10;
+pub(super) const MIN_RECORD_COST: usize = 1 << 10;
 
 /// The largest buffer that serves a later record. The room of any record covers it.
-const PLAIN_BYTES: usize = LEAST_COST + OVERHEAD / 4;
+const MAX_PLAIN_BYTES: usize = MIN_RECORD_COST + RECORD_OVERHEAD / 4;
 
 /// A record that is within its limits, in the form in which it waits.
 #[derive(Debug, Default)]
-pub(super) struct Prepared {
+pub(super) struct PreparedRecord {
     /// The key, and then the payload in the envelope of its headers. It is a copy: the payload may be a slice of a page
     /// that was read, and would hold all of it in memory for as long as the target stream is away.
     bytes: Vec<u8>,
-    data_at: usize,
-    extras: Option<Box<Extras>>,
+    data_offset: usize,
+    extras: Option<Box<RecordExtras>>,
 }
 
 /// What most records do not have.
 #[derive(Debug, Default)]
-struct Extras {
+struct RecordExtras {
     headers: Vec<(String, Bytes)>,
     /// The size of the envelope.
-    payload_at: usize,
+    payload_offset: usize,
     explicit_hash_key: Option<u128>,
 }
 
-impl Prepared {
+impl PreparedRecord {
     /// Checks a record, and copies it.
     pub(super) fn new(record: &Outgoing) -> Result<Self, KinesisError> {
         let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
         let data = envelope::encode(headers, payload.clone())?;
         record.check(&data)?;
-        let payload_at = data.len() - payload.len();
-        let extras = (payload_at > 0 || explicit_hash_key.is_some()).then(|| {
+        let payload_offset = data.len() - payload.len();
+        let extras = (payload_offset > 0 || explicit_hash_key.is_some()).then(|| {
             let headers = headers.iter().map(|(name, value)| (name.clone(), Bytes::copy_from_slice(value))).collect();
-            Box::new(Extras { headers, payload_at, explicit_hash_key: *explicit_hash_key })
+            Box::new(RecordExtras { headers, payload_offset, explicit_hash_key: *explicit_hash_key })
         });
-        Ok(Self { bytes: [partition_key.as_bytes(), &data].concat(), data_at: partition_key.len(), extras })
+        Ok(Self { bytes: [partition_key.as_bytes(), &data].concat(), data_offset: partition_key.len(), extras })
     }
 
     /// Whether a record is valid, small, and only a key and a payload.
     #[inline]
     pub(super) fn is_plain(record: &Outgoing) -> bool {
         let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
-        partition_key.len() + payload.len() <= PLAIN_BYTES
+        partition_key.len() + payload.len() <= MAX_PLAIN_BYTES
             && explicit_hash_key.is_none()
             && !envelope::is_needed(headers, payload)
             && record.check(payload).is_ok()
@@ -59,29 +59,29 @@ impl Prepared {
 
     /// Copies a [plain](Self::is_plain) record into the buffer of one that has [shrunk](Self::shrink).
     #[inline]
-    pub(super) fn copy(&mut self, Outgoing { partition_key, payload, .. }: &Outgoing) {
+    pub(super) fn copy_from(&mut self, Outgoing { partition_key, payload, .. }: &Outgoing) {
         self.bytes.clear();
         self.bytes.reserve_exact(partition_key.len() + payload.len());
         self.bytes.extend_from_slice(partition_key.as_bytes());
         self.bytes.extend_from_slice(payload);
-        self.data_at = partition_key.len();
+        self.data_offset = partition_key.len();
     }
 
     /// Frees its memory, except for a buffer that a plain record can use.
     #[inline]
     pub(super) fn shrink(&mut self) {
-        if self.bytes.capacity() > PLAIN_BYTES || self.extras.is_some() {
+        if self.bytes.capacity() > MAX_PLAIN_BYTES || self.extras.is_some() {
             *self = Self::default();
         }
     }
 
     /// The payload in the envelope of its headers.
     pub(super) fn data(&self) -> &[u8] {
-        &self.bytes[self.data_at..]
+        &self.bytes[self.data_offset..]
     }
 
     pub(super) fn partition_key(&self) -> &[u8] {
-        &self.bytes[..self.data_at]
+        &self.bytes[..self.data_offset]
     }
 
     pub(super) fn explicit_hash_key(&self) -> Option<u128> {
@@ -94,8 +94,8 @@ impl Prepared {
     }
 
     /// The bytes that it occupies until it is settled.
-    pub(super) fn room(&self) -> usize {
-        self.size().max(LEAST_COST) + OVERHEAD
+    pub(super) fn reservation_size(&self) -> usize {
+        self.size().max(MIN_RECORD_COST) + RECORD_OVERHEAD
     }
 
     /// Writes an entry with its keys, and with this aggregate or else its own data.
@@ -106,9 +106,9 @@ impl Prepared {
 
     /// The record as the caller gave it.
     pub(super) fn into_outgoing(mut self) -> Outgoing {
-        let Extras { headers, payload_at, explicit_hash_key } = *self.extras.take().unwrap_or_default();
+        let RecordExtras { headers, payload_offset, explicit_hash_key } = *self.extras.take().unwrap_or_default();
         let key = String::from_utf8(self.partition_key().to_vec()).expect("it was copied from a string");
-        let mut record = Outgoing::new(key, Bytes::from(self.bytes).slice(self.data_at + payload_at..));
+        let mut record = Outgoing::new(key, Bytes::from(self.bytes).slice(self.data_offset + payload_offset..));
         (record.headers, record.explicit_hash_key) = (headers, explicit_hash_key);
         record
     }
@@ -129,12 +129,12 @@ mod tests {
             Outgoing::new("key", &b"RSK2\0\0\0\0looks like an envelope"[..]),
         ];
         for (before, record) in records.iter().flat_map(|before| records.iter().map(move |record| (before, record))) {
-            let mut prepared = Prepared::new(before).unwrap();
+            let mut prepared = PreparedRecord::new(before).unwrap();
             prepared.shrink();
-            if Prepared::is_plain(record) {
-                prepared.copy(record);
+            if PreparedRecord::is_plain(record) {
+                prepared.copy_from(record);
             } else {
-                prepared = Prepared::new(record).unwrap();
+                prepared = PreparedRecord::new(record).unwrap();
             }
             assert_eq!(&prepared.into_outgoing(), record);
         }

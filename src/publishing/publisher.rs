@@ -104,25 +104,25 @@ impl Publisher {
             Err(cause) => return records.map(|record| Err(PublishError::new(record, 0, cause.clone()))).collect(),
         };
         let submitting = async {
-            let mut answers = Vec::new();
+            let mut receivers = Vec::new();
             for record in records {
-                let (caller, answer) = oneshot::channel();
+                let (caller, receiver) = oneshot::channel();
                 let submitted = shared
                     .submit(record, Completion::Caller(caller), HandleId::default())
-                    .map(|submitted| submitted.waiting);
+                    .map(|submitted| submitted.wait_id);
                 if let Ok(Some(waiting)) = submitted {
-                    shared.admitted(waiting).await;
+                    shared.wait_for_admission(waiting).await;
                 }
-                answers.push(submitted.map(|_| answer));
+                receivers.push(submitted.map(|_| receiver));
             }
             shared.close();
-            answers
+            receivers
         };
-        let (answers, ()) = join(submitting, sender::run(Arc::clone(&shared))).await;
-        let mut results = Vec::with_capacity(answers.len());
-        for answer in answers {
-            results.push(match answer {
-                Ok(answer) => answer.await.expect("the sender resolves every record"),
+        let (receivers, ()) = join(submitting, sender::run(Arc::clone(&shared))).await;
+        let mut results = Vec::with_capacity(receivers.len());
+        for receiver in receivers {
+            results.push(match receiver {
+                Ok(receiver) => receiver.await.expect("the sender resolves every record"),
                 Err(refused) => Err(refused),
             });
         }

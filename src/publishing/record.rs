@@ -32,7 +32,7 @@ pub struct Outgoing {
     pub(crate) headers: Vec<(String, Bytes)>,
     pub(crate) explicit_hash_key: Option<u128>,
     /// `SequenceNumberForOrdering`.
-    previous: Option<SequenceNumber>,
+    ordering_sequence_number: Option<SequenceNumber>,
     /// The record stands for one whose dead letter has no payload, so it must not be published.
     lacks_payload: bool,
 }
@@ -63,7 +63,7 @@ impl Outgoing {
             payload: payload.into(),
             headers: Vec::new(),
             explicit_hash_key: None,
-            previous: None,
+            ordering_sequence_number: None,
             lacks_payload: false,
         }
     }
@@ -108,7 +108,7 @@ impl Outgoing {
     /// # }
     /// ```
     pub fn sequence_number_for_ordering(mut self, previous: impl Into<SequenceNumber>) -> Self {
-        self.previous = Some(previous.into());
+        self.ordering_sequence_number = Some(previous.into());
         self
     }
 
@@ -164,7 +164,7 @@ impl Outgoing {
 
     /// Checks the limits of the service. `data` is the payload in the envelope of its headers.
     pub(crate) fn check(&self, data: &Bytes) -> Result<(), KinesisError> {
-        if self.previous.is_some() {
+        if self.ordering_sequence_number.is_some() {
             let problem = "PutRecords has no such field: publish the record with `Publisher::publish`";
             return Err(KinesisError::invalid("sequence_number_for_ordering", problem));
         }
@@ -177,9 +177,9 @@ impl Outgoing {
     }
 
     /// Takes the sequence number for ordering out, for a call that can send it.
-    pub(super) fn take_previous(&mut self) -> Result<Option<SequenceNumber>, KinesisError> {
+    pub(super) fn take_ordering_sequence_number(&mut self) -> Result<Option<SequenceNumber>, KinesisError> {
         let is_number = |text: &str| (1..=129).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
-        match self.previous.take() {
+        match self.ordering_sequence_number.take() {
             Some(previous) if !is_number(previous.as_str()) => {
                 let problem = format!("1 to 129 digits are needed; given: {:?}", previous.as_str());
                 Err(KinesisError::invalid("sequence_number_for_ordering", problem))
@@ -221,7 +221,7 @@ impl From<Record> for Outgoing {
             payload,
             headers: headers.into_iter().collect(),
             explicit_hash_key,
-            previous: None,
+            ordering_sequence_number: None,
             lacks_payload: false,
         }
     }

@@ -24,10 +24,10 @@ use crate::{
     error::service::ServiceFailure,
     kinesis::{ListedShard, Service, listing_pages::ListingPages},
     publishing::{
-        accumulator::{Answer, Request},
+        accumulator::{PutRequest, PutResponse},
         meter::PublishMeter,
         relays::SuccessorSearch,
-        shard_map::{LONGEST_WAIT, ListAnswer, ListRequest},
+        shard_map::{ListRequest, ListResponse, MAX_LISTING_WAIT},
         shared::{SenderStep, SinkShared},
     },
     util::timer::sleep_until_some,
@@ -71,11 +71,11 @@ impl Sender {
         let (mut calls, mut listings) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut searches = FuturesUnordered::new();
         loop {
-            let SenderStep { requests, listing, search, service, wake, is_done } = shared.step();
+            let SenderStep { requests, listing, search, service, wake_at, is_done } = shared.step();
             searches.extend(search.map(SuccessorSearch::run));
             if let Some(service) = service {
-                calls.extend(requests.into_iter().map(|request| call(&service, &shared.stream, request)));
-                listings.extend(listing.map(|request| list(service, shared, request)));
+                calls.extend(requests.into_iter().map(|request| send_request(&service, &shared.stream, request)));
+                listings.extend(listing.map(|request| fetch_listing(service, shared, request)));
             }
             if is_done {
                 return;
@@ -83,15 +83,15 @@ impl Sender {
             let export_at = meter.export(Instant::now(), || shared.stats());
             select! {
                 biased;
-                Some((flight, answer, took)) = calls.next() => {
-                    meter.call("PutRecords", took, answer.is_ok());
-                    shared.connection.put_outages.record_response(&shared.stream, &answer, took);
-                    shared.answered(flight, answer);
+                Some((request_id, response, elapsed)) = calls.next() => {
+                    meter.record_call("PutRecords", elapsed, response.is_ok());
+                    shared.connection.put_outages.record_response(&shared.stream, &response, elapsed);
+                    shared.on_response(request_id, response);
                 }
-                Some(answer) = listings.next() => shared.listed(answer),
-                Some(taken) = searches.next() => shared.found(&taken),
-                () = shared.work() => {}
-                () = sleep_until_some(wake) => {}
+                Some(response) = listings.next() => shared.on_listing(response),
+                Some(taken) = searches.next() => shared.on_successors_found(&taken),
+                () = shared.wait_for_work() => {}
+                () = sleep_until_some(wake_at) => {}
                 () = sleep_until_some(export_at) => {}
             }
         }
@@ -106,36 +106,41 @@ impl Drop for Sender {
     }
 }
 
-fn call(
+fn send_request(
     service: &Arc<dyn Service>,
     stream: &Arc<str>,
-    Request { flight, batch }: Request,
-) -> BoxFuture<'static, (u64, Answer, Duration)> {
+    PutRequest { request_id, batch }: PutRequest,
+) -> BoxFuture<'static, (u64, PutResponse, Duration)> {
     let (service, stream) = (Arc::clone(service), Arc::clone(stream));
     let span = tracing::debug_span!("PutRecords", records = batch.len());
     let call = async move {
         let sent_at = Instant::now();
-        let answer = service.put_all(&stream, batch).await;
-        (flight, answer, sent_at.elapsed())
+        let response = service.put_all(&stream, batch).await;
+        (request_id, response, sent_at.elapsed())
     };
     call.instrument(span).boxed()
 }
 
 /// Lists the shards. The description is optional: responses also show that a stream ignores keys, only later.
-async fn list(service: Arc<dyn Service>, shared: &SinkShared, ListRequest { describes }: ListRequest) -> ListAnswer {
+async fn fetch_listing(
+    service: Arc<dyn Service>,
+    shared: &SinkShared,
+    ListRequest { should_describe }: ListRequest,
+) -> ListResponse {
     let ignores_keys = async {
-        let describe = describes.then(|| shared.connection.describes.describe_cached(&*service, &shared.stream))?;
-        Some(timeout(LONGEST_WAIT / 2, describe).await.ok()?.result.ok()?.ignores_keys)
+        let describe =
+            should_describe.then(|| shared.connection.describes.describe_cached(&*service, &shared.stream))?;
+        Some(timeout(MAX_LISTING_WAIT / 2, describe).await.ok()?.result.ok()?.ignores_keys)
     };
     // A stream that ignores keys needs no map, and that news must not wait for a slow listing.
     let uses_keys =
         ignores_keys.map(|ignores_keys| if ignores_keys == Some(true) { Err(()) } else { Ok(ignores_keys) });
-    let listed = try_join(all_shards(&*service, &shared.stream).map(Ok), uses_keys).await;
+    let listed = try_join(list_all_shards(&*service, &shared.stream).map(Ok), uses_keys).await;
     let (shards, ignores_keys) = listed.unwrap_or((Ok(Vec::new()), Some(true)));
-    ListAnswer { shards, ignores_keys }
+    ListResponse { shards, ignores_keys }
 }
 
-async fn all_shards(service: &dyn Service, stream: &str) -> Result<Vec<ListedShard>, ServiceFailure> {
+async fn list_all_shards(service: &dyn Service, stream: &str) -> Result<Vec<ListedShard>, ServiceFailure> {
     let mut pages = ListingPages::default();
     loop {
         let page = service.list(pages.next_request(stream)).await?;

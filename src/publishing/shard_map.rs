@@ -13,17 +13,17 @@ use crate::types::id::ShardId;
 
 mod listed;
 
-pub(super) use self::listed::{LONGEST_WAIT, ListAnswer, ListRequest, ListedMap};
+pub(super) use self::listed::{ListRequest, ListResponse, ListedShardMap, MAX_LISTING_WAIT};
 
 /// Bounds the memory if a server does not assign shards by hash.
-const MOST_RANGES: usize = 1 << 16;
+const MAX_KNOWN_RANGES: usize = 1 << 16;
 
 /// Identifies a shard: the hash of its id, or the number of an assumed shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ShardKey(u64);
 
 impl ShardKey {
-    pub(super) fn of(shard: impl AsRef<[u8]>) -> Self {
+    pub(super) fn from_shard_id(shard: impl AsRef<[u8]>) -> Self {
         Self(FixedState::default().hash_one(shard.as_ref()))
     }
 
@@ -59,16 +59,16 @@ pub(super) struct Route {
     pub(super) key: u64,
     pub(super) hash_key: HashKey,
     /// The sink held no other record of its key when it accepted this one.
-    pub(super) is_quiet: bool,
+    pub(super) is_quiet_key: bool,
 }
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct ShardMap {
+pub(super) struct LearnedShardMap {
     /// By their first hash. They do not overlap.
     ranges: BTreeMap<u64, KnownRange>,
     /// One of them, which confirmed the last record.
-    confirmed: Option<KnownRange>,
+    last_confirmed: Option<KnownRange>,
     names: BTreeMap<ShardKey, ShardId>,
 }
 
@@ -79,24 +79,25 @@ struct KnownRange {
     shard: ShardKey,
 }
 
-impl ShardMap {
+impl LearnedShardMap {
     /// Notes which shard stored a record.
     #[inline]
     pub(super) fn learn(&mut self, hash: u64, name: impl AsRef<[u8]>) -> ShardKey {
-        let shard = ShardKey::of(&name);
-        if !self.confirmed.is_some_and(|known| known.shard == shard && (known.first..=known.last).contains(&hash)) {
-            self.correct(hash, shard, name.as_ref());
+        let shard = ShardKey::from_shard_id(&name);
+        if !self.last_confirmed.is_some_and(|known| known.shard == shard && (known.first..=known.last).contains(&hash))
+        {
+            self.update_ranges(hash, shard, name.as_ref());
         }
         shard
     }
 
-    fn correct(&mut self, hash: u64, shard: ShardKey, name: &[u8]) {
+    fn update_ranges(&mut self, hash: u64, shard: ShardKey, name: &[u8]) {
         let containing = self.containing(hash);
-        self.confirmed = containing.filter(|known| known.shard == shard);
+        self.last_confirmed = containing.filter(|known| known.shard == shard);
         match containing {
             Some(known) if known.shard == shard => return,
             Some(closed) => drop(self.ranges.remove(&closed.first)),
-            None if self.ranges.len() >= MOST_RANGES => *self = Self::default(),
+            None if self.ranges.len() >= MAX_KNOWN_RANGES => *self = Self::default(),
             None => {}
         }
         let mut range = KnownRange { first: hash, last: hash, shard };
@@ -140,7 +141,7 @@ mod tests {
     // P4
     #[test]
     fn a_shard_owns_the_hashes_between_its_records_until_another_one_stores_one_of_them() {
-        let mut map = ShardMap::default();
+        let mut map = LearnedShardMap::default();
         let [a, _, _, b] = [(20, "a"), (30, "a"), (10, "a"), (50, "b")].map(|(hash, shard)| map.learn(hash, shard));
         assert_eq!(map.ranges.len(), 2);
         assert_eq!([0, 15, 39, 41, u64::MAX].map(|hash| map.nearest(hash)), [a, a, a, b, b]);

@@ -19,7 +19,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{admission::WaitingTicket, error::PublishError, prepared::Prepared, stats::PublishStats};
+use super::{admission::AdmissionWaitId, error::PublishError, prepared::PreparedRecord, stats::PublishStats};
 use crate::{
     connection::{
         Connection,
@@ -42,7 +42,7 @@ mod sender_side;
 mod state;
 
 pub(super) use crate::publishing::shared::{
-    flush::{FailureClaim, Flush},
+    flush::{FailureClaim, SinkFlush},
     sender_side::SenderStep,
 };
 
@@ -54,39 +54,39 @@ pub(super) struct SinkShared {
     /// The service of the first record: accepted records are sent even if the connection closes meanwhile.
     service: OnceLock<Arc<dyn Service>>,
     /// Wakes the sender: there may be something to send.
-    work: Notify,
+    sender_notify: Notify,
     /// Wakes flushes and senders that wait for room. Everything before this ticket is settled. No code changes it while
     /// it holds the lock of the state, because those who wait take that lock.
-    settled: Watched<u64>,
+    settled_watermark: Watched<u64>,
     /// How many failed records no handle was left to report.
-    unreported: AtomicU64,
+    unreported_count: AtomicU64,
 }
 
 /// A record that the sink took.
 pub(super) struct Submitted {
     /// It has no room yet.
-    pub(super) waiting: Option<WaitingTicket>,
-    /// Whether [`SinkShared::failure`] may have one.
+    pub(super) wait_id: Option<AdmissionWaitId>,
+    /// Whether [`SinkShared::take_failure`] may have one.
     pub(super) has_failures: bool,
 }
 
 impl SinkShared {
     pub(super) fn new(connection: Arc<Connection>, to: PublishTo) -> Result<Self, KinesisError> {
-        let (name, rules, bytes) = to.checked()?;
+        let (name, rules, bytes) = to.validate()?;
         let stream: Arc<str> = name.into();
         Ok(Self {
             state: Mutex::new(SinkState::new(Arc::clone(&stream), rules, bytes)),
             stream,
             connection,
             service: OnceLock::new(),
-            work: Notify::new(),
-            settled: Watched::new(0),
-            unreported: AtomicU64::new(0),
+            sender_notify: Notify::new(),
+            settled_watermark: Watched::new(0),
+            unreported_count: AtomicU64::new(0),
         })
     }
 
     /// Takes a record, or returns it with the cause. If there is no room for it, the record waits: see
-    /// [`admitted`](Self::admitted).
+    /// [`admitted`](Self::wait_for_admission).
     #[inline]
     pub(super) fn submit(
         &self,
@@ -96,35 +96,35 @@ impl SinkShared {
     ) -> Result<Submitted, PublishError> {
         completion.detach();
         // Only a plain record is copied under the lock, into the memory that an earlier one left.
-        let prepared = match (!Prepared::is_plain(&record)).then(|| Prepared::new(&record)).transpose() {
+        let prepared = match (!PreparedRecord::is_plain(&record)).then(|| PreparedRecord::new(&record)).transpose() {
             Ok(prepared) => prepared,
             Err(cause) => {
                 let refused = PublishError::new(record, 0, cause);
-                return completion.fail(refused).map(|()| Submitted { waiting: None, has_failures: true });
+                return completion.fail(refused).map(|()| Submitted { wait_id: None, has_failures: true });
             }
         };
-        let (connected, now) = (self.connect(), Instant::now());
+        let (connected, now) = (self.ensure_connected(), Instant::now());
         let mut state = lock(&self.state);
-        if connected.is_err() || state.is_over {
+        if connected.is_err() || state.is_sender_stopped {
             drop(state);
             completion.give_back();
-            return Err(PublishError::new(record, 0, connected.err().unwrap_or_else(|| self.interrupted())));
+            return Err(PublishError::new(record, 0, connected.err().unwrap_or_else(|| self.interrupted_error())));
         }
-        let mut held = state.spares.take();
+        let mut item = state.record_pool.take();
         match prepared {
-            Some(prepared) => held.record = prepared,
-            None => held.record.copy(&record),
+            Some(prepared) => item.record = prepared,
+            None => item.record.copy_from(&record),
         }
-        held.wants_receipt = matches!(completion, Completion::Caller(_));
-        held.completion.completion = completion;
-        held.completion.handle = handle;
-        let (waiting, is_news) = state.submit(held, now);
+        item.wants_receipt = matches!(completion, Completion::Caller(_));
+        item.context.completion = completion;
+        item.context.handle = handle;
+        let (wait_id, should_wake_sender) = state.submit(item, now);
         let has_failures = !state.failures.is_empty() || state.failures.has_copy(handle);
         drop(state);
-        if is_news {
-            self.work.notify_one();
+        if should_wake_sender {
+            self.sender_notify.notify_one();
         }
-        Ok(Submitted { waiting, has_failures })
+        Ok(Submitted { wait_id, has_failures })
     }
 
     fn state(&self) -> MutexGuard<'_, SinkState> {
@@ -133,7 +133,7 @@ impl SinkShared {
 
     /// Whether the connection takes another record.
     #[inline]
-    fn connect(&self) -> Result<(), KinesisError> {
+    fn ensure_connected(&self) -> Result<(), KinesisError> {
         if self.service.get().is_none() || self.connection.is_closed() {
             let service = self.connection.service(&self.stream)?;
             self.service.get_or_init(|| service);
@@ -146,8 +146,8 @@ impl SinkShared {
     /// # Cancel safety
     ///
     /// Cancel safe: the record stays where it is.
-    pub(super) async fn admitted(&self, waiting: WaitingTicket) {
-        self.settled.wait_for(|_| (!self.state().admission.is_waiting(waiting)).then_some(())).await;
+    pub(super) async fn wait_for_admission(&self, wait_id: AdmissionWaitId) {
+        self.settled_watermark.wait_for(|_| (!self.state().admission.is_waiting(wait_id)).then_some(())).await;
     }
 
     /// Takes a record at once, and returns the wait for its result.
@@ -160,19 +160,19 @@ impl SinkShared {
         record: Outgoing,
     ) -> Result<impl Future<Output = Result<Published, PublishError>>, PublishError> {
         let (caller, outcome) = oneshot::channel();
-        let waiting = self.submit(record, Completion::Caller(caller), HandleId::default())?.waiting;
-        let withdraws = waiting.map(|waiting| WithdrawOnDrop { shared: self, waiting });
+        let wait_id = self.submit(record, Completion::Caller(caller), HandleId::default())?.wait_id;
+        let withdraw_guard = wait_id.map(|wait_id| WithdrawOnDrop { shared: self, wait_id });
         Ok(outcome.map(|outcome| {
-            drop(withdraws);
+            drop(withdraw_guard);
             outcome.expect("the sender resolves every record, also when it is dropped")
         }))
     }
 
     /// Sends all accepted records without lingering.
     fn skip_linger(&self) -> u64 {
-        let upto = self.state().accumulator.skip_linger();
-        self.work.notify_one();
-        upto
+        let end_serial = self.state().accumulator.skip_linger();
+        self.sender_notify.notify_one();
+        end_serial
     }
 
     /// Waits until all records submitted so far are settled, or are held back.
@@ -181,21 +181,21 @@ impl SinkShared {
     ///
     /// Cancel safe: sending continues.
     async fn flush_queued(&self) {
-        let submitted = self.state().admission.next_ticket();
-        let is_admitted = || self.state().admission.waiting_from() >= submitted;
-        self.settled.wait_for(|_| is_admitted().then_some(())).await;
-        let upto = self.skip_linger();
-        self.settled.wait_for(|settled| (*settled >= upto).then_some(())).await;
+        let submitted = self.state().admission.next_serial();
+        let is_admitted = || self.state().admission.first_waiting_serial() >= submitted;
+        self.settled_watermark.wait_for(|_| is_admitted().then_some(())).await;
+        let end_serial = self.skip_linger();
+        self.settled_watermark.wait_for(|settled| (*settled >= end_serial).then_some(())).await;
     }
 
     /// The next failure that this handle has to report.
-    pub(super) fn failure(&self, handle: HandleId) -> Option<PublishError> {
+    pub(super) fn take_failure(&self, handle: HandleId) -> Option<PublishError> {
         self.state().failures.take(handle)
     }
 
     /// Discards what was kept for a handle that is dropped.
     pub(super) fn forget_handle(&self, handle: HandleId) {
-        self.state().failures.forget(handle);
+        self.state().failures.forget_handle(handle);
     }
 
     /// The last handle is gone.
@@ -203,25 +203,25 @@ impl SinkShared {
         let mut state = self.state();
         state.is_closed = true;
         state.accumulator.skip_linger();
-        let unheard = state.failures.take_all();
+        let unreported = state.failures.take_all();
         drop(state);
-        self.work.notify_one();
-        self.warn(unheard);
+        self.sender_notify.notify_one();
+        self.log_unreported(unreported);
     }
 
     pub(super) fn stats(&self) -> PublishStats {
         self.state().stats(Instant::now())
     }
 
-    fn interrupted(&self) -> KinesisError {
+    fn interrupted_error(&self) -> KinesisError {
         KinesisError::Interrupted { stream: Arc::clone(&self.stream) }
     }
 
     /// Logs failures that no handle can report. Only the first is a warning: an outage fails thousands of records.
-    fn warn(&self, failures: impl IntoIterator<Item = PublishError>) {
+    fn log_unreported(&self, failures: impl IntoIterator<Item = PublishError>) {
         for failure in failures {
             let (stream, error) = (&self.stream, ErrorChain(&failure));
-            if self.unreported.fetch_add(1, Ordering::Relaxed) == 0 {
+            if self.unreported_count.fetch_add(1, Ordering::Relaxed) == 0 {
                 tracing::warn!(%stream, %error, "a record was not published, and its sink is dropped");
             } else {
                 tracing::debug!(%stream, %error, "another record of a dropped sink was not published");
@@ -236,13 +236,13 @@ impl FlushOnShutdown for SinkShared {
     }
 
     fn send_all(&self) -> FlushFuture<'_> {
-        Box::pin(Flush::CLOSE.run(self, None))
+        Box::pin(SinkFlush::CLOSE.run(self, None))
     }
 
     fn log_unsent(&self) {
         let state = self.state();
         let PublishStats { in_flight, waiting, .. } = state.stats(Instant::now());
-        let relayed = state.relays.resumable() as u64;
+        let relayed = state.relays.resumable_count() as u64;
         drop(state);
         let records = (in_flight + waiting as u64).saturating_sub(relayed);
         if records > 0 {
@@ -263,7 +263,7 @@ impl FlushOnShutdown for SinkShared {
 
 impl Drop for SinkShared {
     fn drop(&mut self) {
-        let records = *self.unreported.get_mut();
+        let records = *self.unreported_count.get_mut();
         if records > 1 {
             tracing::warn!(stream = %self.stream, records, "a dropped sink has ended with unpublished records");
         }
@@ -273,16 +273,16 @@ impl Drop for SinkShared {
 /// Takes a record back that still waits for room when its future is dropped.
 struct WithdrawOnDrop<'a> {
     shared: &'a SinkShared,
-    waiting: WaitingTicket,
+    wait_id: AdmissionWaitId,
 }
 
 impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
-        let withdrawn = self.shared.state().withdraw(self.waiting, Instant::now());
+        let withdrawn = self.shared.state().withdraw(self.wait_id, Instant::now());
         if withdrawn.is_some() {
             // The records behind it may have room now.
-            self.shared.work.notify_one();
-            self.shared.settled.modify(|_| ());
+            self.shared.sender_notify.notify_one();
+            self.shared.settled_watermark.modify(|_| ());
         }
     }
 }

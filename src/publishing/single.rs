@@ -8,16 +8,16 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant};
 use tracing::Instrument;
 
-use super::{prepared::Prepared, stats::PublishStats};
+use super::{prepared::PreparedRecord, stats::PublishStats};
 use crate::{
     connection::Connection,
     error::KinesisError,
     kinesis::Service,
     publishing::{
-        accumulator::{Accumulator, PublishRules, Request},
-        held::PendingRecord,
+        accumulator::{Accumulator, PublishRules, PutRequest},
         meter::PublishMeter,
         options::PublishTo,
+        pending_record::PendingRecord,
         record::{Outgoing, Published},
         shard_map::Route,
     },
@@ -31,19 +31,19 @@ pub(super) async fn publish(
     to: PublishTo,
     mut record: Outgoing,
 ) -> Result<Published, KinesisError> {
-    let (name, rules, _) = to.checked()?;
-    let previous = record.take_previous()?;
-    let prepared = Prepared::new(&record)?;
+    let (name, rules, _) = to.validate()?;
+    let ordering_sequence_number = record.take_ordering_sequence_number()?;
+    let prepared = PreparedRecord::new(&record)?;
     // Its payload may keep a whole page in memory.
     drop(record);
     let service = connection.service(&name)?;
     let stream: Arc<str> = name.into();
     let span = tracing::error_span!("publish", %stream);
-    let bytes = prepared.room();
+    let bytes = prepared.reservation_size();
     let rules = PublishRules { linger: Duration::ZERO, across_keys: false, ..rules };
     let mut accumulator = Accumulator::new(Arc::clone(&stream), rules);
     accumulator.accept(PendingRecord::new(prepared, Route::default(), ()), Instant::now());
-    let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
+    let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, ordering_sequence_number };
     #[cfg(feature = "cloudwatch-metrics")]
     let watched = connection.reporter.get().and_then(|reporter| {
         let accepted = Instant::now();
@@ -66,7 +66,7 @@ struct SingleRecord {
     bytes: usize,
     meter: PublishMeter,
     /// `SequenceNumberForOrdering`.
-    previous: Option<SequenceNumber>,
+    ordering_sequence_number: Option<SequenceNumber>,
 }
 
 impl SingleRecord {
@@ -79,27 +79,28 @@ impl SingleRecord {
     ) -> Result<Published, KinesisError> {
         loop {
             let now = Instant::now();
-            self.accumulator.pass(now);
+            self.accumulator.handle_timeouts(now);
             self.meter.export(now, || PublishStats { in_flight_bytes: self.bytes, ..self.accumulator.stats(now) });
-            if let Some(Request { flight, batch }) = self.accumulator.take(now)
+            if let Some(PutRequest { request_id, batch }) = self.accumulator.take_request(now)
                 && let Some(entry) = batch.entries().pop()
             {
                 drop(batch);
-                let call = match &self.previous {
+                let call = match &self.ordering_sequence_number {
                     Some(previous) => service.put_after(stream, entry, previous),
                     None => service.put(stream, entry),
                 };
-                let answer = call.await.map(|put| [Ok(put)].into_iter().collect());
-                self.meter.call("PutRecord", now.elapsed(), answer.is_ok());
-                connection.put_outages.record_response(stream, &answer, now.elapsed());
-                let throttles = self.accumulator.throttles_in(flight, &answer);
-                connection.full_shards.record_response(stream, &throttles, answer.as_ref().ok());
-                self.accumulator.answer(flight, answer, Instant::now());
+                let response = call.await.map(|put| [Ok(put)].into_iter().collect());
+                self.meter.record_call("PutRecord", now.elapsed(), response.is_ok());
+                connection.put_outages.record_response(stream, &response, now.elapsed());
+                let throttles = self.accumulator.throttles_by_shard(request_id, &response);
+                connection.full_shards.record_response(stream, &throttles, response.as_ref().ok());
+                self.accumulator.on_response(request_id, response, Instant::now());
             }
-            if let Some(outcome) = self.accumulator.settled().pop().and_then(|settled| settled.outcome.transpose()) {
+            if let Some(outcome) = self.accumulator.take_settled().pop().and_then(|settled| settled.outcome.transpose())
+            {
                 return Ok(outcome?);
             }
-            sleep_until_some(self.accumulator.wake(Instant::now())).await;
+            sleep_until_some(self.accumulator.next_wakeup(Instant::now())).await;
         }
     }
 }

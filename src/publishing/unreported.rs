@@ -26,38 +26,38 @@ pub(super) enum ClaimKind {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Unreported {
+pub(super) struct UnreportedFailures {
     /// The failures of each handle's records, with numbers that grow and their times. No queue is empty.
     queues: BTreeMap<HandleId, VecDeque<(u64, Instant, PublishError)>>,
     /// The handles that have failures and no claim, by the number of their first failure.
     unclaimed: BTreeMap<u64, HandleId>,
     claims: BTreeMap<HandleId, ClaimKind>,
     /// A failure for each claim that was broken, in case its handle was only not polled.
-    copies: BTreeMap<HandleId, PublishError>,
+    broken_claim_copies: BTreeMap<HandleId, PublishError>,
     next_number: u64,
     /// A failure was reported, and the program has submitted no record since.
     pub(super) has_just_reported: bool,
 }
 
-impl Unreported {
+impl UnreportedFailures {
     pub(super) fn is_empty(&self) -> bool {
         self.queues.is_empty()
     }
 
     pub(super) fn has_copy(&self, handle: HandleId) -> bool {
-        self.copies.contains_key(&handle)
+        self.broken_claim_copies.contains_key(&handle)
     }
 
     pub(super) fn push(&mut self, owner: HandleId, failure: PublishError, now: Instant) {
         self.queues.entry(owner).or_default().push_back((self.next_number, now, failure));
         self.next_number += 1;
-        self.offer(owner);
+        self.list_if_unclaimed(owner);
     }
 
     /// The next failure for this handle. Its own come first.
     pub(super) fn take(&mut self, handle: HandleId) -> Option<PublishError> {
         if !self.queues.contains_key(&handle)
-            && let Some(copy) = self.copies.remove(&handle)
+            && let Some(copy) = self.broken_claim_copies.remove(&handle)
         {
             return Some(copy);
         }
@@ -68,7 +68,7 @@ impl Unreported {
             self.queues.remove(&owner);
         }
         self.unclaimed.remove(&number);
-        self.offer(owner);
+        self.list_if_unclaimed(owner);
         self.has_just_reported = true;
         Some(failure)
     }
@@ -81,25 +81,25 @@ impl Unreported {
     /// Keeps the failures of this handle's records for it.
     pub(super) fn claim(&mut self, handle: HandleId, claim: ClaimKind) {
         self.claims.insert(handle, claim);
-        if let Some(first) = self.first_of(handle) {
+        if let Some(first) = self.first_failure_number(handle) {
             self.unclaimed.remove(&first);
         }
     }
 
     pub(super) fn release(&mut self, handle: HandleId) {
         self.claims.remove(&handle);
-        self.offer(handle);
+        self.list_if_unclaimed(handle);
     }
 
     /// Notes that this handle was dropped.
-    pub(super) fn forget(&mut self, handle: HandleId) {
-        self.copies.remove(&handle);
+    pub(super) fn forget_handle(&mut self, handle: HandleId) {
+        self.broken_claim_copies.remove(&handle);
     }
 
     pub(super) fn break_claim(&mut self, handle: HandleId) {
         self.release(handle);
         if let Some((.., failure)) = self.queues.get(&handle).and_then(VecDeque::front) {
-            self.copies.insert(handle, failure.clone());
+            self.broken_claim_copies.insert(handle, failure.clone());
         }
     }
 
@@ -111,7 +111,7 @@ impl Unreported {
         }
         let owners =
             self.queues.keys().filter(|owner| is_close || self.claims.get(owner) == Some(&ClaimKind::MayBeStale));
-        owners.filter_map(|owner| Some((*owner, self.first_of(*owner)?))).collect()
+        owners.filter_map(|owner| Some((*owner, self.first_failure_number(*owner)?))).collect()
     }
 
     /// When the first failure of this handle has happened.
@@ -119,14 +119,14 @@ impl Unreported {
         Some(self.queues.get(&handle)?.front()?.1)
     }
 
-    fn first_of(&self, handle: HandleId) -> Option<u64> {
+    fn first_failure_number(&self, handle: HandleId) -> Option<u64> {
         Some(self.queues.get(&handle)?.front()?.0)
     }
 
     /// Lets any handle take the first failure of this one, unless that is claimed.
-    fn offer(&mut self, owner: HandleId) {
+    fn list_if_unclaimed(&mut self, owner: HandleId) {
         if !self.claims.contains_key(&owner)
-            && let Some(first) = self.first_of(owner)
+            && let Some(first) = self.first_failure_number(owner)
         {
             self.unclaimed.insert(first, owner);
         }

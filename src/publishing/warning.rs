@@ -7,7 +7,7 @@ use crate::{
 
 /// See the module.
 #[derive(Debug)]
-pub(super) enum Warning {
+pub(super) enum PublishWarning {
     /// Order by key limits the rate.
     BusyKeys,
     /// The listing failed, or has not shown all open shards in time.
@@ -18,9 +18,9 @@ pub(super) enum Warning {
     LeftBehindFailure,
 }
 
-impl Warning {
+impl PublishWarning {
     /// Logs it once for a connection and a stream: each call of `publish_all` has a separate sink.
-    pub(super) fn log(self, connection: &Connection, stream: &str) {
+    pub(super) fn log_once(self, connection: &Connection, stream: &str) {
         let topic = match self {
             Self::BusyKeys => "busy keys",
             Self::NoShardMap(_) => "no shard map",

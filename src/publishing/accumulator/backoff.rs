@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 
-use super::window::QUOTA_PERIOD;
+use super::shard_window::QUOTA_PERIOD;
 
 /// The first pause, before jitter. It is a part of the second for which a shard's limits count.
-const SHORTEST: Duration = Duration::from_millis(100);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Pauses double up to this, before jitter.
-const LONGEST: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// From this number of attempts on, all pauses are the longest one.
-pub(super) const STEPS: u32 = 7;
+pub(super) const MAX_BACKOFF_STEPS: u32 = 7;
 
 /// The least pause of a throttled entry of this size: until a shard has quota for two of them, at 1 MiB a second. A
 /// shard saves up no more than the quota of a second.
-pub(super) fn refill_time(bytes: usize) -> Duration {
+pub(super) fn quota_refill_time(bytes: usize) -> Duration {
     Duration::from_micros(2 * bytes as u64).min(QUOTA_PERIOD)
 }
 
@@ -37,16 +37,16 @@ impl Backoff {
     }
 
     /// The pause after this number of attempts in a row, at least one.
-    pub(super) fn pause(&mut self, attempts: u32) -> Duration {
+    pub(super) fn delay(&mut self, attempts: u32) -> Duration {
         self.seed = self.seed.wrapping_add(1);
-        let pauses = ExponentialBuilder::new()
-            .with_min_delay(SHORTEST)
-            .with_max_delay(LONGEST)
+        let delays = ExponentialBuilder::new()
+            .with_min_delay(MIN_RETRY_DELAY)
+            .with_max_delay(MAX_RETRY_DELAY)
             .without_max_times()
             .with_jitter()
             .with_jitter_seed(self.seed);
-        let before = attempts.clamp(1, 16) - 1;
-        pauses.build().nth(before as usize).unwrap_or(LONGEST)
+        let doublings = attempts.clamp(1, 16) - 1;
+        delays.build().nth(doublings as usize).unwrap_or(MAX_RETRY_DELAY)
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
         let mut backoff = Backoff::new(7);
         for (attempts, millis) in [(1, 100), (2, 200), (3, 400), (6, 3_200), (7, 5_000), (8, 5_000), (u32::MAX, 5_000)]
         {
-            let pauses: Vec<_> = (0..100).map(|_| backoff.pause(attempts)).collect();
+            let pauses: Vec<_> = (0..100).map(|_| backoff.delay(attempts)).collect();
             let (least, most) = (Duration::from_millis(millis), Duration::from_millis(2 * millis));
             assert!(pauses.iter().all(|pause| (least..=most).contains(pause)), "{attempts}: {pauses:?}");
             assert!(pauses.iter().any(|pause| *pause != pauses[0]), "{attempts}");
@@ -68,6 +68,6 @@ mod tests {
 
     #[test]
     fn zero_attempts_wait_as_long_as_one() {
-        assert!(Backoff::new(0).pause(0) < Duration::from_millis(201));
+        assert!(Backoff::new(0).delay(0) < Duration::from_millis(201));
     }
 }

@@ -46,22 +46,22 @@ impl<T> Bundle<T> {
 
     /// As [`QueuedEntry::for_each_item`].
     #[inline]
-    pub(super) fn for_each_entry(self, mut each: impl FnMut(QueuedEntry<T>)) {
-        each(self.first);
+    pub(super) fn for_each_entry(self, mut visit: impl FnMut(QueuedEntry<T>)) {
+        visit(self.first);
         if !self.rest.is_empty() {
-            self.rest.into_iter().for_each(each);
+            self.rest.into_iter().for_each(visit);
         }
     }
 
     pub(super) fn size_with(&self, entry: &QueuedEntry<T>) -> usize {
-        let so_far = if self.rest.is_empty() {
+        let current_size = if self.rest.is_empty() {
             self.first.first.record.partition_key().len()
-                + self.first.format().empty_size()
+                + self.first.aggregate_format().empty_size()
                 + self.first.size_in_bundle()
         } else {
             self.size
         };
-        so_far + entry.size_in_bundle()
+        current_size + entry.size_in_bundle()
     }
 
     /// Adds an entry. `size` is what [`size_with`](Self::size_with) has returned for it.
@@ -92,7 +92,7 @@ impl<T> Bundle<T> {
     }
 
     fn aggregate(&self) -> Bytes {
-        let keys = self.entries().map(|entry| (entry.format(), entry.items().map(|item| item.record.data())));
+        let keys = self.entries().map(|entry| (entry.aggregate_format(), entry.items().map(|item| item.record.data())));
         AggregateFormat::encode_all(keys, self.size)
     }
 }

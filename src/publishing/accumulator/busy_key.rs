@@ -5,12 +5,12 @@
 use tokio::time::{Duration, Instant};
 
 /// A key is busy if it had a backlog for this many round trips in a row, and for this long.
-const ROUND_TRIPS: u32 = 20;
-const TIME: Duration = Duration::from_secs(3);
+const MIN_BUSY_ROUND_TRIPS: u32 = 20;
+const MIN_BUSY_DURATION: Duration = Duration::from_secs(3);
 
 /// See the module.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum BusyKey {
+pub(super) enum BusyKeyDetector {
     #[default]
     None,
     Watched {
@@ -21,15 +21,15 @@ pub(super) enum BusyKey {
     Reported,
 }
 
-impl BusyKey {
+impl BusyKeyDetector {
     /// An entry of this key is settled. `turn` is the present if the next record had to wait for nothing but its round
     /// trip. Returns true once, when a key is found to be busy.
-    pub(super) fn settled(&mut self, of: u64, turn: Option<Instant>) -> bool {
-        match (*self, turn) {
-            (Self::None, Some(since)) => *self = Self::Watched { key: of, since, round_trips: 1 },
-            (Self::Watched { key, .. }, None) if key == of => *self = Self::None,
-            (Self::Watched { key, since, round_trips }, Some(now)) if key == of => {
-                let is_busy = round_trips >= ROUND_TRIPS && now >= since + TIME;
+    pub(super) fn on_settled(&mut self, settled_key: u64, order_limited_at: Option<Instant>) -> bool {
+        match (*self, order_limited_at) {
+            (Self::None, Some(since)) => *self = Self::Watched { key: settled_key, since, round_trips: 1 },
+            (Self::Watched { key, .. }, None) if key == settled_key => *self = Self::None,
+            (Self::Watched { key, since, round_trips }, Some(now)) if key == settled_key => {
+                let is_busy = round_trips >= MIN_BUSY_ROUND_TRIPS && now >= since + MIN_BUSY_DURATION;
                 let watched = Self::Watched { key, since, round_trips: round_trips + 1 };
                 *self = if is_busy { Self::Reported } else { watched };
                 return is_busy;

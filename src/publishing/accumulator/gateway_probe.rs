@@ -7,13 +7,13 @@
 
 use std::time::Duration;
 
-use super::upload::{SLOW, Upload};
+use super::upload_sample::{SLOW_CALL_THRESHOLD, UploadSample};
 
 /// A response, with all bytes that may have shared the line with its request.
 #[derive(Clone, Copy, Debug)]
 struct Baseline {
     bytes: usize,
-    took: Duration,
+    elapsed: Duration,
 }
 
 /// Estimates from the responses how many bytes get through the gateway in time.
@@ -44,8 +44,8 @@ impl GatewayProbe {
     }
 
     /// Records another timeout. `is_repeated` says that the window has not grown since the previous timeout.
-    pub(super) fn on_timeout(&mut self, took: Duration, is_repeated: bool) {
-        self.timeout = took;
+    pub(super) fn on_timeout(&mut self, elapsed: Duration, is_repeated: bool) {
+        self.timeout = elapsed;
         // Single timeouts amid a backlog are normal on a slow line. Any other timeout may be an outage, after which the
         // server's latency can differ.
         if is_repeated || self.narrowings == 0 {
@@ -62,30 +62,30 @@ impl GatewayProbe {
     }
 
     /// Records a response, and returns the window that it justifies. The result may be below the current `window`.
-    pub(super) fn on_response(&mut self, upload: Upload, window: usize) -> usize {
-        let carried = upload.bytes + upload.beside;
-        let load = upload.load;
+    pub(super) fn on_response(&mut self, upload: UploadSample, window: usize) -> usize {
+        let transferred = upload.bytes + upload.concurrent_bytes;
+        let load = upload.peak_load;
         self.last_load = load;
         let baseline = match self.baseline {
             Some(baseline) if baseline.bytes <= load => baseline,
-            _ => *self.baseline.insert(Baseline { bytes: load, took: upload.took }),
+            _ => *self.baseline.insert(Baseline { bytes: load, elapsed: upload.elapsed }),
         };
-        if carried < baseline.bytes + baseline.bytes / 3 {
+        if transferred < baseline.bytes + baseline.bytes / 3 {
             // The sizes are too similar to compare.
-            return window.saturating_add(self.blind_growth(upload));
+            return window.saturating_add(self.exploratory_growth(upload));
         }
-        let extra_bytes = (carried - baseline.bytes) as u128;
-        let extra_millis = upload.took.saturating_sub(baseline.took).as_millis().max(1);
-        let growth = extra_bytes * self.headroom(upload.took).as_millis() / extra_millis;
-        let growth = usize::try_from(growth).unwrap_or(usize::MAX).min(self.max_growth(carried));
+        let extra_bytes = (transferred - baseline.bytes) as u128;
+        let extra_millis = upload.elapsed.saturating_sub(baseline.elapsed).as_millis().max(1);
+        let growth = extra_bytes * self.headroom(upload.elapsed).as_millis() / extra_millis;
+        let growth = usize::try_from(growth).unwrap_or(usize::MAX).min(self.max_growth(transferred));
         // Large records leave a part of the window unused. Small steps must add up until another record fits.
         let stepped = window.saturating_add(growth.min(upload.bytes / 4));
         load.saturating_add(growth).max(stepped)
     }
 
     /// The step that makes the next request large enough for a comparison.
-    fn blind_growth(&self, upload: Upload) -> usize {
-        if upload.took < SLOW {
+    fn exploratory_growth(&self, upload: UploadSample) -> usize {
+        if upload.elapsed < SLOW_CALL_THRESHOLD {
             // A quick response widens the window without the probe's help.
             0
         } else if self.narrowings <= 1 {
@@ -97,21 +97,21 @@ impl GatewayProbe {
 
     /// The limit of one step. Varying latency can hide a slow line, and each step that is too large wastes the time of
     /// a timeout. So each further narrowing makes the steps smaller.
-    fn max_growth(&self, carried: usize) -> usize {
+    fn max_growth(&self, transferred: usize) -> usize {
         match self.narrowings {
-            0 | 1 => carried.saturating_mul(15),
-            2 => carried.saturating_mul(3),
-            _ => carried / 2,
+            0 | 1 => transferred.saturating_mul(15),
+            2 => transferred.saturating_mul(3),
+            _ => transferred / 2,
         }
     }
 
     /// How much longer the next calls may take: a quarter, but only half of the time that is left until the timeout.
-    fn headroom(&self, took: Duration) -> Duration {
-        if took < self.timeout {
-            (took / 4).min(self.timeout.saturating_sub(took) / 2)
+    fn headroom(&self, elapsed: Duration) -> Duration {
+        if elapsed < self.timeout {
+            (elapsed / 4).min(self.timeout.saturating_sub(elapsed) / 2)
         } else {
             // The call has outlasted the timeout, so that was not the gateway's limit for a call.
-            took / 4
+            elapsed / 4
         }
     }
 }
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn the_window_grows_as_far_as_the_time_of_a_call_allows() {
         // After 1,000 bytes in 6 s, behind a timeout of 10 s.
-        for (case, bytes, later, millis, expected) in [
+        for (case, bytes, later_bytes, millis, expected) in [
             ("too similar", 1_200, 0, 6_000, 1_800),
             ("too similar and quick", 1_200, 0, 4_000, 1_200),
             ("a slow server", 1_500, 0, 6_000, 24_000),
@@ -135,10 +135,22 @@ mod tests {
             ("a slow line and a slow server", 2_000, 0, 7_000, 3_500),
         ] {
             let mut probe = GatewayProbe::new(Duration::from_secs(10));
-            let first = Upload { bytes: 1_000, beside: 0, later: 0, load: 1_000, took: Duration::from_secs(6) };
+            let first = UploadSample {
+                bytes: 1_000,
+                concurrent_bytes: 0,
+                later_bytes: 0,
+                peak_load: 1_000,
+                elapsed: Duration::from_secs(6),
+            };
             assert_eq!(probe.on_response(first, 1_000), 1_500);
-            let second = Upload { bytes, beside: 0, later, load: bytes + later, took: Duration::from_millis(millis) };
-            assert_eq!(probe.on_response(second, bytes + later), expected, "{case}");
+            let second = UploadSample {
+                bytes,
+                concurrent_bytes: 0,
+                later_bytes,
+                peak_load: bytes + later_bytes,
+                elapsed: Duration::from_millis(millis),
+            };
+            assert_eq!(probe.on_response(second, bytes + later_bytes), expected, "{case}");
         }
     }
 
@@ -147,7 +159,13 @@ mod tests {
     fn each_narrowing_limits_the_steps_until_the_backlog_is_gone() {
         const TIMEOUT: Duration = Duration::from_secs(10);
         let step = |probe: &mut GatewayProbe| {
-            let upload = |bytes| Upload { bytes, beside: 0, later: 0, load: bytes, took: Duration::from_secs(6) };
+            let upload = |bytes| UploadSample {
+                bytes,
+                concurrent_bytes: 0,
+                later_bytes: 0,
+                peak_load: bytes,
+                elapsed: Duration::from_secs(6),
+            };
             probe.on_response(upload(500), 500);
             probe.on_response(upload(1_000), 1_000)
         };

@@ -11,8 +11,8 @@ use md5::{Digest, Md5};
 use slab::Slab;
 
 use crate::publishing::{
-    held::PendingRecord,
-    prepared::Prepared,
+    pending_record::PendingRecord,
+    prepared::PreparedRecord,
     shard_map::{HashKey, Route},
 };
 
@@ -22,25 +22,25 @@ type Queue<T> = VecDeque<Box<PendingRecord<T>>>;
 /// The keys that have open records.
 #[derive(Debug)]
 pub(super) struct KeyTable<T> {
-    keys: Slab<Key<T>>,
+    keys: Slab<PartitionKeyState<T>>,
     /// The places in `keys`, by id. Without the ids it is small enough to stay in the cache.
-    places: HashTable<u32>,
+    indices: HashTable<u32>,
     /// Makes the id of a key. Two keys with one id wait for each other, and share their room.
-    ids: RandomState,
+    id_hasher: RandomState,
 }
 
 #[derive(Debug)]
-struct Key<T> {
+struct PartitionKeyState<T> {
     id: u64,
-    room: usize,
+    reserved_bytes: usize,
     /// The upper half of its MD5, once a record without an explicit hash key has needed it.
-    upper: Option<NonZeroU64>,
+    hash_prefix: Option<NonZeroU64>,
     queue: Queue<T>,
 }
 
 impl<T> KeyTable<T> {
     pub(super) fn new() -> Self {
-        Self { keys: Slab::new(), places: HashTable::new(), ids: RandomState::default() }
+        Self { keys: Slab::new(), indices: HashTable::new(), id_hasher: RandomState::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -50,38 +50,38 @@ impl<T> KeyTable<T> {
     /// Where a record goes, and the room that its key has. Unless the hash key must be exact, it may lack its lower
     /// half, or be that of another key with the same id: only shares and pacing then use it.
     #[inline]
-    pub(super) fn route(&self, record: &Prepared, is_exact: bool) -> (Route, usize) {
-        let key = self.ids.hash_one(record.partition_key());
+    pub(super) fn route(&self, record: &PreparedRecord, is_exact: bool) -> (Route, usize) {
+        let key = self.id_hasher.hash_one(record.partition_key());
         let known = self.get(key);
-        let hash_key = match (record.explicit_hash_key(), known.and_then(|known| known.upper)) {
+        let hash_key = match (record.explicit_hash_key(), known.and_then(|known| known.hash_prefix)) {
             (Some(explicit), _) => explicit.into(),
             (None, Some(upper)) if !is_exact => HashKey { upper: upper.get(), lower: 0 },
             (None, _) => u128::from_be_bytes(Md5::digest(record.partition_key()).into()).into(),
         };
-        (Route { key, hash_key, is_quiet: false }, known.map_or(0, |known| known.room))
+        (Route { key, hash_key, is_quiet_key: false }, known.map_or(0, |known| known.reserved_bytes))
     }
 
     /// The bytes of room that the records of a key take.
-    pub(super) fn room_of(&self, id: u64) -> usize {
-        self.get(id).map_or(0, |key| key.room)
+    pub(super) fn reserved_bytes(&self, id: u64) -> usize {
+        self.get(id).map_or(0, |key| key.reserved_bytes)
     }
 
     /// Adds a record. Returns it, unless order is kept and it has to wait behind another one.
     #[inline]
-    pub(super) fn enter(
+    pub(super) fn add_record(
         &mut self,
         mut item: Box<PendingRecord<T>>,
         keeps_order: bool,
     ) -> Option<Box<PendingRecord<T>>> {
         let id = item.route.key;
-        item.key_place = self.place_of(id).unwrap_or_else(|| self.insert(id));
-        let key = &mut self.keys[item.key_place];
+        item.key_index = self.index_of(id).unwrap_or_else(|| self.insert(id));
+        let key = &mut self.keys[item.key_index];
         if item.record.explicit_hash_key().is_none() {
-            key.upper = NonZeroU64::new(item.route.hash_key.upper);
+            key.hash_prefix = NonZeroU64::new(item.route.hash_key.upper);
         }
-        item.route.is_quiet = key.room == 0;
-        key.room += item.record.room();
-        if item.route.is_quiet || !keeps_order {
+        item.route.is_quiet_key = key.reserved_bytes == 0;
+        key.reserved_bytes += item.record.reservation_size();
+        if item.route.is_quiet_key || !keeps_order {
             return Some(item);
         }
         key.queue.push_back(item);
@@ -90,13 +90,18 @@ impl<T> KeyTable<T> {
 
     /// Takes back the room of settled records. Returns the id of their key, and its next record if it is its turn.
     #[inline]
-    pub(super) fn leave(&mut self, place: usize, room: usize, is_free: bool) -> (u64, Option<Box<PendingRecord<T>>>) {
-        let key = &mut self.keys[place];
-        key.room -= room;
-        let (id, next) = (key.id, key.queue.pop_front_if(|_| is_free));
-        if key.room == 0 {
-            self.keys.remove(place);
-            _ = self.places.find_entry(id, |known| *known as usize == place).map(OccupiedEntry::remove);
+    pub(super) fn release(
+        &mut self,
+        index: usize,
+        bytes: usize,
+        is_unblocked: bool,
+    ) -> (u64, Option<Box<PendingRecord<T>>>) {
+        let key = &mut self.keys[index];
+        key.reserved_bytes -= bytes;
+        let (id, next) = (key.id, key.queue.pop_front_if(|_| is_unblocked));
+        if key.reserved_bytes == 0 {
+            self.keys.remove(index);
+            _ = self.indices.find_entry(id, |known| *known as usize == index).map(OccupiedEntry::remove);
         }
         (id, next)
     }
@@ -107,7 +112,7 @@ impl<T> KeyTable<T> {
         for (_, key) in self.keys.iter_mut().filter(|(_, key)| key.queue.iter().any(|item| matches(item))) {
             for item in std::mem::take(&mut key.queue) {
                 if matches(&item) {
-                    key.room -= item.record.room();
+                    key.reserved_bytes -= item.record.reservation_size();
                     removed.push(item);
                 } else {
                     key.queue.push_back(item);
@@ -118,25 +123,26 @@ impl<T> KeyTable<T> {
     }
 
     /// The queue of the key of an open record.
-    pub(super) fn queue(&mut self, open: &PendingRecord<T>) -> &mut Queue<T> {
-        &mut self.keys[open.key_place].queue
+    pub(super) fn queue_mut(&mut self, item: &PendingRecord<T>) -> &mut Queue<T> {
+        &mut self.keys[item.key_index].queue
     }
 
     #[inline]
-    fn get(&self, id: u64) -> Option<&Key<T>> {
-        self.place_of(id).map(|place| &self.keys[place])
+    fn get(&self, id: u64) -> Option<&PartitionKeyState<T>> {
+        self.index_of(id).map(|index| &self.keys[index])
     }
 
     #[inline]
-    fn place_of(&self, id: u64) -> Option<usize> {
-        self.places.find(id, |place| self.keys[*place as usize].id == id).map(|place| *place as usize)
+    fn index_of(&self, id: u64) -> Option<usize> {
+        self.indices.find(id, |index| self.keys[*index as usize].id == id).map(|index| *index as usize)
     }
 
     fn insert(&mut self, id: u64) -> usize {
-        let place = self.keys.insert(Key { id, room: 0, upper: None, queue: Queue::new() });
-        let short = u32::try_from(place).expect("four billion records do not fit into memory");
-        self.places.insert_unique(id, short, |place| self.keys[*place as usize].id);
-        place
+        let index =
+            self.keys.insert(PartitionKeyState { id, reserved_bytes: 0, hash_prefix: None, queue: Queue::new() });
+        let compact_index = u32::try_from(index).expect("four billion records do not fit into memory");
+        self.indices.insert_unique(id, compact_index, |index| self.keys[*index as usize].id);
+        index
     }
 }
 
@@ -159,10 +165,10 @@ mod tests {
         ];
         let mut keys = KeyTable::new();
         for (before, (record, is_exact, hash_key)) in table.into_iter().enumerate() {
-            let record = Prepared::new(record).unwrap();
+            let record = PreparedRecord::new(record).unwrap();
             let (route, room) = keys.route(&record, is_exact);
-            assert_eq!((u128::from(route.hash_key), room), (hash_key, before * record.room()));
-            assert_eq!(keys.enter(PendingRecord::new(record, route, ()), true).is_some(), before == 0);
+            assert_eq!((u128::from(route.hash_key), room), (hash_key, before * record.reservation_size()));
+            assert_eq!(keys.add_record(PendingRecord::new(record, route, ()), true).is_some(), before == 0);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Holds entries back so that a throttled shard gets what it accepts. Pure.
 //!
-//! A shard gets a *lane* with its first throttle: a [`Window`], and a [`Backlog`] of the entries that do not fit into
+//! A shard gets a *lane* with its first throttle: a [`ShardWindow`], and a [`ShardBacklog`] of the entries that do not fit into
 //! it. Entries of other shards never come here.
 //!
 //! **A throttled entry keeps its slot in the window while it backs off.** So a full shard gets a pause, and the retry
@@ -14,57 +14,57 @@ use std::{collections::BTreeMap, mem, ops::RangeInclusive};
 use tokio::time::{Duration, Instant};
 
 use super::{
-    backlog::Backlog,
-    entry::{QueuedEntry, Slot},
-    window::{QUOTA_PERIOD, Throughput, Window},
+    entry::{QueuedEntry, WindowSlot},
+    shard_backlog::ShardBacklog,
+    shard_window::{QUOTA_PERIOD, ShardWindow, Throughput},
 };
 use crate::{
-    publishing::shard_map::{ShardKey, ShardMap},
+    publishing::shard_map::{LearnedShardMap, ShardKey},
     types::id::ShardId,
 };
 
 /// Pacing ends after this long without a throttle. It is longer than any backoff.
-const CALM: Duration = Duration::from_secs(15);
+const PACING_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An entry that a full shard throttles in this attempt or a later one closes its lane while it backs off. Otherwise a
 /// few keys, too few to fill the window, can take all quota as it arrives.
-const STARVING_ATTEMPTS: u32 = 4;
+const STARVATION_THRESHOLD: u32 = 4;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Pacer<T> {
-    map: ShardMap,
-    lanes: BTreeMap<ShardKey, Lane<T>>,
+    map: LearnedShardMap,
+    lanes: BTreeMap<ShardKey, PacingLane<T>>,
     /// When any shard last stored a record. A new lane takes it for that of its own.
-    progress: Option<Instant>,
+    last_stored_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Lane<T> {
+struct PacingLane<T> {
     hashes: RangeInclusive<u64>,
     throttled_at: Instant,
-    window: Window,
+    window: ShardWindow,
     /// The cost of all slots.
-    under_way: usize,
+    in_flight_cost: usize,
     exclusive_slots: usize,
-    backlog: Backlog<T>,
+    backlog: ShardBacklog<T>,
     /// The room in the sink that stored records gave back.
-    freed: Throughput,
+    release_rate: Throughput,
 }
 
-impl<T> Lane<T> {
+impl<T> PacingLane<T> {
     fn is_pacing(&self, now: Instant) -> bool {
-        now < self.throttled_at + CALM || self.backlog.oldest().is_some()
+        now < self.throttled_at + PACING_IDLE_TIMEOUT || self.backlog.oldest().is_some()
     }
 
     fn is_open(&self) -> bool {
-        self.under_way < self.window.size() && self.exclusive_slots == 0
+        self.in_flight_cost < self.window.size() && self.exclusive_slots == 0
     }
 }
 
 impl<T> Pacer<T> {
     pub(super) fn new() -> Self {
-        Self { map: ShardMap::default(), lanes: BTreeMap::new(), progress: None }
+        Self { map: LearnedShardMap::default(), lanes: BTreeMap::new(), last_stored_at: None }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -72,103 +72,103 @@ impl<T> Pacer<T> {
     }
 
     /// Whether an entry has to go through a lane.
-    pub(super) fn paces(&self, entry: &QueuedEntry<T>, now: Instant) -> bool {
-        let covers = |lane: &Lane<T>| lane.hashes.contains(&entry.hash()) && lane.is_pacing(now);
-        self.lanes.get(&self.map.nearest(entry.hash())).is_some_and(covers)
+    pub(super) fn is_paced(&self, entry: &QueuedEntry<T>, now: Instant) -> bool {
+        let covers = |lane: &PacingLane<T>| lane.hashes.contains(&entry.hash_prefix()) && lane.is_pacing(now);
+        self.lanes.get(&self.map.nearest(entry.hash_prefix())).is_some_and(covers)
     }
 
     /// Lets an entry wait for its turn.
-    pub(super) fn hold(&mut self, entry: QueuedEntry<T>, now: Instant) {
-        self.lane(entry.hash(), now).backlog.push(entry, now);
+    pub(super) fn enqueue(&mut self, entry: QueuedEntry<T>, now: Instant) {
+        self.ensure_lane(entry.hash_prefix(), now).backlog.push(entry, now);
     }
 
     /// The lanes that can send now, each with its oldest entry.
-    pub(super) fn open(&self) -> impl Iterator<Item = (ShardKey, &QueuedEntry<T>)> {
+    pub(super) fn open_lanes(&self) -> impl Iterator<Item = (ShardKey, &QueuedEntry<T>)> {
         let open = self.lanes.iter().filter(|(_, lane)| lane.is_open());
         open.filter_map(|(shard, lane)| Some((*shard, lane.backlog.oldest()?)))
     }
 
-    /// The next entry of a lane, if the window is open and the entry fits. Call [`occupy`](Self::occupy) once its size
+    /// The next entry of a lane, if the window is open and the entry fits. Call [`occupy`](Self::acquire_slot) once its size
     /// is final.
     pub(super) fn pop_if(&mut self, shard: ShardKey, fits: impl Fn(&QueuedEntry<T>) -> bool) -> Option<QueuedEntry<T>> {
         self.lanes.get_mut(&shard).filter(|lane| lane.is_open())?.backlog.pop_if(fits)
     }
 
     /// Gives an entry a slot in the window of a lane.
-    pub(super) fn occupy(&mut self, shard: ShardKey, entry: &mut QueuedEntry<T>) {
+    pub(super) fn acquire_slot(&mut self, shard: ShardKey, entry: &mut QueuedEntry<T>) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
-            lane.under_way += entry.cost();
-            entry.set_slot(Some(Slot { shard, cost: entry.cost(), is_exclusive: false }));
+            lane.in_flight_cost += entry.quota_cost();
+            entry.set_slot(Some(WindowSlot { shard, cost: entry.quota_cost(), is_exclusive: false }));
         }
     }
 
     /// Takes back the slot of an entry, if it has one.
     #[inline]
-    pub(super) fn vacate(&mut self, entry: &mut QueuedEntry<T>) {
-        let Some(Slot { shard, cost, is_exclusive }) = entry.slot() else { return };
+    pub(super) fn release_slot(&mut self, entry: &mut QueuedEntry<T>) {
+        let Some(WindowSlot { shard, cost, is_exclusive }) = entry.slot() else { return };
         entry.set_slot(None);
         if let Some(lane) = self.lanes.get_mut(&shard) {
-            lane.under_way -= cost;
+            lane.in_flight_cost -= cost;
             lane.exclusive_slots -= usize::from(is_exclusive);
         }
     }
 
     /// Notes which shard stored an entry, and returns its key.
     #[inline]
-    pub(super) fn stored(&mut self, entry: &QueuedEntry<T>, shard: &[u8], now: Instant) -> ShardKey {
-        let shard = self.map.learn(entry.hash(), shard);
-        self.progress = Some(now);
+    pub(super) fn on_stored(&mut self, entry: &QueuedEntry<T>, shard: &[u8], now: Instant) -> ShardKey {
+        let shard = self.map.learn(entry.hash_prefix(), shard);
+        self.last_stored_at = Some(now);
         if !self.lanes.is_empty() {
-            self.widen(entry, shard, now);
+            self.widen_window(entry, shard, now);
         }
         shard
     }
 
-    fn widen(&mut self, entry: &QueuedEntry<T>, shard: ShardKey, now: Instant) {
+    fn widen_window(&mut self, entry: &QueuedEntry<T>, shard: ShardKey, now: Instant) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
-            lane.freed.add(entry.room(), now);
+            lane.release_rate.add(entry.reserved_bytes(), now);
         }
-        if let Some(lane) = self.sender_of(entry, shard) {
-            lane.window.widen(entry.cost(), now);
-            lane.backlog.progress = Some(now);
+        if let Some(lane) = self.sending_lane(entry, shard) {
+            lane.window.widen(entry.quota_cost(), now);
+            lane.backlog.last_stored_at = Some(now);
         }
     }
 
     /// Notes that an entry was throttled. Returns whether its shard is merely full: it has stored others lately.
-    pub(super) fn throttled(&mut self, entry: &mut QueuedEntry<T>, now: Instant) -> bool {
-        self.lane(entry.hash(), now).throttled_at = now;
-        let Some(lane) = self.sender_of(entry, self.map.nearest(entry.hash())) else { return false };
-        lane.window.narrow(entry.cost(), now);
-        let is_full = lane.backlog.progress.is_some_and(|progress| now < progress + 2 * QUOTA_PERIOD);
+    pub(super) fn on_throttled(&mut self, entry: &mut QueuedEntry<T>, now: Instant) -> bool {
+        self.ensure_lane(entry.hash_prefix(), now).throttled_at = now;
+        let Some(lane) = self.sending_lane(entry, self.map.nearest(entry.hash_prefix())) else { return false };
+        lane.window.narrow(entry.quota_cost(), now);
+        let is_full = lane.backlog.last_stored_at.is_some_and(|stored_at| now < stored_at + 2 * QUOTA_PERIOD);
         if is_full
-            && entry.attempts >= STARVING_ATTEMPTS
+            && entry.attempts >= STARVATION_THRESHOLD
             && let Some(slot) = entry.slot()
         {
-            entry.set_slot(Some(Slot { is_exclusive: true, ..slot }));
+            entry.set_slot(Some(WindowSlot { is_exclusive: true, ..slot }));
             lane.exclusive_slots += 1;
         }
         is_full
     }
 
     /// Ends the lanes that are no longer needed, and removes the entries whose delivery timeout is over.
-    pub(super) fn pass(&mut self, timeout: Duration, now: Instant) -> Vec<QueuedEntry<T>> {
+    pub(super) fn handle_timeouts(&mut self, timeout: Duration, now: Instant) -> Vec<QueuedEntry<T>> {
         let mut expired = Vec::new();
         self.lanes.retain(|_, lane| {
             while let Some(entry) = lane.backlog.pop_expired(timeout, now) {
                 expired.push(entry);
             }
-            lane.under_way > 0 || lane.is_pacing(now)
+            lane.in_flight_cost > 0 || lane.is_pacing(now)
         });
         expired
     }
 
-    pub(super) fn backlogs(&self) -> impl Iterator<Item = &Backlog<T>> {
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = &ShardBacklog<T>> {
         self.lanes.values().map(|lane| &lane.backlog)
     }
 
     /// The room in the sink that each throttled shard frees in this time.
-    pub(super) fn capacities(&self, time: Duration, now: Instant) -> impl Iterator<Item = (ShardKey, usize)> {
-        self.lanes.iter().filter_map(move |(shard, lane)| Some((*shard, lane.freed.within(time, now)?)))
+    pub(super) fn capacities(&self, period: Duration, now: Instant) -> impl Iterator<Item = (ShardKey, usize)> {
+        self.lanes.iter().filter_map(move |(shard, lane)| Some((*shard, lane.release_rate.expected_in(period, now)?)))
     }
 
     pub(super) fn shard_of(&self, hash: u64) -> Option<ShardId> {
@@ -187,21 +187,21 @@ impl<T> Pacer<T> {
 
     /// The lane that the result of an entry of this shard counts for. After a split, that of the parent still sends its
     /// backlog.
-    fn sender_of(&mut self, entry: &QueuedEntry<T>, shard: ShardKey) -> Option<&mut Lane<T>> {
+    fn sending_lane(&mut self, entry: &QueuedEntry<T>, shard: ShardKey) -> Option<&mut PacingLane<T>> {
         let lane = self.lanes.get_mut(&entry.slot().map_or(shard, |slot| slot.shard));
-        lane.filter(|lane| lane.hashes.contains(&entry.hash()))
+        lane.filter(|lane| lane.hashes.contains(&entry.hash_prefix()))
     }
 
     /// The lane for a hash, which covers it from now on.
-    fn lane(&mut self, hash: u64, now: Instant) -> &mut Lane<T> {
-        let lane = self.lanes.entry(self.map.nearest(hash)).or_insert_with(|| Lane {
+    fn ensure_lane(&mut self, hash: u64, now: Instant) -> &mut PacingLane<T> {
+        let lane = self.lanes.entry(self.map.nearest(hash)).or_insert_with(|| PacingLane {
             hashes: hash..=hash,
             throttled_at: now,
-            window: Window::new(now),
-            under_way: 0,
+            window: ShardWindow::new(now),
+            in_flight_cost: 0,
             exclusive_slots: 0,
-            backlog: Backlog::new(self.progress),
-            freed: Throughput::new(now),
+            backlog: ShardBacklog::new(self.last_stored_at),
+            release_rate: Throughput::new(now),
         });
         lane.hashes = hash.min(*lane.hashes.start())..=hash.max(*lane.hashes.end());
         lane

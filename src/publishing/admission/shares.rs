@@ -17,7 +17,7 @@ use foldhash::fast::RandomState;
 use crate::publishing::shard_map::{Route, ShardKey};
 
 /// The number of parts of all hashes: the upper 12 bits of a hash.
-const RANGES: u16 = 1 << RANGE_BITS;
+const HASH_RANGES: u16 = 1 << RANGE_BITS;
 const RANGE_BITS: u32 = 12;
 
 /// How many shards a stream is assumed to have.
@@ -25,12 +25,12 @@ const ASSUMED_SHARDS: u16 = 16;
 
 /// A record counts as at most this part of the limit when it asks for room. So a large record finds room while one
 /// shard holds its half.
-const LARGEST_PART: usize = 4;
+const RECORD_SIZE_CAP_DIVISOR: usize = 4;
 
 /// If a sink holds fewer bytes than this for a shard, some fifty records, it is not what fills the shard.
-const LEAST_CAPACITY: usize = 64 << 10;
+const MIN_SHARD_CAPACITY: usize = 64 << 10;
 
-/// The room of one record. It is given back with [`Shares::leave`].
+/// The room of one record. It is given back with [`CapacityShares::release`].
 #[derive(Clone, Copy, Debug, Default)]
 #[must_use = "room that is not given back is lost"]
 pub(in crate::publishing) struct Reservation {
@@ -41,7 +41,7 @@ pub(in crate::publishing) struct Reservation {
 
 /// Whether there is room for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum ShareAvailability {
     Free,
     /// Its key or its shard holds its share already.
     OverShare,
@@ -51,63 +51,63 @@ pub(super) enum Room {
 
 /// The bytes that are held: in all, and by shard. The accumulator knows those of each key.
 #[derive(Debug)]
-pub(super) struct Shares {
+pub(super) struct CapacityShares {
     limit: usize,
     total: usize,
     /// Each shard that was assumed or has stored a record, with its bytes, by its number.
     shards: Vec<(ShardKey, usize)>,
-    numbers: HashMap<ShardKey, u32, RandomState>,
+    shard_indices: HashMap<ShardKey, u32, RandomState>,
     /// The number of the shard that owns each part of the hashes.
-    shard_of: Vec<u32>,
+    range_owners: Vec<u32>,
     /// The limits of throttled shards.
     capacities: HashMap<ShardKey, usize, RandomState>,
 }
 
-impl Shares {
+impl CapacityShares {
     pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
             total: 0,
             shards: (0..ASSUMED_SHARDS).map(|number| (ShardKey::assumed(number), 0)).collect(),
-            numbers: HashMap::default(),
-            shard_of: (0..RANGES).map(|range| u32::from(range / (RANGES / ASSUMED_SHARDS))).collect(),
+            shard_indices: HashMap::default(),
+            range_owners: (0..HASH_RANGES).map(|range| u32::from(range / (HASH_RANGES / ASSUMED_SHARDS))).collect(),
             capacities: HashMap::default(),
         }
     }
 
     /// `of_key` is the room that the records of its key have.
     #[inline]
-    pub(super) fn room(&self, route: Route, of_key: usize, bytes: usize) -> Room {
-        let (shard, of_shard) = self.shards[self.shard_of[range_of(route)] as usize];
-        let (held, free) = (of_key + of_shard, self.limit.saturating_sub(self.total));
-        if held > free || self.capacities.get(&shard).is_some_and(|capacity| held > *capacity) {
-            Room::OverShare
-        } else if bytes.min(self.limit / LARGEST_PART) > free {
-            Room::Full
+    pub(super) fn availability(&self, route: Route, key_bytes: usize, bytes: usize) -> ShareAvailability {
+        let (shard, shard_bytes) = self.shards[self.range_owners[range_index(route)] as usize];
+        let (reserved, free) = (key_bytes + shard_bytes, self.limit.saturating_sub(self.total));
+        if reserved > free || self.capacities.get(&shard).is_some_and(|capacity| reserved > *capacity) {
+            ShareAvailability::OverShare
+        } else if bytes.min(self.limit / RECORD_SIZE_CAP_DIVISOR) > free {
+            ShareAvailability::Full
         } else {
-            Room::Free
+            ShareAvailability::Free
         }
     }
 
     #[inline]
-    pub(super) fn enter(&mut self, route: Route, bytes: usize) -> Reservation {
-        let shard = self.shard_of[range_of(route)] as usize;
+    pub(super) fn reserve(&mut self, route: Route, bytes: usize) -> Reservation {
+        let shard = self.range_owners[range_index(route)] as usize;
         self.total += bytes;
         self.shards[shard].1 += bytes;
         Reservation { shard, bytes }
     }
 
     #[inline]
-    pub(super) fn leave(&mut self, Reservation { shard, bytes }: Reservation) {
+    pub(super) fn release(&mut self, Reservation { shard, bytes }: Reservation) {
         self.total -= bytes;
         self.shards[shard].1 -= bytes;
     }
 
     #[inline]
-    pub(super) fn learn(&mut self, route: Route, shard: ShardKey) {
-        let known = &mut self.shard_of[range_of(route)];
-        if self.shards[*known as usize].0 != shard {
-            *known = *self.numbers.entry(shard).or_insert_with(|| {
+    pub(super) fn learn_shard(&mut self, route: Route, shard: ShardKey) {
+        let owner = &mut self.range_owners[range_index(route)];
+        if self.shards[*owner as usize].0 != shard {
+            *owner = *self.shard_indices.entry(shard).or_insert_with(|| {
                 self.shards.push((shard, 0));
                 u32::try_from(self.shards.len() - 1).expect("no stream has had four billion shards")
             });
@@ -116,7 +116,7 @@ impl Shares {
 
     pub(super) fn limit_shards(&mut self, capacities: impl Iterator<Item = (ShardKey, usize)>) {
         self.capacities.clear();
-        self.capacities.extend(capacities.map(|(shard, bytes)| (shard, bytes.max(LEAST_CAPACITY))));
+        self.capacities.extend(capacities.map(|(shard, bytes)| (shard, bytes.max(MIN_SHARD_CAPACITY))));
     }
 
     pub(super) fn total(&self) -> usize {
@@ -124,7 +124,7 @@ impl Shares {
     }
 }
 
-fn range_of(route: Route) -> usize {
+fn range_index(route: Route) -> usize {
     let [first, second, ..] = route.hash_key.upper.to_be_bytes();
     usize::from(u16::from_be_bytes([first, second]) >> (u16::BITS - RANGE_BITS))
 }
@@ -136,19 +136,25 @@ mod tests {
     // P4
     #[test]
     fn a_shard_is_known_by_the_records_that_it_stored_and_corrected_by_later_ones() {
-        let mut shares = Shares::new(1_000);
+        let mut shares = CapacityShares::new(1_000);
         let [one, other, far] =
             [1 << 116, 2 << 116, u128::MAX].map(|hash| Route { hash_key: hash.into(), ..Route::default() });
-        let held = shares.enter(one, 600);
-        assert_eq!(shares.room(other, 0, 10), Room::OverShare, "both are in one assumed shard");
-        assert_eq!(shares.room(far, 0, 10), Room::Free);
-        shares.learn(one, ShardKey::of("shardId-000000000000"));
-        assert_eq!((shares.room(one, 600, 10), shares.room(other, 0, 10)), (Room::OverShare, Room::OverShare));
-        let stored = shares.enter(other, 0);
-        shares.learn(other, ShardKey::of("shardId-000000000001"));
-        assert_eq!((shares.room(one, 600, 10), shares.room(other, 0, 10)), (Room::OverShare, Room::Free));
-        shares.leave(stored);
-        shares.leave(held);
+        let held = shares.reserve(one, 600);
+        assert_eq!(shares.availability(other, 0, 10), ShareAvailability::OverShare, "both are in one assumed shard");
+        assert_eq!(shares.availability(far, 0, 10), ShareAvailability::Free);
+        shares.learn_shard(one, ShardKey::from_shard_id("shardId-000000000000"));
+        assert_eq!(
+            (shares.availability(one, 600, 10), shares.availability(other, 0, 10)),
+            (ShareAvailability::OverShare, ShareAvailability::OverShare)
+        );
+        let stored = shares.reserve(other, 0);
+        shares.learn_shard(other, ShardKey::from_shard_id("shardId-000000000001"));
+        assert_eq!(
+            (shares.availability(one, 600, 10), shares.availability(other, 0, 10)),
+            (ShareAvailability::OverShare, ShareAvailability::Free)
+        );
+        shares.release(stored);
+        shares.release(held);
         assert_eq!(shares.total(), 0);
     }
 }

@@ -16,16 +16,16 @@ type Held = (Reservation, u64, usize);
 impl Sink {
     fn try_enter(&mut self, route: Route, bytes: usize) -> Option<Held> {
         let of_key = self.keys.entry(route.key).or_default();
-        let held = self.admission.try_enter(route, *of_key, bytes)?;
+        let held = self.admission.try_reserve(route, *of_key, bytes)?;
         *of_key += bytes;
         Some((held, route.key, bytes))
     }
 
-    fn wait(&mut self, route: Route, bytes: usize, number: usize) -> WaitingTicket {
-        self.admission.wait(route, bytes, (number, route, bytes))
+    fn wait(&mut self, route: Route, bytes: usize, number: usize) -> AdmissionWaitId {
+        self.admission.enqueue(route, bytes, (number, route, bytes))
     }
 
-    fn withdraw(&mut self, ticket: WaitingTicket) -> Option<(usize, bool)> {
+    fn withdraw(&mut self, ticket: AdmissionWaitId) -> Option<(usize, bool)> {
         self.admission.withdraw(ticket).map(|(record, was_in_the_way)| (record.0, was_in_the_way))
     }
 
@@ -58,13 +58,13 @@ impl std::ops::Deref for Sink {
 fn admission() -> Sink {
     let mut admission = Admission::new(1_200);
     for range in 0..4_096 {
-        admission.learn(key(0, range), ShardKey::of(if range < 2_048 { "a" } else { "b" }));
+        admission.learn_shard(key(0, range), ShardKey::from_shard_id(if range < 2_048 { "a" } else { "b" }));
     }
     Sink { admission, keys: HashMap::new() }
 }
 
 fn key(key: u64, range: u16) -> Route {
-    Route { key, hash_key: (u128::from(range) << 116).into(), is_quiet: false }
+    Route { key, hash_key: (u128::from(range) << 116).into(), is_quiet_key: false }
 }
 
 /// Submits records of this size until one has to wait. Returns the room of the others.
@@ -122,7 +122,7 @@ fn small_records_do_not_starve_a_large_one() {
         admission.release(held);
     }
     assert_eq!(admission.admit_waiting().len(), 1);
-    assert_eq!(admission.held(), 5_000);
+    assert_eq!(admission.reserved_bytes(), 5_000);
 }
 
 // P3
@@ -134,9 +134,9 @@ fn a_withdrawn_record_leaves_the_queue() {
     assert_eq!(admission.withdraw(tickets[0]), Some((7, true)));
     assert_eq!(admission.withdraw(tickets[0]), None);
     assert_eq!(tickets.map(|ticket| admission.is_waiting(ticket)), [false, true, true]);
-    assert_eq!((admission.waiting(), admission.waiting_from()), (2, 1));
+    assert_eq!((admission.waiting_count(), admission.first_waiting_serial()), (2, 1));
     assert_eq!(admission.admission.admit_all().into_iter().map(|(record, _)| record.0).collect::<Vec<_>>(), [8, 9]);
-    assert_eq!((admission.waiting(), admission.waiting_from()), (0, 3));
+    assert_eq!((admission.waiting_count(), admission.first_waiting_serial()), (0, 3));
 }
 
 proptest! {
@@ -158,7 +158,7 @@ proptest! {
                 None => drop(admission.wait(destination, *bytes, number)),
             }
             // One record may exceed the limit by its own size.
-            prop_assert!(admission.held() <= 1_200 + 2_000);
+            prop_assert!(admission.reserved_bytes() <= 1_200 + 2_000);
         }
         let mut settles = settles.into_iter();
         while !open.is_empty() {
@@ -169,7 +169,7 @@ proptest! {
                 entered.push(number);
             }
         }
-        prop_assert_eq!((entered.len(), admission.waiting(), admission.held()), (records.len(), 0, 0));
+        prop_assert_eq!((entered.len(), admission.waiting_count(), admission.reserved_bytes()), (records.len(), 0, 0));
         for key in 0..6 {
             prop_assert!(entered.iter().filter(|number| records[**number].0 == key).is_sorted());
         }

@@ -11,20 +11,20 @@ use crate::{
 };
 
 /// How often the statistics are exported.
-const INTERVAL: Duration = Duration::from_secs(1);
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A name, and how to read its value from the statistics.
-type Reading<S> = (&'static str, fn(&S) -> u64);
+type StatGetter<S> = (&'static str, fn(&S) -> u64);
 
-const TOTALS: [Reading<PublishStats>; 4] = [
+const TOTALS: [StatGetter<PublishStats>; 4] = [
     ("kinesis_producer_records_total", |stats| stats.published),
     ("kinesis_producer_bytes_total", |stats| stats.bytes),
     ("kinesis_producer_retries_total", |stats| stats.retries),
     ("kinesis_producer_throttles_total", |stats| stats.throttles),
 ];
 
-const FAILED: &str = "kinesis_producer_failed_total";
-const FAILURE_KINDS: [Reading<PublishFailures>; 5] = [
+const FAILED_METRIC: &str = "kinesis_producer_failed_total";
+const FAILURE_KINDS: [StatGetter<PublishFailures>; 5] = [
     ("refused", |failures| failures.refused),
     ("denied", |failures| failures.denied),
     ("missing_stream", |failures| failures.missing_stream),
@@ -32,14 +32,14 @@ const FAILURE_KINDS: [Reading<PublishFailures>; 5] = [
     ("interrupted", |failures| failures.interrupted),
 ];
 
-const GAUGES: [Reading<PublishStats>; 3] = [
+const GAUGES: [StatGetter<PublishStats>; 3] = [
     ("kinesis_producer_in_flight", |stats| stats.in_flight),
     ("kinesis_producer_in_flight_bytes", |stats| stats.in_flight_bytes as u64),
     ("kinesis_producer_waiting", |stats| stats.waiting as u64),
 ];
 
-const OLDEST: &str = "kinesis_producer_oldest_seconds";
-const CALLS: &str = "kinesis_producer_call_seconds";
+const OLDEST_METRIC: &str = "kinesis_producer_oldest_seconds";
+const CALL_DURATION_METRIC: &str = "kinesis_producer_call_seconds";
 
 /// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
 const METRICS: [(&str, MetricKind, Unit, &str); 10] = [
@@ -52,12 +52,12 @@ const METRICS: [(&str, MetricKind, Unit, &str); 10] = [
     ),
     ("kinesis_producer_retries_total", MetricKind::Counter, Unit::Count, "Records queued for a retry."),
     ("kinesis_producer_throttles_total", MetricKind::Counter, Unit::Count, "Entries that the service throttled."),
-    (FAILED, MetricKind::Counter, Unit::Count, "Records that were not published, by kind of failure."),
+    (FAILED_METRIC, MetricKind::Counter, Unit::Count, "Records that were not published, by kind of failure."),
     ("kinesis_producer_in_flight", MetricKind::Gauge, Unit::Count, "Records accepted and not yet settled."),
     ("kinesis_producer_in_flight_bytes", MetricKind::Gauge, Unit::Bytes, "Bytes of these records."),
     ("kinesis_producer_waiting", MetricKind::Gauge, Unit::Count, "Records that wait for room in a sink."),
-    (OLDEST, MetricKind::Gauge, Unit::Seconds, "Time since the oldest record in flight was accepted."),
-    (CALLS, MetricKind::Histogram, Unit::Seconds, "Time of a PutRecord or PutRecords call."),
+    (OLDEST_METRIC, MetricKind::Gauge, Unit::Seconds, "Time since the oldest record in flight was accepted."),
+    (CALL_DURATION_METRIC, MetricKind::Histogram, Unit::Seconds, "Time of a PutRecord or PutRecords call."),
 ];
 
 /// Exports what a sink, or one call of `publish`, has done.
@@ -68,14 +68,14 @@ pub(in crate::publishing) struct PublishMeter {
     gauges: Vec<Series>,
     oldest: Series,
     oldest_age: OldestAge,
-    exported: Exported,
+    exported: ExportedValues,
     /// When the next export is due. None before the first one.
-    next: Option<Instant>,
+    next_export_at: Option<Instant>,
 }
 
 /// What was exported so far.
 #[derive(Clone, Copy, Default)]
-struct Exported {
+struct ExportedValues {
     totals: [u64; TOTALS.len()],
     failed: [u64; FAILURE_KINDS.len()],
     gauges: [u64; GAUGES.len()],
@@ -91,23 +91,23 @@ impl PublishMeter {
         let labels = [("stream", Arc::clone(stream))];
         let mut meter = Self {
             totals: TOTALS.map(|(name, _)| Series::new(name, &labels, &[])).into(),
-            failed: FAILURE_KINDS.map(|(kind, _)| Series::new(FAILED, &labels, &[("kind", kind)])).into(),
+            failed: FAILURE_KINDS.map(|(kind, _)| Series::new(FAILED_METRIC, &labels, &[("kind", kind)])).into(),
             gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[])).into(),
-            oldest: Series::new(OLDEST, &labels, &[]),
+            oldest: Series::new(OLDEST_METRIC, &labels, &[]),
             oldest_age: OldestAge::new(stream),
             labels,
-            exported: Exported::default(),
-            next: None,
+            exported: ExportedValues::default(),
+            next_export_at: None,
         };
         // Counters begin at 0, so that the first failure is an increase.
-        meter.export_changes(Exported::default());
+        meter.export_changes(ExportedValues::default());
         meter
     }
 
     /// Records the time of a call.
-    pub(in crate::publishing) fn call(&self, call: &'static str, took: Duration, succeeded: bool) {
+    pub(in crate::publishing) fn record_call(&self, call: &'static str, elapsed: Duration, succeeded: bool) {
         let outcome = if succeeded { "ok" } else { "error" };
-        Series::new(CALLS, &self.labels, &[("call", call), ("outcome", outcome)]).record(took);
+        Series::new(CALL_DURATION_METRIC, &self.labels, &[("call", call), ("outcome", outcome)]).record(elapsed);
     }
 
     /// Exports the statistics, at most once a second. Returns when to call again if nothing else happens.
@@ -116,14 +116,14 @@ impl PublishMeter {
         now: Instant,
         stats: impl FnOnce() -> PublishStats,
     ) -> Option<Instant> {
-        if let Some(next) = self.next.filter(|next| now < *next) {
+        if let Some(next) = self.next_export_at.filter(|next| now < *next) {
             return Some(next);
         }
         let stats = stats();
         self.update(&stats);
-        self.next = Some(now + INTERVAL);
+        self.next_export_at = Some(now + EXPORT_INTERVAL);
         // An idle sink changes nothing.
-        self.next.filter(|_| stats.in_flight > 0)
+        self.next_export_at.filter(|_| stats.in_flight > 0)
     }
 
     /// Exports the last statistics. Nothing is in flight any more.
@@ -132,38 +132,38 @@ impl PublishMeter {
     }
 
     fn update(&mut self, stats: &PublishStats) {
-        let now = Exported {
+        let current = ExportedValues {
             totals: TOTALS.map(|(_, read)| read(stats)),
             failed: FAILURE_KINDS.map(|(_, read)| read(&stats.failures)),
             gauges: GAUGES.map(|(_, read)| read(stats)),
         };
-        self.export_changes(now);
+        self.export_changes(current);
         let gauge = self.oldest.gauge();
         self.oldest_age.update(stats.oldest.unwrap_or_default(), |oldest| gauge.set(oldest.as_secs_f64()));
     }
 
     /// Looks each metric up: an exporter may forget one that was idle, and then a handle to it leads nowhere.
-    fn export_changes(&mut self, now: Exported) {
-        let before = std::mem::replace(&mut self.exported, now);
-        for (series, (now, before)) in self.totals.iter().zip(now.totals.into_iter().zip(before.totals)) {
-            series.counter().increment(now - before);
+    fn export_changes(&mut self, current: ExportedValues) {
+        let before = std::mem::replace(&mut self.exported, current);
+        for (series, (current, before)) in self.totals.iter().zip(current.totals.into_iter().zip(before.totals)) {
+            series.counter().increment(current - before);
         }
-        for (series, (now, before)) in self.failed.iter().zip(now.failed.into_iter().zip(before.failed)) {
-            series.counter().increment(now - before);
+        for (series, (current, before)) in self.failed.iter().zip(current.failed.into_iter().zip(before.failed)) {
+            series.counter().increment(current - before);
         }
-        for (series, (now, before)) in self.gauges.iter().zip(now.gauges.into_iter().zip(before.gauges)) {
+        for (series, (current, before)) in self.gauges.iter().zip(current.gauges.into_iter().zip(before.gauges)) {
             let gauge = series.gauge();
-            if now >= before {
-                gauge.increment(count(now - before));
+            if current >= before {
+                gauge.increment(gauge_value(current - before));
             } else {
-                gauge.decrement(count(before - now));
+                gauge.decrement(gauge_value(before - current));
             }
         }
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
-fn count(number: u64) -> f64 {
+fn gauge_value(number: u64) -> f64 {
     number as f64
 }
 
@@ -182,7 +182,11 @@ mod tests {
         let described: Vec<&str> =
             METRICS.iter().filter_map(|(name, ..)| name.strip_prefix("kinesis_producer_")).collect();
         assert_eq!(documented, described);
-        let exported = TOTALS.map(|(name, _)| name).into_iter().chain([FAILED]).chain(GAUGES.map(|(name, _)| name));
-        assert_eq!(exported.chain([OLDEST, CALLS]).collect::<Vec<_>>(), METRICS.map(|(name, ..)| name));
+        let exported =
+            TOTALS.map(|(name, _)| name).into_iter().chain([FAILED_METRIC]).chain(GAUGES.map(|(name, _)| name));
+        assert_eq!(
+            exported.chain([OLDEST_METRIC, CALL_DURATION_METRIC]).collect::<Vec<_>>(),
+            METRICS.map(|(name, ..)| name)
+        );
     }
 }

@@ -41,7 +41,7 @@ pub(super) enum FailureAhead {
 
 impl<T> FailedKey<T> {
     /// Removes the waiting records before which nothing is missing.
-    fn take_free(&mut self) -> impl Iterator<Item = (WaitOrder, T)> {
+    fn take_unblocked(&mut self) -> impl Iterator<Item = (WaitOrder, T)> {
         let first_missing = self.missing.keys().next().copied();
         std::iter::from_fn(move || {
             let first = self.waiting.first_entry()?;
@@ -60,53 +60,53 @@ impl<T> FailedKeys<T> {
     }
 
     /// Notes that a record is nacked.
-    pub(super) fn miss(&mut self, key: u64, place: SourceOffset) {
+    pub(super) fn mark_missing(&mut self, key: u64, position: SourceOffset) {
         let key = self.0.entry(key).or_insert_with(|| FailedKey { missing: BTreeMap::new(), waiting: BTreeMap::new() });
-        let mut parts = key.missing.remove(&place.record_id).map(|missing| missing.parts).unwrap_or_default();
-        parts.insert(place.rank);
-        key.missing.insert(place.record_id, MissingRecord { last_failed: place, parts });
+        let mut parts = key.missing.remove(&position.record_id).map(|missing| missing.parts).unwrap_or_default();
+        parts.insert(position.rank);
+        key.missing.insert(position.record_id, MissingRecord { last_failed: position, parts });
     }
 
-    pub(super) fn ahead_of(&self, key: u64, place: &SourceOffset) -> Option<FailureAhead> {
+    pub(super) fn failure_ahead(&self, key: u64, position: &SourceOffset) -> Option<FailureAhead> {
         let missing = &self.0.get(&key)?.missing;
-        if missing.get(&place.record_id).is_some_and(|own| own.last_failed.is_sibling_of(place)) {
+        if missing.get(&position.record_id).is_some_and(|own| own.last_failed.is_sibling_of(position)) {
             return Some(FailureAhead::Sibling);
         }
-        missing.range(..place.record_id).next().map(|_| FailureAhead::EarlierRecord)
+        missing.range(..position.record_id).next().map(|_| FailureAhead::EarlierRecord)
     }
 
     /// Keeps a record that has an [earlier one](FailureAhead::EarlierRecord) ahead.
-    pub(super) fn wait(&mut self, key: u64, order: WaitOrder, record: T) {
+    pub(super) fn enqueue(&mut self, key: u64, order: WaitOrder, record: T) {
         self.0.get_mut(&key).expect("a record of the key is missing").waiting.insert(order, record);
     }
 
     /// Notes that a record is being sent. Returns those that have waited for it, in order.
-    pub(super) fn pass(&mut self, id: u64, place: &SourceOffset) -> Vec<T> {
+    pub(super) fn on_send(&mut self, id: u64, position: &SourceOffset) -> Vec<T> {
         let Some(key) = self.0.get_mut(&id) else { return Vec::new() };
-        if let Some(missing) = key.missing.get_mut(&place.record_id) {
-            missing.parts.remove(&place.rank);
+        if let Some(missing) = key.missing.get_mut(&position.record_id) {
+            missing.parts.remove(&position.rank);
             if missing.parts.is_empty() {
-                key.missing.remove(&place.record_id);
+                key.missing.remove(&position.record_id);
             }
         }
-        let free = key.take_free().map(|(_, record)| record).collect();
+        let unblocked = key.take_unblocked().map(|(_, record)| record).collect();
         if key.missing.is_empty() {
             self.0.remove(&id);
         }
-        free
+        unblocked
     }
 
     /// Stops waiting for the records that will not come back. Returns those that have waited for them, in order.
-    pub(super) fn forget(&mut self, is_gone: impl Fn(RecordId) -> bool) -> Vec<T> {
-        let mut free = BTreeMap::new();
+    pub(super) fn forget_missing(&mut self, is_gone: impl Fn(RecordId) -> bool) -> Vec<T> {
+        let mut unblocked = BTreeMap::new();
         self.0.retain(|_, key| {
             while key.missing.keys().next().is_some_and(|first| is_gone(*first)) {
                 key.missing.pop_first();
             }
-            free.extend(key.take_free());
+            unblocked.extend(key.take_unblocked());
             !key.missing.is_empty()
         });
-        free.into_values().collect()
+        unblocked.into_values().collect()
     }
 
     /// Removes all waiting records, in order. The missing ones stay missing.

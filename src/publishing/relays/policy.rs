@@ -18,7 +18,7 @@ pub(super) enum SendPolicy {
 
 /// What a sink does with a record while an earlier one of its key has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BehindFailure {
+pub(super) enum KeyFailurePolicy {
     Wait,
     GiveBack,
     Send,
@@ -26,7 +26,7 @@ pub(super) enum BehindFailure {
 
 /// Whether the program still gives the sink records of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::publishing) enum FeedState {
+pub(in crate::publishing) enum SinkInputState {
     Open,
     /// A handle was closed since the last record, or all were dropped. The program may end next.
     Closed,
@@ -34,18 +34,18 @@ pub(in crate::publishing) enum FeedState {
     Failed,
 }
 
-pub(super) fn send_policy(facts: SourceStatus, feeding: FeedState) -> SendPolicy {
+pub(super) fn send_policy(facts: SourceStatus, input_state: SinkInputState) -> SendPolicy {
     use SourceReadStatus::{Completed, Running, Stopped};
     match (facts.validity, facts.read_status, facts.restart_position) {
         // After `take`, the subscription still runs while `forward` closes the sink.
-        (LeaseValidity::Expired, Running, _) if feeding == FeedState::Closed => SendPolicy::Send,
+        (LeaseValidity::Expired, Running, _) if input_state == SinkInputState::Closed => SendPolicy::Send,
         (LeaseValidity::Expired, Running, _) | (LeaseValidity::Expired, Stopped, RestartPosition::AtCheckpoint) => {
             SendPolicy::Suspend
         }
         (LeaseValidity::Ended, Running, _) | (LeaseValidity::Ended, Stopped, RestartPosition::AtCheckpoint) => {
             SendPolicy::GiveBack
         }
-        (LeaseValidity::Ended, _, RestartPosition::AtCheckpoint) if feeding == FeedState::Failed => {
+        (LeaseValidity::Ended, _, RestartPosition::AtCheckpoint) if input_state == SinkInputState::Failed => {
             SendPolicy::GiveBack
         }
         // The next reader may have another range, and so would not read these records.
@@ -56,23 +56,23 @@ pub(super) fn send_policy(facts: SourceStatus, feeding: FeedState) -> SendPolicy
     }
 }
 
-pub(super) fn behind_failure(facts: SourceStatus) -> BehindFailure {
+pub(super) fn key_failure_policy(facts: SourceStatus) -> KeyFailurePolicy {
     if facts.redelivers {
-        BehindFailure::Wait
+        KeyFailurePolicy::Wait
     } else if facts.read_status == SourceReadStatus::Running || facts.restart_position == RestartPosition::AtCheckpoint
     {
-        BehindFailure::GiveBack
+        KeyFailurePolicy::GiveBack
     } else {
-        BehindFailure::Send
+        KeyFailurePolicy::Send
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        FeedState::{Closed, Failed, Open},
         LeaseValidity::{Ended, Expired, Held},
         SendPolicy::{GiveBack, Send, SendUntilTaken, Suspend},
+        SinkInputState::{Closed, Failed, Open},
         SourceReadStatus::{Aborted, Completed, Running, Stopped},
         *,
     };
@@ -112,7 +112,7 @@ mod tests {
     // P6
     #[test]
     fn a_key_passes_a_failed_record_only_if_that_never_comes_again() {
-        use BehindFailure::{GiveBack, Send, Wait};
+        use KeyFailurePolicy::{GiveBack, Send, Wait};
         let table =
             [(Running, true, [Wait; 3]), (Running, false, [GiveBack; 3]), (Aborted, false, [GiveBack, Send, Send])];
         for row @ (read_status, redelivers, expected) in table {
@@ -122,7 +122,7 @@ mod tests {
                 restart_position,
                 redelivers,
             });
-            assert_eq!(facts.map(behind_failure), expected, "{row:?}");
+            assert_eq!(facts.map(key_failure_policy), expected, "{row:?}");
         }
     }
 }

@@ -6,25 +6,25 @@ use tokio::time::Instant;
 
 use super::{
     failed_keys::{FailedKeys, FailureAhead},
-    policy::{BehindFailure, FeedState, SendPolicy, behind_failure, send_policy},
+    policy::{KeyFailurePolicy, SendPolicy, SinkInputState, key_failure_policy, send_policy},
 };
 use crate::{
     delivery::relayed::{RestartPosition, SourceLease, SourceOffset},
-    publishing::pending::{Held, SinkRecord},
+    publishing::sink_record::{BoxedSinkRecord, SinkRecord},
 };
 
 /// The records that have left their sources, in order.
 #[derive(Debug, Default)]
-pub(in crate::publishing) struct Departures {
-    pub(in crate::publishing) to_send: VecDeque<Held>,
-    pub(in crate::publishing) to_give_back: Vec<Held>,
+pub(in crate::publishing) struct RelayOutbox {
+    pub(in crate::publishing) to_send: VecDeque<BoxedSinkRecord>,
+    pub(in crate::publishing) to_give_back: Vec<BoxedSinkRecord>,
     /// A record is given back because the failed one before it is not redelivered here.
     pub(in crate::publishing) has_left_behind: bool,
 }
 
 /// What becomes of one record now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Clearance {
+pub(super) enum RelayDecision {
     Send,
     AwaitLease,
     AwaitRedelivery,
@@ -36,34 +36,34 @@ pub(super) enum Clearance {
 pub(super) struct RelaySource {
     pub(super) lease: SourceLease,
     pub(super) policy: SendPolicy,
-    behind_failure: BehindFailure,
+    key_failure_policy: KeyFailurePolicy,
     /// Whether the next start reads the unsettled records again.
-    pub(super) is_resumed: bool,
+    pub(super) is_resumable: bool,
     /// How many records the sink holds, here or on their way.
-    pub(super) records: usize,
+    pub(super) record_count: usize,
     /// How many of them wait here.
-    pub(super) held_back: usize,
+    pub(super) held_back_count: usize,
     /// The records that wait for the lease, by arrival.
-    suspended: BTreeMap<u64, Held>,
-    pub(super) failed_keys: FailedKeys<Held>,
-    arrivals: u64,
-    pub(super) feeding: FeedState,
+    suspended: BTreeMap<u64, BoxedSinkRecord>,
+    pub(super) failed_keys: FailedKeys<BoxedSinkRecord>,
+    arrival_counter: u64,
+    pub(super) input_state: SinkInputState,
 }
 
 impl RelaySource {
-    /// Call [`refresh`](Self::refresh) next.
+    /// Call [`refresh`](Self::refresh_policy) next.
     pub(super) fn new(lease: SourceLease) -> Self {
         Self {
             lease,
             policy: SendPolicy::Send,
-            behind_failure: BehindFailure::Wait,
-            is_resumed: false,
-            records: 0,
-            held_back: 0,
+            key_failure_policy: KeyFailurePolicy::Wait,
+            is_resumable: false,
+            record_count: 0,
+            held_back_count: 0,
             suspended: BTreeMap::new(),
             failed_keys: FailedKeys::new(),
-            arrivals: 0,
-            feeding: FeedState::Open,
+            arrival_counter: 0,
+            input_state: SinkInputState::Open,
         }
     }
 
@@ -71,119 +71,119 @@ impl RelaySource {
         !self.suspended.is_empty()
     }
 
-    pub(super) fn clearance(&self, record: &SinkRecord) -> Clearance {
+    pub(super) fn decide(&self, record: &SinkRecord) -> RelayDecision {
         match self.policy {
-            SendPolicy::GiveBack => return Clearance::GiveBack,
-            SendPolicy::Suspend => return Clearance::AwaitLease,
-            _ if self.failed_keys.is_empty() => return Clearance::Send,
+            SendPolicy::GiveBack => return RelayDecision::GiveBack,
+            SendPolicy::Suspend => return RelayDecision::AwaitLease,
+            _ if self.failed_keys.is_empty() => return RelayDecision::Send,
             _ => {}
         }
-        match (self.failed_keys.ahead_of(record.route.key, &place_of(record)), self.behind_failure) {
-            (None, _) | (_, BehindFailure::Send) => Clearance::Send,
-            (Some(FailureAhead::EarlierRecord), BehindFailure::Wait) => Clearance::AwaitRedelivery,
-            (Some(_), _) => Clearance::GiveBack,
+        match (self.failed_keys.failure_ahead(record.route.key, &source_position(record)), self.key_failure_policy) {
+            (None, _) | (_, KeyFailurePolicy::Send) => RelayDecision::Send,
+            (Some(FailureAhead::EarlierRecord), KeyFailurePolicy::Wait) => RelayDecision::AwaitRedelivery,
+            (Some(_), _) => RelayDecision::GiveBack,
         }
     }
 
     /// Takes a new record. If it may be sent, it is the first that this adds to the departures.
-    pub(super) fn enter(&mut self, mut record: Held, departures: &mut Departures) {
-        self.records += 1;
-        self.feeding = FeedState::Open;
-        self.stamp(&mut record);
-        self.direct(record, departures);
+    pub(super) fn submit(&mut self, mut record: BoxedSinkRecord, outbox: &mut RelayOutbox) {
+        self.record_count += 1;
+        self.input_state = SinkInputState::Open;
+        self.assign_arrival_order(&mut record);
+        self.dispatch(record, outbox);
     }
 
     /// Takes a record that is new or was recalled, and then those that have waited for it.
-    pub(super) fn direct(&mut self, record: Held, departures: &mut Departures) {
+    pub(super) fn dispatch(&mut self, record: BoxedSinkRecord, outbox: &mut RelayOutbox) {
         // The records that one frees go before all that come after it.
         let mut stack = Vec::new();
         let mut next = Some(record);
         while let Some(record) = next {
-            let freed = self.direct_one(record, departures);
-            self.held_back -= freed.len();
-            stack.extend(freed.into_iter().rev());
+            let unblocked = self.dispatch_one(record, outbox);
+            self.held_back_count -= unblocked.len();
+            stack.extend(unblocked.into_iter().rev());
             next = stack.pop();
         }
     }
 
-    fn direct_one(&mut self, mut record: Held, departures: &mut Departures) -> Vec<Held> {
+    fn dispatch_one(&mut self, mut record: BoxedSinkRecord, outbox: &mut RelayOutbox) -> Vec<BoxedSinkRecord> {
         let key = record.route.key;
-        let place = place_of(&record);
-        let arrival = record.completion.arrival;
-        match self.clearance(&record) {
-            Clearance::Send => {
-                self.stamp(&mut record);
-                departures.to_send.push_back(record);
-                return self.failed_keys.pass(key, &place);
+        let position = source_position(&record);
+        let arrival = record.context.arrival_order;
+        match self.decide(&record) {
+            RelayDecision::Send => {
+                self.assign_arrival_order(&mut record);
+                outbox.to_send.push_back(record);
+                return self.failed_keys.on_send(key, &position);
             }
-            Clearance::AwaitLease => {
+            RelayDecision::AwaitLease => {
                 self.hold_back(&mut record);
                 self.suspended.insert(arrival, record);
             }
-            Clearance::AwaitRedelivery => {
+            RelayDecision::AwaitRedelivery => {
                 self.hold_back(&mut record);
-                self.failed_keys.wait(key, (place.record_id, arrival), record);
+                self.failed_keys.enqueue(key, (position.record_id, arrival), record);
             }
-            Clearance::GiveBack => {
+            RelayDecision::GiveBack => {
                 if self.policy != SendPolicy::GiveBack {
-                    self.failed_keys.miss(key, place);
-                    departures.has_left_behind |= self.behind_failure == BehindFailure::GiveBack;
+                    self.failed_keys.mark_missing(key, position);
+                    outbox.has_left_behind |= self.key_failure_policy == KeyFailurePolicy::GiveBack;
                 }
-                self.records -= 1;
-                departures.to_give_back.push(record);
+                self.record_count -= 1;
+                outbox.to_give_back.push(record);
             }
         }
         Vec::new()
     }
 
     /// Looks at the lease. A source that was given back stays so.
-    pub(super) fn refresh(&mut self, now: Instant) {
+    pub(super) fn refresh_policy(&mut self, now: Instant) {
         if self.policy != SendPolicy::GiveBack
             && let Some(facts) = self.lease.status(now)
         {
-            self.policy = send_policy(facts, self.feeding);
-            self.behind_failure = behind_failure(facts);
-            self.is_resumed = facts.restart_position == RestartPosition::AtCheckpoint;
+            self.policy = send_policy(facts, self.input_state);
+            self.key_failure_policy = key_failure_policy(facts);
+            self.is_resumable = facts.restart_position == RestartPosition::AtCheckpoint;
         }
     }
 
     /// Lets the records depart that have nothing to wait for any more.
-    pub(super) fn release(&mut self, departures: &mut Departures) {
+    pub(super) fn release_unblocked(&mut self, outbox: &mut RelayOutbox) {
         if self.policy == SendPolicy::Suspend {
             return;
         }
-        let gives_up_order =
-            self.behind_failure == BehindFailure::Send || self.feeding != FeedState::Open && !self.is_resumed;
+        let gives_up_order = self.key_failure_policy == KeyFailurePolicy::Send
+            || self.input_state != SinkInputState::Open && !self.is_resumable;
         let stops_waiting = gives_up_order || self.policy == SendPolicy::GiveBack;
         // The keys are still blocked here, so the suspended records find their places among those that wait.
         let suspended = std::mem::take(&mut self.suspended).into_values().collect();
-        self.direct_held_back(suspended, departures);
-        let freed = match self.behind_failure {
-            _ if stops_waiting => self.failed_keys.forget(|_| true),
-            BehindFailure::Wait => self.failed_keys.forget(|record_id| self.lease.is_settled(record_id)),
+        self.dispatch_held_back(suspended, outbox);
+        let unblocked = match self.key_failure_policy {
+            _ if stops_waiting => self.failed_keys.forget_missing(|_| true),
+            KeyFailurePolicy::Wait => self.failed_keys.forget_missing(|record_id| self.lease.is_settled(record_id)),
             _ => self.failed_keys.take_waiting(),
         };
-        self.direct_held_back(freed, departures);
+        self.dispatch_held_back(unblocked, outbox);
     }
 
-    fn direct_held_back(&mut self, records: Vec<Held>, departures: &mut Departures) {
-        self.held_back -= records.len();
+    fn dispatch_held_back(&mut self, records: Vec<BoxedSinkRecord>, outbox: &mut RelayOutbox) {
+        self.held_back_count -= records.len();
         for record in records {
-            self.direct(record, departures);
+            self.dispatch(record, outbox);
         }
     }
 
     fn hold_back(&mut self, record: &mut SinkRecord) {
-        self.held_back += 1;
-        record.completion.count_as_waiting(record.record.room());
+        self.held_back_count += 1;
+        record.context.count_as_waiting(record.record.reservation_size());
     }
 
-    fn stamp(&mut self, record: &mut SinkRecord) {
-        self.arrivals += 1;
-        record.completion.arrival = self.arrivals;
+    fn assign_arrival_order(&mut self, record: &mut SinkRecord) {
+        self.arrival_counter += 1;
+        record.context.arrival_order = self.arrival_counter;
     }
 }
 
-pub(super) fn place_of(record: &SinkRecord) -> SourceOffset {
-    SourceOffset::from_acker(record.completion.acker().expect("a relayed record has an acker"))
+pub(super) fn source_position(record: &SinkRecord) -> SourceOffset {
+    SourceOffset::from_acker(record.context.acker().expect("a relayed record has an acker"))
 }

@@ -18,34 +18,34 @@ use tokio::time::{Duration, Instant};
 use crate::{
     error::service::{FailureKind, ServiceFailure},
     kinesis::ListedShard,
-    publishing::warning::Warning,
+    publishing::warning::PublishWarning,
     types::id::ShardId,
     wire::hash_keys::ShardHashRange,
 };
 
 /// The longest wait for a listing.
-pub(in crate::publishing) const LONGEST_WAIT: Duration = Duration::from_secs(3);
+pub(in crate::publishing) const MAX_LISTING_WAIT: Duration = Duration::from_secs(3);
 
 /// The pauses between listings that fail or leave a gap double from the first to the longest.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_mins(1);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 
 /// How long a map without gaps serves, and how long a stream that ignores keys is assumed to do so.
-const LIFETIME: Duration = Duration::from_mins(5);
+const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
 
 /// After this long without a response, the stream may be another one of the same name.
-const IDLE: Duration = Duration::from_secs(10);
+const STALE_AFTER_IDLE: Duration = Duration::from_secs(10);
 
 /// A listing to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::publishing) struct ListRequest {
     /// Also describe the stream. The quota for that is small, so it is not done each time.
-    pub(in crate::publishing) describes: bool,
+    pub(in crate::publishing) should_describe: bool,
 }
 
 /// What came of a [`ListRequest`].
 #[derive(Debug)]
-pub(in crate::publishing) struct ListAnswer {
+pub(in crate::publishing) struct ListResponse {
     pub(in crate::publishing) shards: Result<Vec<ListedShard>, ServiceFailure>,
     /// None if the stream was not described.
     pub(in crate::publishing) ignores_keys: Option<bool>,
@@ -55,12 +55,12 @@ pub(in crate::publishing) struct ListAnswer {
 enum NextListing {
     First,
     At(Instant),
-    UnderWay,
+    InFlight,
 }
 
 /// See the module.
 #[derive(Debug)]
-pub(in crate::publishing) struct ListedMap {
+pub(in crate::publishing) struct ListedShardMap {
     /// Of open and of closed shards.
     ranges: HashMap<ShardId, ShardHashRange, RandomState>,
     /// The ranges of the open shards, in order.
@@ -68,16 +68,16 @@ pub(in crate::publishing) struct ListedMap {
     /// Shards that responses have shown to be closed. Listings are eventually consistent, and may show them as open.
     closed: Vec<(ShardId, ShardHashRange)>,
     ignores_keys: bool,
-    next: NextListing,
-    pause: Duration,
-    longest_wait: Duration,
-    waits_until: Option<Instant>,
+    next_listing: NextListing,
+    retry_delay: Duration,
+    max_wait: Duration,
+    wait_deadline: Option<Instant>,
     /// When the last listing or record was answered.
-    heard_at: Option<Instant>,
-    warning: Option<Warning>,
+    last_response_at: Option<Instant>,
+    warning: Option<PublishWarning>,
 }
 
-impl ListedMap {
+impl ListedShardMap {
     /// An empty map. A wait for a listing takes at most half of the delivery timeout.
     pub(in crate::publishing) fn new(timeout: Duration) -> Self {
         Self {
@@ -85,19 +85,19 @@ impl ListedMap {
             open: Vec::new(),
             closed: Vec::new(),
             ignores_keys: false,
-            next: NextListing::First,
-            pause: FIRST_PAUSE,
-            longest_wait: LONGEST_WAIT.min(timeout / 2),
-            waits_until: None,
-            heard_at: None,
+            next_listing: NextListing::First,
+            retry_delay: MIN_RETRY_DELAY,
+            max_wait: MAX_LISTING_WAIT.min(timeout / 2),
+            wait_deadline: None,
+            last_response_at: None,
             warning: None,
         }
     }
 
     /// The number of the open shard that owns a hash key. It is valid until the map changes.
     pub(in crate::publishing) fn predict(&self, hash_key: u128) -> Option<usize> {
-        let place = self.open.partition_point(|range| range.last() < hash_key);
-        self.open.get(place).filter(|range| range.contains(hash_key)).map(|_| place)
+        let index = self.open.partition_point(|range| range.last() < hash_key);
+        self.open.get(index).filter(|range| range.contains(hash_key)).map(|_| index)
     }
 
     pub(in crate::publishing) fn open_shards(&self) -> usize {
@@ -109,103 +109,111 @@ impl ListedMap {
     }
 
     /// Whether nothing is known of the stream. The sink then aggregates by key, as it does without a map.
-    pub(in crate::publishing) fn is_blank(&self) -> bool {
+    pub(in crate::publishing) fn is_unknown(&self) -> bool {
         self.ranges.is_empty() && !self.ignores_keys
     }
 
     /// Until when the sink waits for a listing, if it does.
-    pub(in crate::publishing) fn waits_until(&self) -> Option<Instant> {
-        self.waits_until
+    pub(in crate::publishing) fn wait_deadline(&self) -> Option<Instant> {
+        self.wait_deadline
     }
 
     /// When to check again.
-    pub(in crate::publishing) fn wake(&self) -> Option<Instant> {
-        let next = if let NextListing::At(at) = self.next { Some(at) } else { None };
-        next.into_iter().chain(self.waits_until).min()
+    pub(in crate::publishing) fn next_wakeup(&self) -> Option<Instant> {
+        let next = if let NextListing::At(at) = self.next_listing { Some(at) } else { None };
+        next.into_iter().chain(self.wait_deadline).min()
     }
 
     /// Why the sink has fallen back since the last call, if it has.
-    pub(in crate::publishing) fn warning(&mut self) -> Option<Warning> {
+    pub(in crate::publishing) fn take_warning(&mut self) -> Option<PublishWarning> {
         self.warning.take()
     }
 
     /// Ends a wait that has lasted too long.
-    pub(in crate::publishing) fn pass(&mut self, now: Instant) {
-        if self.waits_until.take_if(|until| *until <= now).is_some() {
-            self.warning = Some(Warning::NoShardMap(None));
+    pub(in crate::publishing) fn handle_timeout(&mut self, now: Instant) {
+        if self.wait_deadline.take_if(|until| *until <= now).is_some() {
+            self.warning = Some(PublishWarning::NoShardMap(None));
         }
     }
 
     /// The listing that is due.
-    pub(in crate::publishing) fn take(&mut self, now: Instant) -> Option<ListRequest> {
-        let describes = match self.next {
+    pub(in crate::publishing) fn take_request(&mut self, now: Instant) -> Option<ListRequest> {
+        let should_describe = match self.next_listing {
             NextListing::First => {
-                self.waits_until = Some(now + self.longest_wait);
+                self.wait_deadline = Some(now + self.max_wait);
                 true
             }
-            NextListing::At(_) if self.is_whole() && self.heard_at.is_some_and(|at| now >= at + IDLE) => {
-                self.waits_until = Some(now + self.longest_wait);
+            NextListing::At(_)
+                if self.covers_all_hashes() && self.last_response_at.is_some_and(|at| now >= at + STALE_AFTER_IDLE) =>
+            {
+                self.wait_deadline = Some(now + self.max_wait);
                 false
             }
-            NextListing::At(at) if at <= now => self.ignores_keys || self.is_blank(),
-            NextListing::At(_) | NextListing::UnderWay => return None,
+            NextListing::At(at) if at <= now => self.ignores_keys || self.is_unknown(),
+            NextListing::At(_) | NextListing::InFlight => return None,
         };
-        self.next = NextListing::UnderWay;
-        Some(ListRequest { describes })
+        self.next_listing = NextListing::InFlight;
+        Some(ListRequest { should_describe })
     }
 
     /// Takes the answer to a listing.
-    pub(in crate::publishing) fn answer(&mut self, ListAnswer { shards, ignores_keys }: ListAnswer, now: Instant) {
-        (self.ignores_keys, self.heard_at) = (ignores_keys.unwrap_or(self.ignores_keys), Some(now));
-        let failure = shards.map(|shards| self.replace(shards)).err();
+    pub(in crate::publishing) fn on_response(
+        &mut self,
+        ListResponse { shards, ignores_keys }: ListResponse,
+        now: Instant,
+    ) {
+        (self.ignores_keys, self.last_response_at) = (ignores_keys.unwrap_or(self.ignores_keys), Some(now));
+        let failure = shards.map(|shards| self.replace_shards(shards)).err();
         if self.ignores_keys {
             self.stop_predicting(now);
-        } else if self.is_whole() {
-            (self.next, self.pause, self.waits_until) = (NextListing::At(now + LIFETIME), FIRST_PAUSE, None);
+        } else if self.covers_all_hashes() {
+            (self.next_listing, self.retry_delay, self.wait_deadline) =
+                (NextListing::At(now + REFRESH_INTERVAL), MIN_RETRY_DELAY, None);
         } else {
-            self.next = NextListing::At(now + self.pause);
-            self.pause = LONGEST_PAUSE.min(self.pause * 2);
-            let lasts = |kind| matches!(kind, FailureKind::Denied | FailureKind::NotFound | FailureKind::Rejected);
-            if failure.as_ref().is_some_and(|failure| self.waits_until.is_none() || lasts(failure.kind())) {
-                (self.waits_until, self.warning) = (None, Some(Warning::NoShardMap(failure)));
+            self.next_listing = NextListing::At(now + self.retry_delay);
+            self.retry_delay = MAX_RETRY_DELAY.min(self.retry_delay * 2);
+            let is_permanent =
+                |kind| matches!(kind, FailureKind::Denied | FailureKind::NotFound | FailureKind::Rejected);
+            if failure.as_ref().is_some_and(|failure| self.wait_deadline.is_none() || is_permanent(failure.kind())) {
+                (self.wait_deadline, self.warning) = (None, Some(PublishWarning::NoShardMap(failure)));
             }
         }
     }
 
     /// Forgets the shards, because the stream is missing.
-    pub(in crate::publishing) fn forget(&mut self) {
+    pub(in crate::publishing) fn reset(&mut self) {
         if !self.ranges.is_empty() {
-            *self = Self { longest_wait: self.longest_wait, ..Self::new(Duration::ZERO) };
+            *self = Self { max_wait: self.max_wait, ..Self::new(Duration::ZERO) };
         }
     }
 
     /// Notes which shard stored a Kinesis record.
-    pub(in crate::publishing) fn learn(&mut self, hash_key: u128, shard: &ShardId, now: Instant) {
-        self.heard_at = Some(now);
+    pub(in crate::publishing) fn on_stored(&mut self, hash_key: u128, shard: &ShardId, now: Instant) {
+        self.last_response_at = Some(now);
         match self.range_of(shard) {
             Some(range) if range.contains(hash_key) || self.ignores_keys => {}
             Some(_) => self.stop_predicting(now),
-            None => self.close(hash_key, now),
+            None => self.mark_shard_closed(hash_key, now),
         }
     }
 
     /// Removes the shard that was predicted for a hash key.
-    fn close(&mut self, hash_key: u128, now: Instant) {
-        let Some(place) = self.predict(hash_key) else { return };
-        if self.is_whole() {
-            self.waits_until = Some(now + self.longest_wait);
-            if let NextListing::At(at) = &mut self.next {
+    fn mark_shard_closed(&mut self, hash_key: u128, now: Instant) {
+        let Some(index) = self.predict(hash_key) else { return };
+        if self.covers_all_hashes() {
+            self.wait_deadline = Some(now + self.max_wait);
+            if let NextListing::At(at) = &mut self.next_listing {
                 *at = now;
             }
         }
-        let closed = self.open.remove(place);
+        let closed = self.open.remove(index);
         let shards = self.ranges.iter().filter(|(_, range)| **range == closed);
         self.closed.extend(shards.map(|(shard, range)| (shard.clone(), *range)));
     }
 
-    fn replace(&mut self, shards: Vec<ListedShard>) {
+    fn replace_shards(&mut self, shards: Vec<ListedShard>) {
         // Listings that have disagreed with a response for this long are right.
-        if self.pause == LONGEST_PAUSE {
+        if self.retry_delay == MAX_RETRY_DELAY {
             self.closed.clear();
         }
         self.ranges.clear();
@@ -218,7 +226,7 @@ impl ListedMap {
             self.ranges.insert(id, range);
         }
         self.open.sort_unstable_by_key(ShardHashRange::last);
-        if self.is_whole() {
+        if self.covers_all_hashes() {
             self.closed.clear();
         }
     }
@@ -227,11 +235,11 @@ impl ListedMap {
         self.ignores_keys = true;
         self.open.clear();
         self.closed.clear();
-        (self.next, self.waits_until) = (NextListing::At(now + LIFETIME), None);
-        self.warning = Some(Warning::KeysIgnored);
+        (self.next_listing, self.wait_deadline) = (NextListing::At(now + REFRESH_INTERVAL), None);
+        self.warning = Some(PublishWarning::KeysIgnored);
     }
 
-    fn is_whole(&self) -> bool {
+    fn covers_all_hashes(&self) -> bool {
         ShardHashRange::cover_key_space(&self.open)
     }
 }
@@ -245,19 +253,19 @@ mod tests {
     const PARENT: (&str, u128, u128) = ("parent", 0, u128::MAX);
     const CHILDREN: [(&str, u128, u128); 2] = [("upper", HALF, u128::MAX), ("lower", 0, HALF - 1)];
 
-    fn listing(open: &[(&str, u128, u128)], ignores_keys: Option<bool>) -> ListAnswer {
+    fn listing(open: &[(&str, u128, u128)], ignores_keys: Option<bool>) -> ListResponse {
         let shard = |(id, first, last): &(&str, u128, u128)| {
             let hash_keys = ShardHashRange::parse(&first.to_string(), &last.to_string());
             ListedShard { id: (*id).into(), parents: Vec::new(), closed: false, hash_keys }
         };
-        ListAnswer { shards: Ok(open.iter().map(shard).collect()), ignores_keys }
+        ListResponse { shards: Ok(open.iter().map(shard).collect()), ignores_keys }
     }
 
-    fn map_of(open: &[(&str, u128, u128)], now: Instant) -> ListedMap {
-        let mut map = ListedMap::new(Duration::from_mins(2));
-        assert_eq!(map.take(now), Some(ListRequest { describes: true }));
-        assert_eq!((map.take(now), map.waits_until()), (None, Some(now + LONGEST_WAIT)));
-        map.answer(listing(open, None), now);
+    fn map_of(open: &[(&str, u128, u128)], now: Instant) -> ListedShardMap {
+        let mut map = ListedShardMap::new(Duration::from_mins(2));
+        assert_eq!(map.take_request(now), Some(ListRequest { should_describe: true }));
+        assert_eq!((map.take_request(now), map.wait_deadline()), (None, Some(now + MAX_LISTING_WAIT)));
+        map.on_response(listing(open, None), now);
         map
     }
 
@@ -266,15 +274,15 @@ mod tests {
     fn a_listing_that_lags_behind_a_response_does_not_reopen_a_shard() {
         let now = Instant::now();
         let mut map = map_of(&[PARENT], now);
-        assert_eq!((map.predict(7), map.wake()), (Some(0), Some(now + LIFETIME)));
-        map.learn(7, &"lower".into(), now);
-        assert_eq!(map.take(now), Some(ListRequest { describes: false }));
-        map.answer(listing(&[PARENT], None), now);
-        assert_eq!((map.predict(7), map.wake()), (None, Some(now + FIRST_PAUSE)));
-        assert!(map.waits_until().is_some());
-        map.answer(listing(&CHILDREN, None), now);
+        assert_eq!((map.predict(7), map.next_wakeup()), (Some(0), Some(now + REFRESH_INTERVAL)));
+        map.on_stored(7, &"lower".into(), now);
+        assert_eq!(map.take_request(now), Some(ListRequest { should_describe: false }));
+        map.on_response(listing(&[PARENT], None), now);
+        assert_eq!((map.predict(7), map.next_wakeup()), (None, Some(now + MIN_RETRY_DELAY)));
+        assert!(map.wait_deadline().is_some());
+        map.on_response(listing(&CHILDREN, None), now);
         assert_eq!([0, HALF - 1, HALF, u128::MAX].map(|hash| map.predict(hash)), [0, 0, 1, 1].map(Some));
-        assert!(map.waits_until().is_none() && map.warning().is_none());
+        assert!(map.wait_deadline().is_none() && map.take_warning().is_none());
     }
 
     // P5
@@ -282,23 +290,23 @@ mod tests {
     fn a_gap_ends_the_wait_after_three_seconds_and_leaves_the_other_shards_predicted() {
         let now = Instant::now();
         let mut map = map_of(&CHILDREN, now);
-        map.learn(7, &"new".into(), now);
-        map.pass(now + LONGEST_WAIT);
-        assert!(matches!(map.warning(), Some(Warning::NoShardMap(None))));
-        assert_eq!((map.predict(7), map.predict(HALF), map.waits_until()), (None, Some(0), None));
+        map.on_stored(7, &"new".into(), now);
+        map.handle_timeout(now + MAX_LISTING_WAIT);
+        assert!(matches!(map.take_warning(), Some(PublishWarning::NoShardMap(None))));
+        assert_eq!((map.predict(7), map.predict(HALF), map.wait_deadline()), (None, Some(0), None));
     }
 
     // P5
     #[test]
     fn failed_listings_end_the_wait_and_are_repeated_after_pauses_that_double_to_a_minute() {
-        let (mut map, mut now) = (ListedMap::new(Duration::from_mins(2)), Instant::now());
+        let (mut map, mut now) = (ListedShardMap::new(Duration::from_mins(2)), Instant::now());
         for millis in [100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 60_000, 60_000] {
-            assert!(map.take(now).is_some());
+            assert!(map.take_request(now).is_some());
             let shards = Err(ServiceFailure::new(Action::ListShards, FailureKind::Denied, "no"));
-            map.answer(ListAnswer { shards, ignores_keys: None }, now);
-            assert_eq!(map.take(now), None);
+            map.on_response(ListResponse { shards, ignores_keys: None }, now);
+            assert_eq!(map.take_request(now), None);
             now += Duration::from_millis(millis);
-            assert_eq!(map.wake(), Some(now));
+            assert_eq!(map.next_wakeup(), Some(now));
         }
     }
 
@@ -307,12 +315,12 @@ mod tests {
     fn a_stream_that_ignored_a_key_is_predicted_again_only_when_its_description_says_so() {
         let mut now = Instant::now();
         let mut map = map_of(&CHILDREN, now);
-        map.learn(7, &"upper".into(), now);
-        assert!(matches!(map.warning(), Some(Warning::KeysIgnored)));
+        map.on_stored(7, &"upper".into(), now);
+        assert!(matches!(map.take_warning(), Some(PublishWarning::KeysIgnored)));
         for (ignores_keys, predicted) in [(None, None), (Some(true), None), (Some(false), Some(0))] {
-            now += LIFETIME;
-            assert_eq!(map.take(now), Some(ListRequest { describes: true }));
-            map.answer(listing(&CHILDREN, ignores_keys), now);
+            now += REFRESH_INTERVAL;
+            assert_eq!(map.take_request(now), Some(ListRequest { should_describe: true }));
+            map.on_response(listing(&CHILDREN, ignores_keys), now);
             assert_eq!(map.predict(7), predicted);
         }
     }

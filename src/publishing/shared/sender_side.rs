@@ -9,22 +9,22 @@ use crate::{
     delivery::relayed::SourceId,
     kinesis::Service,
     publishing::{
-        accumulator::{Answer, Request, SettledRecord},
+        accumulator::{PutRequest, PutResponse, SettledRecord},
         completion::Completion,
-        pending::{Held, Pending},
         relays::SuccessorSearch,
-        shard_map::{ListAnswer, ListRequest},
-        warning::Warning,
+        shard_map::{ListRequest, ListResponse},
+        sink_record::{BoxedSinkRecord, SinkRecordContext},
+        warning::PublishWarning,
     },
 };
 
 /// The sender's next step.
 pub(in crate::publishing) struct SenderStep {
-    pub(in crate::publishing) requests: Vec<Request>,
+    pub(in crate::publishing) requests: Vec<PutRequest>,
     pub(in crate::publishing) listing: Option<ListRequest>,
     pub(in crate::publishing) search: Option<SuccessorSearch>,
     pub(in crate::publishing) service: Option<Arc<dyn Service>>,
-    pub(in crate::publishing) wake: Option<Instant>,
+    pub(in crate::publishing) wake_at: Option<Instant>,
     /// Nothing is left to send, and no handle remains.
     pub(in crate::publishing) is_done: bool,
 }
@@ -34,18 +34,18 @@ impl SinkShared {
     pub(in crate::publishing) fn step(&self) -> SenderStep {
         let now = Instant::now();
         let mut state = self.state();
-        state.accumulator.pass(now);
-        let settled = state.settled(now);
-        let mut may_end_wait = false;
-        if state.relays.is_review_due(now) {
-            may_end_wait = state.relays.has_suspended();
-            state.review(false, now);
+        state.accumulator.handle_timeouts(now);
+        let settled = state.take_settled(now);
+        let mut should_wake_waiters = false;
+        if state.relays.is_lease_check_due(now) {
+            should_wake_waiters = state.relays.has_suspended();
+            state.check_leases(false, now);
         }
-        may_end_wait |= state.recall(now);
-        let given_back = mem::take(&mut state.relays.departures.to_give_back);
-        let listing = state.accumulator.take_listing(now);
+        should_wake_waiters |= state.recall(now);
+        let given_back = mem::take(&mut state.relays.outbox.to_give_back);
+        let listing = state.accumulator.take_list_request(now);
         let mut requests = Vec::new();
-        while let Some(request) = state.accumulator.take(now) {
+        while let Some(request) = state.accumulator.take_request(now) {
             requests.push(request);
         }
         let step = SenderStep {
@@ -53,40 +53,40 @@ impl SinkShared {
             listing,
             search: state.relays.take_search(now),
             service: self.service.get().cloned(),
-            wake: state.accumulator.wake(now).into_iter().chain(state.relays.wake()).min(),
-            is_done: state.is_closed && state.accumulator.is_empty() && state.relays.held_back() == 0,
+            wake_at: state.accumulator.next_wakeup(now).into_iter().chain(state.relays.next_wakeup()).min(),
+            is_done: state.is_closed && state.accumulator.is_empty() && state.relays.held_back_count() == 0,
         };
-        let warning = state.accumulator.warning();
-        let has_left_behind = mem::take(&mut state.relays.departures.has_left_behind);
+        let warning = state.accumulator.take_warning();
+        let has_left_behind = mem::take(&mut state.relays.outbox.has_left_behind);
         drop(state);
         if has_left_behind {
-            Warning::LeftBehindFailure.log(&self.connection, &self.stream);
+            PublishWarning::LeftBehindFailure.log_once(&self.connection, &self.stream);
         }
         if let Some(warning) = warning {
-            warning.log(&self.connection, &self.stream);
+            warning.log_once(&self.connection, &self.stream);
         }
-        if may_end_wait || !settled.is_empty() || !given_back.is_empty() {
-            self.tell(settled, given_back);
+        if should_wake_waiters || !settled.is_empty() || !given_back.is_empty() {
+            self.deliver_results(settled, given_back);
         }
         step
     }
 
     /// Takes the sources whose leases another reader has taken.
-    pub(in crate::publishing) fn found(&self, taken: &[SourceId]) {
-        self.state().relays.found(taken);
+    pub(in crate::publishing) fn on_successors_found(&self, taken: &[SourceId]) {
+        self.state().relays.on_successors_found(taken);
     }
 
     /// Takes the answer to a listing of the shards.
-    pub(in crate::publishing) fn listed(&self, answer: ListAnswer) {
-        self.state().accumulator.listed(answer, Instant::now());
+    pub(in crate::publishing) fn on_listing(&self, response: ListResponse) {
+        self.state().accumulator.on_listing(response, Instant::now());
     }
 
     /// Takes a response. The next step tells the results, once it has built the next requests: those who wait for room
     /// would otherwise wake up only to wait for the lock.
-    pub(in crate::publishing) fn answered(&self, flight: u64, answer: Answer) {
-        let throttles = self.state().accumulator.throttles_in(flight, &answer);
-        self.connection.full_shards.record_response(&self.stream, &throttles, answer.as_ref().ok());
-        self.state().accumulator.answer(flight, answer, Instant::now());
+    pub(in crate::publishing) fn on_response(&self, request_id: u64, response: PutResponse) {
+        let throttles = self.state().accumulator.throttles_by_shard(request_id, &response);
+        self.connection.full_shards.record_response(&self.stream, &throttles, response.as_ref().ok());
+        self.state().accumulator.on_response(request_id, response, Instant::now());
     }
 
     /// Waits until there may be something to send.
@@ -94,53 +94,53 @@ impl SinkShared {
     /// # Cancel safety
     ///
     /// Cancel safe: a notification is kept until it is received.
-    pub(in crate::publishing) async fn work(&self) {
-        self.work.notified().await;
+    pub(in crate::publishing) async fn wait_for_work(&self) {
+        self.sender_notify.notified().await;
     }
 
     /// The sender has ended: no open record will be sent.
     pub(in crate::publishing) fn abandon(&self) {
         let now = Instant::now();
         let mut state = self.state();
-        state.is_over = true;
+        state.is_sender_stopped = true;
         state.admit_all(now);
-        state.accumulator.abandon(&self.interrupted());
-        let settled = state.settled(now);
+        state.accumulator.abandon(&self.interrupted_error());
+        let settled = state.take_settled(now);
         state.relays.abandon();
-        let given_back = mem::take(&mut state.relays.departures.to_give_back);
+        let given_back = mem::take(&mut state.relays.outbox.to_give_back);
         drop(state);
-        self.tell(settled, given_back);
-        self.settled.close();
+        self.deliver_results(settled, given_back);
+        self.settled_watermark.close();
     }
 
     /// Delivers results. It holds no lock meanwhile: a wake-up can drop a task, and that task can call back here.
-    fn tell(&self, settled: Vec<SettledRecord<Pending>>, given_back: Vec<Held>) {
-        let (mut failures, mut spares) = (Vec::new(), Vec::with_capacity(settled.len()));
-        for SettledRecord { mut held, outcome, .. } in settled {
-            if !matches!((&held.completion.completion, &outcome), (Completion::Sink, Ok(None))) {
-                let Pending { completion, handle, .. } = mem::take(&mut held.completion);
+    fn deliver_results(&self, settled: Vec<SettledRecord<SinkRecordContext>>, given_back: Vec<BoxedSinkRecord>) {
+        let (mut failures, mut reusable) = (Vec::new(), Vec::with_capacity(settled.len()));
+        for SettledRecord { mut item, outcome, .. } in settled {
+            if !matches!((&item.context.completion, &outcome), (Completion::Sink, Ok(None))) {
+                let SinkRecordContext { completion, handle, .. } = mem::take(&mut item.context);
                 failures.extend(completion.resolve(outcome).map(|failure| (handle, failure)));
             }
-            held.record.shrink();
-            spares.push(held);
+            item.record.shrink();
+            reusable.push(item);
         }
         if !given_back.is_empty() {
             tracing::debug!(records = given_back.len(), "relayed records are given back unsent");
         }
-        for held in given_back {
-            held.completion.completion.give_back();
+        for item in given_back {
+            item.context.completion.give_back();
         }
         let mut state = self.state();
-        state.spares.keep(&mut spares);
+        state.record_pool.recycle(&mut reusable);
         // An idle sink keeps none. They are freed after the lock is released.
-        let _unused = state.accumulator.is_empty().then(|| mem::take(&mut state.spares));
+        let _unused = state.accumulator.is_empty().then(|| mem::take(&mut state.record_pool));
         for (handle, failure) in failures {
             state.failures.push(handle, failure, Instant::now());
         }
-        let unheard = if state.is_closed { state.failures.take_all() } else { Vec::new() };
-        let upto = state.accumulator.open_from();
+        let unreported = if state.is_closed { state.failures.take_all() } else { Vec::new() };
+        let watermark = state.accumulator.first_unsettled_serial();
         drop(state);
-        self.warn(unheard);
-        self.settled.modify(|settled| *settled = (*settled).max(upto));
+        self.log_unreported(unreported);
+        self.settled_watermark.modify(|settled| *settled = (*settled).max(watermark));
     }
 }

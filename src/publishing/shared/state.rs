@@ -6,27 +6,27 @@ use tokio::time::Instant;
 
 use crate::publishing::{
     accumulator::{Accumulator, PublishRules, SettledRecord},
-    admission::{Admission, Reservation, WaitingTicket},
-    held::Spares,
-    pending::{Held, Pending},
-    relays::{FeedState, Relays},
+    admission::{Admission, AdmissionWaitId, Reservation},
+    pending_record::RecordPool,
+    relays::{Relays, SinkInputState},
+    sink_record::{BoxedSinkRecord, SinkRecordContext},
     stats::PublishStats,
-    unreported::Unreported,
+    unreported::UnreportedFailures,
 };
 
 /// See the module.
 pub(super) struct SinkState {
-    pub(super) admission: Admission<Held>,
-    pub(super) accumulator: Accumulator<Pending>,
-    pub(super) spares: Spares<Pending>,
+    pub(super) admission: Admission<BoxedSinkRecord>,
+    pub(super) accumulator: Accumulator<SinkRecordContext>,
+    pub(super) record_pool: RecordPool<SinkRecordContext>,
     pub(super) relays: Relays,
     /// How many relayed records were held back, and have then got new tickets.
     pub(super) readmitted: u64,
-    pub(super) failures: Unreported,
+    pub(super) failures: UnreportedFailures,
     /// No handle is left.
     pub(super) is_closed: bool,
     /// The sender has ended.
-    pub(super) is_over: bool,
+    pub(super) is_sender_stopped: bool,
 }
 
 impl SinkState {
@@ -36,39 +36,39 @@ impl SinkState {
             relays: Relays::new(rules.order),
             readmitted: 0,
             accumulator: Accumulator::new(stream, rules),
-            spares: Spares::default(),
-            failures: Unreported::default(),
+            record_pool: RecordPool::default(),
+            failures: UnreportedFailures::default(),
             is_closed: false,
-            is_over: false,
+            is_sender_stopped: false,
         }
     }
 
     /// Accepts a record, or lets it wait. Returns its wait for room, and whether the sender should check.
     #[inline]
-    pub(super) fn submit(&mut self, mut held: Held, now: Instant) -> (Option<WaitingTicket>, bool) {
+    pub(super) fn submit(&mut self, mut item: BoxedSinkRecord, now: Instant) -> (Option<AdmissionWaitId>, bool) {
         self.failures.has_just_reported = false;
-        let (route, of_key) = self.accumulator.route(&held.record);
-        held.route = route;
-        if held.completion.acker().is_none() {
-            return self.seek_room(held, of_key, now);
+        let (route, key_bytes) = self.accumulator.route(&item.record);
+        item.route = route;
+        if item.context.acker().is_none() {
+            return self.admit_or_enqueue(item, key_bytes, now);
         }
-        let is_first_relayed = self.relays.wake().is_none();
-        let Some(held) = self.relays.enter(held, now) else { return (None, true) };
-        let (waiting, is_news) = self.seek_room(held, of_key, now);
+        let is_first_relayed = self.relays.next_wakeup().is_none();
+        let Some(item) = self.relays.submit(item, now) else { return (None, true) };
+        let (wait_id, should_wake_sender) = self.admit_or_enqueue(item, key_bytes, now);
         self.readmit(now);
-        (waiting, is_news || is_first_relayed)
+        (wait_id, should_wake_sender || is_first_relayed)
     }
 
     /// Looks at the leases of the relayed records. `is_closing`: the program may end next.
-    pub(super) fn review(&mut self, is_closing: bool, now: Instant) {
-        let feeding = if self.is_closed && self.failures.has_just_reported {
-            FeedState::Failed
+    pub(super) fn check_leases(&mut self, is_closing: bool, now: Instant) {
+        let input_state = if self.is_closed && self.failures.has_just_reported {
+            SinkInputState::Failed
         } else if self.is_closed || is_closing {
-            FeedState::Closed
+            SinkInputState::Closed
         } else {
-            FeedState::Open
+            SinkInputState::Open
         };
-        self.relays.review(feeding, now);
+        self.relays.check_leases(input_state, now);
         self.readmit(now);
     }
 
@@ -78,18 +78,18 @@ impl SinkState {
             return false;
         }
         let relays = &self.relays;
-        self.accumulator.abandon_late(|held| relays.is_superseded(held), now);
-        let mut recalled = self.accumulator.recall(|held| relays.must_recall(held), now);
-        for held in &recalled {
-            self.admission.release(held.completion.room);
+        self.accumulator.abandon_late_requests(|item| relays.is_superseded(item), now);
+        let mut recalled = self.accumulator.recall(|item| relays.must_recall(item), now);
+        for item in &recalled {
+            self.admission.release(item.context.reservation);
         }
-        recalled.extend(self.admission.recall(|held| relays.must_recall(held)));
+        recalled.extend(self.admission.recall(|item| relays.must_recall(item)));
         // A record that is under way may come back for a retry.
-        self.relays.needs_recall = self.accumulator.has_sent(|held| relays.must_recall(held));
+        self.relays.needs_recall = self.accumulator.any_in_flight(|item| relays.must_recall(item));
         if recalled.is_empty() {
             return false;
         }
-        self.relays.take_back(recalled);
+        self.relays.on_recalled(recalled);
         self.admit_waiting(now);
         self.readmit(now);
         true
@@ -97,47 +97,52 @@ impl SinkState {
 
     /// Queues the relayed records that are no longer held back.
     fn readmit(&mut self, now: Instant) {
-        while let Some(held) = self.relays.departures.to_send.pop_front() {
+        while let Some(item) = self.relays.outbox.to_send.pop_front() {
             self.readmitted += 1;
-            let of_key = self.accumulator.room_of(held.route.key);
-            self.seek_room(held, of_key, now);
+            let key_bytes = self.accumulator.key_reserved_bytes(item.route.key);
+            self.admit_or_enqueue(item, key_bytes, now);
         }
     }
 
     /// `of_key` is the room that the records of the record's key have.
     #[inline]
-    fn seek_room(&mut self, held: Held, of_key: usize, now: Instant) -> (Option<WaitingTicket>, bool) {
-        let route = held.route;
-        let bytes = held.record.room();
-        if let Some(room) = self.admission.try_enter(route, of_key, bytes) {
-            return (None, self.accept(held, room, now));
+    fn admit_or_enqueue(
+        &mut self,
+        item: BoxedSinkRecord,
+        key_bytes: usize,
+        now: Instant,
+    ) -> (Option<AdmissionWaitId>, bool) {
+        let route = item.route;
+        let bytes = item.record.reservation_size();
+        if let Some(reservation) = self.admission.try_reserve(route, key_bytes, bytes) {
+            return (None, self.accept(item, reservation, now));
         }
         // Room comes from the records before this one, so they linger no longer.
-        let lingered = self.accumulator.lingers();
+        let was_lingering = self.accumulator.is_lingering();
         self.accumulator.skip_linger();
-        (Some(self.admission.wait(route, bytes, held)), lingered)
+        (Some(self.admission.enqueue(route, bytes, item)), was_lingering)
     }
 
     /// Removes a record that still waits for room.
-    pub(super) fn withdraw(&mut self, waiting: WaitingTicket, now: Instant) -> Option<Held> {
-        let (withdrawn, was_in_the_way) = self.admission.withdraw(waiting)?;
-        if was_in_the_way {
+    pub(super) fn withdraw(&mut self, wait_id: AdmissionWaitId, now: Instant) -> Option<BoxedSinkRecord> {
+        let (withdrawn, was_blocking) = self.admission.withdraw(wait_id)?;
+        if was_blocking {
             self.admit_waiting(now);
         }
         Some(withdrawn)
     }
 
     /// The records that settled since the last call. Their room goes to records that wait.
-    pub(super) fn settled(&mut self, now: Instant) -> Vec<SettledRecord<Pending>> {
-        let settled = self.accumulator.settled();
-        for SettledRecord { held, shard, outcome } in &settled {
-            self.relays.settled(held, outcome.as_ref().err(), now);
+    pub(super) fn take_settled(&mut self, now: Instant) -> Vec<SettledRecord<SinkRecordContext>> {
+        let settled = self.accumulator.take_settled();
+        for SettledRecord { item, shard, outcome } in &settled {
+            self.relays.on_settled(item, outcome.as_ref().err(), now);
             if let Some(shard) = shard {
-                self.admission.learn(held.route, *shard);
+                self.admission.learn_shard(item.route, *shard);
             }
-            self.admission.release(held.completion.room);
+            self.admission.release(item.context.reservation);
         }
-        self.admission.limit_shards(self.accumulator.capacities(now));
+        self.admission.limit_shards(self.accumulator.throttled_shard_capacities(now));
         if !settled.is_empty() {
             self.admit_waiting(now);
         }
@@ -146,30 +151,32 @@ impl SinkState {
 
     /// Accepts all waiting records, so that they settle with the others.
     pub(super) fn admit_all(&mut self, now: Instant) {
-        for (held, room) in self.admission.admit_all() {
-            self.accept(held, room, now);
+        for (item, reservation) in self.admission.admit_all() {
+            self.accept(item, reservation, now);
         }
     }
 
     pub(super) fn stats(&self, now: Instant) -> PublishStats {
         PublishStats {
-            waiting: self.admission.waiting() + self.relays.held_back(),
-            in_flight_bytes: self.admission.held(),
+            waiting: self.admission.waiting_count() + self.relays.held_back_count(),
+            in_flight_bytes: self.admission.reserved_bytes(),
             ..self.accumulator.stats(now)
         }
     }
 
     fn admit_waiting(&mut self, now: Instant) {
-        let mut from = 0;
-        while let Some((held, room)) = self.admission.admit_next(&mut from, |key| self.accumulator.room_of(key)) {
-            self.accept(held, room, now);
+        let mut cursor = 0;
+        while let Some((item, reservation)) =
+            self.admission.admit_next(&mut cursor, |key| self.accumulator.key_reserved_bytes(key))
+        {
+            self.accept(item, reservation, now);
             // The record has waited long enough.
             self.accumulator.skip_linger();
         }
     }
 
-    fn accept(&mut self, mut held: Held, room: Reservation, now: Instant) -> bool {
-        held.completion.room = room;
-        self.accumulator.accept(held, now)
+    fn accept(&mut self, mut item: BoxedSinkRecord, reservation: Reservation, now: Instant) -> bool {
+        item.context.reservation = reservation;
+        self.accumulator.accept(item, now)
     }
 }

@@ -4,12 +4,12 @@ use super::*;
 use crate::wire::aggregate::{AggregateFormat, is_aggregated};
 
 fn machine() -> Machine {
-    Machine::new(PublishRules { aggregate: Some(1_024), ..rules() })
+    Machine::new(PublishRules { max_aggregate_bytes: Some(1_024), ..rules() })
 }
 
 fn entries(machine: &mut Machine) -> (u64, Vec<PutEntry>) {
-    let request = machine.accumulator.take(machine.now).expect("a request is due");
-    (request.flight, request.batch.entries())
+    let request = machine.accumulator.take_request(machine.now).expect("a request is due");
+    (request.request_id, request.batch.entries())
 }
 
 fn inside(key: &str, hash: Option<u128>, payloads: &[&'static str]) -> Bytes {
@@ -26,9 +26,9 @@ fn waiting_records_of_a_key_are_aggregated_and_a_single_record_is_sent_plain() {
     assert_eq!(sent[1].data, "1");
     assert!(is_aggregated(&sent[0].data) && sent[0].partition_key == "a");
     machine.answer(flight, "..");
-    let settled = machine.accumulator.settled().into_iter();
+    let settled = machine.accumulator.take_settled().into_iter();
     let places: Vec<_> = settled
-        .map(|settled| (settled.held.completion, settled.outcome.unwrap().unwrap().sub_sequence_number()))
+        .map(|settled| (settled.item.context, settled.outcome.unwrap().unwrap().sub_sequence_number()))
         .collect();
     assert_eq!(places, [(0, Some(0)), (2, Some(1)), (3, Some(2)), (1, None)]);
     assert_eq!(machine.accumulator.counts.bytes, 8);
@@ -57,7 +57,8 @@ fn an_aggregate_holds_one_hash_key_and_keeps_to_its_size() {
 // P3
 #[test]
 fn the_records_of_a_failing_aggregate_expire_each_at_their_own_time() {
-    let mut machine = Machine::new(PublishRules { aggregate: Some(1_024), timeout: millis(1_000), ..rules() });
+    let mut machine =
+        Machine::new(PublishRules { max_aggregate_bytes: Some(1_024), delivery_timeout: millis(1_000), ..rules() });
     machine.accept("a");
     machine.after(millis(5)).accept("a");
     let (flight, _) = entries(machine.after(millis(5)));

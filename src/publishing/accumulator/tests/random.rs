@@ -73,7 +73,7 @@ impl Model {
                 if !self.flights.is_empty() {
                     let (flight, entries) = self.flights.remove(of.index(self.flights.len()));
                     let answer = self.play(&entries, &fault);
-                    self.machine.accumulator.answer(flight, answer, self.machine.now);
+                    self.machine.accumulator.on_response(flight, answer, self.machine.now);
                 }
             }
             RandomStep::Wait(time) => drop(self.machine.after(millis(time))),
@@ -83,28 +83,28 @@ impl Model {
 
     /// Takes what is due and what has settled, and holds both to the promises.
     fn look(&mut self) -> Result<(), TestCaseError> {
-        self.machine.accumulator.pass(self.machine.now);
-        while let Some(Request { flight, batch }) = self.machine.accumulator.take(self.machine.now) {
+        self.machine.accumulator.handle_timeouts(self.machine.now);
+        while let Some(PutRequest { request_id, batch }) = self.machine.accumulator.take_request(self.machine.now) {
             let entries = batch.entries();
             let bytes: usize = entries.iter().map(|entry| entry.data.len() + entry.partition_key.len()).sum();
             prop_assert!(entries.len() <= self.rules.request_records);
             prop_assert!(bytes <= self.rules.request_bytes || entries.len() == 1);
-            self.flights.push((flight, entries));
+            self.flights.push((request_id, entries));
         }
-        prop_assert!(self.flights.len() <= self.rules.requests);
+        prop_assert!(self.flights.len() <= self.rules.max_requests);
         if self.rules.order == PublishOrder::ByKey {
             let keys: Vec<_> = self.flights.iter().flat_map(|(_, entries)| entries).map(|e| &e.partition_key).collect();
             let distinct: BTreeSet<_> = keys.iter().collect();
             prop_assert_eq!(distinct.len(), keys.len(), "a key is under way twice");
         }
-        for settled in self.machine.accumulator.settled() {
-            let before = self.settled.insert(settled.held.completion, settled.outcome.is_ok());
+        for settled in self.machine.accumulator.take_settled() {
+            let before = self.settled.insert(settled.item.context, settled.outcome.is_ok());
             prop_assert_eq!(before, None, "a record settles twice");
         }
         Ok(())
     }
 
-    fn play(&mut self, entries: &[PutEntry], fault: &Fault) -> Answer {
+    fn play(&mut self, entries: &[PutEntry], fault: &Fault) -> PutResponse {
         if entries.iter().flat_map(payloads).any(|payload| payload.starts_with(b"!")) {
             return Err(failure(FailureKind::Rejected));
         }
@@ -129,9 +129,9 @@ impl Model {
         while !self.machine.accumulator.is_empty() {
             if let Some((flight, entries)) = self.flights.pop() {
                 let answer = self.play(&entries, &Fault::Entries(vec![false], FailureKind::Other));
-                self.machine.accumulator.answer(flight, answer, self.machine.now);
+                self.machine.accumulator.on_response(flight, answer, self.machine.now);
             } else {
-                let wake = self.machine.accumulator.wake(self.machine.now);
+                let wake = self.machine.accumulator.next_wakeup(self.machine.now);
                 prop_assert!(wake.is_some(), "something is open, and nobody will look");
                 self.machine.now = wake.unwrap().max(self.machine.now);
             }
@@ -190,7 +190,7 @@ proptest! {
         let order = if is_relaxed { PublishOrder::Relaxed } else { PublishOrder::ByKey };
         let timeout = millis(1_500);
         let aggregate = (aggregates && !is_relaxed && cfg!(feature = "kpl")).then_some(1_024);
-        let rules = PublishRules { order, request_records, request_bytes, requests, timeout, attempts, aggregate, ..rules() };
+        let rules = PublishRules { order, request_records, request_bytes, max_requests: requests, delivery_timeout: timeout, max_attempts: attempts, max_aggregate_bytes: aggregate, ..rules() };
         let mut model = Model::new(rules);
         for step in steps {
             model.act(step)?;

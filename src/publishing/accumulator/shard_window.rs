@@ -6,34 +6,34 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::publishing::prepared::LEAST_COST;
+use crate::publishing::prepared::MIN_RECORD_COST;
 
 /// How many stored entries make up for a throttled one.
 const STORED_PER_THROTTLED: usize = 3;
 
 /// What probes a shard that stores nothing.
-const NARROWEST: usize = 8 * LEAST_COST;
+const MIN_WINDOW_SIZE: usize = 8 * MIN_RECORD_COST;
 
 /// The window holds at least what the shard stores in this time. A quota that is renewed once a second throttles a
 /// whole window each time, and growing from the narrowest one would take too many round trips.
-const LEAST_TIME: Duration = Duration::from_millis(50);
+const MIN_WINDOW_DURATION: Duration = Duration::from_millis(50);
 
 /// A shard's quota counts for this long, so a shorter measurement says nothing.
 pub(super) const QUOTA_PERIOD: Duration = Duration::from_secs(1);
 
 /// A measurement covers this much of the past at most.
-const MEMORY: Duration = Duration::from_secs(10);
+const MAX_AVERAGING_PERIOD: Duration = Duration::from_secs(10);
 
-/// See the module. All amounts are [costs](super::QueuedEntry::cost).
+/// See the module. All amounts are [costs](super::QueuedEntry::quota_cost).
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct ShardWindow {
     size: usize,
-    stored: Throughput,
+    store_rate: Throughput,
 }
 
-impl Window {
+impl ShardWindow {
     pub(super) fn new(now: Instant) -> Self {
-        Self { size: NARROWEST, stored: Throughput::new(now) }
+        Self { size: MIN_WINDOW_SIZE, store_rate: Throughput::new(now) }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -42,12 +42,12 @@ impl Window {
 
     pub(super) fn widen(&mut self, cost: usize, now: Instant) {
         self.size = self.size.saturating_add(cost / STORED_PER_THROTTLED);
-        self.stored.add(cost, now);
+        self.store_rate.add(cost, now);
     }
 
     pub(super) fn narrow(&mut self, cost: usize, now: Instant) {
-        let least = self.stored.within(LEAST_TIME, now).unwrap_or_default().max(NARROWEST);
-        self.size = self.size.saturating_sub(cost).max(least);
+        let min_size = self.store_rate.expected_in(MIN_WINDOW_DURATION, now).unwrap_or_default().max(MIN_WINDOW_SIZE);
+        self.size = self.size.saturating_sub(cost).max(min_size);
     }
 }
 
@@ -64,7 +64,7 @@ impl Throughput {
     }
 
     pub(super) fn add(&mut self, amount: usize, now: Instant) {
-        while now - self.since > MEMORY {
+        while now - self.since > MAX_AVERAGING_PERIOD {
             self.since += (now - self.since) / 2;
             self.amount /= 2;
         }
@@ -72,9 +72,9 @@ impl Throughput {
     }
 
     /// The amount to expect in this time. None if it is too early to tell.
-    pub(super) fn within(&self, time: Duration, now: Instant) -> Option<usize> {
+    pub(super) fn expected_in(&self, period: Duration, now: Instant) -> Option<usize> {
         let measured = Some(now - self.since).filter(|measured| *measured >= QUOTA_PERIOD)?;
-        Some(usize::try_from(self.amount as u128 * time.as_micros() / measured.as_micros()).unwrap_or(usize::MAX))
+        Some(usize::try_from(self.amount as u128 * period.as_micros() / measured.as_micros()).unwrap_or(usize::MAX))
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn three_stored_entries_make_up_for_a_throttled_one_down_to_a_twentieth_of_the_rate() {
         let start = Instant::now();
-        let mut window = Window::new(start);
+        let mut window = ShardWindow::new(start);
         // The second, and KiB: stored, throttled, the window afterwards.
         let table = [(0, 0, 500, 8), (0, 300, 0, 108), (0, 300, 100, 108), (1, 0, 500, 30), (60, 0, 500, 8)];
         for (second, stored, throttled, size) in table {

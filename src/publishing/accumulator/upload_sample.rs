@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 /// A call that fails after this long has probably timed out.
-pub(super) const SLOW: Duration = Duration::from_secs(5);
+pub(super) const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// What an answered request shows of the line.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Upload {
+pub(super) struct UploadSample {
     pub(super) bytes: usize,
     /// The bytes of other requests that were both sent and answered while this one was under way.
-    pub(super) beside: usize,
+    pub(super) concurrent_bytes: usize,
     /// The bytes of later requests that are still under way.
-    pub(super) later: usize,
+    pub(super) later_bytes: usize,
     /// The most bytes that are known to have shared the line during this request, with its own bytes.
-    pub(super) load: usize,
-    pub(super) took: Duration,
+    pub(super) peak_load: usize,
+    pub(super) elapsed: Duration,
 }

@@ -3,28 +3,28 @@
 use crate::{
     budget::WaitingBytesGuard,
     delivery::{Acker, relayed::count_waiting_bytes},
-    publishing::{admission::Reservation, completion::Completion, held::PendingRecord, unreported::HandleId},
+    publishing::{admission::Reservation, completion::Completion, pending_record::PendingRecord, unreported::HandleId},
 };
 
 /// A record of a sink.
-pub(super) type SinkRecord = PendingRecord<Pending>;
-pub(super) type Held = Box<SinkRecord>;
+pub(super) type SinkRecord = PendingRecord<SinkRecordContext>;
+pub(super) type BoxedSinkRecord = Box<SinkRecord>;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct SinkRecordContext {
     pub(super) completion: Completion,
     /// The handle that has submitted the record.
     pub(super) handle: HandleId,
     /// The record's room, once it has some.
-    pub(super) room: Reservation,
+    pub(super) reservation: Reservation,
     /// Orders a relayed record among those of its source.
-    pub(super) arrival: u64,
+    pub(super) arrival_order: u64,
     /// Set once a relayed record was held back. Its drop can wake a task, so it must not happen under the sink's lock.
     pub(super) waiting_bytes: Option<Box<WaitingBytesGuard>>,
 }
 
-impl Pending {
+impl SinkRecordContext {
     #[inline]
     pub(super) fn acker(&self) -> Option<&Acker> {
         if let Completion::Acker(acker) = &self.completion { Some(acker) } else { None }
