@@ -27,7 +27,7 @@ use crate::{
     publishing::publisher::Publisher,
     reading::consumer,
     state::context::{SubscriptionContext, SubscriptionIdentity},
-    subscription::{Subscription, descriptor::KinesisStream, signals::StopListener, start},
+    subscription::{Subscription, descriptor::KinesisStream, signals::ShutdownListener, start},
     types::close_report::CloseReport,
 };
 
@@ -253,7 +253,7 @@ impl KinesisBroker {
     /// signal handler, `connect` returns that error.
     pub fn close_on_signals(mut self) -> Self {
         // `connect` tries again, and reports a failure.
-        _ = StopListener::of_process();
+        _ = ShutdownListener::global();
         self.closes_on_signals = true;
         self
     }
@@ -306,13 +306,13 @@ impl KinesisBroker {
             reporter.start()?;
             self.connection.reporter.get_or_init(|| Arc::clone(reporter));
         }
-        let listener = self.closes_on_signals.then(StopListener::of_process).transpose()?;
+        let listener = self.closes_on_signals.then(ShutdownListener::global).transpose()?;
         if self.connection.is_new() {
             let config = match &self.config {
                 None => select! {
                     biased;
                     loaded = config::load(&self.settings.access, config::KINESIS) => loaded?,
-                    Some(()) = OptionFuture::from(listener.map(StopListener::asked)) => return Ok(self.interrupted()),
+                    Some(()) = OptionFuture::from(listener.map(ShutdownListener::wait_for_request)) => return Ok(self.interrupted()),
                 },
                 Some(config) => config::with_overrides((**config).clone(), &self.settings.access)?,
             };
@@ -439,7 +439,7 @@ impl ConnectedKinesisBroker {
     pub async fn subscribe(&self, stream: impl Into<KinesisStream>) -> Result<Subscription, KinesisError> {
         let stream = stream.into();
         let consumer = Arc::clone(stream.named_consumer().unwrap_or(&self.names.consumer));
-        let (name, settings) = stream.checked()?;
+        let (name, settings) = stream.into_validated()?;
         let service = match &self.membership {
             Membership::Joined(_) => {
                 if let Some(dead_letter) = &settings.retries.dead_letter {
@@ -453,7 +453,7 @@ impl ConnectedKinesisBroker {
         let store = self.store.for_subscription(&settings);
         let context = SubscriptionContext::new(identity, settings, service, store);
         if self.closes_on_signals {
-            StopListener::of_process()?.add(&context);
+            ShutdownListener::global()?.register(&context);
         }
         if let Membership::Joined(id) = self.membership {
             self.connection.register_subscription(id, &context).await?;

@@ -4,7 +4,7 @@
 //!
 //! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records of the [`merge`] of all shards.
-//!    [`tolerant`] hides the errors that the library handles, [`busy_run`] makes the task yield, and [`last_verdicts`]
+//!    [`tolerant`] hides the errors that the library handles, [`coop_yield`] makes the task yield, and [`final_settle_wait`]
 //!    ends a bounded read. [`carried`] decides whether the program has handled an error that carries a record.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes when a future completes,
 //!    [`signals`] at a request to stop the process, and [`read_control`] is the handle of `batches`.
@@ -12,12 +12,12 @@
 //! Nothing here runs while the user does not poll: the tasks of a subscription live in `coordination`, `reading` and
 //! `dead_letters`.
 
-mod busy_run;
-mod carried;
 pub(crate) mod close;
 mod close_on;
+mod coop_yield;
 pub(crate) mod descriptor;
-mod last_verdicts;
+mod error_records;
+mod final_settle_wait;
 mod merge;
 pub(crate) mod pause;
 pub(crate) mod read_control;

@@ -166,7 +166,7 @@ impl<T, E> Filling<T, E> {
     /// Tells the subscription whether the next poll follows the last one at once, so that it need not read the clock.
     fn set_filling(&self, is_filling: bool) {
         if let Some(reads) = &self.reads {
-            reads.set_filling(is_filling);
+            reads.set_filling_batch(is_filling);
         }
     }
 }

@@ -171,7 +171,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     where
         Self: Closable,
     {
-        self.subscription().close_at(signal);
+        self.subscription().spawn_close_on(signal);
         self
     }
 
@@ -185,7 +185,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     where
         Self: Closable,
     {
-        self.subscription().close_at_signals().map(|()| self)
+        self.subscription().register_for_signals().map(|()| self)
     }
 
     /// Runs up to `n` futures at once, at most one for each partition key, and yields their results as they finish.

@@ -74,7 +74,7 @@ impl Archive {
         if *self.logs.stream.get_or_init(|| Arc::clone(&name)) != name {
             self.second_stream.get_or_init(|| Arc::clone(&name));
         }
-        stream.resume_own(StreamLogs(logs, name), self.sink.clone())
+        stream.resume_from_built_in(StreamLogs(logs, name), self.sink.clone())
     }
 
     /// Writes and settles the items until their stream ends. You may filter, split or reorder records upstream,

@@ -109,7 +109,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can end
     /// the failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
-        stream.into().resume_own(self.rows.clone(), self.own.clone())
+        stream.into().resume_from_built_in(self.rows.clone(), self.own.clone())
     }
 
     /// Writes and settles the items until their stream ends. Any steps may stand before it: it

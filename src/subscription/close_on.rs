@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::select;
 
-use super::{signals::StopListener, stream::Subscription, tolerant::Tolerant};
+use super::{signals::ShutdownListener, stream::Subscription, tolerant::Tolerant};
 use crate::{error::KinesisError, state::lifecycle::CloseCause};
 
 impl Subscription {
@@ -37,7 +37,7 @@ impl Subscription {
     ///
     /// Panics outside of a tokio runtime.
     pub fn close_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
-        self.close_at(signal);
+        self.spawn_close_on(signal);
         self
     }
 
@@ -63,10 +63,10 @@ impl Subscription {
     ///
     /// [`KinesisError::Invalid`] if the operating system refuses a signal handler. The subscription is dropped then.
     pub fn close_on_signals(self) -> Result<Self, KinesisError> {
-        self.close_at_signals().map(|()| self)
+        self.register_for_signals().map(|()| self)
     }
 
-    pub(crate) fn close_at(&self, signal: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_close_on(&self, signal: impl Future<Output = ()> + Send + 'static) {
         let context = Arc::clone(self.context());
         tokio::spawn(async move {
             select! {
@@ -77,8 +77,8 @@ impl Subscription {
         });
     }
 
-    pub(crate) fn close_at_signals(&self) -> Result<(), KinesisError> {
-        StopListener::of_process()?.add(self.context());
+    pub(crate) fn register_for_signals(&self) -> Result<(), KinesisError> {
+        ShutdownListener::global()?.register(self.context());
         Ok(())
     }
 }
@@ -90,7 +90,7 @@ impl<F> Tolerant<F> {
     ///
     /// Panics outside of a tokio runtime.
     pub fn close_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
-        self.get_ref().close_at(signal);
+        self.get_ref().spawn_close_on(signal);
         self
     }
 }

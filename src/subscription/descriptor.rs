@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The longest pause between two reads of an idle shard: a shard iterator expires after five minutes.
-const LONGEST_POLL_INTERVAL: Duration = Duration::from_mins(4);
+const MAX_POLL_INTERVAL: Duration = Duration::from_mins(4);
 
 /// The `max_attempts` of a reliable subscription that has dead letters and sets no limit.
 const RELIABLE_MAX_ATTEMPTS: u32 = 5;
@@ -279,7 +279,7 @@ impl KinesisStream {
     }
 
     /// `resume_from` for a sink of the library.
-    pub(crate) fn resume_own(
+    pub(crate) fn resume_from_built_in(
         mut self,
         store: impl crate::position::resume::ProgressStore + 'static,
         sink: crate::config::position_sink::BuiltInSink,
@@ -937,7 +937,7 @@ impl KinesisStream {
 
     /// The name and the settings, if each of them is within its limits. Fills in the defaults that depend on other
     /// settings.
-    pub(crate) fn checked(mut self) -> Result<(String, Settings), KinesisError> {
+    pub(crate) fn into_validated(mut self) -> Result<(String, Settings), KinesisError> {
         if self.settings.is_reliable && self.settings.retries.has_dead_letters() {
             self.settings.retries.max_attempts.get_or_insert(RELIABLE_MAX_ATTEMPTS);
         }
@@ -960,7 +960,7 @@ impl KinesisStream {
         if settings.create_if_missing == Some(0) {
             return Err(KinesisError::invalid("create_if_missing", "expected at least 1 shard; given: 0"));
         }
-        check_created("create_if_missing", settings.create_if_missing, &self.name)?;
+        check_creatable("create_if_missing", settings.create_if_missing, &self.name)?;
         if let Some(fan_out) = &settings.fan_out {
             fan_out.check(&self.name)?;
         }
@@ -969,25 +969,25 @@ impl KinesisStream {
         check_range("max_in_flight", settings.max_in_flight, 1, usize::MAX)?;
         check_range("max_buffered_bytes", settings.max_buffered_bytes, 1, usize::MAX)?;
         check_range("max_leases", settings.max_leases, 1, usize::MAX)?;
-        let (milli, longest) = (Duration::from_millis(1), Duration::from_hours(24));
-        let interval = Duration::from_millis(10);
-        check_range("poll_interval", settings.poll_interval, milli, LONGEST_POLL_INTERVAL)?;
-        check_range("checkpoint_interval", settings.checkpoint_interval, milli, longest)?;
-        check_range("min_commit_interval", settings.min_commit_interval, Duration::ZERO, longest)?;
-        check_range("drain_timeout", settings.drain_timeout, Duration::ZERO, longest)?;
-        check_range("renew_interval", settings.renew_interval, interval, longest)?;
-        check_range("list_interval", settings.list_interval, interval, longest)?;
-        check_range("lease_ttl", settings.lease_ttl, settings.renew_interval * 3, longest * 3)?;
-        check_range("patience", settings.patience, Duration::from_secs(1), longest)?;
-        self.check_retries(milli, longest)?;
+        let (min_duration, max_duration) = (Duration::from_millis(1), Duration::from_hours(24));
+        let min_interval = Duration::from_millis(10);
+        check_range("poll_interval", settings.poll_interval, min_duration, MAX_POLL_INTERVAL)?;
+        check_range("checkpoint_interval", settings.checkpoint_interval, min_duration, max_duration)?;
+        check_range("min_commit_interval", settings.min_commit_interval, Duration::ZERO, max_duration)?;
+        check_range("drain_timeout", settings.drain_timeout, Duration::ZERO, max_duration)?;
+        check_range("renew_interval", settings.renew_interval, min_interval, max_duration)?;
+        check_range("list_interval", settings.list_interval, min_interval, max_duration)?;
+        check_range("lease_ttl", settings.lease_ttl, settings.renew_interval * 3, max_duration * 3)?;
+        check_range("patience", settings.patience, Duration::from_secs(1), max_duration)?;
+        self.check_retries(min_duration, max_duration)?;
         settings.max_age.check(settings.retries.has_dead_letters())?;
         Ok((self.name, self.settings))
     }
 
-    fn check_retries(&self, shortest: Duration, longest: Duration) -> Result<(), KinesisError> {
+    fn check_retries(&self, min_duration: Duration, max_duration: Duration) -> Result<(), KinesisError> {
         let retries = &self.settings.retries;
-        check_range("retry_backoff", retries.initial_backoff, shortest, longest)?;
-        check_range("retry_backoff", retries.max_backoff, retries.initial_backoff, longest)?;
+        check_range("retry_backoff", retries.initial_backoff, min_duration, max_duration)?;
+        check_range("retry_backoff", retries.max_backoff, retries.initial_backoff, max_duration)?;
         check_range("max_attempts", retries.max_attempts.unwrap_or(1), 1, u32::MAX)?;
         check_range(
             "stop_after_rejections",
@@ -1005,8 +1005,8 @@ impl KinesisStream {
         if retries.dead_letter_with.is_some() {
             return Err(invalid("expected either dead_letter or dead_letter_with; given: both".to_owned()));
         }
-        check_stream(dead_letter).map_err(|refusal| invalid(refusal.to_string()))?;
-        check_created("dead_letter_if_missing", retries.create_dead_letter, dead_letter)?;
+        check_stream(dead_letter).map_err(|error| invalid(error.to_string()))?;
+        check_creatable("dead_letter_if_missing", retries.create_dead_letter, dead_letter)?;
         if dead_letter == self.name {
             return Err(invalid(format!("expected another stream than the one that is read; given: {dead_letter}")));
         }
@@ -1016,7 +1016,7 @@ impl KinesisStream {
 
 /// Refuses to create a stream that is given by its ARN: CreateStream takes a name only, and creates the stream in the
 /// account of the caller.
-fn check_created(setting: &'static str, shards: Option<u32>, stream: &str) -> Result<(), KinesisError> {
+fn check_creatable(setting: &'static str, shards: Option<u32>, stream: &str) -> Result<(), KinesisError> {
     if shards.is_some() && is_arn(stream) {
         return Err(KinesisError::invalid(setting, format!("expected the name of the stream; given: {stream:?}")));
     }
@@ -1042,7 +1042,7 @@ mod tests {
     const ARN: &str = "arn:aws:kinesis:eu-west-1:123456789012:stream/quakes";
 
     fn refusal(stream: KinesisStream) -> String {
-        stream.checked().expect_err("the setting is refused").to_string()
+        stream.into_validated().expect_err("the setting is refused").to_string()
     }
 
     // L4, S2
@@ -1110,9 +1110,9 @@ mod tests {
 
     #[test]
     fn the_defaults_are_within_their_limits() {
-        assert!(KinesisStream::from("quakes").checked().is_ok());
-        assert!(KinesisStream::from("quakes").max_attempts(1).dead_letter("quakes-dead").checked().is_ok());
-        assert!(KinesisStream::from("quakes").dead_letter("quakes-dead").checked().is_ok());
+        assert!(KinesisStream::from("quakes").into_validated().is_ok());
+        assert!(KinesisStream::from("quakes").max_attempts(1).dead_letter("quakes-dead").into_validated().is_ok());
+        assert!(KinesisStream::from("quakes").dead_letter("quakes-dead").into_validated().is_ok());
     }
 
     // L12
@@ -1128,7 +1128,7 @@ mod tests {
             (KinesisStream::new("s").dead_letter("dead"), None),
         ];
         for (stream, expected) in table {
-            let (_, settings) = stream.checked().unwrap();
+            let (_, settings) = stream.into_validated().unwrap();
             assert_eq!(settings.retries.max_attempts, expected, "{settings:?}");
         }
     }

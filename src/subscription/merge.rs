@@ -1,7 +1,7 @@
 //! The merge of all shards: the `unfold` of each shard, and the page that is being delivered.
 //!
 //! **Shards take turns** (B10). A turn lasts for one page, so a fast pipeline gets long runs of one shard. It ends
-//! earlier if the shard reaches a bound, or after [`TURN`] if another shard has a page. The rest of the page is then
+//! earlier if the shard reaches a bound, or after [`TURN_DURATION`] if another shard has a page. The rest of the page is then
 //! set aside, and comes back through the `unfold` of its shard.
 //!
 //! **Shards that finish their pages go first,** as sparse flows do in FQ-CoDel. A quiet shard then does not wait for
@@ -20,7 +20,7 @@ use futures::{
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::carried::CarriedRecords;
+use super::error_records::ErrorRecords;
 use crate::{
     delivery::Delivery,
     error::KinesisError,
@@ -35,14 +35,14 @@ use crate::{
 pub(super) type Item = Result<Delivery, KinesisError>;
 
 /// How long a shard keeps others waiting, from the first record of its turn.
-const TURN: Duration = Duration::from_millis(100);
+const TURN_DURATION: Duration = Duration::from_millis(100);
 
 /// The page whose records are being delivered.
 struct ShardTurn {
     shard: Arc<Shard>,
     page: Page,
     /// The later pages of the shard. They are not polled meanwhile, and then queue behind the shards that wait.
-    later: PageStream,
+    later_pages: PageStream,
     /// None before the first record.
     ends_at: Option<Instant>,
     delivered: usize,
@@ -50,18 +50,18 @@ struct ShardTurn {
 
 /// Shards that do not have the turn, in the order in which they get a page.
 #[derive(Default)]
-struct Waiting(FuturesUnordered<StreamFuture<PageStream>>);
+struct ShardTurnQueue(FuturesUnordered<StreamFuture<PageStream>>);
 
-impl Waiting {
+impl ShardTurnQueue {
     fn push(&mut self, pages: PageStream) {
         self.0.push(pages.into_future());
     }
 
     /// The turn of the next shard that has a page. Shards without further pages are dropped.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
-        while let Poll::Ready(Some((next, later))) = self.0.poll_next_unpin(cx) {
+        while let Poll::Ready(Some((next, later_pages))) = self.0.poll_next_unpin(cx) {
             if let Some((shard, page)) = next {
-                return Some(ShardTurn { shard, page, later, ends_at: None, delivered: 0 });
+                return Some(ShardTurn { shard, page, later_pages, ends_at: None, delivered: 0 });
             }
         }
         None
@@ -73,26 +73,26 @@ pub(super) struct Merge {
     /// New shards, from the coordinator.
     opened: UnboundedReceiverStream<PageStream>,
     /// The shards whose last turn has ended with their page, and those that have the rest of a page set aside.
-    finished: Waiting,
-    unfinished: Waiting,
+    page_finished: ShardTurnQueue,
+    page_unfinished: ShardTurnQueue,
     /// Until when the `finished` shards go first. None while the last turn was that of an `unfinished` one.
     finished_first_until: Option<Instant>,
     current: Option<ShardTurn>,
     /// How many records were delivered in the last turn that has set its page aside. Zero once a turn was extended.
-    last_share: usize,
-    pub(super) carried: CarriedRecords,
+    last_turn_records: usize,
+    pub(super) error_records: ErrorRecords,
 }
 
 impl Merge {
     pub(super) fn new(opened: mpsc::UnboundedReceiver<PageStream>) -> Self {
         Self {
             opened: opened.into(),
-            finished: Waiting::default(),
-            unfinished: Waiting::default(),
+            page_finished: ShardTurnQueue::default(),
+            page_unfinished: ShardTurnQueue::default(),
             finished_first_until: None,
             current: None,
-            last_share: 0,
-            carried: CarriedRecords::default(),
+            last_turn_records: 0,
+            error_records: ErrorRecords::default(),
         }
     }
 
@@ -103,13 +103,16 @@ impl Merge {
 
     /// Whether every shard that was opened has ended, and is delivered.
     pub(super) fn is_empty(&self) -> bool {
-        self.current.is_none() && self.finished.0.is_empty() && self.unfinished.0.is_empty() && self.carried.is_empty()
+        self.current.is_none()
+            && self.page_finished.0.is_empty()
+            && self.page_unfinished.0.is_empty()
+            && self.error_records.is_empty()
     }
 
     /// Gives the turn to the next shard that has a page. Without such a shard, the current turn goes on.
     pub(super) fn poll_page(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(pages)) = self.opened.poll_next_unpin(cx) {
-            self.finished.push(pages);
+            self.page_finished.push(pages);
         }
         let next = if self.finished_first_until.is_none_or(|until| now < until) {
             self.poll_finished(now, cx).or_else(|| self.poll_unfinished(cx))
@@ -123,38 +126,38 @@ impl Merge {
     }
 
     fn poll_finished(&mut self, now: Instant, cx: &mut Context<'_>) -> Option<ShardTurn> {
-        let turn = self.finished.poll_turn(cx)?;
-        self.finished_first_until.get_or_insert(now + TURN);
+        let turn = self.page_finished.poll_turn(cx)?;
+        self.finished_first_until.get_or_insert(now + TURN_DURATION);
         Some(turn)
     }
 
     fn poll_unfinished(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
-        let turn = self.unfinished.poll_turn(cx)?;
+        let turn = self.page_unfinished.poll_turn(cx)?;
         self.finished_first_until = None;
         Some(turn)
     }
 
     /// Ends a turn whose time is over, if another shard waits. Call it before each record.
     #[inline]
-    pub(super) fn take_turns(&mut self, now: Instant, cx: &mut Context<'_>) {
+    pub(super) fn rotate_if_due(&mut self, now: Instant, cx: &mut Context<'_>) {
         if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_none_or(|at| at <= now)) {
-            self.begin_turn(now, cx);
+            self.start_turn(now, cx);
         }
     }
 
     #[cold]
-    fn begin_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
+    fn start_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
         if let Some(turn) = self.current.as_ref().filter(|turn| turn.ends_at.is_some()) {
             // Where calls end in bursts, the same shard may begin each of its turns with the last free slot. So a page
             // that asks for no more than the shard before it has got may go on once.
-            if turn.delivered + turn.page.len() <= self.last_share {
-                self.last_share = 0;
+            if turn.delivered + turn.page.len() <= self.last_turn_records {
+                self.last_turn_records = 0;
             } else {
                 _ = self.poll_page(now, cx);
             }
         }
         if let Some(turn) = &mut self.current {
-            turn.ends_at = Some(now + TURN);
+            turn.ends_at = Some(now + TURN_DURATION);
         }
     }
 
@@ -168,7 +171,7 @@ impl Merge {
             shard.deliver(page.generation(), position, page.arrived_at(), reading)
         });
         let DeliveryDecision::Granted(record_id, epoch) = permit else {
-            self.withhold(permit);
+            self.on_permit_denied(permit);
             return Poll::Pending;
         };
         let Some(entry) = position.and_then(|position| page.take(position)) else { return Poll::Pending };
@@ -180,9 +183,9 @@ impl Merge {
         match entry {
             PageEntry::Plain(record) => match shard.context.check_max_age(record.arrived_at, reading.time()) {
                 None => Poll::Ready(Some(Ok(Delivery::new(shard, record_id, epoch, record, 1)))),
-                Some(becomes) => {
-                    let reason = shard.context.report_too_old(&shard.id, becomes, None);
-                    Delivery::new(shard, record_id, epoch, record, 1).expire(becomes, reason);
+                Some(action) => {
+                    let reason = shard.context.report_too_old(&shard.id, action, None);
+                    Delivery::new(shard, record_id, epoch, record, 1).expire(action, reason);
                     Poll::Pending
                 }
             },
@@ -202,7 +205,7 @@ impl Merge {
             }
             PageEntry::Aggregated { record, lacks_keys } => {
                 let (stream, shard_id) = (Arc::from(&*shard.context.stream), shard.id.clone());
-                let is_skipped = self.carried.carry(Arc::clone(&shard), record_id, None, &stream);
+                let is_skipped = self.error_records.track(Arc::clone(&shard), record_id, None, &stream);
                 let partition_key = record.partition_key().map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
                     stream,
@@ -221,7 +224,7 @@ impl Merge {
 
     /// Goes on without delivering the next record.
     #[cold]
-    fn withhold(&mut self, permit: DeliveryDecision) {
+    fn on_permit_denied(&mut self, permit: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };
         match permit {
             DeliveryDecision::NotNow => self.set_aside(),
@@ -246,25 +249,25 @@ impl Merge {
     /// Sets the rest of the current page aside, so that another shard has its turn.
     #[cold]
     pub(super) fn set_aside(&mut self) {
-        if let Some(ShardTurn { shard, page, later, delivered, .. }) = self.current.take() {
-            self.last_share = delivered;
+        if let Some(ShardTurn { shard, page, later_pages, delivered, .. }) = self.current.take() {
+            self.last_turn_records = delivered;
             shard.park_page(page);
-            self.unfinished.push(later);
+            self.page_unfinished.push(later_pages);
         }
     }
 
     /// Drops the current page, which is empty or stale.
     #[cold]
     fn end_turn(&mut self) {
-        if let Some(ShardTurn { later, .. }) = self.current.take() {
-            self.finished.push(later);
+        if let Some(ShardTurn { later_pages, .. }) = self.current.take() {
+            self.page_finished.push(later_pages);
         }
     }
 
     /// Discards all pages, and aborts the reads.
     pub(super) fn clear(&mut self) {
         self.current = None;
-        self.finished.0.clear();
-        self.unfinished.0.clear();
+        self.page_finished.0.clear();
+        self.page_unfinished.0.clear();
     }
 }

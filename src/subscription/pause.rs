@@ -38,25 +38,25 @@ impl Pauser {
 
     /// Pauses all shards, also those that this instance takes later. It does not wait for running handlers.
     pub fn pause(&self) {
-        self.set(None, true);
+        self.set_paused(None, true);
     }
 
     /// Resumes all shards, also those that were paused one by one.
     pub fn resume(&self) {
-        self.set(None, false);
+        self.set_paused(None, false);
     }
 
     /// Pauses one shard. If this instance does not hold it, the pause applies once it does.
     pub fn pause_shard(&self, shard: impl Into<ShardId>) {
-        self.set(Some(shard.into()), true);
+        self.set_paused(Some(shard.into()), true);
     }
 
     /// Resumes one shard, also while all others are paused.
     pub fn resume_shard(&self, shard: impl Into<ShardId>) {
-        self.set(Some(shard.into()), false);
+        self.set_paused(Some(shard.into()), false);
     }
 
-    fn set(&self, shard: Option<ShardId>, is_paused: bool) {
+    fn set_paused(&self, shard: Option<ShardId>, is_paused: bool) {
         let message = if is_paused { "delivery is paused" } else { "delivery is resumed" };
         tracing::info!(stream = %self.context.stream, shard = shard.as_ref().map(ShardId::as_str), "{message}");
         self.context.pauses.set(shard, is_paused);

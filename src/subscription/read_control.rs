@@ -25,7 +25,7 @@ impl ReadControl {
 
     /// Says whether the next poll follows the last one at once, so that the subscription need not read the clock.
     #[inline]
-    pub(crate) fn set_filling(&self, is_filling: bool) {
+    pub(crate) fn set_filling_batch(&self, is_filling: bool) {
         self.0.pipeline.is_filling_batch.store(is_filling, Ordering::Relaxed);
     }
 }

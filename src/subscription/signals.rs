@@ -22,18 +22,18 @@ use crate::{
 
 /// What the signals so far have asked for, and when the last one that counted came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stop {
-    NotAsked,
+enum ShutdownRequest {
+    None,
     Drain(Instant),
     EndDrain(Instant),
 }
 
-impl Stop {
+impl ShutdownRequest {
     /// None if a signal at this time belongs to the last request: a platform may signal both a script and its child,
     /// and the script passes its own signal on.
     fn after_signal(self, now: Instant) -> Option<Self> {
         match self {
-            Self::NotAsked => Some(Self::Drain(now)),
+            Self::None => Some(Self::Drain(now)),
             Self::Drain(at) | Self::EndDrain(at) if now < at + SIGNAL_DEBOUNCE => None,
             Self::Drain(_) | Self::EndDrain(_) => Some(Self::EndDrain(now)),
         }
@@ -41,13 +41,13 @@ impl Stop {
 
     /// A subscription that is over may still have a pipeline that runs.
     fn apply_to(self, context: &SubscriptionContext) {
-        if self == Self::NotAsked {
+        if self == Self::None {
             return;
         }
         let (stream, drain) = (&context.stream, context.settings.drain_timeout);
         let ends_drain = matches!(self, Self::EndDrain(_));
         if !context.lifecycle.is_over() {
-            log(|| {
+            log_ignoring_panic(|| {
                 if ends_drain {
                     tracing::info!(%stream, "a second signal ends the drain: the next start repeats what is in flight");
                 } else {
@@ -63,30 +63,30 @@ impl Stop {
 }
 
 /// Ctrl-C also ends the reader of a piped log, and a subscriber may then panic. The listener has to go on.
-fn log(line: impl FnOnce()) {
+fn log_ignoring_panic(line: impl FnOnce()) {
     _ = catch_unwind(AssertUnwindSafe(line));
 }
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct StopListener {
+pub(crate) struct ShutdownListener {
     /// Changes only under the lock of `subscriptions`.
-    stop: Watched<Stop>,
+    request: Watched<ShutdownRequest>,
     subscriptions: Mutex<Vec<Weak<SubscriptionContext>>>,
 }
 
-impl StopListener {
+impl ShutdownListener {
     pub(crate) fn new() -> Self {
-        Self { stop: Watched::new(Stop::NotAsked), subscriptions: Mutex::default() }
+        Self { request: Watched::new(ShutdownRequest::None), subscriptions: Mutex::default() }
     }
 
     /// The listener of the process. It hears each signal that comes after the first call has returned.
-    pub(crate) fn of_process() -> Result<&'static Self, KinesisError> {
-        static LISTENER: LazyLock<StopListener> = LazyLock::new(StopListener::new);
+    pub(crate) fn global() -> Result<&'static Self, KinesisError> {
+        static LISTENER: LazyLock<ShutdownListener> = LazyLock::new(ShutdownListener::new);
         static IS_LISTENING: Mutex<bool> = Mutex::new(false);
         let mut is_listening = lock(&IS_LISTENING);
         if !*is_listening {
-            signals::listen(|| LISTENER.hear_signal()).map_err(|error| {
+            signals::listen(|| LISTENER.on_signal()).map_err(|error| {
                 KinesisError::invalid("close_on_signals", format!("no signal handler: {error}; use `close_on`"))
             })?;
             *is_listening = true;
@@ -95,7 +95,7 @@ impl StopListener {
     }
 
     /// Closes this subscription at a request to stop, also at one that has come already.
-    pub(crate) fn add(&self, context: &Arc<SubscriptionContext>) {
+    pub(crate) fn register(&self, context: &Arc<SubscriptionContext>) {
         let mut subscriptions = lock(&self.subscriptions);
         subscriptions.retain(|known| known.strong_count() > 0);
         let added = Arc::downgrade(context);
@@ -103,15 +103,15 @@ impl StopListener {
             return;
         }
         subscriptions.push(added);
-        self.stop.read(|stop| *stop).apply_to(context);
+        self.request.read(|request| *request).apply_to(context);
     }
 
-    pub(crate) fn hear_signal(&self) {
+    pub(crate) fn on_signal(&self) {
         let subscriptions = lock(&self.subscriptions);
-        let Some(asked) = self.stop.read(|stop| stop.after_signal(Instant::now())) else { return };
+        let Some(requested) = self.request.read(|request| request.after_signal(Instant::now())) else { return };
         let alive: Vec<_> = subscriptions.iter().filter_map(Weak::upgrade).collect();
         if alive.iter().all(|context| context.lifecycle.is_over()) {
-            log(|| {
+            log_ignoring_panic(|| {
                 tracing::warn!(
                     "a signal asks the process to stop, but no subscription is open: a later one closes at once. The \
                      library never ends the process itself"
@@ -119,9 +119,9 @@ impl StopListener {
             });
         }
         for context in &alive {
-            asked.apply_to(context);
+            requested.apply_to(context);
         }
-        self.stop.modify(|stop| *stop = asked);
+        self.request.modify(|request| *request = requested);
     }
 
     /// Waits for a request to stop.
@@ -129,8 +129,8 @@ impl StopListener {
     /// # Cancel safety
     ///
     /// Cancel safe: it changes nothing.
-    pub(crate) async fn asked(&self) {
-        self.stop.wait_for(|stop| (*stop != Stop::NotAsked).then_some(())).await;
+    pub(crate) async fn wait_for_request(&self) {
+        self.request.wait_for(|request| (*request != ShutdownRequest::None).then_some(())).await;
     }
 }
 
@@ -146,12 +146,12 @@ mod tests {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let table = [
-            (Stop::NotAsked, 0, Some(Stop::Drain(at(0)))),
-            (Stop::Drain(at(0)), 0, None),
-            (Stop::Drain(at(0)), 999, None),
-            (Stop::Drain(at(0)), 1_000, Some(Stop::EndDrain(at(1_000)))),
-            (Stop::EndDrain(at(1_000)), 1_999, None),
-            (Stop::EndDrain(at(1_000)), 5_000, Some(Stop::EndDrain(at(5_000)))),
+            (ShutdownRequest::None, 0, Some(ShutdownRequest::Drain(at(0)))),
+            (ShutdownRequest::Drain(at(0)), 0, None),
+            (ShutdownRequest::Drain(at(0)), 999, None),
+            (ShutdownRequest::Drain(at(0)), 1_000, Some(ShutdownRequest::EndDrain(at(1_000)))),
+            (ShutdownRequest::EndDrain(at(1_000)), 1_999, None),
+            (ShutdownRequest::EndDrain(at(1_000)), 5_000, Some(ShutdownRequest::EndDrain(at(5_000)))),
         ];
         for (stop, millis, expected) in table {
             assert_eq!(stop.after_signal(at(millis)), expected, "{stop:?}, {millis} ms");

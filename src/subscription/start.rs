@@ -39,22 +39,22 @@ use crate::{
 };
 
 /// How long `subscribe` waits for a stream to become usable, and for calls that fail for now.
-const START_LIMIT: Duration = Duration::from_mins(1);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long the check of the name repeats reads of a lease table that is slow: each may take twice as long as the one
 /// before, up to 5 minutes.
-const SLOW_TABLE_LIMIT: Duration = Duration::from_mins(10);
+const SLOW_TABLE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The pause between two DescribeStreamSummary calls: the service allows twenty a second for a whole account.
-const CREATION_POLL: Duration = Duration::from_millis(500);
+const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The largest record of a stream for which no size was set.
 const DEFAULT_RECORD_KIB: i32 = 1_024;
 
 /// Marks a subscription as finished if its start fails or is cancelled.
-struct Unstarted<'a>(Option<&'a SubscriptionContext>);
+struct FailedStartGuard<'a>(Option<&'a SubscriptionContext>);
 
-impl Drop for Unstarted<'_> {
+impl Drop for FailedStartGuard<'_> {
     fn drop(&mut self) {
         if let Some(context) = self.0 {
             context.lifecycle.finish(CloseReport::new(&context.stream, &context.consumer));
@@ -77,9 +77,9 @@ pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscript
 pub(crate) async fn start_with(
     context: Arc<SubscriptionContext>,
     quota: &DescribeLimiter,
-    watch: impl FnOnce(&Subscription) + Send,
+    on_created: impl FnOnce(&Subscription) + Send,
 ) -> Result<Subscription, KinesisError> {
-    let mut unstarted = Unstarted(Some(&context));
+    let mut guard = FailedStartGuard(Some(&context));
     let planned = select! {
         biased;
         _ = context.lifecycle.wait_closing() => None,
@@ -93,7 +93,7 @@ pub(crate) async fn start_with(
         let report = CloseReport::new(&context.stream, &context.consumer);
         tracing::info!(%report, "the subscription is closed before it has started");
         context.finish(report);
-        unstarted.0 = None;
+        guard.0 = None;
         return Ok(Subscription::new(Arc::clone(&context), shards, pages, seeker));
     };
     let (ready, first_pass) = oneshot::channel();
@@ -103,9 +103,9 @@ pub(crate) async fn start_with(
     watchdog::start(&context, &shards);
     #[cfg(feature = "metrics")]
     telemetry::start(&context, &shards);
-    unstarted.0 = None;
+    guard.0 = None;
     let subscription = Subscription::new(Arc::clone(&context), shards, pages, seeker);
-    watch(&subscription);
+    on_created(&subscription);
     select! {
         biased;
         // The sender is dropped if the subscription is closed meanwhile.
@@ -120,7 +120,7 @@ async fn plan_start(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
 ) -> Result<(StreamStartInfo, StartSettings), KinesisError> {
-    let beginning = checked_streams(context, quota).await?;
+    let beginning = prepare_streams(context, quota).await?;
     let present = beginning.present();
     let plan = present.start_settings(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
     if let Some(stop_at) = context.settings.stop_at.clone() {
@@ -135,13 +135,13 @@ async fn plan_start(
 
 /// Waits until the stream can be read, its dead-letter stream exists, and its consumer of enhanced fan-out is active.
 /// Creates those that may be created (L4).
-async fn checked_streams(
+async fn prepare_streams(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
 ) -> Result<StreamStartInfo, KinesisError> {
     let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
     let first = quota.describe_queued(&*context.service, &context.stream).await;
-    let described = usable(context, quota, &context.stream, create, first).await;
+    let described = wait_until_usable(context, quota, &context.stream, create, first).await;
     let described = described.map_err(|failure| KinesisError::from_stream_call(&context.stream, failure))?;
     context.distribution.on_described(&context.stream, &described);
     let StreamSummary { arn, created_at, service_time, max_record_kib, retention, .. } = described;
@@ -169,28 +169,28 @@ async fn checked_streams(
             "the dead-letter stream takes smaller records than its source: raise its maximum record size"
         );
     }
-    check_name_before(context, created_at).await?;
+    reject_switch_to_arn(context, created_at).await?;
     consumer::initialize(context, &arn).await?;
     Ok(StreamStartInfo::new(present, created_at))
 }
 
 /// Refuses the ARN of a stream that this consumer has read under its name: leases belong to what the user gave, so the
 /// consumer would start anew and skip what its checkpoints do not cover.
-async fn check_name_before(context: &SubscriptionContext, created: Option<i64>) -> Result<(), KinesisError> {
+async fn reject_switch_to_arn(context: &SubscriptionContext, created: Option<i64>) -> Result<(), KinesisError> {
     let (Some(StreamArn { name, .. }), Some(_)) = (StreamArn::parse(&context.stream), created) else { return Ok(()) };
-    let by_arn = Box::pin(endpoints(context).scope(leases_of(context, &context.stream)));
+    let by_arn = Box::pin(endpoints(context).scope(read_leases_with_retry(context, &context.stream)));
     if !notify_if_slow(UNREAD_TABLE_THRESHOLD, by_arn, || log_unread_table(context)).await?.rows.is_empty() {
         return Ok(());
     }
-    let by_name = match leases_of(context, name).await {
+    let by_name = match read_leases_with_retry(context, name).await {
         // This store has just accepted the ARN. If it refuses the name, it is for one stream only, and holds no leases
         // under the name.
         Err(KinesisError::Store { source, .. }) if source.kind() == StoreErrorKind::Unusable => return Ok(()),
         leases => leases?,
     };
-    let is_of_this =
+    let has_checkpoint =
         |row: &Lease| row.stream_created.is_some() && row.is_of_stream(created) && row.checkpoint.is_some();
-    if by_name.rows.iter().any(is_of_this) {
+    if by_name.rows.iter().any(has_checkpoint) {
         let problem = format!(
             "consumer {} has its checkpoints of this stream under the name {name:?}, so the name or another consumer is \
              needed; given: {:?}",
@@ -202,22 +202,22 @@ async fn check_name_before(context: &SubscriptionContext, created: Option<i64>) 
 }
 
 /// The leases that this consumer has of a stream. Repeats a read that fails, as all calls of the start.
-async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases, KinesisError> {
-    let (begun, mut pauses) = (Instant::now(), retry_delays());
+async fn read_leases_with_retry(context: &SubscriptionContext, stream: &str) -> Result<Leases, KinesisError> {
+    let (started_at, mut delays) = (Instant::now(), retry_delays());
     loop {
-        let asked_at = Instant::now();
+        let sent_at = Instant::now();
         let source = match context.read_leases_for_stream(stream).await {
             Ok(leases) => return Ok(leases),
             Err(source) => source,
         };
-        let is_slow = asked_at.elapsed() >= context.settings.renew_interval;
-        let limit = if is_slow { SLOW_TABLE_LIMIT } else { START_LIMIT };
-        if source.recovery() == Recovery::NeedsOperator || begun.elapsed() >= limit {
+        let is_slow = sent_at.elapsed() >= context.settings.renew_interval;
+        let limit = if is_slow { SLOW_TABLE_TIMEOUT } else { START_TIMEOUT };
+        if source.recovery() == Recovery::NeedsOperator || started_at.elapsed() >= limit {
             let (stream, source) = (Arc::clone(&context.stream), source.into_start_failure());
             return Err(KinesisError::Store { stream, shard: None, action: "reading the leases", source });
         }
         context.log_start_without_leases(&source);
-        sleep(pauses.next().unwrap_or(MAX_RETRY_DELAY)).await;
+        sleep(delays.next().unwrap_or(MAX_RETRY_DELAY)).await;
     }
 }
 
@@ -236,7 +236,7 @@ async fn check_dead_letter(
     if first.is_throttled() && create.is_some() {
         first = quota.describe_queued(&*context.service, dead_letter).await;
     }
-    let source = match usable(context, quota, dead_letter, create, first).await {
+    let source = match wait_until_usable(context, quota, dead_letter, create, first).await {
         Ok(described) => return Ok(Some(described)),
         Err(source) => source,
     };
@@ -259,25 +259,25 @@ async fn check_dead_letter(
 
 /// Waits until a stream is active, and creates it if it does not exist and may be created with this size.
 /// The minute counts from the first describe: the wait for its turn has a limit of its own.
-async fn usable(
+async fn wait_until_usable(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
     stream: &str,
     create: Option<StreamSize>,
     first: DescribeOutcome,
 ) -> Result<StreamSummary, ServiceFailure> {
-    let (deadline, mut described) = (first.sent_at + START_LIMIT, first.result);
+    let (deadline, mut described) = (first.sent_at + START_TIMEOUT, first.result);
     let mut create = create;
     let mut may_appear = create.is_some();
-    let mut pauses = retry_delays();
+    let mut delays = retry_delays();
     loop {
-        let pause = match described {
+        let delay = match described {
             Ok(described @ StreamSummary { status: StreamStatus::Usable, .. }) => return Ok(described),
             Ok(StreamSummary { status: StreamStatus::Creating, .. }) => {
                 may_appear = true;
-                CREATION_POLL
+                CREATION_POLL_INTERVAL
             }
-            Ok(StreamSummary { status: StreamStatus::Deleting, .. }) if may_appear => CREATION_POLL,
+            Ok(StreamSummary { status: StreamStatus::Deleting, .. }) if may_appear => CREATION_POLL_INTERVAL,
             Ok(StreamSummary { status: StreamStatus::Deleting, .. }) => {
                 return Err(not_ready("it is being deleted"));
             }
@@ -285,18 +285,18 @@ async fn usable(
                 match create_stream(context, stream, create).await {
                     Ok(()) => {
                         create = None;
-                        CREATION_POLL
+                        CREATION_POLL_INTERVAL
                     }
-                    Err(failure) => pause_after(context, stream, failure, deadline, &mut pauses)?,
+                    Err(failure) => retry_delay_after(context, stream, failure, deadline, &mut delays)?,
                 }
             }
             Err(failure) if failure.kind() == FailureKind::Throttled => return Err(failure),
-            Err(failure) => pause_after(context, stream, failure, deadline, &mut pauses)?,
+            Err(failure) => retry_delay_after(context, stream, failure, deadline, &mut delays)?,
         };
         if Instant::now() >= deadline {
             return Err(not_ready("it did not become active within a minute"));
         }
-        sleep(pause).await;
+        sleep(delay).await;
         described = quota.describe_queued(&*context.service, stream).await.result;
     }
 }
@@ -316,27 +316,27 @@ async fn create_stream(
 }
 
 /// How long to wait after a failed call. An error if waiting does not mend it, or if there is no time left.
-fn pause_after(
+fn retry_delay_after(
     context: &SubscriptionContext,
     stream: &str,
     failure: ServiceFailure,
     deadline: Instant,
-    pauses: &mut impl Iterator<Item = Duration>,
+    delays: &mut impl Iterator<Item = Duration>,
 ) -> Result<Duration, ServiceFailure> {
-    if !passes(failure.kind()) || Instant::now() >= deadline {
+    if !is_retryable(failure.kind()) || Instant::now() >= deadline {
         return Err(failure);
     }
     let message = "a call of the start failed: the library repeats it for up to a minute";
     let severity = context.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(&failure)));
     log_failure!(severity, stream, error = %ErrorChain(&failure), "{message}");
     context.warnings.log_repeats(Some(stream));
-    let left = deadline.saturating_duration_since(Instant::now());
-    Ok(pauses.next().unwrap_or(MAX_RETRY_DELAY).min(left))
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    Ok(delays.next().unwrap_or(MAX_RETRY_DELAY).min(remaining))
 }
 
 /// Whether a failed call of the start may succeed within a minute. An endpoint that cannot be reached is more often
 /// wrong than away, so it is an error at once, after the attempts of the SDK.
-fn passes(kind: FailureKind) -> bool {
+fn is_retryable(kind: FailureKind) -> bool {
     matches!(kind, FailureKind::Throttled | FailureKind::Unavailable | FailureKind::Credentials)
 }
 

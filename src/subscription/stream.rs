@@ -34,9 +34,9 @@ use crate::{
     },
     status::stats::SubscriptionStats,
     subscription::{
-        busy_run::BusyRun,
         close::Closer,
-        last_verdicts::{Ending, LastVerdicts},
+        coop_yield::CoopYield,
+        final_settle_wait::{FinalSettleWait, ReadEndAction},
         merge::{Item, Merge},
         pause::Pauser,
         read_control::ReadControl,
@@ -93,16 +93,16 @@ pub struct Subscription {
     /// settled record, which a pipeline that ends at the first error would lose.
     last_error: Option<ErrorClass>,
     /// The losses that a bounded read yields after its records, one for each shard (H7).
-    last_losses: BTreeMap<ShardId, KinesisError>,
+    final_losses: BTreeMap<ShardId, KinesisError>,
     /// The losses that a start has found, each with the time at which it is yielded (H6).
     deferred_losses: VecDeque<(Instant, KinesisError)>,
-    busy: BusyRun,
+    coop: CoopYield,
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
-    last_verdicts: LastVerdicts,
+    final_wait: FinalSettleWait,
     /// The longest time for which the adapters that poll it have said that they hold a record.
-    declared_wait: Duration,
-    introduction: StepRegistration,
+    declared_linger: Duration,
+    registration: StepRegistration,
     end: Option<StreamEnd>,
 }
 
@@ -122,13 +122,13 @@ impl Subscription {
             timer: Timer::default(),
             has_redelivered: false,
             last_error: None,
-            last_losses: BTreeMap::new(),
+            final_losses: BTreeMap::new(),
             deferred_losses: VecDeque::new(),
-            busy: BusyRun::default(),
+            coop: CoopYield::default(),
             delivered_at: None,
-            last_verdicts: LastVerdicts::default(),
-            declared_wait: Duration::ZERO,
-            introduction: StepRegistration::default(),
+            final_wait: FinalSettleWait::default(),
+            declared_linger: Duration::ZERO,
+            registration: StepRegistration::default(),
             end: None,
         }
     }
@@ -190,7 +190,7 @@ impl Subscription {
         cx: &mut Context<'_>,
         mut hides: impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
-        self.introduction.register(&self.context);
+        self.registration.register(&self.context);
         if self.end.is_some() {
             return Poll::Ready(None);
         }
@@ -204,37 +204,37 @@ impl Subscription {
             return Poll::Pending;
         }
         if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {
-            self.merge.carried.note_drop();
+            self.merge.error_records.check_error_dropped();
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         loop {
             let reading = self.read_clock();
             let now = reading.time();
-            ready!(self.busy.poll_proceed(now, cx));
+            ready!(self.coop.poll_proceed(now, cx));
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
             let admitted = self.context.breaker.delivery_filter(now);
-            let mut has_called_the_user = false;
+            let mut ran_user_callback = false;
             let mut hides = |error: &KinesisError| {
-                has_called_the_user = true;
+                ran_user_callback = true;
                 hides(error)
             };
             if let Poll::Ready(event) = self.poll_event(now, admitted, &mut hides) {
                 let event = Poll::Ready(event);
-                self.note(&event, admitted);
+                self.on_yield(&event, admitted);
                 return event;
             }
             // That may have taken longer than the lease lasts.
-            if has_called_the_user {
+            if ran_user_callback {
                 continue;
             }
             if self.merge.has_page() && admitted.allows_new {
-                self.merge.take_turns(now, cx);
+                self.merge.rotate_if_due(now, cx);
                 if let record @ Poll::Ready(_) = self.merge.poll_record(reading) {
                     self.has_redelivered = false;
-                    self.note(&record, admitted);
+                    self.on_yield(&record, admitted);
                     self.delivered_at = Some(now).filter(|_| self.merge.has_page() && self.last_error.is_none());
                     return record;
                 }
@@ -245,7 +245,7 @@ impl Subscription {
             }
             if let Some(lost) = ready!(self.poll_idle(cx, admitted, now)) {
                 let item = Poll::Ready(Some(Err(lost)));
-                self.note(&item, admitted);
+                self.on_yield(&item, admitted);
                 return item;
             }
         }
@@ -275,18 +275,18 @@ impl Subscription {
             return Poll::Ready(None);
         }
         let unsettled = is_all_delivered.then(|| self.unsettled());
-        let ending = unsettled.map(|unsettled| self.last_verdicts.next(unsettled, now));
-        let look_at = match ending {
-            Some(Ending::End) => {
+        let end_action = unsettled.map(|unsettled| self.final_wait.next_action(unsettled, now));
+        let recheck_at = match end_action {
+            Some(ReadEndAction::End) => {
                 // At an error, a job would drop the records that it holds. They would expire, and cause the next loss.
                 let holds_records = unsettled.is_some_and(|unsettled| unsettled.records > 0);
-                if !holds_records && let Some((_, lost)) = self.last_losses.pop_first() {
+                if !holds_records && let Some((_, lost)) = self.final_losses.pop_first() {
                     return Poll::Ready(Some(lost));
                 }
                 self.context.close_because(&CloseCause::ReachedStop);
                 return Poll::Ready(None);
             }
-            Some(Ending::Wait(until) | Ending::Flush(until)) => Some(until),
+            Some(ReadEndAction::Wait(until) | ReadEndAction::Flush(until)) => Some(until),
             None => None,
         };
         self.context.events.register(cx.waker());
@@ -294,17 +294,17 @@ impl Subscription {
         if self.context.events.has_changed() || admitted != self.context.breaker.delivery_filter(now) {
             return Poll::Ready(None);
         }
-        self.busy = BusyRun::default();
-        if self.declared_wait < poll_scope::total_linger() {
-            self.declared_wait = poll_scope::total_linger();
+        self.coop = CoopYield::default();
+        if self.declared_linger < poll_scope::total_linger() {
+            self.declared_linger = poll_scope::total_linger();
             self.context
                 .watchdog
-                .register_intended_waits(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });
+                .register_intended_waits(IntendedWaits { batches: self.declared_linger, ..IntendedWaits::default() });
         }
-        if admitted.next_probe_at.is_some() || matches!(ending, Some(Ending::Flush(_))) {
+        if admitted.next_probe_at.is_some() || matches!(end_action, Some(ReadEndAction::Flush(_))) {
             poll_scope::request_flush(&self.context);
         }
-        let times = [self.check_events_at.filter(|_| admitted.allows_redeliveries), admitted.next_probe_at, look_at];
+        let times = [self.check_events_at.filter(|_| admitted.allows_redeliveries), admitted.next_probe_at, recheck_at];
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx).map(|()| None))
     }
 
@@ -321,8 +321,8 @@ impl Subscription {
     }
 
     /// Notes an item that the stream yields.
-    fn note(&mut self, item: &Poll<Option<Item>>, admitted: DeliveryFilter) {
-        self.last_verdicts = LastVerdicts::default();
+    fn on_yield(&mut self, item: &Poll<Option<Item>>, admitted: DeliveryFilter) {
+        self.final_wait = FinalSettleWait::default();
         self.context.pipeline.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
             Poll::Ready(None) => {
@@ -358,7 +358,7 @@ impl Subscription {
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
-        self.merge.carried.settle_handled(&self.shards, now);
+        self.merge.error_records.settle_handled(&self.shards, now);
         let may_redeliver =
             admitted.allows_redeliveries && !(self.has_redelivered && admitted.allows_new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
@@ -371,7 +371,7 @@ impl Subscription {
                     ref lost @ (KinesisError::CheckpointLost { ref shard, .. }
                     | KinesisError::ShardGone { ref shard, .. }),
                 ) if self.context.settings.yields_loss_last() => {
-                    self.last_losses.entry(shard.clone()).or_insert_with(|| lost.clone());
+                    self.final_losses.entry(shard.clone()).or_insert_with(|| lost.clone());
                 }
                 SubscriptionEvent::Error(error) => return Poll::Ready(Some(Err(error))),
                 SubscriptionEvent::Redelivery(redelivery) => {
@@ -391,7 +391,7 @@ impl Subscription {
         }
         let next_due = if may_redeliver { self.context.events.next_due() } else { Some(now) };
         let next_loss = self.deferred_losses.front().map(|(at, _)| *at);
-        self.check_events_at = [next_due, next_loss, self.merge.carried.due_at()].into_iter().flatten().min();
+        self.check_events_at = [next_due, next_loss, self.merge.error_records.due_at()].into_iter().flatten().min();
         Poll::Pending
     }
 
@@ -399,21 +399,23 @@ impl Subscription {
     fn redeliver(&mut self, redelivery: Redelivery, now: Instant) -> Option<Item> {
         let nacked = redelivery.record();
         let shard = self.shards.get(&nacked.shard)?;
-        let (old, by) = match &redelivery {
+        let (expiry, recipient) = match &redelivery {
             Redelivery::Retry(_) => match self.context.check_max_age(nacked.record.arrived_at, now) {
                 None => (None, Recipient::User),
-                old => (old, Recipient::Stream),
+                expiry => (expiry, Recipient::Stream),
             },
             Redelivery::Exhausted(_) => (None, Recipient::Stream),
         };
-        match (shard.dequeue(nacked.record_id, by, now), redelivery) {
+        match (shard.dequeue(nacked.record_id, recipient, now), redelivery) {
             (DeliveryDecision::Granted(_, epoch), Redelivery::Retry(nacked)) => {
-                let Some(becomes) = old else { return Some(Ok(Delivery::from_nacked(shard, epoch, nacked))) };
-                let reason = self.context.report_too_old(&shard.id, becomes, Some(&nacked.reason));
-                shard.nack(NackedRecord { reason, ..nacked }, Nack::TooOld(becomes));
+                let Some(action) = expiry else { return Some(Ok(Delivery::from_nacked(shard, epoch, nacked))) };
+                let reason = self.context.report_too_old(&shard.id, action, Some(&nacked.reason));
+                shard.nack(NackedRecord { reason, ..nacked }, Nack::TooOld(action));
                 None
             }
-            (DeliveryDecision::Granted(..), Redelivery::Exhausted(spent)) => Some(Err(self.give_up(shard, spent))),
+            (DeliveryDecision::Granted(..), Redelivery::Exhausted(exhausted)) => {
+                Some(Err(self.attempts_spent_error(shard, exhausted)))
+            }
             (DeliveryDecision::NotNow, redelivery) => {
                 shard.postpone_redelivery(redelivery, now);
                 None
@@ -423,7 +425,7 @@ impl Subscription {
     }
 
     /// Makes the error that carries a record whose attempts are spent.
-    fn give_up(&mut self, shard: Arc<Shard>, spent: NackedRecord) -> KinesisError {
+    fn attempts_spent_error(&mut self, shard: Arc<Shard>, exhausted: NackedRecord) -> KinesisError {
         let NackedRecord {
             record_id,
             shard: id,
@@ -434,10 +436,10 @@ impl Subscription {
             dead_letter_error,
             settlement,
             ..
-        } = spent;
+        } = exhausted;
         let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), id));
         let (reason, source) = (reason.to_string().into(), dead_letter_error.map(|failure| *failure));
-        let is_skipped = self.merge.carried.carry(shard, record_id, settlement, &reason);
+        let is_skipped = self.merge.error_records.track(shard, record_id, settlement, &reason);
         let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source, is_skipped };
         self.context.count_error(&error);
         error
@@ -468,7 +470,7 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         self.context.pipeline.abandonment.on_subscription_drop(self.end);
         // `handle` and the steps that write chunks live on with the last deliveries, so the close has a drain.
-        let cause = if self.introduction.is_polled_by_terminal_step() {
+        let cause = if self.registration.is_polled_by_terminal_step() {
             CloseCause::InputMovedOn
         } else {
             // A program that nacks a record and breaks off has also dropped the unwritten rest of its chunk (A17).

@@ -23,7 +23,7 @@ use crate::{
 #[must_use = "streams do nothing unless polled"]
 pub struct Tolerant<F = fn(&KinesisError)> {
     subscription: Subscription,
-    hidden: F,
+    on_hidden: F,
 }
 
 impl Subscription {
@@ -35,7 +35,7 @@ impl Subscription {
     /// A [`reliable`](crate::KinesisStream::reliable) subscription hides these errors already, so this call changes
     /// nothing there.
     pub fn tolerant(self) -> Tolerant {
-        Tolerant { subscription: self, hidden: |_| () }
+        Tolerant { subscription: self, on_hidden: |_| () }
     }
 
     /// Like [`tolerant`](Self::tolerant), and `hidden` sees each error that it hides: to count, to alert, to take note
@@ -55,7 +55,7 @@ impl Subscription {
     /// }
     /// ```
     pub fn tolerant_with<F: FnMut(&KinesisError)>(self, hidden: F) -> Tolerant<F> {
-        Tolerant { subscription: self, hidden }
+        Tolerant { subscription: self, on_hidden: hidden }
     }
 }
 
@@ -108,11 +108,11 @@ impl<F: FnMut(&KinesisError)> Stream for Tolerant<F> {
     type Item = Result<Delivery, KinesisError>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { subscription, hidden } = self.get_mut();
+        let Self { subscription, on_hidden } = self.get_mut();
         subscription.poll_item(cx, |error| {
             let hides = error.is_handled();
             if hides {
-                poll_scope::with_cleared_scope(|| hidden(error));
+                poll_scope::with_cleared_scope(|| on_hidden(error));
             }
             hides
         })

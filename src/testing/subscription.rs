@@ -47,7 +47,7 @@ impl TestSubscription {
     async fn start(self) -> (Subscription, Verdicts) {
         let refused =
             |error: KinesisError| -> ! { panic!("the test subscription does not start: {}", ErrorChain(&error)) };
-        let (name, mut settings) = self.stream.checked().unwrap_or_else(|error| refused(error));
+        let (name, mut settings) = self.stream.into_validated().unwrap_or_else(|error| refused(error));
         (settings.start_at, settings.resume_from) = (None, None);
         settings.initial_position = Some(KinesisPosition::horizon());
         settings.stop_at = Some(KinesisPosition::latest());

@@ -28,7 +28,7 @@ use crate::{
         pipelines::steps::{EACH_ONCE, Item, index, items, parts, split, tally, to_end},
         sinks::database::{dead, during, produce},
     },
-    subscription::signals::StopListener,
+    subscription::signals::ShutdownListener,
     util::mutex::lock,
 };
 
@@ -233,14 +233,14 @@ async fn a_call_that_hangs_ends_with_the_drain_and_a_second_signal_ends_that_at_
     for (signals_at, ends_at) in [(&[5][..], 25), (&[5, 5], 25), (&[5, 7], 7)] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 20);
-        let (records, listener) = (harness.instance("me").subscribe(horizon()).await, StopListener::new());
-        listener.add(records.context());
+        let (records, listener) = (harness.instance("me").subscribe(horizon()).await, ShutdownListener::new());
+        listener.register(records.context());
         let handled =
             items(records).handle(1, async |item| if index(item) == 9 { pending().await } else { succeed(item).await });
         let send = async {
             for second in signals_at {
                 harness.until(second * 1_000).await;
-                listener.hear_signal();
+                listener.on_signal();
             }
         };
         join(to_end(handled), send).await.0.unwrap();

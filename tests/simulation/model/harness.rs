@@ -183,7 +183,7 @@ impl Instance {
 
     fn context_on(&self, stream: KinesisStream, store: Arc<dyn LeaseStore>) -> Arc<SubscriptionContext> {
         let consumer = stream.named_consumer().map_or_else(|| CONSUMER.into(), Arc::clone);
-        let (name, settings) = stream.checked().unwrap();
+        let (name, settings) = stream.into_validated().unwrap();
         let identity = SubscriptionIdentity { consumer, stream: name.into(), owner: Arc::clone(&self.owner) };
         SubscriptionContext::new(identity, settings, Arc::clone(&self.service) as Arc<dyn Service>, store)
     }

@@ -26,7 +26,7 @@ use crate::{
         },
         sinks::database::during,
     },
-    subscription::{signals::StopListener, start::start},
+    subscription::{signals::ShutdownListener, start::start},
     testing,
 };
 
@@ -218,18 +218,18 @@ async fn each_sink_and_step_of_the_library_cancels_a_call_that_outlasts_the_drai
 #[tokio::test(start_paused = true)]
 async fn a_signal_ends_a_hung_pipeline_whose_subscription_has_failed_before() {
     for hung in [Hung::BeforeProcess, Hung::BeforeTransactions, Hung::BeforeArchive, Hung::BeforeMapRetrying] {
-        let (harness, listener) = (Harness::new(&["a"]), StopListener::new());
+        let (harness, listener) = (Harness::new(&["a"]), ShutdownListener::new());
         harness.kinesis.put("a", 20);
         let subscribe = async |stream| {
             let records = harness.instance("me").subscribe(stream).await;
-            listener.add(records.context());
+            listener.register(records.context());
             items(records)
         };
         let events = async {
             harness.until(3_000).await;
             harness.kinesis.delete();
             harness.until(120_000).await;
-            listener.hear_signal();
+            listener.on_signal();
         };
         _ = join(to_end(hung.run(subscribe)), events).await;
         assert_eq!(harness.millis() / 1_000, 140, "{hung:?}");
@@ -239,10 +239,10 @@ async fn a_signal_ends_a_hung_pipeline_whose_subscription_has_failed_before() {
 // L9
 #[tokio::test(start_paused = true)]
 async fn a_second_signal_ends_work_that_follows_an_ack() {
-    let (harness, listener) = (Harness::new(&["a"]), StopListener::new());
+    let (harness, listener) = (Harness::new(&["a"]), ShutdownListener::new());
     harness.kinesis.put("a", 1);
     let records = harness.instance("me").subscribe(horizon()).await;
-    listener.add(records.context());
+    listener.register(records.context());
     let notified = items(records).buffer_by_key(2, async |item| {
         item.ack();
         pending().await
@@ -250,7 +250,7 @@ async fn a_second_signal_ends_work_that_follows_an_ack() {
     let send = async {
         for second in [1, 3] {
             harness.until(second * 1_000).await;
-            listener.hear_signal();
+            listener.on_signal();
         }
     };
     join(to_end(notified.try_collect::<()>()), send).await.0.unwrap();
@@ -431,16 +431,16 @@ async fn a_start_after_a_kill_says_that_it_waits_for_the_old_leases() {
 // L9
 #[tokio::test(start_paused = true)]
 async fn a_signal_ends_a_sink_although_a_step_hangs_for_a_record_that_a_seek_has_superseded() {
-    let (harness, archive, listener) = (Harness::new(&["a"]), Bucket::default().archive(), StopListener::new());
+    let (harness, archive, listener) = (Harness::new(&["a"]), Bucket::default().archive(), ShutdownListener::new());
     harness.kinesis.put("a", 1);
     let context = harness.instance("me").context(archive.resume(horizon()));
-    listener.add(&context);
+    listener.register(&context);
     let records = start(context).await.unwrap();
     let seeker = records.seeker();
     let script = async {
         sleep(seconds(5)).await;
         seeker.seek(crate::KinesisPosition::latest()).await.unwrap();
-        listener.hear_signal();
+        listener.on_signal();
         harness.millis()
     };
     let (written, begun) =

@@ -12,7 +12,7 @@ use crate::{
         harness::{CapturedLogs, Harness, horizon, seconds},
         put_service::{Outcome, PutService},
     },
-    subscription::signals::StopListener,
+    subscription::signals::ShutdownListener,
 };
 
 // L7
@@ -59,19 +59,19 @@ async fn a_shutdown_leaves_a_sink_that_hangs_at_the_deadline_of_the_close_and_lo
         let logs = CapturedLogs::new();
         let (connection, publisher) = PutService::new(|_, _| Outcome::Hangs).publisher();
         let broker = connection.join().unwrap();
-        let listener = Arc::new(StopListener::new());
+        let listener = Arc::new(ShutdownListener::new());
         let mut subscriptions = Vec::new();
         if let Some(drain) = drain {
             let subscription = harness.instance("me").subscribe(horizon().drain_timeout(seconds(drain))).await;
             connection.register_subscription(broker, subscription.context()).await.unwrap();
-            listener.add(subscription.context());
+            listener.register(subscription.context());
             subscriptions.push(subscription);
         }
         for &at in signals {
             let listener = Arc::clone(&listener);
             tokio::spawn(async move {
                 sleep(seconds(at)).await;
-                listener.hear_signal();
+                listener.on_signal();
             });
         }
         sleep(seconds(shutdown_at)).await;

@@ -16,7 +16,7 @@ use crate::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
         pipelines::steps::{Items, items},
     },
-    subscription::signals::StopListener,
+    subscription::signals::ShutdownListener,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,9 +39,9 @@ impl Stop {
             match self {
                 Self::Close => _ = context.close().await,
                 Self::Signal => {
-                    let listener = StopListener::new();
-                    listener.add(&context);
-                    listener.hear_signal();
+                    let listener = ShutdownListener::new();
+                    listener.register(&context);
+                    listener.on_signal();
                 }
                 Self::Error => context.fail(KinesisError::invalid("stream", "deleted")),
                 Self::Take | Self::TakeUntil => {}

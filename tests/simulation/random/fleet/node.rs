@@ -59,7 +59,7 @@ impl Node {
         let entered = host.runtime.enter();
         let (table, service) = (Arc::new(table()), Arc::new(service()));
         drop(entered);
-        let (name, settings) = stream.max_leases(most).checked().unwrap();
+        let (name, settings) = stream.max_leases(most).into_validated().unwrap();
         let drain = settings.drain_timeout;
         let identity =
             SubscriptionIdentity { consumer: "test".into(), stream: name.into(), owner: owner.as_str().into() };

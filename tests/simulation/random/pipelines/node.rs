@@ -45,7 +45,7 @@ use crate::{
         scripted_service::ScriptedService,
     },
     state::context::{SubscriptionContext, SubscriptionIdentity},
-    subscription::{signals::StopListener, start::start},
+    subscription::{signals::ShutdownListener, start::start},
     util::mutex::lock,
 };
 
@@ -76,7 +76,7 @@ pub(super) struct Program {
     pub(super) owner: String,
     pub(super) links: Vec<Link>,
     handles: Mutex<Vec<Handles>>,
-    listener: StopListener,
+    listener: ShutdownListener,
     /// The subscriptions of the current run, also those that still start. None between two runs.
     run: Mutex<Option<Vec<Arc<SubscriptionContext>>>>,
     is_closing: AtomicBool,
@@ -103,7 +103,7 @@ impl Node {
             owner,
             links,
             handles: Mutex::default(),
-            listener: StopListener::new(),
+            listener: ShutdownListener::new(),
             run: Mutex::default(),
             is_closing: false.into(),
         });
@@ -117,11 +117,11 @@ impl Node {
         let program = Arc::clone(&self.program);
         let second = program.world.fails(4).then(|| millis(program.world.below(4_000)));
         drop(self.host.runtime.spawn(async move {
-            program.listener.hear_signal();
+            program.listener.on_signal();
             let repeat = async {
                 if let Some(pause) = second {
                     sleep(pause).await;
-                    program.listener.hear_signal();
+                    program.listener.on_signal();
                 }
             };
             join(program.judge_close(), repeat).await;
@@ -169,7 +169,7 @@ impl Program {
         sink: &DatabaseSink<DrawnDatabase>,
     ) -> Subscription {
         loop {
-            let (_, settings) = source::settings(&self.world, index, archive, sink).checked().unwrap();
+            let (_, settings) = source::settings(&self.world, index, archive, sink).into_validated().unwrap();
             let identity = SubscriptionIdentity {
                 consumer: "test".into(),
                 stream: STREAMS[index].into(),
@@ -178,7 +178,7 @@ impl Program {
             let Link { service, table } = &self.links[index];
             let (calls, store) = (Arc::clone(service) as Arc<dyn Service>, Arc::clone(table) as Arc<dyn LeaseStore>);
             let context = SubscriptionContext::new(identity, settings, calls, store);
-            self.listener.add(&context);
+            self.listener.register(&context);
             lock(&self.run).get_or_insert_default().push(Arc::clone(&context));
             match start(context).await {
                 Ok(subscription) => return subscription,

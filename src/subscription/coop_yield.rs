@@ -16,40 +16,40 @@ use crate::util::{
 };
 
 /// The most polls for which the subscription stays pending. A caller that polls by hand may never yield.
-const MOST_POLLS: u32 = 1_024;
+const MAX_PENDING_POLLS: u32 = 1_024;
 
 /// The time since a subscription last had nothing to deliver.
 #[derive(Debug, Default)]
-pub(super) struct BusyRun {
+pub(super) struct CoopYield {
     /// When to be pending next.
-    due_at: Option<Instant>,
-    watch: StarvationWatch,
+    yield_at: Option<Instant>,
+    starvation: StarvationWatch,
     /// For how many polls the subscription has stayed pending.
-    polls: u32,
+    pending_polls: u32,
 }
 
-impl BusyRun {
+impl CoopYield {
     /// Call this before each item. If it is pending, it wakes the task.
     #[inline]
     pub(super) fn poll_proceed(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
-        if now <= *self.due_at.get_or_insert_with(|| now + MAX_BUSY_TIME) {
+        if now <= *self.yield_at.get_or_insert_with(|| now + MAX_BUSY_TIME) {
             return Poll::Ready(());
         }
-        self.poll_due(now, cx)
+        self.poll_yield(now, cx)
     }
 
     #[cold]
-    fn poll_due(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_yield(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
         // A waker without data wakes no task. Its caller, such as `now_or_never`, does not yield at a `Pending`.
         // Such a poll may still begin the run, because an `await` can follow it.
-        let can_yield = self.polls == 0 || !cx.waker().data().is_null();
-        if self.polls < MOST_POLLS && can_yield && self.watch.is_starving(now) {
-            self.polls += 1;
-        } else if self.polls > 0 {
+        let can_yield = self.pending_polls == 0 || !cx.waker().data().is_null();
+        if self.pending_polls < MAX_PENDING_POLLS && can_yield && self.starvation.is_starving(now) {
+            self.pending_polls += 1;
+        } else if self.pending_polls > 0 {
             *self = Self::default();
             return Poll::Ready(());
         } else {
-            self.due_at = None;
+            self.yield_at = None;
         }
         wake_after_others(cx);
         Poll::Pending

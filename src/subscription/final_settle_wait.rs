@@ -12,27 +12,27 @@ use crate::{
 
 /// What is unsettled, and since when.
 #[derive(Debug, Default)]
-pub(super) struct LastVerdicts(Option<(UnsettledSummary, Instant)>);
+pub(super) struct FinalSettleWait(Option<(UnsettledSummary, Instant)>);
 
 /// What the stream does, and when it looks again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum ReadEndAction {
     Wait(Instant),
     Flush(Instant),
     End,
 }
 
-impl LastVerdicts {
-    pub(super) fn next(&mut self, unsettled: UnsettledSummary, now: Instant) -> Ending {
+impl FinalSettleWait {
+    pub(super) fn next_action(&mut self, unsettled: UnsettledSummary, now: Instant) -> ReadEndAction {
         self.0.take_if(|(before, _)| *before != unsettled);
         let (_, since) = *self.0.get_or_insert((unsettled, now));
         let end = since + if unsettled.has_gap { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
         if unsettled.records == 0 || now >= end {
-            Ending::End
+            ReadEndAction::End
         } else if now >= since + READ_END_FLUSH_DELAY {
-            Ending::Flush(end)
+            ReadEndAction::Flush(end)
         } else {
-            Ending::Wait(since + READ_END_FLUSH_DELAY)
+            ReadEndAction::Wait(since + READ_END_FLUSH_DELAY)
         }
     }
 }
@@ -46,20 +46,24 @@ mod tests {
     // B6
     #[test]
     fn each_verdict_or_arrival_begins_the_wait_anew() {
-        let (mut verdicts, start) = (LastVerdicts::default(), Instant::now());
+        let (mut verdicts, start) = (FinalSettleWait::default(), Instant::now());
         let at = |millis| start + Duration::from_millis(millis);
         for (records, arrivals, has_gap, now, expected) in [
-            (5, 0, false, 0, Ending::Wait(at(100))),
-            (5, 0, false, 100, Ending::Flush(at(4_000))),
-            (4, 0, false, 9_000, Ending::Wait(at(9_100))),
-            (4, 0, false, 13_000, Ending::End),
-            (4, 1, true, 13_000, Ending::Wait(at(13_100))),
-            (4, 1, true, 20_000, Ending::Flush(at(43_000))),
-            (4, 2, true, 42_000, Ending::Wait(at(42_100))),
-            (4, 2, true, 72_000, Ending::End),
-            (0, 2, false, 72_000, Ending::End),
+            (5, 0, false, 0, ReadEndAction::Wait(at(100))),
+            (5, 0, false, 100, ReadEndAction::Flush(at(4_000))),
+            (4, 0, false, 9_000, ReadEndAction::Wait(at(9_100))),
+            (4, 0, false, 13_000, ReadEndAction::End),
+            (4, 1, true, 13_000, ReadEndAction::Wait(at(13_100))),
+            (4, 1, true, 20_000, ReadEndAction::Flush(at(43_000))),
+            (4, 2, true, 42_000, ReadEndAction::Wait(at(42_100))),
+            (4, 2, true, 72_000, ReadEndAction::End),
+            (0, 2, false, 72_000, ReadEndAction::End),
         ] {
-            assert_eq!(verdicts.next(UnsettledSummary { records, arrivals, has_gap }, at(now)), expected, "at {now}");
+            assert_eq!(
+                verdicts.next_action(UnsettledSummary { records, arrivals, has_gap }, at(now)),
+                expected,
+                "at {now}"
+            );
         }
     }
 }

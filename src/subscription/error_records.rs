@@ -24,70 +24,73 @@ use crate::{
 };
 
 /// The sign that an error is waiting for.
-enum Awaits {
+enum ErrorHandlingPhase {
     /// The program's decision. Only the error holds this text.
-    Program(Weak<str>),
+    AwaitingProgram(Weak<str>),
     /// The records that were delivered up to this time.
-    Steps(Instant),
+    InSteps(Instant),
     /// The sink, which had this count of its intake when the steps were passed.
-    Sink { since: Instant, count: Option<u64> },
+    AtSink { since: Instant, count: Option<u64> },
 }
 
-struct Carried {
+struct ErrorRecord {
     shard: Arc<Shard>,
-    ticket: RecordId,
+    record_id: RecordId,
     settlement: Option<SettlementNotifier>,
-    awaits: Awaits,
+    phase: ErrorHandlingPhase,
     yielded_at: Instant,
 }
 
 /// What earlier errors have shown of the program, so that it pays each long wait once.
 #[derive(Default)]
-struct Habits {
+struct ObservedErrorHandling {
     keeps_errors: bool,
     /// A step holds records until the carried one is settled, as `buffer_by_key` does, or until more arrive.
     holds_records: bool,
 }
 
-impl Carried {
+impl ErrorRecord {
     /// Takes the signs that have come. Returns whether the error counts as handled.
-    fn advance(&mut self, habits: &mut Habits, shards: &Shards, now: Instant) -> bool {
+    fn advance(&mut self, observed: &mut ObservedErrorHandling, shards: &Shards, now: Instant) -> bool {
         // During a close, `handle` and `process_chunks` poll on and drop further errors.
         let context = &self.shard.context;
         if context.pipeline.protects_given_up_records() && !context.lifecycle.is_running() {
             return false;
         }
-        if matches!(self.awaits, Awaits::Program(_)) {
-            habits.keeps_errors |= now >= self.yielded_at + RETAINED_ERROR_WAIT;
-            if habits.keeps_errors {
-                self.awaits = Awaits::Steps(now);
+        if matches!(self.phase, ErrorHandlingPhase::AwaitingProgram(_)) {
+            observed.keeps_errors |= now >= self.yielded_at + RETAINED_ERROR_WAIT;
+            if observed.keeps_errors {
+                self.phase = ErrorHandlingPhase::InSteps(now);
             }
         }
         let sink = context.intake();
-        if let Awaits::Steps(until) = self.awaits {
-            habits.holds_records |= now >= self.yielded_at + MAX_ERROR_QUEUE_TIME;
-            if habits.holds_records || !shards.all().iter().any(|shard| shard.has_unstaged_records(until)) {
-                self.awaits = Awaits::Sink { since: now, count: sink.as_ref().and_then(SinkIntakeWatch::poll_count) };
+        if let ErrorHandlingPhase::InSteps(until) = self.phase {
+            observed.holds_records |= now >= self.yielded_at + MAX_ERROR_QUEUE_TIME;
+            if observed.holds_records || !shards.all().iter().any(|shard| shard.has_unstaged_records(until)) {
+                self.phase = ErrorHandlingPhase::AtSink {
+                    since: now,
+                    count: sink.as_ref().and_then(SinkIntakeWatch::poll_count),
+                };
             }
         }
-        let Awaits::Sink { since, count } = self.awaits else { return false };
+        let ErrorHandlingPhase::AtSink { since, count } = self.phase else { return false };
         now >= since + ERROR_TRANSIT_TIME && sink.is_none_or(|sink| sink.is_taking_input(count))
     }
 }
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct CarriedRecords {
-    open: Vec<Carried>,
-    habits: Habits,
+pub(super) struct ErrorRecords {
+    pending: Vec<ErrorRecord>,
+    observed: ObservedErrorHandling,
     /// When the signs are checked next. None without records.
     due_at: Option<Instant>,
 }
 
-impl CarriedRecords {
+impl ErrorRecords {
     /// Takes a record whose error the stream yields now. Nothing but that error may hold `text`. Returns whether
     /// the record is settled at once.
-    pub(super) fn carry(
+    pub(super) fn track(
         &mut self,
         shard: Arc<Shard>,
         record_id: RecordId,
@@ -104,18 +107,18 @@ impl CarriedRecords {
             return true;
         }
         shard.mark_awaiting_error(record_id);
-        let (awaits, yielded_at) = (Awaits::Program(Arc::downgrade(text)), Instant::now());
-        self.open.push(Carried { shard, ticket: record_id, settlement, awaits, yielded_at });
+        let (phase, yielded_at) = (ErrorHandlingPhase::AwaitingProgram(Arc::downgrade(text)), Instant::now());
+        self.pending.push(ErrorRecord { shard, record_id, settlement, phase, yielded_at });
         self.due_at.get_or_insert(yielded_at);
         false
     }
 
     /// Call it at the poll that follows an error.
-    pub(super) fn note_drop(&mut self) {
-        if let Some(last) = self.open.last_mut()
-            && matches!(&last.awaits, Awaits::Program(text) if text.strong_count() == 0)
+    pub(super) fn check_error_dropped(&mut self) {
+        if let Some(last) = self.pending.last_mut()
+            && matches!(&last.phase, ErrorHandlingPhase::AwaitingProgram(text) if text.strong_count() == 0)
         {
-            last.awaits = Awaits::Steps(last.yielded_at);
+            last.phase = ErrorHandlingPhase::InSteps(last.yielded_at);
         }
     }
 
@@ -124,10 +127,10 @@ impl CarriedRecords {
         if self.due_at.is_none_or(|at| now < at) {
             return;
         }
-        for handled in self.open.extract_if(.., |open| open.advance(&mut self.habits, shards, now)) {
-            handled.shard.skip_error_record(handled.ticket, handled.settlement);
+        for handled in self.pending.extract_if(.., |record| record.advance(&mut self.observed, shards, now)) {
+            handled.shard.skip_error_record(handled.record_id, handled.settlement);
         }
-        self.due_at = (!self.open.is_empty()).then(|| now + ERROR_TRANSIT_TIME);
+        self.due_at = (!self.pending.is_empty()).then(|| now + ERROR_TRANSIT_TIME);
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
@@ -135,6 +138,6 @@ impl CarriedRecords {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.open.is_empty()
+        self.pending.is_empty()
     }
 }
