@@ -24,7 +24,7 @@ use tokio::{
 
 use self::answers::{Answer, Answers, Failure};
 use crate::{
-    adapters::calls::handler_error::{HandlerError, Meaning, meaning_of},
+    adapters::calls::handler_error::{FailureClass, HandlerError, classify_error},
     delivery::step::Nack,
     payload::SchemaVersionId,
     util::mutex::lock,
@@ -184,8 +184,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         let lookup = AssertUnwindSafe(async { (self.0.lookup)(id).await }).catch_unwind();
         let answer = match timeout(LOOKUP_TIMEOUT, lookup).await {
             Ok(Ok(Ok(schema))) => schema.map(Arc::new).ok_or(Failure::Unknown),
-            Ok(Ok(Err(error))) => match meaning_of(&*error, true) {
-                (Meaning::Nack(Nack::Reject), reason) => Err(Failure::Rejected(reason.to_string())),
+            Ok(Ok(Err(error))) => match classify_error(&*error, true) {
+                (FailureClass::Nack(Nack::Reject), reason) => Err(Failure::Rejected(reason.to_string())),
                 (_, reason) => Err(Failure::Unavailable(reason.to_string())),
             },
             Ok(Err(_panic)) => Err(Failure::Unavailable("the lookup function panicked".to_owned())),

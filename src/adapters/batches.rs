@@ -30,12 +30,12 @@ use pin_project::{pin_project, pinned_drop};
 
 use self::{
     batch::Batch,
-    batch_builder::{BatchBuilder, Grouping, Supply},
+    batch_builder::{BatchBuilder, BatchSourceStatus, Grouping},
 };
 use super::{
     closable::Closable,
-    measure::Measure,
-    order::resequencer::{Passed, Resequencer, Scope},
+    delivery_fn::DeliveryFn,
+    order::resequencer::{OrderedRecord, ResequenceScope, Resequencer},
 };
 use crate::{
     config::limits::{MAX_READ_RECORDS, check_range},
@@ -53,10 +53,10 @@ use crate::{
 
 /// How long a batch waits for more records by default: a quarter of the 200 ms between two reads of a shard at full
 /// pace, so that records that are ready in several shards share a batch.
-const MAX_WAIT: Duration = Duration::from_millis(50);
+const DEFAULT_MAX_WAIT: Duration = Duration::from_millis(50);
 
 /// The setting in errors.
-const WHAT: &str = "batch size";
+const SETTING_NAME: &str = "batch size";
 
 /// A [`Subscription`] in batches, or another stream of deliveries. Made by [`Subscription::batches`],
 /// [`DeliveryStreamExt::batches`](crate::DeliveryStreamExt::batches) and the methods like them.
@@ -100,30 +100,30 @@ const WHAT: &str = "batch size";
 pub struct Batches<S = Subscription, T = Bytes, E = KinesisError> {
     #[pin]
     source: S,
-    filling: Filling<T, E>,
+    state: BatchingState<T, E>,
 }
 
 #[pinned_drop]
 impl<S, T, E> PinnedDrop for Batches<S, T, E> {
     // No handler saw the records of an unfinished batch, so even `ack_on_drop` does not acknowledge them.
     fn drop(self: Pin<&mut Self>) {
-        let filling = self.project().filling;
-        filling.builder.nack(|_| true);
-        filling.resequencer.clear();
-        filling.after_stop = None;
+        let state = self.project().state;
+        state.builder.nack_matching(|_| true);
+        state.resequencer.clear();
+        state.received_after_stop = None;
     }
 }
 
 /// Whether the step that polls the batches takes one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Taker {
-    HasRoom,
+pub(super) enum DownstreamCapacity {
+    Available,
     /// All of so many slots are taken.
     Full(usize),
 }
 
 /// All of the batches except their source.
-struct Filling<T, E> {
+struct BatchingState<T, E> {
     resequencer: Resequencer<T>,
     builder: BatchBuilder<T>,
     /// The last item of the source, which comes after the batches.
@@ -131,20 +131,20 @@ struct Filling<T, E> {
     ended: bool,
     timer: Timer,
     /// None behind other combinators.
-    reads: Option<ReadControl>,
+    read_control: Option<ReadControl>,
     input: StepInput,
     /// Steps before the batches hold or pace records: one has come although the subscription held back, or the source
     /// was pending without asking the subscription.
-    has_steps_before: bool,
+    has_upstream_steps: bool,
     /// What the source has yielded since [`Batches::stop`]. None unless the source is still polled for that.
-    after_stop: Option<Buffered<Vec<Delivery<T>>>>,
+    received_after_stop: Option<Buffered<Vec<Delivery<T>>>>,
 }
 
-impl<T, E> Filling<T, E> {
+impl<T, E> BatchingState<T, E> {
     /// Looks at a record that has passed the resequencer, or at its first part.
     #[inline]
-    fn check(&self, first: &Delivery<T>) {
-        if self.reads.is_none() && first.handle().settings().max_in_flight / 2 < self.builder.size {
+    fn inspect_record(&self, first: &Delivery<T>) {
+        if self.read_control.is_none() && first.handle().settings().max_in_flight / 2 < self.builder.size {
             first.handle().report(StepEvent::MaxInFlightTooSmall(self.builder.size));
         }
         // A handler has kept it and nacked it. Later batches wait for it, so it can have no place before them.
@@ -155,57 +155,57 @@ impl<T, E> Filling<T, E> {
 
     /// Whether to ask the subscription to hold back (B11). Steps in between would run dry then, and leave batches that
     /// are due although they are nearly empty. So behind such steps, a full batch is made for each slot first.
-    fn holds_back(&self, taker: Taker, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
-        match taker {
-            _ if !self.resequencer.has_source() => true,
-            Taker::HasRoom => false,
-            Taker::Full(slots) => !self.has_steps_before || self.builder.closed(is_free) >= slots,
+    fn should_hold_back(&self, downstream: DownstreamCapacity, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
+        match downstream {
+            _ if !self.resequencer.is_source_open() => true,
+            DownstreamCapacity::Available => false,
+            DownstreamCapacity::Full(slots) => !self.has_upstream_steps || self.builder.closed_count(is_free) >= slots,
         }
     }
 
     /// Tells the subscription whether the next poll follows the last one at once, so that it need not read the clock.
     fn set_filling(&self, is_filling: bool) {
-        if let Some(reads) = &self.reads {
-            reads.set_filling_batch(is_filling);
+        if let Some(read_control) = &self.read_control {
+            read_control.set_filling_batch(is_filling);
         }
     }
 }
 
 impl<S, T, E> Batches<S, T, E> {
     /// Batches of any stream of deliveries.
-    pub(super) fn of_stream(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError> {
+    pub(super) fn from_stream(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError> {
         check(size)?;
         Ok(Self::new(source, size, grouping, None))
     }
 
     /// Batches of a subscription, which set its reads.
-    fn of_subscription(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError>
+    fn from_subscription(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError>
     where
         S: Closable,
     {
-        let reads = source.subscription().read_control();
+        let read_control = source.subscription().read_control();
         check(size)?;
-        check_bound(size, reads.max_in_flight())?;
-        reads.set_limit(u32::try_from(size).unwrap_or(MAX_READ_RECORDS));
-        Ok(Self::new(source, size, grouping, Some(reads)))
+        check_max_in_flight(size, read_control.max_in_flight())?;
+        read_control.set_limit(u32::try_from(size).unwrap_or(MAX_READ_RECORDS));
+        Ok(Self::new(source, size, grouping, Some(read_control)))
     }
 
-    fn new(source: S, size: usize, grouping: Grouping, reads: Option<ReadControl>) -> Self {
+    fn new(source: S, size: usize, grouping: Grouping, read_control: Option<ReadControl>) -> Self {
         let input = StepInput::new(StepRole::Collector);
-        let builder = BatchBuilder::new(size, MAX_WAIT, grouping, input.stopped_shards().clone());
-        let resequencer = Resequencer::new(Scope::Resumed);
-        let filling = Filling {
+        let builder = BatchBuilder::new(size, DEFAULT_MAX_WAIT, grouping, input.stopped_shards().clone());
+        let resequencer = Resequencer::new(ResequenceScope::ResumeFromOnly);
+        let state = BatchingState {
             resequencer,
             builder,
             error: None,
             ended: false,
             timer: Timer::default(),
-            reads,
+            read_control,
             input,
-            has_steps_before: false,
-            after_stop: None,
+            has_upstream_steps: false,
+            received_after_stop: None,
         };
-        Self { source, filling }
+        Self { source, state }
     }
 
     /// How long a batch waits for more records after its first one: 50 ms by default, a quarter of the time between two
@@ -215,7 +215,7 @@ impl<S, T, E> Batches<S, T, E> {
     /// This setting does not bound how long a record takes to arrive; that is
     /// [`poll_interval`](crate::KinesisStream::poll_interval).
     pub fn max_wait(mut self, wait: Duration) -> Self {
-        self.filling.builder.max_wait = wait;
+        self.state.builder.max_wait = wait;
         self
     }
 
@@ -229,7 +229,7 @@ impl<S, T, E> Batches<S, T, E> {
     /// }
     /// ```
     pub fn max_weight(mut self, limit: usize, weigh: impl Fn(&Delivery<T>) -> usize + Send + Sync + 'static) -> Self {
-        self.filling.builder.weights = Some((limit, Measure::new(weigh)));
+        self.state.builder.weight_limit = Some((limit, DeliveryFn::new(weigh)));
         self
     }
 
@@ -255,7 +255,7 @@ impl<S, T, E> Batches<S, T, E> {
         max_groups: usize,
         key: impl Fn(&Delivery<T>) -> K + Send + Sync + 'static,
     ) -> Self {
-        self.filling.builder.keys = Some((max_groups, Measure::hashing(key)));
+        self.state.builder.group_by = Some((max_groups, DeliveryFn::hashing(key)));
         self
     }
 
@@ -263,70 +263,70 @@ impl<S, T, E> Batches<S, T, E> {
     /// batch. Use this for small batches of a busy stream. Records that were read wait in their page, within
     /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes). Behind other combinators this changes nothing.
     pub fn keep_read_limit(self) -> Self {
-        if let Some(reads) = &self.filling.reads {
-            reads.reset_limit();
+        if let Some(read_control) = &self.state.read_control {
+            read_control.reset_limit();
         }
         self
     }
 
     /// Sets how the stream groups records into batches.
-    pub(super) fn grouped(mut self, grouping: Grouping) -> Self {
-        self.filling.builder.grouping = grouping;
+    pub(super) fn with_grouping(mut self, grouping: Grouping) -> Self {
+        self.state.builder.grouping = grouping;
         self
     }
 
     /// For a sink that takes the batches of a shard one after another, and retries each before the next.
-    pub(super) fn feed_sink(&mut self) {
-        self.filling.resequencer.feeds_sink = true;
+    pub(super) fn mark_feeds_sink(&mut self) {
+        self.state.resequencer.feeds_sink = true;
     }
 
     /// Puts all records in order, and not only those under `resume_from`.
     pub(super) fn resequencing_all(mut self) -> Self {
-        self.filling.resequencer = Resequencer::new(Scope::All);
+        self.state.resequencer = Resequencer::new(ResequenceScope::All);
         self
     }
 
     /// How many batches are being filled, or wait to be taken.
-    pub(super) fn waiting(&self) -> usize {
-        self.filling.builder.len()
+    pub(super) fn pending_batches(&self) -> usize {
+        self.state.builder.len()
     }
 
     pub(super) fn has_source_ended(&self) -> bool {
-        self.filling.ended
+        self.state.ended
     }
 
     pub(super) fn holds_records(&self) -> bool {
-        self.waiting() > 0 || !self.filling.resequencer.is_empty()
+        self.pending_batches() > 0 || !self.state.resequencer.is_empty()
     }
 
     /// Takes a part once more, as if it were redelivered.
     pub(super) fn retry(self: Pin<&mut Self>, part: Delivery<T>) {
-        let filling = self.project().filling;
-        if let Some(part) = filling.resequencer.offer(part) {
-            filling.builder.add(part);
+        let state = self.project().state;
+        if let Some(part) = state.resequencer.offer(part) {
+            state.builder.add(part);
         }
     }
 
     /// Takes no more records into batches. Those that are ready still go out. If the source `can_hold_back`, then
-    /// [`keep_moving`](Self::keep_moving) goes on polling it. Any other source could yield errors, which nobody takes.
+    /// [`drive_upstream`](Self::drive_upstream) goes on polling it. Any other source could yield errors, which nobody takes.
     pub(super) fn stop(self: Pin<&mut Self>, can_hold_back: bool) {
-        let filling = self.project().filling;
-        if can_hold_back && filling.resequencer.has_source() {
-            filling.after_stop = Some(Buffered::default());
+        let state = self.project().state;
+        if can_hold_back && state.resequencer.is_source_open() {
+            state.received_after_stop = Some(Buffered::default());
         }
-        filling.resequencer.stop();
+        state.resequencer.stop();
     }
 
     /// See [`BatchBuilder::lift_backpressure`].
     pub(super) fn lift_backpressure(self: Pin<&mut Self>, shard: usize) {
-        self.project().filling.builder.lift_backpressure(shard);
+        self.project().state.builder.lift_backpressure(shard);
     }
 
     /// Nacks the batches of shards that are leaving.
     pub(super) fn nack_leaving(self: Pin<&mut Self>) {
-        let filling = self.project().filling;
-        filling.builder.nack(|shard| !shard.assignment().allows_new_work());
-        filling.resequencer.nack_leaving();
+        let state = self.project().state;
+        state.builder.nack_matching(|shard| !shard.assignment().allows_new_work());
+        state.resequencer.nack_leaving();
     }
 
     /// Returns the source stream, so that you can get its handles.
@@ -336,7 +336,7 @@ impl<S, T, E> Batches<S, T, E> {
 
     /// Whether [`group_by`](Self::group_by) is set.
     pub(super) fn has_keys(&self) -> bool {
-        self.filling.builder.keys.is_some()
+        self.state.builder.group_by.is_some()
     }
 }
 
@@ -346,12 +346,12 @@ where
 {
     /// Takes the parts into batches that an error has just overtaken in `split_each`. Those follow the error directly.
     pub(super) fn take_overtaken_parts(mut self: Pin<&mut Self>, cx: &mut Context<'_>) {
-        while self.filling.resequencer.has_source() {
+        while self.state.resequencer.is_source_open() {
             let this = self.as_mut().project();
-            match this.filling.input.poll(true, cx, |cx| this.source.poll_next(cx)) {
+            match this.state.input.poll(true, cx, |cx| this.source.poll_next(cx)) {
                 Poll::Ready(Some(Ok(part))) if part.handle().is_overtaken_by_error() => self.as_mut().retry(part),
                 Poll::Ready(Some(Ok(later))) => return later.nack_unseen(),
-                Poll::Ready(Some(Err(_)) | None) => this.filling.resequencer.stop(),
+                Poll::Ready(Some(Err(_)) | None) => this.state.resequencer.stop(),
                 Poll::Pending => return,
             }
         }
@@ -359,12 +359,14 @@ where
 
     /// Lets the steps before the batches finish their calls after a [`stop`](Self::stop): they may hold what the last
     /// batches need. What they yield is nacked.
-    pub(super) fn keep_moving(self: Pin<&mut Self>, cx: &mut Context<'_>) {
+    pub(super) fn drive_upstream(self: Pin<&mut Self>, cx: &mut Context<'_>) {
         let mut this = self.project();
-        while let Some(left) = this.filling.after_stop.as_mut().filter(|left| left.records.len() < MAX_WAITING_ITEMS) {
-            match this.filling.input.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
-                Poll::Ready(Some(Ok(delivery))) => left.push(delivery),
-                Poll::Ready(Some(Err(_)) | None) => this.filling.after_stop = None,
+        while let Some(received) =
+            this.state.received_after_stop.as_mut().filter(|received| received.records.len() < MAX_WAITING_ITEMS)
+        {
+            match this.state.input.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
+                Poll::Ready(Some(Ok(delivery))) => received.push(delivery),
+                Poll::Ready(Some(Err(_)) | None) => this.state.received_after_stop = None,
                 Poll::Pending => return,
             }
         }
@@ -372,87 +374,87 @@ where
 
     /// The next batch for whose first record `is_free` holds. The others continue to fill; the caller polls again once
     /// one of them is free. A `taker` that is full gets only errors and the end.
-    pub(super) fn poll_free(
+    pub(super) fn poll_next_available(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        taker: Taker,
+        downstream: DownstreamCapacity,
         is_shard_free: impl Fn(&Delivery<T>) -> bool,
     ) -> Poll<Option<Result<Batch<T>, E>>> {
         let mut this = self.project();
-        let (filling, flush) = (this.filling, FlushRequests::from_now());
-        let _lingering = poll_scope::linger(filling.builder.max_wait);
-        let is_free = |first: &Delivery<T>| taker == Taker::HasRoom && is_shard_free(first);
-        let mut holds_back = filling.holds_back(taker, &is_shard_free);
-        let mut has_closed = filling.builder.has_closed(is_free);
-        filling.set_filling(false);
-        let supply = loop {
-            if filling.ended || has_closed {
-                break if filling.ended { Supply::Ended } else { Supply::Flowing };
+        let (state, flush) = (this.state, FlushRequests::from_now());
+        let _linger_guard = poll_scope::linger(state.builder.max_wait);
+        let is_free = |first: &Delivery<T>| downstream == DownstreamCapacity::Available && is_shard_free(first);
+        let mut holds_back = state.should_hold_back(downstream, &is_shard_free);
+        let mut has_closed = state.builder.has_closed(is_free);
+        state.set_filling(false);
+        let source_status = loop {
+            if state.ended || has_closed {
+                break if state.ended { BatchSourceStatus::Ended } else { BatchSourceStatus::Active };
             }
-            match filling.input.poll(holds_back, cx, |cx| filling.resequencer.poll_record(this.source.as_mut(), cx)) {
+            match state.input.poll(holds_back, cx, |cx| state.resequencer.poll_record(this.source.as_mut(), cx)) {
                 Poll::Ready(Some(Ok(record))) => {
-                    let closes = match record {
-                        Passed::One(delivery) => {
-                            filling.check(&delivery);
+                    let closed_batch = match record {
+                        OrderedRecord::Single(delivery) => {
+                            state.inspect_record(&delivery);
                             // `split_each` holds back what the steps before it yield, which hides them.
-                            filling.has_steps_before |= delivery.is_part();
-                            filling.builder.add(delivery)
+                            state.has_upstream_steps |= delivery.is_part();
+                            state.builder.add(delivery)
                         }
-                        Passed::Parts(parts) => {
-                            filling.check(&parts[0]);
-                            filling.has_steps_before |= parts[0].is_part();
-                            filling.builder.add_parts(parts)
+                        OrderedRecord::Parts(parts) => {
+                            state.inspect_record(&parts[0]);
+                            state.has_upstream_steps |= parts[0].is_part();
+                            state.builder.add_parts(parts)
                         }
                     };
-                    has_closed = closes && filling.builder.has_closed(is_free);
-                    if closes || holds_back {
-                        filling.has_steps_before |= holds_back;
-                        holds_back = filling.holds_back(taker, &is_shard_free);
+                    has_closed = closed_batch && state.builder.has_closed(is_free);
+                    if closed_batch || holds_back {
+                        state.has_upstream_steps |= holds_back;
+                        holds_back = state.should_hold_back(downstream, &is_shard_free);
                     }
-                    filling.set_filling(!filling.builder.calls_the_user());
+                    state.set_filling(!state.builder.runs_user_code());
                 }
                 Poll::Ready(Some(Err(error))) => {
                     if this.source.size_hint().1 != Some(0) {
                         return Poll::Ready(Some(Err(error)));
                     }
-                    filling.error = Some(error);
-                    filling.resequencer.stop();
+                    state.error = Some(error);
+                    state.resequencer.stop();
                 }
-                Poll::Ready(None) => filling.ended = true,
+                Poll::Ready(None) => state.ended = true,
                 Poll::Pending => {
                     // A step such as `throttle` is waiting by itself, so the next batch needs time to fill.
-                    filling.has_steps_before |= filling.builder.last_shard().is_some_and(ShardHandle::awaits_next_poll);
-                    break Supply::Idle(flush);
+                    state.has_upstream_steps |= state.builder.last_shard().is_some_and(ShardHandle::awaits_next_poll);
+                    break BatchSourceStatus::Idle(flush);
                 }
             }
         };
         loop {
-            if let Some(batch) = filling.builder.take(supply, is_free) {
+            if let Some(batch) = state.builder.take_ready(source_status, is_free) {
                 return Poll::Ready(Some(Ok(batch)));
             }
-            if filling.ended && filling.builder.len() == 0 {
-                return Poll::Ready(filling.error.take().map(Err));
+            if state.ended && state.builder.len() == 0 {
+                return Poll::Ready(state.error.take().map(Err));
             }
-            let Some(due) = filling.builder.due(is_free) else { return Poll::Pending };
-            ready!(filling.timer.poll(due, cx));
+            let Some(due) = state.builder.next_deadline(is_free) else { return Poll::Pending };
+            ready!(state.timer.poll(due, cx));
         }
     }
 }
 
 /// Whether a batch can have this size: no read returns more records.
 fn check(size: usize) -> Result<(), KinesisError> {
-    check_range(WHAT, size, 1, MAX_READ_RECORDS as usize)
+    check_range(SETTING_NAME, size, 1, MAX_READ_RECORDS as usize)
 }
 
 /// Whether a subscription with this `max_in_flight` can fill batches of this size (A5).
-fn check_bound(size: usize, max_in_flight: usize) -> Result<(), KinesisError> {
+fn check_max_in_flight(size: usize, max_in_flight: usize) -> Result<(), KinesisError> {
     if max_in_flight / 2 < size {
         let problem = format!(
             "at most half of max_in_flight, so that one batch is filled while another is worked on: {size} needs a \
              max_in_flight of {}; given: {max_in_flight}",
             size * 2
         );
-        return Err(KinesisError::invalid(WHAT, problem));
+        return Err(KinesisError::invalid(SETTING_NAME, problem));
     }
     Ok(())
 }
@@ -487,7 +489,7 @@ impl Subscription {
     /// [`KinesisError::Invalid`] if `size` is outside of these limits: it names them and the value. The subscription is
     /// dropped then.
     pub fn batches(self, size: usize) -> Result<Batches, KinesisError> {
-        Batches::of_subscription(self, size, Grouping::Mixed)
+        Batches::from_subscription(self, size, Grouping::Mixed)
     }
 
     /// Like [`batches`](Self::batches), but a batch holds records of one shard only, delivered under one
@@ -498,7 +500,7 @@ impl Subscription {
     ///
     /// This method fails as [`batches`](Self::batches) does.
     pub fn batches_by_shard(self, size: usize) -> Result<Batches, KinesisError> {
-        Batches::of_subscription(self, size, Grouping::ByShard)
+        Batches::from_subscription(self, size, Grouping::ByShard)
     }
 }
 
@@ -509,7 +511,7 @@ impl<F> Tolerant<F> {
     ///
     /// This method fails as [`Subscription::batches`] does.
     pub fn batches(self, size: usize) -> Result<Batches<Self>, KinesisError> {
-        Batches::of_subscription(self, size, Grouping::Mixed)
+        Batches::from_subscription(self, size, Grouping::Mixed)
     }
 
     /// [`Subscription::batches_by_shard`] without the errors that the library handles.
@@ -518,7 +520,7 @@ impl<F> Tolerant<F> {
     ///
     /// This method fails as [`Subscription::batches`] does.
     pub fn batches_by_shard(self, size: usize) -> Result<Batches<Self>, KinesisError> {
-        Batches::of_subscription(self, size, Grouping::ByShard)
+        Batches::from_subscription(self, size, Grouping::ByShard)
     }
 }
 
@@ -529,7 +531,7 @@ where
     type Item = Result<Batch<T>, E>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_free(cx, Taker::HasRoom, |_| true)
+        self.poll_next_available(cx, DownstreamCapacity::Available, |_| true)
     }
 }
 
@@ -538,7 +540,7 @@ where
     S: Stream<Item = Result<Delivery<T>, E>>,
 {
     fn is_terminated(&self) -> bool {
-        self.filling.ended && self.filling.builder.len() == 0 && self.filling.error.is_none()
+        self.state.ended && self.state.builder.len() == 0 && self.state.error.is_none()
     }
 }
 
@@ -546,8 +548,8 @@ impl<S: fmt::Debug, T, E> fmt::Debug for Batches<S, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Batches")
             .field("source", &self.source)
-            .field("size", &self.filling.builder.size)
-            .field("max_wait", &self.filling.builder.max_wait)
+            .field("size", &self.state.builder.size)
+            .field("max_wait", &self.state.builder.max_wait)
             .finish_non_exhaustive()
     }
 }

@@ -1,5 +1,5 @@
-//! Calls a function of the user's for each delivery, and retries the calls that fail (A14). [`Calls`] runs them in a
-//! [`KeyedWork`], asks [`handler_error`] what a failure means, and keeps the delivery in its [`retry_queue`].
+//! Calls a function of the user's for each delivery, and retries the calls that fail (A14). [`RetryingCalls`] runs them in a
+//! [`KeyedExecutor`], asks [`handler_error`] what a failure means, and keeps the delivery in its [`retry_queue`].
 //! [`map_retrying`] yields what has succeeded, and [`handle`] acknowledges it. Parallel calls run in [`call_tasks`].
 //!
 //! **The function is cloned for each call, and called as `AsyncFnOnce`.** The future of an `AsyncFn` borrows the
@@ -12,8 +12,8 @@ mod call_tasks;
 pub(super) mod call_timeout;
 pub(crate) mod handle;
 pub(crate) mod handler_error;
-mod long_polls;
 pub(crate) mod map_retrying;
+mod poll_scheduler;
 mod refused_items;
 mod retry_queue;
 
@@ -31,12 +31,12 @@ use tokio::time::Instant;
 
 use self::{
     call_tasks::{CallSpawner, RunningCall},
-    call_timeout::{CallTimeout, SpareTimeouts},
-    handler_error::{FunctionError, Meaning, meaning_of},
+    call_timeout::{CallTimeout, CallTimeoutPool},
+    handler_error::{FailureClass, FunctionError, classify_error},
     refused_items::RefusedItems,
-    retry_queue::{Due, Retry, RetryQueue, is_void},
+    retry_queue::{DueRetry, QueuedRetry, RetryQueue, should_skip_call},
 };
-use super::concurrent::{KeptItems, KeyedWork, key_order::QueueBy, waiting::BusyQueue};
+use super::concurrent::{KeyedExecutor, RetryBacklog, key_order::QueueBy, waiting::BusyQueue};
 use crate::{
     config::redelivery::NackReason,
     delivery::{
@@ -51,14 +51,14 @@ use crate::{
 /// A delivery on its way through a call. Dropping it nacks the delivery, whatever `on_drop` says.
 ///
 /// The future of a call is moved several times for each record. So what only a failure needs is boxed.
-struct Attempt<T> {
+struct AttemptGuard<T> {
     delivery: Option<Delivery<T>>,
     /// None in the first call.
-    earlier: Option<Box<StepRetryState>>,
+    retry_state: Option<Box<StepRetryState>>,
     timeout: Option<Box<CallTimeout>>,
 }
 
-impl<T> Drop for Attempt<T> {
+impl<T> Drop for AttemptGuard<T> {
     #[inline]
     fn drop(&mut self) {
         if let Some(delivery) = self.delivery.take() {
@@ -68,43 +68,43 @@ impl<T> Drop for Attempt<T> {
 }
 
 /// What follows from a failed call, and why.
-type Failure = Box<(Meaning, NackReason)>;
+type CallFailure = Box<(FailureClass, NackReason)>;
 
 /// The end of one call.
 #[expect(missing_debug_implementations, reason = "no user gets one")]
 pub struct Called<T, U> {
-    attempt: Attempt<T>,
+    attempt: AttemptGuard<T>,
     /// None if the call was left out.
-    result: Option<Result<(U, StepCall), Failure>>,
+    result: Option<Result<(U, StepCall), CallFailure>>,
 }
 
 impl<T, U> Called<T, U> {
     /// The end of a call that was dropped, which has nacked its delivery.
     fn cancelled() -> Self {
-        Self { attempt: Attempt { delivery: None, earlier: None, timeout: None }, result: None }
+        Self { attempt: AttemptGuard { delivery: None, retry_state: None, timeout: None }, result: None }
     }
 }
 
 fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     delivery: Delivery<T>,
-    earlier: Option<Box<StepRetryState>>,
+    retry_state: Option<Box<StepRetryState>>,
     step: StepId,
     timeout: Option<Box<CallTimeout>>,
 ) -> impl Future<Output = Called<T, U>> {
     let was_running = delivery.handle().is_running();
-    let mut attempt = Attempt { delivery: Some(delivery), earlier, timeout };
+    let mut attempt = AttemptGuard { delivery: Some(delivery), retry_state, timeout };
     async move {
         let Some(delivery) = &attempt.delivery else { return Called { attempt, result: None } };
         // The parts of a record may have waited in `split_each` for long.
         if !admit_start(delivery.handle(), StartPhase::FirstPoll { was_running })
-            || delivery.is_part() && is_void(delivery)
+            || delivery.is_part() && should_skip_call(delivery)
         {
             return Called { attempt, result: None };
         }
         let call = delivery.handle().start_call(step);
         // No reference to the delivery is kept across the await: the future would be `Send` only if `T` is `Sync`.
-        let answer = 'called: {
+        let call_result = 'called: {
             let future = match catch_unwind(AssertUnwindSafe(move || f(delivery))) {
                 Ok(future) => future,
                 Err(panic) => break 'called Ok(Err(panic)),
@@ -119,93 +119,99 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
                 None => Ok(future.await),
             }
         };
-        let result = match answer {
+        let result = match call_result {
             Ok(Ok(Ok(value))) => Some(Ok((value, call))),
             Ok(Ok(Err(error))) => attempt.delivery.as_ref().map(|delivery| {
                 let has_dead_letters = delivery.handle().settings().retries.has_dead_letters();
-                Err(Box::new(meaning_of(&*error.into_error(), has_dead_letters)))
+                Err(Box::new(classify_error(&*error.into_error(), has_dead_letters)))
             }),
-            Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panicked(delivery, panic)))),
-            Err(limit) => Some(Err(Box::new(too_slow(limit)))),
+            Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panic_failure(delivery, panic)))),
+            Err(limit) => Some(Err(Box::new(timeout_failure(limit)))),
         };
         Called { attempt, result }
     }
 }
 
-fn panicked<T>(delivery: &Delivery<T>, panic: PanicPayload) -> (Meaning, NackReason) {
-    (Meaning::Nack(Nack::Panicked), panic_reason(delivery, None, panic))
+fn panic_failure<T>(delivery: &Delivery<T>, panic: PanicPayload) -> (FailureClass, NackReason) {
+    (FailureClass::Nack(Nack::Panicked), panic_reason(delivery, None, panic))
 }
 
-pub(super) fn too_slow(limit: Duration) -> (Meaning, NackReason) {
+pub(super) fn timeout_failure(limit: Duration) -> (FailureClass, NackReason) {
     let reason =
         NackReason::from_message(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
-    (Meaning::Nack(Nack::TimedOut), reason)
+    (FailureClass::Nack(Nack::TimedOut), reason)
 }
 
 /// [`call`], whose future has no name.
-type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, StepId, Option<Box<CallTimeout>>) -> Fut;
+type CallFn<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, StepId, Option<Box<CallTimeout>>) -> Fut;
 
 /// Makes the calls of one step.
-struct Caller<T, F, Fut> {
+struct CallStarter<T, F, Fut> {
     f: F,
-    call: Call<T, F, Fut>,
-    timeouts: SpareTimeouts,
+    call: CallFn<T, F, Fut>,
+    timeouts: CallTimeoutPool,
     /// Set by `parallel()`.
     spawner: Option<CallSpawner<Fut>>,
-    id: StepId,
+    step_id: StepId,
 }
 
-impl<T, F: Clone, Fut> Caller<T, F, Fut> {
+impl<T, F: Clone, Fut> CallStarter<T, F, Fut> {
     #[inline]
     fn start(
         &mut self,
         delivery: Delivery<T>,
-        earlier: Option<Box<StepRetryState>>,
+        retry_state: Option<Box<StepRetryState>>,
         limit: Option<Duration>,
     ) -> RunningCall<Fut> {
         let mut timeout = self.timeouts.take(limit);
         let Some(spawner) = &mut self.spawner else {
-            return RunningCall::Inline((self.call)(self.f.clone(), delivery, earlier, self.id, timeout));
+            return RunningCall::Inline((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout));
         };
         let shard = delivery.handle().clone();
-        let queued = timeout.as_mut().map(|timeout| Arc::clone(timeout.queued.get_or_insert_default()));
-        spawner.spawn((self.call)(self.f.clone(), delivery, earlier, self.id, timeout), shard, queued)
+        let queued = timeout.as_mut().map(|timeout| Arc::clone(timeout.queue_time.get_or_insert_default()));
+        spawner.spawn((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout), shard, queued)
     }
 }
 
 /// The running calls of one step, and its retries. Drop it before its source.
-pub(super) struct Calls<T, F, Fut> {
-    pub(super) work: KeyedWork<T, RunningCall<Fut>>,
+pub(super) struct RetryingCalls<T, F, Fut> {
+    pub(super) work: KeyedExecutor<T, RunningCall<Fut>>,
     retries: RetryQueue<T>,
     refused: RefusedItems<T>,
-    caller: Caller<T, F, Fut>,
+    starter: CallStarter<T, F, Fut>,
     /// The last failure was a timeout.
-    has_timed_out: bool,
+    last_call_timed_out: bool,
 }
 
-pub(super) fn calls<T, U, X, Kind, F>(
-    length: Option<usize>,
+pub(super) fn retrying_calls<T, U, X, Kind, F>(
+    max_items: Option<usize>,
     n: usize,
     f: F,
     role: StepRole,
-) -> Calls<T, F, impl Future<Output = Called<T, U>> + use<T, U, X, Kind, F>>
+) -> RetryingCalls<T, F, impl Future<Output = Called<T, U>> + use<T, U, X, Kind, F>>
 where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     X: FunctionError<Kind>,
 {
     // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
     let queue_by = if role == StepRole::Handle && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
-    let work = KeyedWork::new(length, role, queue_by, n);
-    Calls {
+    let work = KeyedExecutor::new(max_items, role, queue_by, n);
+    RetryingCalls {
         work,
         retries: RetryQueue::new(),
         refused: RefusedItems::new(),
-        caller: Caller { f, call, timeouts: SpareTimeouts::default(), spawner: None, id: StepId::unique() },
-        has_timed_out: false,
+        starter: CallStarter {
+            f,
+            call,
+            timeouts: CallTimeoutPool::default(),
+            spawner: None,
+            step_id: StepId::unique(),
+        },
+        last_call_timed_out: false,
     }
 }
 
-impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
+impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut> {
     /// The next delivery whose call has succeeded, or the next error of the source. `finish` gets the delivery and the
     /// result of its call before its key goes on.
     #[inline]
@@ -217,48 +223,48 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     ) -> Poll<Option<Result<R, E>>> {
         loop {
             ready!(self.work.yield_point.poll_proceed(cx));
-            if self.kept() > 0 {
+            if self.pending_retries() > 0 {
                 self.restart_due();
             }
             let limit = self.work.input.drain_policy.call_timeout;
-            let mut call = |delivery, earlier| self.caller.start(delivery, earlier, limit);
+            let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state, limit);
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     if let Some(timeout) = attempt.timeout.take() {
-                        self.caller.timeouts.put(timeout);
+                        self.starter.timeouts.put(timeout);
                     }
                     let Some((result, mut delivery)) =
                         result.and_then(|result| Some((result, attempt.delivery.take()?)))
                     else {
                         drop(attempt);
-                        self.work.release(queue);
+                        self.work.release_queue(queue);
                         continue;
                     };
                     match result {
                         Ok((value, call)) => {
                             delivery.handle().on_call_success(call);
-                            self.succeeded(&mut delivery, attempt.earlier.take());
+                            self.on_success(&mut delivery, attempt.retry_state.take());
                             let finished = finish(delivery, value);
-                            self.work.release(queue);
+                            self.work.release_queue(queue);
                             return Poll::Ready(Some(Ok(finished)));
                         }
-                        Err(failure) => self.failed(delivery, attempt.earlier.take(), *failure, queue),
+                        Err(failure) => self.on_failure(delivery, attempt.retry_state.take(), *failure, queue),
                     }
                 }
-                Poll::Ready(None) if self.kept() == 0 => return Poll::Ready(None),
+                Poll::Ready(None) if self.pending_retries() == 0 => return Poll::Ready(None),
                 idle => {
                     if idle.is_ready() {
-                        self.retries.source_ended();
+                        self.retries.on_source_end();
                     }
-                    if self.kept() == 0 || self.poll_due(cx).is_pending() {
-                        let kept = KeptItems {
+                    if self.pending_retries() == 0 || self.poll_due(cx).is_pending() {
+                        let retry_backlog = RetryBacklog {
                             retries: self.retries.len(),
                             refused: self.refused.len(),
-                            has_timed_out: self.has_timed_out,
+                            has_timed_out: self.last_call_timed_out,
                         };
-                        ready!(self.work.poll_standstill(kept, cx));
-                        self.retries.give_back();
-                        self.refused.give_back();
+                        ready!(self.work.poll_progress_timeout(retry_backlog, cx));
+                        self.retries.nack_all();
+                        self.refused.nack_all();
                         return Poll::Ready(None);
                     }
                 }
@@ -268,7 +274,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
 
     /// How many deliveries wait for another call.
     #[inline]
-    fn kept(&self) -> usize {
+    fn pending_retries(&self) -> usize {
         self.retries.len() + self.refused.len()
     }
 
@@ -281,31 +287,31 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     }
 
     #[inline]
-    fn succeeded(&mut self, delivery: &mut Delivery<T>, earlier: Option<Box<StepRetryState>>) {
-        self.retries.succeeded();
-        self.refused.succeeded();
-        let Some(earlier) = earlier else { return };
-        if let Some(before) = earlier.saved_attempts {
-            before.restore(delivery);
+    fn on_success(&mut self, delivery: &mut Delivery<T>, retry_state: Option<Box<StepRetryState>>) {
+        self.retries.on_success();
+        self.refused.on_success();
+        let Some(retry_state) = retry_state else { return };
+        if let Some(saved_attempts) = retry_state.saved_attempts {
+            saved_attempts.restore(delivery);
         }
-        if let Some(overload) = earlier.overload {
+        if let Some(overload) = retry_state.overload {
             overload.on_accepted(Instant::now());
         }
     }
 
-    fn failed(
+    fn on_failure(
         &mut self,
         delivery: Delivery<T>,
-        earlier: Option<Box<StepRetryState>>,
-        (meaning, reason): (Meaning, NackReason),
+        retry_state: Option<Box<StepRetryState>>,
+        (class, reason): (FailureClass, NackReason),
         queue: BusyQueue,
     ) {
-        let earlier = earlier.map_or_else(StepRetryState::default, |earlier| *earlier);
-        match meaning {
-            Meaning::Nack(nack) => self.nack(delivery, earlier.saved_attempts, (nack, reason), queue),
-            Meaning::Overloaded(retry_after) => {
+        let retry_state = retry_state.map_or_else(StepRetryState::default, |retry_state| *retry_state);
+        match class {
+            FailureClass::Nack(nack) => self.nack(delivery, retry_state.saved_attempts, (nack, reason), queue),
+            FailureClass::Overloaded(retry_after) => {
                 let slot = self.work.hold_slot(&delivery, queue);
-                self.refused.add(delivery, slot, earlier, (reason, retry_after));
+                self.refused.add(delivery, slot, retry_state, (reason, retry_after));
             }
         }
     }
@@ -313,7 +319,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     fn nack(
         &mut self,
         mut delivery: Delivery<T>,
-        before: Option<SavedAttempts>,
+        saved_attempts: Option<SavedAttempts>,
         (mut nack, reason): (Nack, NackReason),
         queue: BusyQueue,
     ) {
@@ -322,34 +328,34 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         }
         // `handle` retries only parts in place. No step follows it, so a whole record can be redelivered.
         if self.work.input.role == StepRole::Handle && !delivery.is_part() {
-            drop(delivery.nack_in_place(self.caller.id, nack, reason, RetryLocation::Stream));
-            return self.work.release(queue);
+            drop(delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Stream));
+            return self.work.release_queue(queue);
         }
-        self.has_timed_out = nack == Nack::TimedOut;
+        self.last_call_timed_out = nack == Nack::TimedOut;
         // The end of the input may be a request to stop, which must not turn the records of an outage into dead
         // letters. They are finished if the outage ends within the drain, and otherwise left to the next start.
         if matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.work.input.is_stopping_in_outage() {
             nack = Nack::Unavailable;
         }
-        let before = before.unwrap_or_else(|| SavedAttempts::save(&mut delivery));
-        match delivery.nack_in_place(self.caller.id, nack, reason, RetryLocation::Step) {
-            Some((delivery, pause)) => self.retries.add(Retry::new(delivery, before, queue), pause),
-            None => self.work.release(queue),
+        let saved_attempts = saved_attempts.unwrap_or_else(|| SavedAttempts::save(&mut delivery));
+        match delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Step) {
+            Some((delivery, delay)) => self.retries.add(QueuedRetry::new(delivery, saved_attempts, queue), delay),
+            None => self.work.release_queue(queue),
         }
     }
 
     fn restart_due(&mut self) {
         let now = Instant::now();
         let limit = self.work.input.drain_policy.call_timeout;
-        let mut call = |delivery, earlier| self.caller.start(delivery, earlier, limit);
-        self.refused.end_pauses(&mut self.work, &mut call);
-        while let Some(due) = self.retries.next(self.work.has_slot(), now) {
+        let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state, limit);
+        self.refused.restart_due(&mut self.work, &mut call);
+        while let Some(due) = self.retries.pop_due(self.work.has_slot(), now) {
             match due {
-                Due::Again(delivery, before, queue) => {
-                    let earlier = StepRetryState { saved_attempts: Some(before), overload: None };
-                    self.work.retry(delivery, earlier, queue, &mut call);
+                DueRetry::Restart(delivery, saved_attempts, queue) => {
+                    let retry_state = StepRetryState { saved_attempts: Some(saved_attempts), overload: None };
+                    self.work.retry(delivery, retry_state, queue, &mut call);
                 }
-                Due::GivenBack(queue) => self.work.release(queue),
+                DueRetry::Nacked(queue) => self.work.release_queue(queue),
             }
         }
     }

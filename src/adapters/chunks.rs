@@ -200,7 +200,7 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
         let this = self.project();
         let (mut source, chunk, ended) = (this.source, this.chunk, this.ended);
         let requests = FlushRequests::from_now();
-        let _lingering = poll_scope::linger(chunk.timeout);
+        let _linger_guard = poll_scope::linger(chunk.timeout);
         let filled = this.input.poll(false, cx, |cx| {
             let mut yield_point = YieldPoint::within_poll();
             while !*ended {
@@ -220,7 +220,7 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
         if let ControlFlow::Break(next) = ready!(filled) {
             return Poll::Ready(next);
         }
-        chunk.apply_requests(requests);
+        chunk.apply_flush_requests(requests);
         chunk.poll_due(this.input, cx)
     }
 
@@ -239,7 +239,7 @@ impl<S: fmt::Debug, T> fmt::Debug for ChunksTimeout<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChunksTimeout")
             .field("source", &self.source)
-            .field("n", &self.chunk.n)
+            .field("n", &self.chunk.max_items)
             .field("timeout", &self.chunk.timeout)
             .field("held", &self.chunk.len())
             .finish_non_exhaustive()
@@ -347,7 +347,7 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
         }
         let (mut source, chunk, next_error, ended) = (this.source, this.chunk, this.error, this.ended);
         let requests = FlushRequests::from_now();
-        let _lingering = poll_scope::linger(chunk.timeout);
+        let _linger_guard = poll_scope::linger(chunk.timeout);
         let filled = this.input.poll(false, cx, |cx| {
             let mut yield_point = YieldPoint::within_poll();
             while !*ended {
@@ -374,14 +374,14 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
         if let ControlFlow::Break(next) = ready!(filled) {
             return Poll::Ready(next);
         }
-        chunk.apply_requests(requests);
+        chunk.apply_flush_requests(requests);
         chunk.poll_due(this.input, cx).map(|due| due.map(Ok))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let (least, most) = self.chunk.size_hint(if self.ended { (0, Some(0)) } else { self.source.size_hint() });
+        let (lower, upper) = self.chunk.size_hint(if self.ended { (0, Some(0)) } else { self.source.size_hint() });
         let error = usize::from(self.error.is_some());
-        (least.saturating_add(error), most.and_then(|most| most.checked_add(error)))
+        (lower.saturating_add(error), upper.and_then(|upper| upper.checked_add(error)))
     }
 }
 
@@ -395,7 +395,7 @@ impl<S: fmt::Debug, T, E> fmt::Debug for TryChunksTimeout<S, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TryChunksTimeout")
             .field("source", &self.source)
-            .field("n", &self.chunk.n)
+            .field("n", &self.chunk.max_items)
             .field("timeout", &self.chunk.timeout)
             .field("held", &self.chunk.len())
             .finish_non_exhaustive()

@@ -1,17 +1,17 @@
 //! Runs a future for each delivery: up to `n` at once, and one at a time for each key.
 //!
-//! [`KeyedWork`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in the
+//! [`KeyedExecutor`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in the
 //! [`key_order`], and then for one of the [`slots`]. [`buffer_by`] makes a stream of the results.
 //!
 //! The decisions are pure: [`key_queues`] says which delivery may start, [`slot_turns`] which of the waiting shards
 //! gets the next slot, and [`lead`] how many items a step keeps waiting.
 
 pub(crate) mod buffer_by;
-mod kept_slot;
 pub(super) mod key_order;
 mod key_queues;
-mod key_room;
-pub(super) mod lead;
+mod key_wait_limit;
+pub(super) mod prefetch;
+mod reserved_slot;
 mod slot_queue;
 mod slot_turns;
 mod slots;
@@ -27,10 +27,10 @@ use pin_project::pin_project;
 use tokio::time::{Duration, Instant};
 
 use self::{
-    key_order::{KeyOrder, Parts, QueueBy},
+    key_order::{KeyOrder, QueueBy, SplitPartsState},
     slot_queue::ItemKind,
-    slots::{Demand, ShardIndex, Slots},
-    waiting::{BusyQueue, Queued, Ready, Start},
+    slots::{ShardIndex, Slots, SourceDemand},
+    waiting::{BusyQueue, KeyWaiter, SlotWaiter, StartKind},
 };
 use super::order::resequencer::Resequencer;
 use crate::{
@@ -51,10 +51,10 @@ pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<StepRetryStat
 impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<StepRetryState>>) -> Fut> MakeFuture<T, Fut> for F {}
 
 /// The futures of one step, and the deliveries that wait for one.
-pub(super) struct KeyedWork<T, Fut> {
-    running: FuturesUnordered<TrackedWork<Fut>>,
+pub(super) struct KeyedExecutor<T, Fut> {
+    running: FuturesUnordered<TrackedFuture<Fut>>,
     pub(super) keys: KeyOrder<T>,
-    slots: Slots<Ready<T>>,
+    slots: Slots<SlotWaiter<T>>,
     frontiers: StartFrontiers,
     pub(super) input: StepInput,
     /// The caller polls this before each [`poll_finished`](Self::poll_finished).
@@ -65,7 +65,7 @@ pub(super) struct KeyedWork<T, Fut> {
 }
 
 /// The output of a future, with the queue of its delivery.
-type Finished<Fut> = (<Fut as Future>::Output, BusyQueue);
+type FinishedOutput<Fut> = (<Fut as Future>::Output, BusyQueue);
 
 /// The slot and the queue of a delivery between two of its futures.
 #[must_use]
@@ -76,7 +76,7 @@ pub(super) struct HeldSlot {
 
 /// The deliveries that wait with the caller for another future.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct KeptItems {
+pub(super) struct RetryBacklog {
     pub(super) retries: usize,
     /// How many wait in a [`HeldSlot`].
     pub(super) refused: usize,
@@ -86,32 +86,32 @@ pub(super) struct KeptItems {
 
 /// A future with the settlement of its delivery.
 #[pin_project]
-struct TrackedWork<Fut> {
+struct TrackedFuture<Fut> {
     #[pin]
     future: Fut,
-    settlement: BusyQueue,
+    busy_queue: BusyQueue,
     shard: ShardIndex,
     // The last field: the future may nack the record when it is dropped.
-    _work: Option<OpenReadGuard>,
+    _open_read: Option<OpenReadGuard>,
 }
 
-impl<Fut: Future> Future for TrackedWork<Fut> {
-    type Output = (Finished<Fut>, ShardIndex);
+impl<Fut: Future> Future for TrackedFuture<Fut> {
+    type Output = (FinishedOutput<Fut>, ShardIndex);
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
         let result = ready!(this.future.poll(cx));
-        Poll::Ready(((result, this.settlement.take()), *this.shard))
+        Poll::Ready(((result, this.busy_queue.take()), *this.shard))
     }
 }
 
-impl<T, Fut> KeyedWork<T, Fut> {
+impl<T, Fut> KeyedExecutor<T, Fut> {
     /// `length` is the most items that the input will yield, if it states that.
-    pub(super) fn new(length: Option<usize>, role: StepRole, queue_by: QueueBy<T>, n: usize) -> Self {
+    pub(super) fn new(max_items: Option<usize>, role: StepRole, queue_by: QueueBy<T>, n: usize) -> Self {
         let mut input = StepInput::new(role);
-        input.set_length(length);
+        input.set_length(max_items);
         let mut keys = KeyOrder::new(queue_by);
-        keys.overtaking.is_last_step = role == StepRole::Handle;
+        keys.reorder_detector.is_last_step = role == StepRole::Handle;
         Self {
             running: FuturesUnordered::new(),
             keys,
@@ -133,16 +133,16 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// Nacks the deliveries whose futures have not started. Call it while the source lives.
     pub(super) fn nack_waiting(&mut self) {
         self.slots.clear();
-        self.keys.queues.clear().for_each(drop);
+        self.keys.queues.take_all().for_each(drop);
         self.keys.resequencer.clear();
     }
 
-    pub(super) fn running(&self) -> usize {
+    pub(super) fn running_count(&self) -> usize {
         self.running.len()
     }
 
     /// How many deliveries wait for their key or for a slot.
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn waiting_count(&self) -> usize {
         self.keys.queues.len() + self.slots.waiting()
     }
 
@@ -154,62 +154,62 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     /// Whether the source has ended and all futures have finished.
     pub(super) fn is_done(&self) -> bool {
-        self.input.has_ended && self.running.is_empty() && self.waiting() == 0
+        self.input.has_ended && self.running.is_empty() && self.waiting_count() == 0
     }
 
     /// The most futures that may still finish.
-    pub(super) fn most(&self, source: &impl Stream) -> Option<usize> {
-        let here = self.running.len() + self.waiting() + self.keys.resequencer.len();
-        let has_source = self.keys.resequencer.has_source() && !self.input.has_ended;
-        if has_source { source.size_hint().1?.checked_add(here) } else { Some(here) }
+    pub(super) fn max_remaining(&self, source: &impl Stream) -> Option<usize> {
+        let buffered = self.running.len() + self.waiting_count() + self.keys.resequencer.len();
+        let has_source = self.keys.resequencer.is_source_open() && !self.input.has_ended;
+        if has_source { source.size_hint().1?.checked_add(buffered) } else { Some(buffered) }
     }
 
     /// Starts another future for a delivery whose queue was not released, once its shard may have a slot.
     pub(super) fn retry(
         &mut self,
         delivery: Delivery<T>,
-        earlier: StepRetryState,
+        retry_state: StepRetryState,
         queue: BusyQueue,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
-        let shard = self.slots.enter(delivery.handle());
-        let start = Start::Retry(Box::new(earlier), queue);
-        if self.slots.allows(shard) && !self.slots.is_awaited_by_others(shard) {
+        let shard = self.slots.register_shard(delivery.handle());
+        let start = StartKind::Retry(Box::new(retry_state), queue);
+        if self.slots.can_acquire(shard) && !self.slots.has_other_waiters(shard) {
             self.start(shard, delivery, start, f);
         } else {
-            self.wait_for_slot(shard, Ready::new(delivery, start));
+            self.wait_for_slot(shard, SlotWaiter::new(delivery, start));
         }
     }
 
     /// Keeps the slot and the queue of a delivery whose future has just finished. Call this before the next poll.
     pub(super) fn hold_slot(&mut self, delivery: &Delivery<T>, queue: BusyQueue) -> HeldSlot {
-        HeldSlot { shard: self.slots.take_back(delivery.handle()), queue }
+        HeldSlot { shard: self.slots.reacquire(delivery.handle()), queue }
     }
 
     /// Starts another future for a delivery in the slot that it holds.
-    pub(super) fn restart(
+    pub(super) fn restart_in_slot(
         &mut self,
         slot: HeldSlot,
         delivery: Delivery<T>,
-        earlier: StepRetryState,
+        retry_state: StepRetryState,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
-        let work = OpenReadGuard::for_shard(delivery.handle());
-        let future = f(delivery, Some(Box::new(earlier)));
-        self.running.push(TrackedWork { future, settlement: slot.queue, shard: slot.shard, _work: work });
+        let open_read = OpenReadGuard::for_shard(delivery.handle());
+        let future = f(delivery, Some(Box::new(retry_state)));
+        self.running.push(TrackedFuture { future, busy_queue: slot.queue, shard: slot.shard, _open_read: open_read });
     }
 
     /// Frees the slot and the queue of a delivery that gets no other future.
     pub(super) fn free_slot(&mut self, slot: HeldSlot) {
         self.slots.release(slot.shard);
-        self.release(slot.queue);
+        self.release_queue(slot.queue);
     }
 
     /// Frees the slot of a delivery whose shard is suspended. Without a key, the delivery then waits like any other one
     /// of that shard: after the end of the input, no redelivery could bring it back.
     pub(super) fn suspend(&mut self, slot: HeldSlot, delivery: Delivery<T>) {
         if slot.queue.is_none() {
-            self.wait_for_slot(slot.shard, Ready::new(delivery, Start::Keyless));
+            self.wait_for_slot(slot.shard, SlotWaiter::new(delivery, StartKind::Keyless));
         } else {
             nack_unstarted(delivery);
         }
@@ -224,13 +224,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
         mut poll_source: impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> DeliveryPoll<T, E>,
         f: &mut impl MakeFuture<T, Fut>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Finished<Fut>, E>>>
+    ) -> Poll<Option<Result<FinishedOutput<Fut>, E>>>
     where
         Fut: Future,
     {
         // 1. The deadline of a close comes first, because a future that blocks its thread would put it off (L9).
         if !self.running.is_empty() && self.input.is_drain_expired() {
-            return self.poll_overdue(cx).map(|()| None);
+            return self.poll_drain_expired(cx).map(|()| None);
         }
         let is_held_back = poll_scope::poll_held_back(cx);
         if self.keys.has_queues() {
@@ -247,14 +247,14 @@ impl<T, Fut> KeyedWork<T, Fut> {
             }
             // 3. Finished futures go before an item that would have to wait. So a step whose futures end at once
             // queues nothing, and gets long runs of one shard.
-            let has_room = has_input && !is_held_back && self.has_room_for_the_next();
-            if !has_room && let Poll::Ready(finished) = self.poll_futures(has_input, &mut pending, cx) {
+            let has_capacity = has_input && !is_held_back && self.has_capacity_for_next();
+            if !has_capacity && let Poll::Ready(finished) = self.poll_futures(has_input, &mut pending, cx) {
                 return Poll::Ready(Some(Ok(finished)));
             }
             if has_input {
                 // 4. The input is polled also while the step is full, so that the calls of earlier steps run on (B11).
-                has_input = self.take_input(has_room, &mut poll_source, f, cx)?;
-            } else if self.has_silent_waits() {
+                has_input = self.take_input(has_capacity, &mut poll_source, f, cx)?;
+            } else if self.needs_recheck_timer() {
                 // 5. With nothing to start or take, the step waits: on a timer, if nothing else would wake it.
                 ready!(self.poll_recheck(cx));
                 has_input = !self.input.has_ended;
@@ -268,33 +268,33 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[inline(never)]
     fn start_waiting(&mut self, f: &mut impl MakeFuture<T, Fut>) {
         while self.has_slot() {
-            if let Some((queue, queued)) = self.keys.queues.next() {
-                self.leave_queue(queue, queued, f);
+            if let Some((queue, queued)) = self.keys.queues.pop_ready() {
+                self.dispatch_queued(queue, queued, f);
             } else if let Some((shard, next)) = self.slots.take_turn()
                 && let Some(delivery) = &next.buffered.delivery
             {
-                let standing = delivery.handle().status();
-                if next.stays(standing) {
+                let status = delivery.handle().status();
+                if next.waits_out_suspension(status) {
                     self.slots.suspend(shard);
                 } else if let Some(ready) = self.slots.pop(shard) {
-                    self.start_or_nack(shard, ready, standing, f);
+                    self.start_or_nack(shard, ready, status, f);
                 }
             } else {
                 break;
             }
         }
         // Otherwise two queues could each hold a part of the record that the other one waits for.
-        if self.keys.has_new_wait {
-            self.keys.release_failed_parts();
+        if self.keys.needs_failed_parts_scan {
+            self.keys.nack_failed_parts();
         }
-        self.keys.queues.room.resume(self.keys.max_waiting, || self.slots.shard_count());
+        self.keys.queues.wait_limit.resume(self.keys.max_waiting, || self.slots.shard_count());
     }
 
     /// Whether the next delivery is likely to find room. Most deliveries are of the same shard as the one before.
     #[inline]
-    fn has_room_for_the_next(&self) -> bool {
-        let is_crowded = self.slots.waiting() > 0 || self.keys.queues.room.has_stopped_a_shard();
-        !is_crowded && self.slots.surely_allows_the_last_shard()
+    fn has_capacity_for_next(&self) -> bool {
+        let has_backlog = self.slots.waiting() > 0 || self.keys.queues.wait_limit.has_stopped_shards();
+        !has_backlog && self.slots.can_acquire_fast_path()
     }
 
     /// The next future that has finished. The futures are polled once while the step `has_input`, and afterwards again
@@ -305,12 +305,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
         has_input: bool,
         pending: &mut Option<usize>,
         cx: &mut Context<'_>,
-    ) -> Poll<Finished<Fut>>
+    ) -> Poll<FinishedOutput<Fut>>
     where
         Fut: Future,
     {
         // The siblings of a redelivered part have to queue before it finishes, or later records would overtake them.
-        let input_goes_first = has_input && (pending.is_some() || self.keys.parts == Parts::AmidRedelivery);
+        let input_goes_first =
+            has_input && (pending.is_some() || self.keys.split_parts == SplitPartsState::InRedelivery);
         if input_goes_first || *pending == Some(self.running.len()) {
             return Poll::Pending;
         }
@@ -328,40 +329,44 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[inline]
     fn take_input<E>(
         &mut self,
-        has_room: bool,
+        has_capacity: bool,
         poll_source: &mut impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> DeliveryPoll<T, E>,
         f: &mut impl MakeFuture<T, Fut>,
         cx: &mut Context<'_>,
     ) -> Result<bool, E> {
-        let wants_items = has_room || self.keys.parts == Parts::AmidRedelivery;
-        let demand = if wants_items { Demand::NewRecords } else { self.slots.demand(self.keys.queues.behind_work()) };
-        if demand == Demand::Nothing {
+        let wants_items = has_capacity || self.keys.split_parts == SplitPartsState::InRedelivery;
+        let demand = if wants_items {
+            SourceDemand::NewRecords
+        } else {
+            self.slots.demand(self.keys.queues.waiting_behind_work())
+        };
+        if demand == SourceDemand::Nothing {
             return Ok(false);
         }
-        let is_full = demand == Demand::WhatStepsHold;
+        let is_full = demand == SourceDemand::InFlightOnly;
         let resequencer = matches!(self.keys.queue_by, QueueBy::Shard).then_some(&mut self.keys.resequencer);
         match self.input.poll(is_full, cx, |cx| poll_source(resequencer, cx)) {
             Poll::Ready(Some(Ok(delivery))) => {
                 self.input.on_item(delivery.handle());
                 // `has_room` speaks only of the shard before, and a delivery with a key may have to wait for that.
-                if has_room
+                if has_capacity
                     && !self.keys.has_queues()
-                    && let Some(shard) = self.slots.last_index(delivery.handle())
+                    && let Some(shard) = self.slots.cached_index(delivery.handle())
                 {
-                    self.start(shard, delivery, Start::Keyless, f);
+                    self.start(shard, delivery, StartKind::Keyless, f);
                 } else {
                     self.accept(delivery, is_full, f);
                 }
                 Ok(true)
             }
             Poll::Ready(Some(Err(error))) => {
-                self.keep_what_precedes_an_error();
+                self.advance_frontiers_on_error();
                 Err(error)
             }
             Poll::Ready(None) => {
                 self.input.on_end();
-                self.input.announce_end(self.running.len() + self.waiting());
-                self.keys.end(cx);
+                self.input.announce_end(self.running.len() + self.waiting_count());
+                self.keys.on_input_end(cx);
                 Ok(false)
             }
             // A queue may have begun to wait since the last check.
@@ -372,8 +377,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// An error may close the subscription. What has come before it still gets its future then, or else the next start
     /// would meet the same error.
     #[cold]
-    fn keep_what_precedes_an_error(&mut self) {
-        for ready in self.slots.items().filter(|ready| !matches!(ready.start, Start::InQueue(_))) {
+    fn advance_frontiers_on_error(&mut self) {
+        for ready in self.slots.waiting_items().filter(|ready| !matches!(ready.start_kind, StartKind::InQueue(_))) {
             if let Some(delivery) = &ready.buffered.delivery {
                 self.frontiers.advance_to(delivery.handle().key());
             }
@@ -382,8 +387,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     /// Whether items wait for something that wakes nobody: that their shard is no longer suspended, or that a sibling
     /// fails in another step, which may wait for their record.
-    fn has_silent_waits(&self) -> bool {
-        self.slots.has_suspended() || self.keys.parts != Parts::NoneSoFar && self.keys.queues.is_awaiting()
+    fn needs_recheck_timer(&self) -> bool {
+        self.slots.has_suspended()
+            || self.keys.split_parts != SplitPartsState::NotSeen && self.keys.queues.is_awaiting_redelivery()
     }
 
     /// Ready once it has checked on those waits.
@@ -393,39 +399,39 @@ impl<T, Fut> KeyedWork<T, Fut> {
         ready!(self.timer.poll(at, cx));
         self.recheck_at = None;
         self.slots.resume();
-        self.keys.release_failed_parts();
+        self.keys.nack_failed_parts();
         Poll::Ready(())
     }
 
     /// Waits while the step can start nothing and take nothing. Ready once the step has ended.
     fn poll_idle(&mut self, is_held_back: bool, cx: &mut Context<'_>) -> Poll<()> {
-        let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
+        let has_work = !self.running.is_empty() || is_held_back && self.waiting_count() > 0;
         if self.input.has_ended && !has_work {
             self.input.set_saturated(false);
             self.input.announce_end(0);
-            if let Some(blocked @ 1..) = self.keys.blocked.replace(0) {
+            if let Some(blocked @ 1..) = self.keys.blocked_at_end.replace(0) {
                 self.input.warn_of_blocked_items(blocked);
             }
             return Poll::Ready(());
         }
-        self.slots.note_idle(is_held_back);
-        self.poll_overdue(cx)
+        self.slots.on_idle(is_held_back);
+        self.poll_drain_expired(cx)
     }
 
     /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled
     /// then, and the step has ended (B9). Call it whenever the step is pending, with what the caller keeps.
-    pub(super) fn poll_standstill(&mut self, kept: KeptItems, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_progress_timeout(&mut self, backlog: RetryBacklog, cx: &mut Context<'_>) -> Poll<()> {
         self.yield_point.reset();
-        self.input.set_saturated(!poll_scope::is_held_back() && self.slots.are_the_limit());
+        self.input.set_saturated(!poll_scope::is_held_back() && self.slots.is_saturated());
         if self.input.is_open() {
             self.input.slow_drain.reset();
             return Poll::Pending;
         }
-        let KeptItems { retries, refused, has_timed_out } = kept;
+        let RetryBacklog { retries, refused, has_timed_out } = backlog;
         let calls = self.running.len() + retries + refused;
         let awaited = if poll_scope::is_held_back() {
             DrainWait::LaterStep
-        } else if !self.input.has_ended && self.slots.has_free() && self.waiting() == 0 {
+        } else if !self.input.has_ended && self.slots.has_free() && self.waiting_count() == 0 {
             // A step that still takes items does not keep the end of the input from reaching it.
             DrainWait::EarlierStep
         } else if retries > 0 && self.input.role == StepRole::Handle {
@@ -433,19 +439,19 @@ impl<T, Fut> KeyedWork<T, Fut> {
         } else if refused > 0 {
             DrainWait::OverloadedSink
         } else if calls > 0 && self.input.role == StepRole::Handle {
-            DrainWait::HandleCalls { has_more: self.waiting() > 0 || !self.input.has_ended }
+            DrainWait::HandleCalls { has_more: self.waiting_count() > 0 || !self.input.has_ended }
         } else if calls > 0 {
             DrainWait::Calls { has_timed_out }
         } else {
             DrainWait::PausedShard
         };
-        ready!(self.input.poll_progress_timeout(awaited, calls + self.waiting(), cx));
+        ready!(self.input.poll_progress_timeout(awaited, calls + self.waiting_count(), cx));
         cancel_calls(|| self.cancel());
         Poll::Ready(())
     }
 
     /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).
-    fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_drain_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.input.poll_drain_expired(!self.running.is_empty(), cx));
         self.cancel();
         Poll::Ready(())
@@ -459,44 +465,44 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     /// Lets a queue go on, unless its delivery was nacked.
     #[inline]
-    pub(super) fn release(&mut self, queue: BusyQueue) {
+    pub(super) fn release_queue(&mut self, queue: BusyQueue) {
         self.input.no_progress.reset();
         // The step is about to yield an item, and the time until its next poll is that of its consumer.
         if self.input.role != StepRole::Handle {
             self.input.set_saturated(false);
         }
         let Some(settlement) = queue else { return };
-        self.keys.finish(&settlement);
+        self.keys.on_work_finished(&settlement);
         if settlement.outcome() == RecordOutcome::Nacked {
-            self.keys.release_failed_parts();
+            self.keys.nack_failed_parts();
         }
     }
 
     /// Goes on with an entry whose turn it is in its queue.
-    fn leave_queue(&mut self, queue: u64, queued: Queued<T>, f: &mut impl MakeFuture<T, Fut>) {
+    fn dispatch_queued(&mut self, queue: u64, queued: KeyWaiter<T>, f: &mut impl MakeFuture<T, Fut>) {
         let (buffered, is_orphan) = match queued {
-            Queued::Placeholder(settlement) => return self.keys.finish(&settlement),
-            Queued::Delivery { buffered, is_orphan } => (buffered, is_orphan),
+            KeyWaiter::Placeholder(settlement) => return self.keys.on_work_finished(&settlement),
+            KeyWaiter::Delivery { buffered, is_orphan } => (buffered, is_orphan),
         };
-        let ready = Ready { buffered, start: Start::InQueue(queue), is_orphan };
+        let ready = SlotWaiter { buffered, start_kind: StartKind::InQueue(queue), is_orphan };
         let Some(delivery) = &ready.buffered.delivery else { return };
-        let shard = self.slots.enter(delivery.handle());
+        let shard = self.slots.register_shard(delivery.handle());
         if self.may_start_at_once(shard) {
-            let standing = delivery.handle().status();
-            self.start_or_nack(shard, ready, standing, f);
+            let status = delivery.handle().status();
+            self.start_or_nack(shard, ready, status, f);
         } else {
             self.wait_for_slot(shard, ready);
         }
     }
 
     fn may_start_at_once(&self, shard: ShardIndex) -> bool {
-        self.slots.waiting() == 0 && !poll_scope::is_held_back() && self.slots.allows(shard)
+        self.slots.waiting() == 0 && !poll_scope::is_held_back() && self.slots.can_acquire(shard)
     }
 
     #[inline]
-    fn wait_for_slot(&mut self, shard: ShardIndex, mut ready: Ready<T>) {
+    fn wait_for_slot(&mut self, shard: ShardIndex, mut ready: SlotWaiter<T>) {
         let Some(delivery) = &ready.buffered.delivery else { return };
-        let kind = if delivery.is_redelivery() { ItemKind::Again } else { ItemKind::New };
+        let kind = if delivery.is_redelivery() { ItemKind::Retry } else { ItemKind::New };
         ready.buffered.keep_read_open();
         self.slots.push(shard, ready, kind);
     }
@@ -506,67 +512,73 @@ impl<T, Fut> KeyedWork<T, Fut> {
     fn start_or_nack(
         &mut self,
         shard: ShardIndex,
-        ready: Ready<T>,
-        standing: AssignmentStatus,
+        ready: SlotWaiter<T>,
+        status: AssignmentStatus,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
-        let Ready { mut buffered, start, is_orphan } = ready;
+        let SlotWaiter { mut buffered, start_kind, is_orphan } = ready;
         let Some(mut delivery) = buffered.delivery.take() else { return };
         // Records without a key mostly start at once, and do not tell the frontiers.
-        if !matches!(start, Start::InQueue(_))
-            && let Some(record) = self.slots.last_begun(shard)
+        if !matches!(start_kind, StartKind::InQueue(_))
+            && let Some(record) = self.slots.last_started(shard)
         {
             self.frontiers.advance_to(record);
         }
-        let is_wanted =
-            is_orphan || admit_start(delivery.handle(), StartPhase::SlotAcquired(&mut self.frontiers, standing));
-        if is_wanted && !delivery.has_failed_sibling() {
-            return self.start(shard, delivery, start, f);
+        let is_admitted =
+            is_orphan || admit_start(delivery.handle(), StartPhase::SlotAcquired(&mut self.frontiers, status));
+        if is_admitted && !delivery.has_failed_sibling() {
+            return self.start(shard, delivery, start_kind, f);
         }
-        let queue = match start {
-            Start::Keyless => None,
-            Start::InQueue(queue) => Some(delivery.track_outcome(&self.keys.watch, queue)),
-            Start::Retry(_, queue) => queue,
+        let queue = match start_kind {
+            StartKind::Keyless => None,
+            StartKind::InQueue(queue) => Some(delivery.track_outcome(&self.keys.outcome_watch, queue)),
+            StartKind::Retry(_, queue) => queue,
         };
         nack_unstarted(delivery);
         self.slots.remove_if_idle(shard);
         if let Some(settlement) = queue {
-            self.keys.finish(&settlement);
+            self.keys.on_work_finished(&settlement);
         }
     }
 
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call would copy each delivery, and branch on a known `Start`")]
-    fn start(&mut self, shard: ShardIndex, mut delivery: Delivery<T>, start: Start, f: &mut impl MakeFuture<T, Fut>) {
-        let (settlement, earlier) = match start {
-            Start::Keyless => (None, None),
-            Start::InQueue(queue) => {
-                self.keys.overtaking.note_start(queue, &delivery);
-                (Some(delivery.track_outcome(&self.keys.watch, queue)), None)
+    fn start(
+        &mut self,
+        shard: ShardIndex,
+        mut delivery: Delivery<T>,
+        start: StartKind,
+        f: &mut impl MakeFuture<T, Fut>,
+    ) {
+        let (busy_queue, retry_state) = match start {
+            StartKind::Keyless => (None, None),
+            StartKind::InQueue(queue) => {
+                self.keys.reorder_detector.record_start(queue, &delivery);
+                (Some(delivery.track_outcome(&self.keys.outcome_watch, queue)), None)
             }
-            Start::Retry(earlier, queue) => (queue, Some(earlier)),
+            StartKind::Retry(retry_state, queue) => (queue, Some(retry_state)),
         };
-        let work = OpenReadGuard::for_shard(delivery.handle());
-        self.slots.take(shard, delivery.handle().key().record_id);
-        self.running.push(TrackedWork { future: f(delivery, earlier), settlement, shard, _work: work });
+        let open_read = OpenReadGuard::for_shard(delivery.handle());
+        self.slots.acquire(shard, delivery.handle().key().record_id);
+        self.running.push(TrackedFuture { future: f(delivery, retry_state), busy_queue, shard, _open_read: open_read });
     }
 
     /// Lets a delivery go on if its queue is free, else queues it. The step may have asked for none, as it `is_full`.
     #[inline(never)]
     fn accept(&mut self, delivery: Delivery<T>, is_full: bool, f: &mut impl MakeFuture<T, Fut>) {
         if !delivery.is_redelivery() {
-            self.slots.arrived(delivery.handle(), is_full);
+            self.slots.record_arrival(delivery.handle(), is_full);
         }
-        let queue = match self.keys.assign(&delivery) {
+        let queue = match self.keys.assign_queue(&delivery) {
             Ok(Some(queue)) => queue,
             Ok(None) => return self.accept_keyless(delivery, f),
             Err(panicked) => return panicked.nack(delivery),
         };
         let shard = delivery.handle().clone();
-        if let Some(queued) = self.keys.arrive(queue, delivery) {
-            return self.leave_queue(queue, queued, f);
+        if let Some(queued) = self.keys.acquire_or_enqueue(queue, delivery) {
+            return self.dispatch_queued(queue, queued, f);
         }
-        self.keys.queues.room.stop_if_full(
+        self.keys.queues.wait_limit.stop_if_full(
             &shard,
             self.keys.max_waiting,
             self.slots.shard_count(),
@@ -575,11 +587,11 @@ impl<T, Fut> KeyedWork<T, Fut> {
     }
 
     fn accept_keyless(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
-        let shard = self.slots.enter(delivery.handle());
+        let shard = self.slots.register_shard(delivery.handle());
         if self.may_start_at_once(shard) {
-            self.start(shard, delivery, Start::Keyless, f);
+            self.start(shard, delivery, StartKind::Keyless, f);
         } else {
-            self.wait_for_slot(shard, Ready::new(delivery, Start::Keyless));
+            self.wait_for_slot(shard, SlotWaiter::new(delivery, StartKind::Keyless));
         }
     }
 }

@@ -6,11 +6,11 @@ use futures::Stream;
 
 use super::{
     batches::{Batches, batch_builder::Grouping},
-    calls::{Called, calls, handle::Handle, handler_error::FunctionError, map_retrying::MapRetrying},
+    calls::{Called, handle::Handle, handler_error::FunctionError, map_retrying::MapRetrying, retrying_calls},
     closable::Closable,
     concurrent::{buffer_by::BufferBy, key_order::QueueBy},
+    delivery_fn::DeliveryFn,
     fold::FoldByShard,
-    measure::Measure,
     order::Resequence,
     split::{DecodeEach, FilterAcking, SplitEach},
 };
@@ -112,7 +112,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
         E: Into<KinesisError>,
     {
-        let calls = calls(self.size_hint().1, n, f, StepRole::Handle);
+        let calls = retrying_calls(self.size_hint().1, n, f, StepRole::Handle);
         Handle::new(self, calls)
     }
 
@@ -156,7 +156,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        let calls = calls(self.size_hint().1, n, f, StepRole::Worker);
+        let calls = retrying_calls(self.size_hint().1, n, f, StepRole::Worker);
         MapRetrying::new(self, calls)
     }
 
@@ -333,7 +333,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: FnMut(Delivery<T>) -> Fut,
         Fut: Future<Output = Result<R, E>>,
     {
-        BufferBy::new(self, QueueBy::Key(Measure::hashing(key)), n, f)
+        BufferBy::new(self, QueueBy::Key(DeliveryFn::hashing(key)), n, f)
     }
 
     /// Replaces each payload with what `decode` makes of it. An error [rejects](Delivery::reject) the record with that
@@ -398,7 +398,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// }
     /// ```
     fn filter_acking<F: FnMut(&Delivery<T>) -> bool>(self, keeps: F) -> FilterAcking<Self, F> {
-        FilterAcking { source: self, keeps, id: StepId::unique() }
+        FilterAcking { source: self, predicate: keeps, id: StepId::unique() }
     }
 
     /// Puts the deliveries of each shard back into their order, in whole records, whatever the steps before it did.
@@ -517,7 +517,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// [`Subscription::batches`]: crate::Subscription::batches
     fn batches(self, size: usize) -> Result<Batches<Self, T, E>, KinesisError> {
-        Batches::of_stream(self, size, Grouping::Mixed)
+        Batches::from_stream(self, size, Grouping::Mixed)
     }
 
     /// Like [`batches`](Self::batches), but a batch holds records of one shard only, delivered under one
@@ -528,7 +528,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// [`KinesisError::Invalid`] if `size` is outside of the limits of [`batches`](Self::batches). The source is
     /// dropped then.
     fn batches_by_shard(self, size: usize) -> Result<Batches<Self, T, E>, KinesisError> {
-        Batches::of_stream(self, size, Grouping::ByShard)
+        Batches::from_stream(self, size, Grouping::ByShard)
     }
 }
 

@@ -19,7 +19,7 @@ use pin_project::pin_project;
 use tokio::time::{Duration, Instant};
 
 use self::{
-    fold_panics::{FoldPanics, Precaution},
+    fold_panics::{FoldPanics, PanicGuardAction},
     shard_folds::{FoldLimits, Folded, ShardFolds},
 };
 use crate::{
@@ -46,31 +46,31 @@ pub struct FoldByShard<S, A, I, F> {
     source: S,
     init: I,
     add: F,
-    folds: Folds<A>,
+    folds: FoldState<A>,
     timer: Timer,
 }
 
 /// The serial number and the generation of a shard.
 type FoldKey = (usize, u64);
 
-struct Folds<A> {
+struct FoldState<A> {
     limits: FoldLimits,
     step: StepId,
     panics: FoldPanics,
     sink: SinkId,
     /// The folds belong to a sink of the library.
-    is_own_sink: bool,
+    is_builtin_sink: bool,
     shards: BTreeMap<FoldKey, ShardFolds<A>>,
     /// By the serial number of the shard: when a record last came again, and whether one had shortly before.
-    repeats: BTreeMap<usize, (Instant, bool)>,
-    stragglers: Arc<AtomicU64>,
+    recent_repeats: BTreeMap<usize, (Instant, bool)>,
+    straggler_count: Arc<AtomicU64>,
     closed: VecDeque<Folded<A>>,
     recheck_at: Option<Instant>,
     /// When the source has ended.
-    ended: Option<Instant>,
+    source_ended_at: Option<Instant>,
 }
 
-impl<A> Folds<A> {
+impl<A> FoldState<A> {
     fn add<T, X: fmt::Display>(
         &mut self,
         delivery: Delivery<T>,
@@ -79,14 +79,15 @@ impl<A> Folds<A> {
     ) {
         let record = delivery.handle().key();
         let folds = self.shards.entry((record.shard, record.record_id.generation())).or_insert_with(|| {
-            let stores_positions = self.is_own_sink || delivery.handle().settings().position_sink == PositionSink::User;
-            let is_per_record = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
+            let stores_positions =
+                self.is_builtin_sink || delivery.handle().settings().position_sink == PositionSink::User;
+            let is_per_record = self.recent_repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
             delivery.handle().report(StepEvent::FoldWait(poll_scope::intended_wait(self.limits.max_wait)));
-            ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record, &self.stragglers)
+            ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record, &self.straggler_count)
         });
         if folds.stores_positions() && delivery.take_repeat_flag() {
-            let is_frequent = self.repeats.contains_key(&record.shard);
-            self.repeats.insert(record.shard, (Instant::now(), is_frequent));
+            let is_frequent = self.recent_repeats.contains_key(&record.shard);
+            self.recent_repeats.insert(record.shard, (Instant::now(), is_frequent));
             if !folds.discard(record.record_id) {
                 return delivery.nack_unseen();
             }
@@ -101,10 +102,10 @@ impl<A> Folds<A> {
         {
             return nack_before_sink(delivery, Delivery::nack_unseen);
         }
-        match self.panics.precaution(&delivery) {
+        match self.panics.action_for(&delivery) {
             None => {}
-            Some(Precaution::Reject(reason)) => return delivery.reject(reason),
-            Some(Precaution::TryAlone) => {
+            Some(PanicGuardAction::Reject(reason)) => return delivery.reject(reason),
+            Some(PanicGuardAction::TryInIsolation) => {
                 // The records before it are written first, so that the next panic does not repeat this one.
                 if !delivery.is_redelivery() {
                     folds.seal();
@@ -124,7 +125,7 @@ impl<A> Folds<A> {
                 return panicked.nack(delivery);
             }
             Err((delivery, panicked)) => {
-                self.panics.spoilt(&delivery, panicked.reason);
+                self.panics.record_panic(&delivery, panicked.reason);
                 folds.shard.rewind();
                 delivery.nack_unseen();
                 true
@@ -132,7 +133,7 @@ impl<A> Folds<A> {
         };
         if has_changed {
             if is_whole && folds.has_sealed() {
-                folds.close(&mut self.closed, &self.limits, None);
+                folds.close_completed(&mut self.closed, &self.limits, None);
             }
             let now = Instant::now();
             let due = now + FOLD_RECHECK.min(self.limits.max_wait);
@@ -143,22 +144,22 @@ impl<A> Folds<A> {
     /// Seals the folds that are due, closes those that are complete, and sets the time of the next check.
     fn recheck(&mut self, flush: Option<FlushRequests>, now: Instant) {
         let max_wait = self.limits.max_wait;
-        self.repeats.retain(|_, (at, _)| now - *at < FOLD_REPEAT_WINDOW);
+        self.recent_repeats.retain(|_, (at, _)| now - *at < FOLD_REPEAT_WINDOW);
         self.shards.retain(|(shard, _), folds| {
-            folds.is_per_record &= self.repeats.contains_key(shard);
+            folds.is_per_record &= self.recent_repeats.contains_key(shard);
             let is_flushed = flush.is_some_and(|flush| flush.includes(&folds.shard));
             let is_due = |since| {
                 is_flushed
-                    || self.ended.is_some()
+                    || self.source_ended_at.is_some()
                     || now - since >= max_wait
                     || folds.shard.assignment() != Assignment::Active
                     // The shards whose turn it is need the memory of this fold.
-                    || self.is_own_sink && folds.shard.awaits_turn()
+                    || self.is_builtin_sink && folds.shard.awaits_turn()
             };
             if folds.open_since().is_some_and(is_due) {
                 folds.seal();
             }
-            folds.close(&mut self.closed, &self.limits, self.ended);
+            folds.close_completed(&mut self.closed, &self.limits, self.source_ended_at);
             folds.shard.assignment() != Assignment::Revoked
         });
         let deadlines = self.shards.values().filter_map(|folds| folds.open_since()?.checked_add(max_wait));
@@ -172,26 +173,26 @@ impl<A> Folds<A> {
 
 impl<S, A, I, F> FoldByShard<S, A, I, F> {
     pub(super) fn new(source: S, init: I, add: F) -> Self {
-        let folds = Folds {
+        let folds = FoldState {
             limits: FoldLimits { max_weight: 64 << 20, max_wait: Duration::from_mins(1) },
             step: StepId::unique(),
             panics: FoldPanics::default(),
             sink: SinkId::unique(),
-            is_own_sink: false,
+            is_builtin_sink: false,
             shards: BTreeMap::new(),
-            repeats: BTreeMap::new(),
-            stragglers: Arc::default(),
+            recent_repeats: BTreeMap::new(),
+            straggler_count: Arc::default(),
             closed: VecDeque::new(),
             recheck_at: None,
-            ended: None,
+            source_ended_at: None,
         };
         Self { source, init, add, folds, timer: Timer::default() }
     }
 
     /// For a sink of the library, which stores the positions.
     #[cfg(feature = "object-store")]
-    pub(crate) fn of_own_sink(mut self) -> Self {
-        self.folds.is_own_sink = true;
+    pub(crate) fn for_builtin_sink(mut self) -> Self {
+        self.folds.is_builtin_sink = true;
         self
     }
 
@@ -226,20 +227,21 @@ where
             folds.recheck(None, Instant::now());
         }
         while folds.closed.is_empty() {
-            let item = if folds.ended.is_none() { this.source.as_mut().poll_next(cx)? } else { Poll::Pending };
+            let item =
+                if folds.source_ended_at.is_none() { this.source.as_mut().poll_next(cx)? } else { Poll::Pending };
             if let Poll::Ready(Some(delivery)) = item {
                 folds.add(delivery, &mut *this.init, &mut *this.add);
                 continue;
             }
             let now = Instant::now();
-            folds.ended = folds.ended.or(item.is_ready().then_some(now));
+            folds.source_ended_at = folds.source_ended_at.or(item.is_ready().then_some(now));
             if item.is_ready() || flush.any() || folds.recheck_at.is_some_and(|at| at <= now) {
                 folds.recheck(Some(flush), now);
             }
             match folds.recheck_at {
                 _ if !folds.closed.is_empty() => {}
                 Some(at) => ready!(this.timer.poll(at, cx)),
-                None if folds.ended.is_some() => break,
+                None if folds.source_ended_at.is_some() => break,
                 None => return Poll::Pending,
             }
         }

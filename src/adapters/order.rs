@@ -2,7 +2,7 @@
 //! is a part of `batches` and `buffer_by_shard`, and a stream here. [`overtaking`] warns where the order is lost.
 
 mod lane;
-pub(super) mod overtaking;
+pub(super) mod reorder_detector;
 pub(super) mod resequencer;
 
 use std::{
@@ -14,7 +14,7 @@ use std::{
 use futures::{Stream, stream::FusedStream};
 use pin_project::pin_project;
 
-use self::resequencer::{Resequencer, Scope};
+use self::resequencer::{ResequenceScope, Resequencer};
 use crate::delivery::Delivery;
 
 /// The stream of [`resequence`](crate::DeliveryStreamExt::resequence). It is fused.
@@ -30,7 +30,7 @@ pub struct Resequence<S, T> {
 impl<S, T> Resequence<S, T> {
     /// With `feeds_sink`, a fold that stores positions follows directly.
     pub(crate) fn new(source: S, feeds_sink: bool) -> Self {
-        let mut resequencer = Resequencer::new(Scope::All);
+        let mut resequencer = Resequencer::new(ResequenceScope::All);
         resequencer.feeds_sink = feeds_sink;
         Self { resequencer, source }
     }
@@ -45,14 +45,14 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, E> Stream for Resequence<S, T>
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let most = if self.resequencer.has_source() { self.source.size_hint().1 } else { Some(0) };
+        let most = if self.resequencer.is_source_open() { self.source.size_hint().1 } else { Some(0) };
         (0, most.and_then(|most| most.checked_add(self.resequencer.len())))
     }
 }
 
 impl<S: Stream<Item = Result<Delivery<T>, E>>, T, E> FusedStream for Resequence<S, T> {
     fn is_terminated(&self) -> bool {
-        !self.resequencer.has_source() && self.resequencer.is_empty()
+        !self.resequencer.is_source_open() && self.resequencer.is_empty()
     }
 }
 

@@ -17,17 +17,23 @@ type DueKey = (Instant, u64);
 pub(super) struct OverloadQueue<I> {
     /// Each item with the time from which it may get a turn.
     waiting: BTreeMap<DueKey, (I, Instant)>,
-    turns: BTreeSet<(Instant, DueKey)>,
+    early_retries: BTreeSet<(Instant, DueKey)>,
     /// The items whose pause has ended early.
     woken: VecDeque<I>,
-    arrivals: u64,
+    last_seq: u64,
     /// When to check for items that wait in vain. Nothing notifies a step of those.
     recheck_at: Option<Instant>,
 }
 
 impl<I> OverloadQueue<I> {
     pub(super) fn new() -> Self {
-        Self { waiting: BTreeMap::new(), turns: BTreeSet::new(), woken: VecDeque::new(), arrivals: 0, recheck_at: None }
+        Self {
+            waiting: BTreeMap::new(),
+            early_retries: BTreeSet::new(),
+            woken: VecDeque::new(),
+            last_seq: 0,
+            recheck_at: None,
+        }
     }
 
     #[inline]
@@ -35,37 +41,37 @@ impl<I> OverloadQueue<I> {
         self.waiting.len() + self.woken.len()
     }
 
-    pub(super) fn add(&mut self, item: I, pause: OverloadDelay, now: Instant) {
-        self.arrivals += 1;
-        let key = (pause.until, self.arrivals);
+    pub(super) fn add(&mut self, item: I, delay: OverloadDelay, now: Instant) {
+        self.last_seq += 1;
+        let key = (delay.until, self.last_seq);
         self.recheck_at.get_or_insert(now + MAX_RECHECK_INTERVAL);
-        self.turns.insert((pause.early_retry_at, key));
-        self.waiting.insert(key, (item, pause.early_retry_at));
+        self.early_retries.insert((delay.early_retry_at, key));
+        self.waiting.insert(key, (item, delay.early_retry_at));
     }
 
     fn remove(&mut self, key: DueKey) -> Option<I> {
         let (item, turn_at) = self.waiting.remove(&key)?;
-        self.turns.remove(&(turn_at, key));
+        self.early_retries.remove(&(turn_at, key));
         Some(item)
     }
 
     /// Ends the pause of the item that has been owed a turn for the longest time. Call this after a success.
-    pub(super) fn take_turn(&mut self, now: Instant) -> Option<I> {
-        let (_, key) = *self.turns.first().filter(|(turn_at, _)| *turn_at <= now)?;
+    pub(super) fn pop_early_retry(&mut self, now: Instant) -> Option<I> {
+        let (_, key) = *self.early_retries.first().filter(|(turn_at, _)| *turn_at <= now)?;
         self.remove(key)
     }
 
     /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none. `extend`
     /// may move the end of a pause back, but must keep the order of the ends.
-    pub(super) fn next(
+    pub(super) fn pop_due(
         &mut self,
         now: Instant,
-        extend: impl Fn(Instant) -> Instant,
+        adjust_deadline: impl Fn(Instant) -> Instant,
         mut ends_early: impl FnMut(&mut I) -> bool,
     ) -> Option<I> {
         if self.recheck_at.is_some_and(|at| at <= now) {
             for (key, (item, turn_at)) in self.waiting.extract_if(.., |_, (item, _)| ends_early(item)) {
-                self.turns.remove(&(turn_at, key));
+                self.early_retries.remove(&(turn_at, key));
                 self.woken.push_back(item);
             }
             self.recheck_at = (!self.waiting.is_empty()).then(|| now + MAX_RECHECK_INTERVAL);
@@ -73,14 +79,14 @@ impl<I> OverloadQueue<I> {
         if let Some(item) = self.woken.pop_front() {
             return Some(item);
         }
-        let key = *self.waiting.keys().next().filter(|(until, _)| extend(*until) <= now)?;
+        let key = *self.waiting.keys().next().filter(|(until, _)| adjust_deadline(*until) <= now)?;
         self.remove(key)
     }
 
     /// When [`next`](Self::next) may have something.
-    pub(super) fn due_at(&self, extend: impl Fn(Instant) -> Instant) -> Option<Instant> {
-        let (own_end, _) = *self.waiting.keys().next()?;
-        let until = extend(own_end);
+    pub(super) fn due_at(&self, adjust_deadline: impl Fn(Instant) -> Instant) -> Option<Instant> {
+        let (backoff_end, _) = *self.waiting.keys().next()?;
+        let until = adjust_deadline(backoff_end);
         Some(self.recheck_at.map_or(until, |at| at.min(until)))
     }
 

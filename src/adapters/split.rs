@@ -4,12 +4,12 @@
 //! run the function in [`decode_jobs`]. [`job_size`] and [`surplus`] bound what they decode ahead.
 
 mod decode_jobs;
+mod decode_surplus;
+mod drain_filter;
 mod held_parts;
 mod job_size;
-mod left_shards;
 pub(crate) mod parallel;
 mod splitter;
-mod surplus;
 
 use std::{
     fmt,
@@ -32,7 +32,7 @@ use crate::delivery::{
 
 /// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.
 #[inline]
-fn decoded<T, U, X: fmt::Display>(
+fn decode_or_settle<T, U, X: fmt::Display>(
     step: StepId,
     delivery: Delivery<T>,
     decode: impl FnOnce(&T) -> Result<U, X>,
@@ -86,7 +86,7 @@ impl<S, F, U> SplitEach<S, F, U> {
             spawn_job(move |payload| split(payload).map(Vec::from_iter), payloads)
         };
         let decoder = ParallelDecodeEach::new(self.source, DecodeJobs::new(self.split, spawn, self.id));
-        ParallelSplitEach { splitter: self.splitter.with_small_lead(), decoder }
+        ParallelSplitEach { splitter: self.splitter.with_capped_prefetch(), decoder }
     }
 }
 
@@ -102,7 +102,8 @@ where
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
         // The iterator is code of the user's, too.
-        let decode = |delivery| decoded(*this.id, delivery, |payload| (this.split)(payload).map(Vec::from_iter));
+        let decode =
+            |delivery| decode_or_settle(*this.id, delivery, |payload| (this.split)(payload).map(Vec::from_iter));
         this.splitter.poll_next(|cx| this.source.as_mut().poll_next(cx), decode, cx)
     }
 
@@ -181,7 +182,7 @@ where
         let mut this = self.project();
         loop {
             let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
-            if let Some(decoded) = decoded(*this.id, delivery, &mut *this.decode) {
+            if let Some(decoded) = decode_or_settle(*this.id, delivery, &mut *this.decode) {
                 return Poll::Ready(Some(Ok(decoded)));
             }
         }
@@ -204,7 +205,7 @@ impl<S: fmt::Debug, F> fmt::Debug for DecodeEach<S, F> {
 pub struct FilterAcking<S, F> {
     #[pin]
     pub(super) source: S,
-    pub(super) keeps: F,
+    pub(super) predicate: F,
     pub(super) id: StepId,
 }
 
@@ -219,7 +220,7 @@ where
         let mut this = self.project();
         loop {
             let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
-            match call_guarded(*this.id, &delivery, || (this.keeps)(&delivery)) {
+            match call_guarded(*this.id, &delivery, || (this.predicate)(&delivery)) {
                 Ok(true) => return Poll::Ready(Some(Ok(delivery))),
                 Ok(false) => delivery.skip(),
                 Err(panicked) => panicked.nack(delivery),

@@ -133,7 +133,7 @@ impl Archive {
             let folds = items.fold_by_shard(open, |open, item| {
                 open.add(&files, item).map_err(|error| ErrorChain(&*error).to_string())
             });
-            let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
+            let folds = pin!(folds.for_builtin_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
             let commits = Commits::new(&self.logs, &files);
             let mut committed = pin!(commits.commit_all(folds, &queued));
             let committed_or_overdue = poll_fn(|cx| {

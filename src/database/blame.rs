@@ -6,7 +6,7 @@
 use std::{error::Error, fmt::Display, iter, time::Duration};
 
 use crate::{
-    adapters::process::trials::Trial, config::redelivery::NackReason, delivery::step::RecordKey,
+    adapters::process::trials::TrialStrategy, config::redelivery::NackReason, delivery::step::RecordKey,
     position::resume::SinkError,
 };
 
@@ -96,9 +96,9 @@ pub(super) enum Remedy {
     /// Another transaction follows at once, and no attempt is spent.
     Again,
     /// Another transaction follows after these trials and a pause, and no attempt is spent.
-    Wait(Option<Trial>),
+    Wait(Option<TrialStrategy>),
     /// Another transaction follows as with `Wait`, but only an operator can end the failure.
-    Escalate(Option<Trial>),
+    Escalate(Option<TrialStrategy>),
     /// The batch is halved. A single record spends an attempt.
     Halve,
     Reject,
@@ -147,10 +147,10 @@ pub(super) fn remedy(fault: Fault, signs: Signs) -> Remedy {
         Fault::Dangling | Fault::Unknown | Fault::Panicked => Remedy::Halve,
         // Earlier records and other shards may still fit the last partition, so they prove nothing.
         Fault::Unplaced if witness == Witness::Later => Remedy::Reject,
-        Fault::Unplaced => Remedy::Escalate((failures >= TRIES).then_some(Trial::Newest)),
+        Fault::Unplaced => Remedy::Escalate((failures >= TRIES).then_some(TrialStrategy::Newest)),
         Fault::RowOrSetup if witness != Witness::None => Remedy::Reject,
-        Fault::RowOrSetup if failures == 1 => Remedy::Wait(Some(Trial::Each)),
-        Fault::RowOrSetup if has_written || failures <= TRIES => Remedy::Escalate(Some(Trial::Each)),
+        Fault::RowOrSetup if failures == 1 => Remedy::Wait(Some(TrialStrategy::Each)),
+        Fault::RowOrSetup if has_written || failures <= TRIES => Remedy::Escalate(Some(TrialStrategy::Each)),
         Fault::Setup if has_written => Remedy::Escalate(None),
         Fault::TooLarge | Fault::Denied => Remedy::Escalate(None),
         Fault::RowOrSetup | Fault::Setup => Remedy::End,
@@ -233,7 +233,7 @@ mod tests {
     // Z6
     #[test]
     fn a_record_is_blamed_only_if_code_and_evidence_point_at_it() {
-        let (each, newest) = (Some(Trial::Each), Some(Trial::Newest));
+        let (each, newest) = (Some(TrialStrategy::Each), Some(TrialStrategy::Newest));
         let after = |failures, witness| EarlierFailures { failures, witness, ..EarlierFailures::FIRST };
         let cases = [
             Signs { is_alone: false, ..ALONE },

@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use crate::{
-    adapters::calls::handler_error::{Meaning, meaning_of},
+    adapters::calls::handler_error::{FailureClass, classify_error},
     database::blame::{Failed, Fault},
     delivery::step::Nack,
     position::resume::SinkError,
@@ -94,11 +94,11 @@ impl DatabaseFault {
     pub(crate) fn unless_answered(self, error: &(dyn Error + 'static)) -> Self {
         let may_be_default = self.fault == Fault::Unknown || self == Self::OUTAGE || self == Self::SETUP;
         // The write loop knows whether there are dead letters, and takes the rejection back if there are none.
-        let fault = match meaning_of(error, true).0 {
+        let fault = match classify_error(error, true).0 {
             // A function may reject at every error of its driver, and a real outage must cost no record.
-            Meaning::Nack(Nack::Reject) if self.fault == Fault::Unknown => Fault::Rejected,
-            Meaning::Nack(Nack::Unavailable) if may_be_default => Fault::Outage,
-            Meaning::Overloaded(retry_after) if may_be_default => Fault::Overloaded(retry_after),
+            FailureClass::Nack(Nack::Reject) if self.fault == Fault::Unknown => Fault::Rejected,
+            FailureClass::Nack(Nack::Unavailable) if may_be_default => Fault::Outage,
+            FailureClass::Overloaded(retry_after) if may_be_default => Fault::Overloaded(retry_after),
             _ => self.fault,
         };
         Self { fault, ..self }

@@ -7,7 +7,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::adapters::process::batch_parts::WriteLimits;
+use crate::adapters::process::sub_batches::WriteLimits;
 
 /// The time between two doublings of a limit, and before the first.
 const STEP: Duration = Duration::from_secs(5);
@@ -48,12 +48,15 @@ impl Throttle {
         if number <= self.begun_before {
             return;
         }
-        if self.limits.shards > 1 {
+        if self.limits.max_shards > 1 {
             let last = self.calm.filter(|(until, _)| now < *until + RELAPSE_WITHIN);
             let calm = last.map_or(STEP, |(_, calm)| (calm * 4).min(LONGEST_CALM));
             self.calm = Some((now + calm, calm));
         }
-        self.limits = WriteLimits { shards: 1, items: (self.limits.items / 4).max(FEWEST_ITEMS).min(self.most.items) };
+        self.limits = WriteLimits {
+            max_shards: 1,
+            max_items: (self.limits.max_items / 4).max(FEWEST_ITEMS).min(self.most.max_items),
+        };
         (self.widens_at, self.begun_before) = (Some(now + STEP), begun);
     }
 
@@ -61,9 +64,9 @@ impl Throttle {
         if self.widens_at.is_none_or(|at| now < at) {
             return;
         }
-        self.limits.items = (self.limits.items * 2).min(self.most.items);
+        self.limits.max_items = (self.limits.max_items * 2).min(self.most.max_items);
         if self.calm.is_none_or(|(until, _)| now >= until) {
-            self.limits.shards = (self.limits.shards * 2).min(self.most.shards);
+            self.limits.max_shards = (self.limits.max_shards * 2).min(self.most.max_shards);
         }
         self.widens_at = (self.limits != self.most).then_some(now + STEP);
     }
@@ -98,14 +101,14 @@ mod tests {
             (99, Some(99), 1, 250),
             (104, None, 2, 500),
         ];
-        let (mut throttle, start) = (Throttle::new(WriteLimits { shards: 8, items: 1_000 }), Instant::now());
-        for (second, conflict, shards, items) in table {
+        let (mut throttle, start) = (Throttle::new(WriteLimits { max_shards: 8, max_items: 1_000 }), Instant::now());
+        for (second, conflict, max_shards, max_items) in table {
             let now = start + Duration::from_secs(second);
             match conflict {
                 Some(number) => throttle.conflicted(number, second, now),
                 None => throttle.succeeded(now),
             }
-            assert_eq!(throttle.limits(), WriteLimits { shards, items }, "{second}");
+            assert_eq!(throttle.limits(), WriteLimits { max_shards, max_items }, "{second}");
         }
     }
 }

@@ -18,11 +18,11 @@ use super::{
 use crate::{
     adapters::{
         batches::batch::Batch,
-        calls::handler_error::Meaning,
+        calls::handler_error::FailureClass,
         delivery_stream_ext::DeliveryStreamExt,
         process::{
-            batch_failures::{BatchFailures, CallAnswer},
-            batch_parts::WriteLimits,
+            batch_failures::{BatchFailures, HandlerResponse},
+            sub_batches::WriteLimits,
         },
     },
     config::{
@@ -185,11 +185,11 @@ impl Writes {
         this: &Try,
         items: usize,
         FailedWrite { failed, reached }: FailedWrite,
-    ) -> Result<CallAnswer, NackReason> {
+    ) -> Result<HandlerResponse, NackReason> {
         let (mut fault, mut reason, begun) = (failed.fault, failed.reason(), self.begun);
         // A refusal shows nothing, so it must not restart the count of the batch's failures.
         if let Fault::Overloaded(retry_after) = fault {
-            return Ok(CallAnswer::Failed(Meaning::Overloaded(retry_after), reason));
+            return Ok(HandlerResponse::Failed(FailureClass::Overloaded(retry_after), reason));
         }
         if fault == Fault::Rejected && !shard.settings().retries.has_dead_letters() {
             fault = Fault::Unknown;
@@ -209,7 +209,7 @@ impl Writes {
         }
         let trial = match remedy(fault, Signs { is_alone, history, has_written, has_max_attempts }) {
             Remedy::Halve if fault == Fault::Panicked => {
-                return Ok(CallAnswer::Failed(Meaning::Nack(Nack::Panicked), reason));
+                return Ok(HandlerResponse::Failed(FailureClass::Nack(Nack::Panicked), reason));
             }
             Remedy::Halve => return Err(reason),
             Remedy::Reject => {
@@ -220,7 +220,7 @@ impl Writes {
             }
             Remedy::Again => {
                 shard.on_call_failure(&reason);
-                return Ok(CallAnswer::Again);
+                return Ok(HandlerResponse::RetryNow);
             }
             Remedy::Wait(trial) => trial,
             Remedy::Escalate(trial) => {
@@ -241,7 +241,7 @@ impl Writes {
                 None
             }
         };
-        Ok(CallAnswer::Settle(BatchFailures::unavailable(&reason), trial))
+        Ok(HandlerResponse::Settle(BatchFailures::unavailable(&reason), trial))
     }
 
     /// Logs the remedy, once, of a fault that slows the sink down and loses nothing.
@@ -281,7 +281,7 @@ where
     E: From<KinesisError> + Send,
     Fut: Future<Output = Result<(), FailedWrite>>,
 {
-    let writes = &Mutex::new(Writes::new(WriteLimits { shards: n, items: size }));
+    let writes = &Mutex::new(Writes::new(WriteLimits { max_shards: n, max_items: size }));
     let limits = Arc::clone(&lock(writes).limits);
     let handler = move |batch: Arc<Batch<T>>| {
         let (items, is_trial) = (batch.len(), batch.is_trial);
@@ -301,7 +301,7 @@ where
         };
         transaction.map(answer).right_future()
     };
-    let written = items.batches(size)?.process_in_own_sink(limits, handler).await;
+    let written = items.batches(size)?.process_for_builtin_sink(limits, handler).await;
     let (reads, ended_by) = {
         let mut writes = lock(writes);
         (std::mem::take(&mut writes.reads), writes.ended_by.take())

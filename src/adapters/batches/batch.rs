@@ -84,7 +84,7 @@ impl Batch {
 }
 
 impl<T> Batch<T> {
-    pub(crate) fn of(deliveries: Vec<Delivery<T>>) -> Self {
+    pub(crate) fn from_deliveries(deliveries: Vec<Delivery<T>>) -> Self {
         Self { deliveries, lacks_position: false.into(), was_read: false.into(), is_trial: false }
     }
 
@@ -95,7 +95,7 @@ impl<T> Batch<T> {
 
     /// Checks a batch that is about to be acknowledged (Z4). If the user found no position and never looked at the
     /// records, they cannot be in the sink. Then they are nacked, and the subscription ends.
-    pub(crate) fn checked(self) -> Result<Self, KinesisError> {
+    pub(crate) fn check_before_ack(self) -> Result<Self, KinesisError> {
         let Some(first) = self.deliveries.first().filter(|_| self.lacks_position.load(Relaxed)) else {
             return Ok(self);
         };
@@ -182,7 +182,7 @@ impl<T> Batch<T> {
     /// }
     /// ```
     pub fn not_in_sink<'a>(&'a self, stored: Option<&SinkPosition>) -> impl Iterator<Item = &'a Delivery<T>> {
-        let skips_failed = self.skips_failed(stored);
+        let skips_failed = self.check_skipped_failure(stored);
         let stored = stored.filter(|_| !skips_failed);
         if let Some((first, stored)) = self.deliveries.first().zip(stored) {
             first.handle().on_position_stored(stored);
@@ -191,7 +191,7 @@ impl<T> Batch<T> {
     }
 
     /// Whether the sink has stored a position beyond a record that it did not write. That ends the subscription.
-    fn skips_failed(&self, stored: Option<&SinkPosition>) -> bool {
+    fn check_skipped_failure(&self, stored: Option<&SinkPosition>) -> bool {
         let Some(first) = self.deliveries.first().filter(|first| first.stage() == ResequenceStage::SINK) else {
             return false;
         };
@@ -241,7 +241,7 @@ impl<T> Batch<T> {
     /// Keeps the first `n` here and returns the rest, which is empty if there are no more than `n`.
     pub fn split_off(&mut self, n: usize) -> Self {
         let n = n.min(self.len());
-        Self::of(self.deliveries.split_off(n))
+        Self::from_deliveries(self.deliveries.split_off(n))
     }
 
     /// Settles all deliveries, with one checkpoint write for each shard. Returns once the lease store holds the
@@ -258,7 +258,7 @@ impl<T> Batch<T> {
     /// Once the future was polled, all deliveries are settled and their checkpoints will be written. A future that was
     /// never polled drops the batch.
     pub async fn commit(self) -> Result<Commit, KinesisError> {
-        commit_all(self.checked()?.deliveries).await
+        commit_all(self.check_before_ack()?.deliveries).await
     }
 
     /// Settles the first `n`, as [`commit`](Self::commit) does, and nacks the rest, as [`nack`](Self::nack) does. Use
@@ -366,7 +366,7 @@ impl<T> Batch<T> {
 
     /// Settles all without waiting, as [`Delivery::ack`] does.
     pub fn ack(self) {
-        ack_all(self.checked().unwrap_or_default().deliveries);
+        ack_all(self.check_before_ack().unwrap_or_default().deliveries);
     }
 
     /// Nacks all deliveries, as [`Delivery::nack`] does.
@@ -423,7 +423,7 @@ impl<'a, T> IntoIterator for &'a Batch<T> {
 
 impl<T> FromIterator<Delivery<T>> for Batch<T> {
     fn from_iter<I: IntoIterator<Item = Delivery<T>>>(deliveries: I) -> Self {
-        Self::of(deliveries.into_iter().collect())
+        Self::from_deliveries(deliveries.into_iter().collect())
     }
 }
 
@@ -435,7 +435,7 @@ impl<T> Extend<Delivery<T>> for Batch<T> {
 
 impl<T> Default for Batch<T> {
     fn default() -> Self {
-        Self::of(Vec::new())
+        Self::from_deliveries(Vec::new())
     }
 }
 

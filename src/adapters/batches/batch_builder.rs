@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::batch::Batch;
 use crate::{
-    adapters::measure::{KeyHash, Measure},
+    adapters::delivery_fn::{DeliveryFn, KeyHash},
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// After this many small batches that a change of key has ended, a warning says so.
-const SMALL_GROUPS: u64 = 20;
+const SMALL_GROUPS_WARN_THRESHOLD: u64 = 20;
 
 /// Whether a batch may hold records of several shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(crate) enum Grouping {
 /// A batch that nobody has taken. It holds at least one record.
 #[derive(Debug)]
 struct WaitingBatch<T> {
-    since: Instant,
+    opened_at: Instant,
     /// A bounded read stays open until its last records are in a batch that was yielded.
     buffered: Buffered<Vec<Delivery<T>>>,
     key: Option<KeyHash>,
@@ -71,10 +71,10 @@ impl<T> WaitingBatch<T> {
     }
 
     fn is_due(&self, max_wait: Duration, now: Instant) -> bool {
-        self.is_closed || now - self.since >= max_wait
+        self.is_closed || now - self.opened_at >= max_wait
     }
 
-    fn is_flushed(&self, flush: FlushRequests) -> bool {
+    fn is_flush_requested(&self, flush: FlushRequests) -> bool {
         flush.any() && self.shards().any(|shard| flush.includes(shard))
     }
 
@@ -87,9 +87,9 @@ impl<T> WaitingBatch<T> {
 
 /// What the source of the records does, which decides whether an unfinished batch goes out.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Supply {
+pub(super) enum BatchSourceStatus {
     /// The source may have more records ready.
-    Flowing,
+    Active,
     /// The source has no record now. The subscriptions that made these requests wait for the outcomes of their
     /// deliveries.
     Idle(FlushRequests),
@@ -103,13 +103,13 @@ pub(super) struct BatchBuilder<T> {
     pub(super) max_wait: Duration,
     pub(super) grouping: Grouping,
     /// The most weight of a batch.
-    pub(super) weights: Option<(usize, Measure<T, usize>)>,
+    pub(super) weight_limit: Option<(usize, DeliveryFn<T, usize>)>,
     /// The most open batches.
-    pub(super) keys: Option<(usize, Measure<T, KeyHash>)>,
+    pub(super) group_by: Option<(usize, DeliveryFn<T, KeyHash>)>,
     /// In the order of their first records, so also in the order in which they are due.
     waiting: VecDeque<WaitingBatch<T>>,
     /// The index of the batch that got the last record.
-    last: usize,
+    last_index: usize,
     /// How many batches have ended small, at a change of key.
     small_groups: u64,
     stopped: StoppedShards,
@@ -121,10 +121,10 @@ impl<T> BatchBuilder<T> {
             size,
             max_wait,
             grouping,
-            weights: None,
-            keys: None,
+            weight_limit: None,
+            group_by: None,
             waiting: VecDeque::new(),
-            last: 0,
+            last_index: 0,
             small_groups: 0,
             stopped,
         }
@@ -134,8 +134,8 @@ impl<T> BatchBuilder<T> {
     #[inline]
     pub(super) fn add(&mut self, delivery: Delivery<T>) -> bool {
         // Most records follow one of their page, and nothing is measured.
-        if !self.calls_the_user()
-            && let Some(waiting) = self.waiting.get_mut(self.last).filter(|waiting| waiting.len() + 1 < self.size)
+        if !self.runs_user_code()
+            && let Some(waiting) = self.waiting.get_mut(self.last_index).filter(|waiting| waiting.len() + 1 < self.size)
             && let Some(last) = waiting.buffered.records.last()
             && !waiting.is_closed
             && last.handle().shares_generation(delivery.handle())
@@ -143,11 +143,11 @@ impl<T> BatchBuilder<T> {
             waiting.buffered.push(delivery);
             return false;
         }
-        self.add_measured(delivery)
+        self.add_slow_path(delivery)
     }
 
-    fn add_measured(&mut self, mut delivery: Delivery<T>) -> bool {
-        let (key, weight) = match self.measure(&delivery) {
+    fn add_slow_path(&mut self, mut delivery: Delivery<T>) -> bool {
+        let (key, weight) = match self.key_and_weight(&delivery) {
             Ok(measures) => measures,
             Err(panicked) => {
                 panicked.nack(delivery);
@@ -157,28 +157,28 @@ impl<T> BatchBuilder<T> {
         if key.is_some() && delivery.stage() != ResequenceStage::SINK {
             delivery.mark_regrouped();
         }
-        let displaces = self.make_place(&delivery, key, 1, weight);
-        self.waiting[self.last].buffered.push(delivery);
-        self.weigh_in(weight) || displaces
+        let closed_other = self.select_batch(&delivery, key, 1, weight);
+        self.waiting[self.last_index].buffered.push(delivery);
+        self.add_weight(weight) || closed_other
     }
 
     /// Adds the parts of a record. For a sink that stores positions, they stay together as far as their keys allow.
     pub(super) fn add_parts(&mut self, mut parts: Vec<Delivery<T>>) -> bool {
         if parts.first().is_none_or(|first| first.stage() != ResequenceStage::SINK) {
-            return parts.into_iter().map(|part| self.add(part)).filter(|closes| *closes).count() > 0;
+            return parts.into_iter().map(|part| self.add(part)).filter(|closed_batch| *closed_batch).count() > 0;
         }
         let mut groups = Vec::<(Option<KeyHash>, usize, Vec<_>)>::new();
-        let measure = |(at, part)| self.measure(part).map_err(|panicked| (at, panicked));
+        let measure = |(index, part)| self.key_and_weight(part).map_err(|panicked| (index, panicked));
         let measures = match parts.iter().enumerate().map(measure).collect::<Result<Vec<_>, _>>() {
             Ok(measures) => measures,
-            Err((at, panicked)) => {
-                panicked.nack(parts.remove(at));
-                drop(Buffered::new(Batch::of(parts)));
+            Err((index, panicked)) => {
+                panicked.nack(parts.remove(index));
+                drop(Buffered::new(Batch::from_deliveries(parts)));
                 return false;
             }
         };
         for (part, (key, weight)) in parts.into_iter().zip(measures) {
-            match groups.iter_mut().rfind(|(own, ..)| *own == key) {
+            match groups.iter_mut().rfind(|(group_key, ..)| *group_key == key) {
                 Some((_, sum, group)) => {
                     *sum = sum.saturating_add(weight);
                     group.push(part);
@@ -186,68 +186,69 @@ impl<T> BatchBuilder<T> {
                 None => groups.push((key, weight, vec![part])),
             }
         }
-        let (is_cut, mut closes) = (groups.len() > 1, false);
+        let (spans_groups, mut closed_batch) = (groups.len() > 1, false);
         for (key, weight, mut group) in groups {
-            group.iter_mut().filter(|_| is_cut).for_each(Delivery::mark_regrouped);
-            closes |= self.make_place(&group[0], key, group.len(), weight);
+            group.iter_mut().filter(|_| spans_groups).for_each(Delivery::mark_regrouped);
+            closed_batch |= self.select_batch(&group[0], key, group.len(), weight);
             for part in group {
-                self.waiting[self.last].buffered.push(part);
+                self.waiting[self.last_index].buffered.push(part);
             }
-            closes |= self.weigh_in(weight);
+            closed_batch |= self.add_weight(weight);
         }
-        closes
+        closed_batch
     }
 
-    fn measure(&self, delivery: &Delivery<T>) -> Result<(Option<KeyHash>, usize), CaughtPanic> {
-        let weight = self.weights.as_ref().map_or(Ok(0), |(_, weigh)| weigh.of(delivery))?;
-        let key = self.keys.as_ref().map(|(_, key)| key.of(delivery)).transpose()?;
+    fn key_and_weight(&self, delivery: &Delivery<T>) -> Result<(Option<KeyHash>, usize), CaughtPanic> {
+        let weight = self.weight_limit.as_ref().map_or(Ok(0), |(_, weigh)| weigh.call(delivery))?;
+        let key = self.group_by.as_ref().map(|(_, key)| key.call(delivery)).transpose()?;
         Ok((key, weight))
     }
 
-    fn most_weight(&self) -> usize {
-        self.weights.as_ref().map_or(usize::MAX, |(most, _)| *most)
+    fn max_weight(&self) -> usize {
+        self.weight_limit.as_ref().map_or(usize::MAX, |(limit, _)| *limit)
     }
 
     /// Makes `last` the batch for this many deliveries, of which this is the first. True if that closes another one.
-    fn make_place(&mut self, first: &Delivery<T>, key: Option<KeyHash>, len: usize, weight: usize) -> bool {
+    fn select_batch(&mut self, first: &Delivery<T>, key: Option<KeyHash>, len: usize, weight: usize) -> bool {
         let fits = |waiting: &WaitingBatch<T>| {
             waiting.key == key
                 && waiting.len() + len <= self.size
-                && weight <= self.most_weight().saturating_sub(waiting.weight)
+                && weight <= self.max_weight().saturating_sub(waiting.weight)
                 && (self.grouping == Grouping::Mixed || waiting.first().handle().shares_generation(first.handle()))
         };
-        match self.place(first, key) {
-            Some(at) if fits(&self.waiting[at]) => {
-                self.last = at;
+        match self.find_open_batch(first, key) {
+            Some(index) if fits(&self.waiting[index]) => {
+                self.last_index = index;
                 false
             }
-            place => self.begin(first, key, place),
+            candidate => self.open_batch(first, key, candidate),
         }
     }
 
     /// Begins a batch, and closes the one that it displaces. True if there is one.
-    fn begin(&mut self, first: &Delivery<T>, key: Option<KeyHash>, place: Option<usize>) -> bool {
-        if place.is_some_and(|at| self.waiting[at].key != key && self.waiting[at].len() <= self.size / 10) {
+    fn open_batch(&mut self, first: &Delivery<T>, key: Option<KeyHash>, candidate: Option<usize>) -> bool {
+        if candidate.is_some_and(|index| self.waiting[index].key != key && self.waiting[index].len() <= self.size / 10)
+        {
             self.small_groups += 1;
-            if self.small_groups == SMALL_GROUPS {
+            if self.small_groups == SMALL_GROUPS_WARN_THRESHOLD {
                 first.handle().report(StepEvent::SmallGroups);
             }
         }
         let displaced =
-            place.or_else(|| self.oldest_at_the_bound()).inspect(|at| self.waiting[*at].close(&self.stopped));
-        self.last = self.waiting.len();
+            candidate.or_else(|| self.batch_to_evict()).inspect(|index| self.waiting[*index].close(&self.stopped));
+        self.last_index = self.waiting.len();
         let mut buffered = Buffered::default();
         buffered.hold.keep_read_open(first.handle());
-        self.waiting.push_back(WaitingBatch { since: Instant::now(), buffered, key, weight: 0, is_closed: false });
+        self.waiting.push_back(WaitingBatch { opened_at: Instant::now(), buffered, key, weight: 0, is_closed: false });
         displaced.is_some()
     }
 
     /// Adds weight to the batch that got the last record. True if it is full.
-    fn weigh_in(&mut self, weight: usize) -> bool {
-        let most = self.most_weight();
-        let waiting = &mut self.waiting[self.last];
+    fn add_weight(&mut self, weight: usize) -> bool {
+        let max_weight = self.max_weight();
+        let waiting = &mut self.waiting[self.last_index];
         waiting.weight = waiting.weight.saturating_add(weight);
-        if waiting.len() >= self.size || waiting.weight >= most {
+        if waiting.len() >= self.size || waiting.weight >= max_weight {
             waiting.close(&self.stopped);
         }
         waiting.is_closed
@@ -261,17 +262,17 @@ impl<T> BatchBuilder<T> {
     }
 
     /// Whether adding a record runs code of the user, which may take any time.
-    pub(super) fn calls_the_user(&self) -> bool {
-        self.weights.is_some() || self.keys.is_some()
+    pub(super) fn runs_user_code(&self) -> bool {
+        self.weight_limit.is_some() || self.group_by.is_some()
     }
 
     /// The oldest open batch, if there is no room for another one.
-    fn oldest_at_the_bound(&self) -> Option<usize> {
-        let (most, _) = self.keys.as_ref()?;
+    fn batch_to_evict(&self) -> Option<usize> {
+        let (max_groups, _) = self.group_by.as_ref()?;
         let mut open = self.waiting.iter().enumerate().filter(|(_, waiting)| !waiting.is_closed);
-        let (at, oldest) = open.next().filter(|_| 1 + open.count() >= *most)?;
-        oldest.first().handle().report(StepEvent::TooManyGroups(*most));
-        Some(at)
+        let (index, oldest) = open.next().filter(|_| 1 + open.count() >= *max_groups)?;
+        oldest.first().handle().report(StepEvent::TooManyGroups(*max_groups));
+        Some(index)
     }
 
     /// Whether a closed batch can be taken. `is_free` gets the first record of a batch.
@@ -280,32 +281,38 @@ impl<T> BatchBuilder<T> {
     }
 
     /// How many closed batches can be taken.
-    pub(super) fn closed(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> usize {
+    pub(super) fn closed_count(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> usize {
         self.waiting.iter().filter(|waiting| waiting.is_closed && is_free(waiting.first())).count()
     }
 
     /// The first free batch that is to go out now.
-    pub(super) fn take(&mut self, supply: Supply, is_free: impl Fn(&Delivery<T>) -> bool) -> Option<Batch<T>> {
+    pub(super) fn take_ready(
+        &mut self,
+        source_status: BatchSourceStatus,
+        is_free: impl Fn(&Delivery<T>) -> bool,
+    ) -> Option<Batch<T>> {
         let now = Instant::now();
-        let goes = |waiting: &WaitingBatch<T>| match supply {
-            Supply::Flowing => waiting.is_due(self.max_wait, now),
-            Supply::Idle(flush) => {
-                waiting.is_due(self.max_wait, now) || waiting.is_flushed(flush) || waiting.is_awaited(self.max_wait)
+        let is_ready = |waiting: &WaitingBatch<T>| match source_status {
+            BatchSourceStatus::Active => waiting.is_due(self.max_wait, now),
+            BatchSourceStatus::Idle(flush) => {
+                waiting.is_due(self.max_wait, now)
+                    || waiting.is_flush_requested(flush)
+                    || waiting.is_awaited(self.max_wait)
             }
-            Supply::Ended => true,
+            BatchSourceStatus::Ended => true,
         };
-        let at = self.waiting.iter().position(|waiting| is_free(waiting.first()) && goes(waiting))?;
-        self.waiting.remove(at).map(|mut waiting| Batch::of(waiting.buffered.take()))
+        let index = self.waiting.iter().position(|waiting| is_free(waiting.first()) && is_ready(waiting))?;
+        self.waiting.remove(index).map(|mut waiting| Batch::from_deliveries(waiting.buffered.take()))
     }
 
     /// When the first free batch is due. None if there is none, or if it waits without a limit.
-    pub(super) fn due(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> Option<Instant> {
-        self.waiting.iter().find(|waiting| is_free(waiting.first()))?.since.checked_add(self.max_wait)
+    pub(super) fn next_deadline(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> Option<Instant> {
+        self.waiting.iter().find(|waiting| is_free(waiting.first()))?.opened_at.checked_add(self.max_wait)
     }
 
     /// A shard of the batch that got the last record, or of a later one if that was taken.
     pub(super) fn last_shard(&self) -> Option<&ShardHandle> {
-        self.waiting.get(self.last).map(|waiting| waiting.first().handle())
+        self.waiting.get(self.last_index).map(|waiting| waiting.first().handle())
     }
 
     /// How many batches the builder holds.
@@ -314,18 +321,18 @@ impl<T> BatchBuilder<T> {
     }
 
     /// Nacks the batches whose shard `which` chooses: no handler has seen them.
-    pub(super) fn nack(&mut self, which: impl Fn(&ShardHandle) -> bool) {
-        self.waiting.retain(|waiting| !which(waiting.first().handle()));
+    pub(super) fn nack_matching(&mut self, predicate: impl Fn(&ShardHandle) -> bool) {
+        self.waiting.retain(|waiting| !predicate(waiting.first().handle()));
     }
 
     /// The index of the batch for this record. Records come in runs of one shard, so it tries the last one first.
-    fn place(&self, delivery: &Delivery<T>, key: Option<KeyHash>) -> Option<usize> {
-        let takes = |waiting: &WaitingBatch<T>| {
+    fn find_open_batch(&self, delivery: &Delivery<T>, key: Option<KeyHash>) -> Option<usize> {
+        let accepts = |waiting: &WaitingBatch<T>| {
             !waiting.is_closed
                 && (waiting.key == key || delivery.stage() == ResequenceStage::SINK)
                 && (self.grouping == Grouping::Mixed || waiting.first().handle().shares_shard(delivery.handle()))
         };
-        let last = Some(self.last).filter(|last| self.waiting.get(*last).is_some_and(takes));
-        last.or_else(|| self.waiting.iter().position(takes))
+        let last = Some(self.last_index).filter(|last| self.waiting.get(*last).is_some_and(accepts));
+        last.or_else(|| self.waiting.iter().position(accepts))
     }
 }

@@ -16,7 +16,7 @@ use pin_project::pin_project;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
-use super::{Called, call_timeout::QueueTime, long_polls::LongPolls};
+use super::{Called, call_timeout::QueueTime, poll_scheduler::PollScheduler};
 use crate::delivery::step::ShardHandle;
 
 /// A call as its step polls it. Dropping it cancels the call.
@@ -33,7 +33,7 @@ impl<T, U, Fut: Future<Output = Called<T, U>>> Future for RunningCall<Fut> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.project() {
             PinnedCall::Inline(call) => call.poll(cx),
-            PinnedCall::Spawned(task) => task.poll_end(cx).map(|called| called.unwrap_or_else(Called::cancelled)),
+            PinnedCall::Spawned(task) => task.poll_join(cx).map(|called| called.unwrap_or_else(Called::cancelled)),
         }
     }
 }
@@ -41,7 +41,7 @@ impl<T, U, Fut: Future<Output = Called<T, U>>> Future for RunningCall<Fut> {
 /// The handle of a task. The trait hides its output, which the public types of the steps cannot name.
 pub(in crate::adapters) trait CallTask<Fut>: Send + Sync {
     /// None if the call was cancelled.
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>>
+    fn poll_join(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>>
     where
         Fut: Future;
 }
@@ -49,7 +49,7 @@ pub(in crate::adapters) trait CallTask<Fut>: Send + Sync {
 struct TaskHandle<Fut: Future>(AbortOnDropHandle<Option<Fut::Output>>);
 
 impl<Fut: Future<Output: Send>> CallTask<Fut> for TaskHandle<Fut> {
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>> {
+    fn poll_join(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>> {
         self.0.poll_unpin(cx).map(|ended| match ended {
             Ok(called) => called,
             // The call has decided that its panic goes on (A15).
@@ -62,9 +62,9 @@ impl<Fut: Future<Output: Send>> CallTask<Fut> for TaskHandle<Fut> {
 
 /// Spawns the calls of one step. Its function has the bounds that only `parallel()` demands.
 pub(super) struct CallSpawner<Fut> {
-    spawn: fn(Fut, ShardHandle, Option<QueueTime>, Arc<LongPolls>) -> RunningCall<Fut>,
+    spawn: fn(Fut, ShardHandle, Option<QueueTime>, Arc<PollScheduler>) -> RunningCall<Fut>,
     /// None before the first call, because the step may be built outside of its runtime.
-    polls: Option<Arc<LongPolls>>,
+    scheduler: Option<Arc<PollScheduler>>,
 }
 
 impl<Fut> CallSpawner<Fut> {
@@ -72,16 +72,21 @@ impl<Fut> CallSpawner<Fut> {
     where
         Fut: Future<Output: Send> + Send + 'static,
     {
-        Self { spawn, polls: None }
+        Self { spawn, scheduler: None }
     }
 
-    pub(super) fn spawn(&mut self, call: Fut, shard: ShardHandle, queued: Option<QueueTime>) -> RunningCall<Fut> {
-        let polls = self.polls.get_or_insert_with(LongPolls::of_current_runtime);
-        (self.spawn)(call, shard, queued, Arc::clone(polls))
+    pub(super) fn spawn(&mut self, call: Fut, shard: ShardHandle, queue_time: Option<QueueTime>) -> RunningCall<Fut> {
+        let scheduler = self.scheduler.get_or_insert_with(PollScheduler::for_current_runtime);
+        (self.spawn)(call, shard, queue_time, Arc::clone(scheduler))
     }
 }
 
-fn spawn<Fut>(call: Fut, shard: ShardHandle, queued: Option<QueueTime>, polls: Arc<LongPolls>) -> RunningCall<Fut>
+fn spawn<Fut>(
+    call: Fut,
+    shard: ShardHandle,
+    queue_time: Option<QueueTime>,
+    scheduler: Arc<PollScheduler>,
+) -> RunningCall<Fut>
 where
     Fut: Future<Output: Send> + Send + 'static,
 {
@@ -95,7 +100,7 @@ where
             }
             call.poll_unpin(cx).map(Some)
         }));
-        polls.run(until_drained, shard.parallel_polls(), queued.as_ref()).await
+        scheduler.run(until_drained, shard.parallel_polls(), queue_time.as_ref()).await
     };
     let handle = AbortOnDropHandle::new(tokio::spawn(task.in_current_span()));
     RunningCall::Spawned(Box::new(TaskHandle::<Fut>(handle)))

@@ -19,9 +19,9 @@ use crate::util::{mutex::lock, timer::Timer};
 /// The timeouts that no running call uses. A step has no more of them than slots.
 #[derive(Debug, Default)]
 #[expect(clippy::vec_box, reason = "the box keeps the future of a call small, and is reused")]
-pub(super) struct SpareTimeouts(Vec<Box<CallTimeout>>);
+pub(super) struct CallTimeoutPool(Vec<Box<CallTimeout>>);
 
-impl SpareTimeouts {
+impl CallTimeoutPool {
     /// A timeout for the next call, if the step has a limit.
     #[inline]
     pub(super) fn take(&mut self, limit: Option<Duration>) -> Option<Box<CallTimeout>> {
@@ -48,7 +48,7 @@ pub(in crate::adapters) struct CallTimeout {
     /// None if the limit is too long for the clock.
     deadline: Option<Instant>,
     timer: Timer,
-    pub(super) queued: Option<QueueTime>,
+    pub(super) queue_time: Option<QueueTime>,
 }
 
 impl CallTimeout {
@@ -62,8 +62,8 @@ impl CallTimeout {
     /// Notes that a call begins now.
     pub(super) fn start(&mut self) {
         self.deadline = Instant::now().checked_add(self.limit);
-        if let Some(queued) = &self.queued {
-            *lock(queued) = Duration::ZERO;
+        if let Some(queue_time) = &self.queue_time {
+            *lock(queue_time) = Duration::ZERO;
         }
     }
 
@@ -83,8 +83,8 @@ impl CallTimeout {
 
     fn poll_deadline(&mut self, had_budget: bool, cx: &mut Context<'_>) -> Poll<()> {
         let Some(mut deadline) = self.deadline else { return Poll::Pending };
-        if let Some(queued) = &self.queued {
-            deadline = deadline.checked_add(*lock(queued)).unwrap_or(deadline);
+        if let Some(queue_time) = &self.queue_time {
+            deadline = deadline.checked_add(*lock(queue_time)).unwrap_or(deadline);
         }
         let sleep = self.timer.set(deadline);
         // A call that uses up the budget of its task in each poll must still time out. One that had no budget could
@@ -104,7 +104,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     async fn run(
-        spare: &mut SpareTimeouts,
+        spare: &mut CallTimeoutPool,
         limit: Duration,
         call: impl Future<Output = ()> + Send,
     ) -> Result<(), Duration> {
@@ -119,7 +119,7 @@ mod tests {
     // A14
     #[tokio::test(start_paused = true)]
     async fn each_call_gets_its_whole_limit_whatever_its_timer_did_before() {
-        let mut spare = SpareTimeouts::default();
+        let mut spare = CallTimeoutPool::default();
         // The pause before the call, its limit and its length, in seconds.
         let calls = [(0, 5, 4), (0, 5, 4), (0, 5, 9), (0, 5, 4), (60, 5, 5), (0, 50, 1), (0, 2, 3), (0, 0, 1)];
         for (pause, limit, length) in calls {
@@ -136,7 +136,7 @@ mod tests {
     // A14
     #[tokio::test(start_paused = true)]
     async fn a_late_call_times_out_only_in_a_poll_for_which_it_had_budget() {
-        let mut timeout = SpareTimeouts::default().take(Some(SECOND)).unwrap();
+        let mut timeout = CallTimeoutPool::default().take(Some(SECOND)).unwrap();
         timeout.start();
         sleep(2 * SECOND).await;
         let mut greedy = pin!(async {

@@ -16,7 +16,7 @@ use futures::Stream;
 use pin_project::pin_project;
 use tokio::time::Instant;
 
-use super::{Called, Calls, call_tasks::CallSpawner};
+use super::{Called, RetryingCalls, call_tasks::CallSpawner};
 use crate::{
     adapters::concurrent::key_order::QueueBy,
     delivery::{
@@ -33,7 +33,7 @@ use crate::{
 pub struct Handle<S, T, F, Fut> {
     /// The source and the running calls. None once the future only waits for the subscriptions to close.
     #[pin]
-    pipeline: Option<Pipeline<S, T, F, Fut>>,
+    pipeline: Option<HandlePipeline<S, T, F, Fut>>,
     /// The input of the pipeline, once that is dropped.
     input: StepInput,
     /// The first error of the source that the library does not handle.
@@ -42,17 +42,17 @@ pub struct Handle<S, T, F, Fut> {
 }
 
 #[pin_project]
-struct Pipeline<S, T, F, Fut> {
+struct HandlePipeline<S, T, F, Fut> {
     // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
-    calls: Calls<T, F, Fut>,
+    calls: RetryingCalls<T, F, Fut>,
     #[pin]
     source: S,
 }
 
 impl<S, T, F, Fut> Handle<S, T, F, Fut> {
-    pub(in crate::adapters) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
+    pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
         Self {
-            pipeline: Some(Pipeline { calls, source }),
+            pipeline: Some(HandlePipeline { calls, source }),
             input: StepInput::new(StepRole::Handle),
             error: None,
             panic: None,
@@ -158,13 +158,13 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
         Fut: Future<Output: Send> + Send + 'static,
     {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.caller.spawner = Some(CallSpawner::new());
+            pipeline.calls.starter.spawner = Some(CallSpawner::new());
         }
         self
     }
 }
 
-impl<S, T, E, F, Fut> Pipeline<S, T, F, Fut>
+impl<S, T, E, F, Fut> HandlePipeline<S, T, F, Fut>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
     E: Into<KinesisError>,
@@ -172,7 +172,7 @@ where
     Fut: Future<Output = Called<T, ()>>,
 {
     /// Runs until the source has ended and all calls are done.
-    fn poll_end(self: Pin<&mut Self>, first_error: &mut Option<KinesisError>, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_run(self: Pin<&mut Self>, first_error: &mut Option<KinesisError>, cx: &mut Context<'_>) -> Poll<()> {
         let mut this = self.project();
         loop {
             let poll_source = |cx: &mut Context<'_>| {
@@ -211,10 +211,10 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
         if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
-            let began = Instant::now();
-            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.error, cx)));
+            let started_at = Instant::now();
+            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_run(this.error, cx)));
             let input = &mut pipeline.project().calls.work.input;
-            input.record_busy_since(began);
+            input.record_busy_since(started_at);
             match polled {
                 Ok(Poll::Ready(())) => {}
                 // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.
@@ -237,7 +237,7 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for Handle<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handle")
             .field("source", &self.pipeline.as_ref().map(|pipeline| &pipeline.source))
-            .field("running", &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.work.running()))
+            .field("running", &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.work.running_count()))
             .finish_non_exhaustive()
     }
 }

@@ -7,7 +7,7 @@ use std::{cell::Cell, error::Error, fmt, iter, time::Duration};
 
 use crate::{config::redelivery::NackReason, delivery::step::Nack, error::chain::ErrorChain};
 
-type AnyError = Box<dyn Error + Send + Sync>;
+type BoxedCause = Box<dyn Error + Send + Sync>;
 
 /// An error with which your function rejects its record, or reports an outage or overload. Every other error spends an
 /// attempt. For a batch of [`process`](crate::Batches::process) or of a [database sink](crate::DatabaseSink::write), an
@@ -35,62 +35,62 @@ type AnyError = Box<dyn Error + Send + Sync>;
 /// }
 /// ```
 #[derive(Debug)]
-pub struct HandlerError(Marked);
+pub struct HandlerError(ClassifiedError);
 
 /// The source of a [`HandlerError`]. `anyhow` and `#[error(transparent)]` hide the type of an error, but not its
 /// source.
 #[derive(Debug)]
-struct Marked {
-    meaning: Meaning,
-    reason: AnyError,
+struct ClassifiedError {
+    class: FailureClass,
+    reason: BoxedCause,
 }
 
 /// What follows from a call that has not succeeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Meaning {
+pub(crate) enum FailureClass {
     Nack(Nack),
     /// The call is repeated, after this time at the earliest.
     Overloaded(Duration),
 }
 
-impl Meaning {
+impl FailureClass {
     /// Turns a rejection into a plain failure unless there are dead letters. Released programs rely on that for
     /// batches and contexts, where a rejection would end them or skip the record without a copy.
-    pub(crate) fn unless_lossy(self, has_dead_letters: bool) -> Self {
+    pub(crate) fn downgrade_lossy_reject(self, has_dead_letters: bool) -> Self {
         if self == Self::Nack(Nack::Reject) && !has_dead_letters { Self::Nack(Nack::Retry(None)) } else { self }
     }
 }
 
-/// The first [`HandlerError`] that [`meaning_in`] has seen. One among the sources takes precedence over a context.
-enum Displayed {
-    Nothing,
+/// The first [`HandlerError`] that [`classify_by_display`] has seen. One among the sources takes precedence over a context.
+enum DisplayCapture {
+    Empty,
     /// Only its word is in the text, which lacks this reason.
-    Word(Meaning, NackReason),
-    Source(Meaning),
+    LabelOnly(FailureClass, NackReason),
+    Source(FailureClass),
 }
 
 thread_local! {
-    /// None outside of [`meaning_in`].
-    static DISPLAYED: Cell<Option<Displayed>> = const { Cell::new(None) };
+    /// None outside of [`classify_by_display`].
+    static DISPLAY_CAPTURE: Cell<Option<DisplayCapture>> = const { Cell::new(None) };
 }
 
 impl HandlerError {
     /// Spends an attempt, as an error of any other type does.
     #[cfg(feature = "glue")]
-    pub(crate) fn failed(reason: impl Into<AnyError>) -> Self {
-        Self(Marked { meaning: Meaning::Nack(Nack::Retry(None)), reason: reason.into() })
+    pub(crate) fn failed(reason: impl Into<BoxedCause>) -> Self {
+        Self(ClassifiedError { class: FailureClass::Nack(Nack::Retry(None)), reason: reason.into() })
     }
 
     /// No attempt can help the record, so it is given up at once, as by [`Delivery::reject`](crate::Delivery::reject).
     /// Without dead letters, it counts as a plain error in `process`, in a database sink, and as a context of `anyhow`.
-    pub fn reject(reason: impl Into<AnyError>) -> Self {
-        Self(Marked { meaning: Meaning::Nack(Nack::Reject), reason: reason.into() })
+    pub fn reject(reason: impl Into<BoxedCause>) -> Self {
+        Self(ClassifiedError { class: FailureClass::Nack(Nack::Reject), reason: reason.into() })
     }
 
     /// The service is down. No attempt is spent and delivery pauses, as by
     /// [`Delivery::unavailable`](crate::Delivery::unavailable).
-    pub fn unavailable(reason: impl Into<AnyError>) -> Self {
-        Self(Marked { meaning: Meaning::Nack(Nack::Unavailable), reason: reason.into() })
+    pub fn unavailable(reason: impl Into<BoxedCause>) -> Self {
+        Self(ClassifiedError { class: FailureClass::Nack(Nack::Unavailable), reason: reason.into() })
     }
 
     /// The service works, but refuses what exceeds its limit, as with the HTTP status 429. No attempt is spent, and the
@@ -116,8 +116,8 @@ impl HandlerError {
     ///     }
     /// }
     /// ```
-    pub fn overloaded(reason: impl Into<AnyError>) -> Self {
-        Self(Marked { meaning: Meaning::Overloaded(Duration::ZERO), reason: reason.into() })
+    pub fn overloaded(reason: impl Into<BoxedCause>) -> Self {
+        Self(ClassifiedError { class: FailureClass::Overloaded(Duration::ZERO), reason: reason.into() })
     }
 
     /// Makes the pause after an [`overloaded`](Self::overloaded) error at least this long, as a server asks with the
@@ -132,7 +132,7 @@ impl HandlerError {
     #[must_use]
     pub fn retry_after(mut self, pause: Duration) -> Self {
         if self.is_overloaded() {
-            self.0.meaning = Meaning::Overloaded(pause);
+            self.0.class = FailureClass::Overloaded(pause);
         }
         self
     }
@@ -155,7 +155,7 @@ impl HandlerError {
     /// ```
     #[must_use]
     pub fn is_reject(&self) -> bool {
-        self.0.meaning == Meaning::Nack(Nack::Reject)
+        self.0.class == FailureClass::Nack(Nack::Reject)
     }
 
     /// Whether [`unavailable`](Self::unavailable) has made this error.
@@ -165,7 +165,7 @@ impl HandlerError {
     /// ```
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
-        self.0.meaning == Meaning::Nack(Nack::Unavailable)
+        self.0.class == FailureClass::Nack(Nack::Unavailable)
     }
 
     /// Whether [`overloaded`](Self::overloaded) has made this error.
@@ -175,21 +175,23 @@ impl HandlerError {
     /// ```
     #[must_use]
     pub fn is_overloaded(&self) -> bool {
-        matches!(self.0.meaning, Meaning::Overloaded(_))
+        matches!(self.0.class, FailureClass::Overloaded(_))
     }
 }
 
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        note(|before| match before {
-            Displayed::Nothing => Displayed::Word(self.0.meaning, NackReason::from_message(ErrorChain(&self.0))),
+        update_display_capture(|before| match before {
+            DisplayCapture::Empty => {
+                DisplayCapture::LabelOnly(self.0.class, NackReason::from_message(ErrorChain(&self.0)))
+            }
             earlier => earlier,
         });
-        f.write_str(match self.0.meaning {
-            Meaning::Nack(Nack::Reject) => "rejected",
-            Meaning::Nack(Nack::Retry(_)) => "failed",
-            Meaning::Nack(_) => "unavailable",
-            Meaning::Overloaded(_) => "overloaded",
+        f.write_str(match self.0.class {
+            FailureClass::Nack(Nack::Reject) => "rejected",
+            FailureClass::Nack(Nack::Retry(_)) => "failed",
+            FailureClass::Nack(_) => "unavailable",
+            FailureClass::Overloaded(_) => "overloaded",
         })
     }
 }
@@ -200,14 +202,16 @@ impl Error for HandlerError {
     }
 }
 
-impl fmt::Display for Marked {
+impl fmt::Display for ClassifiedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        note(|before| if let Displayed::Source(_) = before { before } else { Displayed::Source(self.meaning) });
+        update_display_capture(|before| {
+            if let DisplayCapture::Source(_) = before { before } else { DisplayCapture::Source(self.class) }
+        });
         fmt::Display::fmt(&self.reason, f)
     }
 }
 
-impl Error for Marked {
+impl Error for ClassifiedError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.reason.source()
     }
@@ -223,7 +227,7 @@ pub trait FunctionError<Kind> {
     fn into_error(self) -> Box<dyn Error>;
 }
 
-impl<X: Into<AnyError>> FunctionError<AnyError> for X {
+impl<X: Into<BoxedCause>> FunctionError<BoxedCause> for X {
     fn into_error(self) -> Box<dyn Error> {
         self.into()
     }
@@ -236,38 +240,40 @@ impl FunctionError<()> for Box<dyn Error> {
 }
 
 /// What an error means, with its whole chain as the reason.
-pub(crate) fn meaning_of(error: &(dyn Error + 'static), has_dead_letters: bool) -> (Meaning, NackReason) {
+pub(crate) fn classify_error(error: &(dyn Error + 'static), has_dead_letters: bool) -> (FailureClass, NackReason) {
     let chain = || iter::successors(Some(error), |error| (*error).source());
-    let marked = chain().find_map(<dyn Error>::downcast_ref::<Marked>);
+    let classified = chain().find_map(<dyn Error>::downcast_ref::<ClassifiedError>);
     // A context displays only the word. An error that merely quotes a `HandlerError` does not take its meaning.
     let is_context =
         |link| matches!(&*NackReason::from_message(link).to_string(), "rejected" | "unavailable" | "overloaded");
-    if marked.is_none() && chain().any(is_context) {
-        let (meaning, reason) = meaning_in(ErrorChain(error));
-        return (meaning.unless_lossy(has_dead_letters), reason);
+    if classified.is_none() && chain().any(is_context) {
+        let (class, reason) = classify_by_display(ErrorChain(error));
+        return (class.downgrade_lossy_reject(has_dead_letters), reason);
     }
     // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
-    let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
+    let shown = error.source().filter(|source| source.is::<ClassifiedError>()).unwrap_or(error);
     (
-        marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning),
+        classified.map_or(FailureClass::Nack(Nack::Retry(None)), |classified| classified.class),
         NackReason::from_message(ErrorChain(shown)),
     )
 }
 
 /// What an error means that can only be displayed, with its text as the reason.
-pub(crate) fn meaning_in(error: impl fmt::Display) -> (Meaning, NackReason) {
+pub(crate) fn classify_by_display(error: impl fmt::Display) -> (FailureClass, NackReason) {
     let mut text = String::new();
-    DISPLAYED.set(Some(Displayed::Nothing));
+    DISPLAY_CAPTURE.set(Some(DisplayCapture::Empty));
     _ = fmt::write(&mut text, format_args!("{error:#}"));
-    match DISPLAYED.take() {
-        Some(Displayed::Source(meaning)) => (meaning, NackReason::from_message(text)),
-        Some(Displayed::Word(meaning, reason)) => (meaning, NackReason::from_message(format_args!("{text}: {reason}"))),
-        Some(Displayed::Nothing) | None => (Meaning::Nack(Nack::Retry(None)), NackReason::from_message(text)),
+    match DISPLAY_CAPTURE.take() {
+        Some(DisplayCapture::Source(class)) => (class, NackReason::from_message(text)),
+        Some(DisplayCapture::LabelOnly(class, reason)) => {
+            (class, NackReason::from_message(format_args!("{text}: {reason}")))
+        }
+        Some(DisplayCapture::Empty) | None => (FailureClass::Nack(Nack::Retry(None)), NackReason::from_message(text)),
     }
 }
 
-fn note(change: impl FnOnce(Displayed) -> Displayed) {
-    _ = DISPLAYED.try_with(|displayed| displayed.set(displayed.take().map(change)));
+fn update_display_capture(change: impl FnOnce(DisplayCapture) -> DisplayCapture) {
+    _ = DISPLAY_CAPTURE.try_with(|capture| capture.set(capture.take().map(change)));
 }
 
 #[cfg(test)]
@@ -288,8 +294,8 @@ mod tests {
         Fallback(HandlerError),
     }
 
-    fn of<Kind>(error: impl FunctionError<Kind>) -> (Meaning, String) {
-        let (meaning, reason) = meaning_of(&*error.into_error(), true);
+    fn of<Kind>(error: impl FunctionError<Kind>) -> (FailureClass, String) {
+        let (meaning, reason) = classify_error(&*error.into_error(), true);
         (meaning, reason.to_string())
     }
 
@@ -304,7 +310,7 @@ mod tests {
             (of(anyhow!("no digit").context(HandlerError::reject("price"))), Nack::Reject, "rejected: no digit: price"),
             (of(lookup()), retry, "the lookup failed: refused"),
             (of(Box::<dyn Error>::from(lookup())), retry, "the lookup failed: refused"),
-            (of(AnyError::from(lookup())), retry, "the lookup failed: refused"),
+            (of(BoxedCause::from(lookup())), retry, "the lookup failed: refused"),
             (of(anyhow!(lookup()).context("order 7")), retry, "order 7: the lookup failed: refused"),
             (of(HandlerError::reject("empty")), Nack::Reject, "empty"),
             (of(HandlerError::unavailable(lookup())), Nack::Unavailable, "the lookup failed: refused"),
@@ -313,7 +319,7 @@ mod tests {
             (of(anyhow!(HandlerError::reject("empty")).context("order 7")), Nack::Reject, "order 7: rejected: empty"),
         ];
         for (found, nack, reason) in table {
-            assert_eq!(found, (Meaning::Nack(nack), reason.to_owned()));
+            assert_eq!(found, (FailureClass::Nack(nack), reason.to_owned()));
         }
     }
 
@@ -325,7 +331,7 @@ mod tests {
         let long = "x".repeat(100_000);
         let table: [(&dyn fmt::Display, _, &str); 9] = [
             (&reject(), Nack::Reject, "rejected: empty"),
-            (&AnyError::from(down()), Nack::Unavailable, "unavailable: down"),
+            (&BoxedCause::from(down()), Nack::Unavailable, "unavailable: down"),
             (&Own::Handler(reject()), Nack::Reject, "rejected: empty"),
             (&anyhow!(reject()).context("order 7"), Nack::Reject, "order 7: rejected: empty"),
             (&anyhow!("refused").context(down()), Nack::Unavailable, "unavailable: refused: down"),
@@ -335,7 +341,7 @@ mod tests {
             (&format!("{:#}", reject()), Nack::Retry(None), "rejected"),
         ];
         for (error, nack, reason) in table {
-            assert_eq!(meaning_in(error), (Meaning::Nack(nack), NackReason::from_message(reason)));
+            assert_eq!(classify_by_display(error), (FailureClass::Nack(nack), NackReason::from_message(reason)));
         }
     }
 
@@ -344,7 +350,7 @@ mod tests {
     fn only_an_overload_has_the_pause_that_the_server_asks_for() {
         let pause = Duration::from_secs(2);
         let wrapped = anyhow!(HandlerError::overloaded("429").retry_after(pause)).context("order 7");
-        assert_eq!(of(wrapped), (Meaning::Overloaded(pause), "order 7: overloaded: 429".to_owned()));
-        assert_eq!(of(HandlerError::reject("empty").retry_after(pause)).0, Meaning::Nack(Nack::Reject));
+        assert_eq!(of(wrapped), (FailureClass::Overloaded(pause), "order 7: overloaded: 429".to_owned()));
+        assert_eq!(of(HandlerError::reject("empty").retry_after(pause)).0, FailureClass::Nack(Nack::Reject));
     }
 }

@@ -10,11 +10,11 @@ use std::{
 use futures::Stream;
 use pin_project::pin_project;
 
-use super::{Called, Calls, call_tasks::CallSpawner};
+use super::{Called, RetryingCalls, call_tasks::CallSpawner};
 use crate::delivery::Delivery;
 
 /// While other calls succeed, five that hang then hold an exactly-once sink up for less than half a minute.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The stream of [`map_retrying`](crate::DeliveryStreamExt::map_retrying). It is `Unpin` if the source is, and `Send`
 /// if the source, the function and its futures are.
@@ -22,14 +22,14 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[pin_project]
 pub struct MapRetrying<S, T, F, Fut> {
     // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
-    calls: Calls<T, F, Fut>,
+    calls: RetryingCalls<T, F, Fut>,
     #[pin]
     pub(crate) source: S,
 }
 
 impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
-    pub(in crate::adapters) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
-        Self { calls, source }.timeout(TIMEOUT)
+    pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
+        Self { calls, source }.timeout(DEFAULT_TIMEOUT)
     }
 
     /// How long one call may take; 5 s by default. A call that exceeds it is cancelled, and its attempt has failed.
@@ -69,7 +69,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     where
         Fut: Future<Output: Send> + Send + 'static,
     {
-        self.calls.caller.spawner = Some(CallSpawner::new());
+        self.calls.starter.spawner = Some(CallSpawner::new());
         self
     }
 }
@@ -88,7 +88,13 @@ where
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, self.calls.work.most(&self.source).and_then(|most| most.checked_add(self.calls.kept())))
+        (
+            0,
+            self.calls
+                .work
+                .max_remaining(&self.source)
+                .and_then(|upper| upper.checked_add(self.calls.pending_retries())),
+        )
     }
 }
 
@@ -96,7 +102,7 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for MapRetrying<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MapRetrying")
             .field("source", &self.source)
-            .field("running", &self.calls.work.running())
+            .field("running", &self.calls.work.running_count())
             .field("retries", &self.calls.retries.len())
             .finish_non_exhaustive()
     }

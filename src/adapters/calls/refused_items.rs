@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     adapters::{
-        concurrent::{HeldSlot, KeyedWork, MakeFuture},
+        concurrent::{HeldSlot, KeyedExecutor, MakeFuture},
         overload_queue::OverloadQueue,
     },
     config::{redelivery::NackReason, timing::INITIAL_ITEM_BACKOFF},
@@ -22,34 +22,39 @@ use crate::{
 
 struct RefusedItem<T> {
     held: BufferedDelivery<T>,
-    before: Option<SavedAttempts>,
+    saved_attempts: Option<SavedAttempts>,
     overload: OverloadBackoff,
     slot: HeldSlot,
 }
 
 impl<T> RefusedItem<T> {
     /// Whether no call is allowed for now, or another part has failed the record.
-    fn is_void(&self) -> bool {
+    fn is_retry_cancelled(&self) -> bool {
         self.overload.is_interrupted() || self.held.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
     }
 
-    fn waits_in_vain(&self, now: Instant) -> bool {
-        self.is_void() || self.held.delivery.as_ref().is_some_and(|delivery| delivery.is_too_old(now))
+    fn should_wake_early(&self, now: Instant) -> bool {
+        self.is_retry_cancelled() || self.held.delivery.as_ref().is_some_and(|delivery| delivery.is_too_old(now))
     }
 
     /// Starts the next call, or frees the slot.
-    fn end_pause<Fut>(mut self, work: &mut KeyedWork<T, Fut>, call: &mut impl MakeFuture<T, Fut>, now: Instant) {
-        let is_void = self.is_void();
+    fn retry_or_release<Fut>(
+        mut self,
+        work: &mut KeyedExecutor<T, Fut>,
+        call: &mut impl MakeFuture<T, Fut>,
+        now: Instant,
+    ) {
+        let is_cancelled = self.is_retry_cancelled();
         let Some(delivery) = self.held.delivery.take() else { return work.free_slot(self.slot) };
-        if is_void {
+        if is_cancelled {
             // A suspension ends the retries of an item that has failed, too (A14).
-            if self.before.is_none() && delivery.handle().is_suspended() && !delivery.has_failed_sibling() {
+            if self.saved_attempts.is_none() && delivery.handle().is_suspended() && !delivery.has_failed_sibling() {
                 return work.suspend(self.slot, delivery);
             }
             nack_unstarted(delivery);
         } else if let Some(delivery) = self.overload.expire_if_too_old(delivery, now) {
-            let earlier = StepRetryState { saved_attempts: self.before, overload: Some(self.overload) };
-            return work.restart(self.slot, delivery, earlier, call);
+            let retry_state = StepRetryState { saved_attempts: self.saved_attempts, overload: Some(self.overload) };
+            return work.restart_in_slot(self.slot, delivery, retry_state, call);
         }
         work.free_slot(self.slot);
     }
@@ -59,13 +64,13 @@ impl<T> RefusedItem<T> {
 pub(super) struct RefusedItems<T> {
     queue: OverloadQueue<RefusedItem<T>>,
     /// A call has succeeded since the last check.
-    has_turn: bool,
+    has_new_success: bool,
     timer: Timer,
 }
 
 impl<T> RefusedItems<T> {
     pub(super) fn new() -> Self {
-        Self { queue: OverloadQueue::new(), has_turn: false, timer: Timer::default() }
+        Self { queue: OverloadQueue::new(), has_new_success: false, timer: Timer::default() }
     }
 
     #[inline]
@@ -78,37 +83,38 @@ impl<T> RefusedItems<T> {
         &mut self,
         delivery: Delivery<T>,
         slot: HeldSlot,
-        earlier: StepRetryState,
+        retry_state: StepRetryState,
         (reason, retry_after): (NackReason, Duration),
     ) {
         let now = Instant::now();
         delivery.handle().report(StepEvent::Overloaded(1, &reason));
-        let mut overload =
-            earlier.overload.unwrap_or_else(|| OverloadBackoff::start(delivery.handle(), INITIAL_ITEM_BACKOFF, now));
-        let pause = overload.on_refusal(delivery.handle(), reason, retry_after, now);
+        let mut overload = retry_state
+            .overload
+            .unwrap_or_else(|| OverloadBackoff::start(delivery.handle(), INITIAL_ITEM_BACKOFF, now));
+        let delay = overload.on_refusal(delivery.handle(), reason, retry_after, now);
         let mut held = BufferedDelivery::new(delivery);
         held.keep_read_open();
-        self.has_turn = false;
-        self.queue.add(RefusedItem { held, before: earlier.saved_attempts, overload, slot }, pause, now);
+        self.has_new_success = false;
+        self.queue.add(RefusedItem { held, saved_attempts: retry_state.saved_attempts, overload, slot }, delay, now);
     }
 
     /// Notes a call that has succeeded.
     #[inline]
-    pub(super) fn succeeded(&mut self) {
-        self.has_turn = true;
+    pub(super) fn on_success(&mut self) {
+        self.has_new_success = true;
     }
 
     /// Goes on with the items whose pause is over. Call this before any other call starts.
-    pub(super) fn end_pauses<Fut>(&mut self, work: &mut KeyedWork<T, Fut>, call: &mut impl MakeFuture<T, Fut>) {
+    pub(super) fn restart_due<Fut>(&mut self, work: &mut KeyedExecutor<T, Fut>, call: &mut impl MakeFuture<T, Fut>) {
         let now = Instant::now();
-        if std::mem::take(&mut self.has_turn)
-            && let Some(mut item) = self.queue.take_turn(now)
+        if std::mem::take(&mut self.has_new_success)
+            && let Some(mut item) = self.queue.pop_early_retry(now)
         {
             item.overload.on_early_retry(now);
-            item.end_pause(work, call, now);
+            item.retry_or_release(work, call, now);
         }
-        while let Some(item) = self.queue.next(now, identity, |item| item.waits_in_vain(now)) {
-            item.end_pause(work, call, now);
+        while let Some(item) = self.queue.pop_due(now, identity, |item| item.should_wake_early(now)) {
+            item.retry_or_release(work, call, now);
         }
     }
 
@@ -118,7 +124,7 @@ impl<T> RefusedItems<T> {
     }
 
     /// Nacks all items of a step that has ended.
-    pub(super) fn give_back(&mut self) {
+    pub(super) fn nack_all(&mut self) {
         self.queue.clear();
     }
 }

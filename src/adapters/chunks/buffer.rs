@@ -23,22 +23,28 @@ use crate::{
 pub(in crate::adapters) struct ChunkBuffer<T, E> {
     pub(in crate::adapters) input: StepInput,
     is_busy: bool,
-    full: VecDeque<Vec<T>>,
-    open: OpenChunk<T>,
+    full_chunks: VecDeque<Vec<T>>,
+    open_chunk: OpenChunk<T>,
     /// The first error of the source, and what has come after it.
     failure: Option<(E, Vec<Result<T, E>>)>,
 }
 
 impl<T, E> ChunkBuffer<T, E> {
-    pub(super) fn new(role: StepRole, open: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
+    pub(super) fn new(role: StepRole, open_chunk: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
         let mut input = StepInput::new(role);
         input.has_ended = has_ended;
-        Self { input, is_busy: false, full: VecDeque::new(), open, failure: error.map(|error| (error, Vec::new())) }
+        Self {
+            input,
+            is_busy: false,
+            full_chunks: VecDeque::new(),
+            open_chunk,
+            failure: error.map(|error| (error, Vec::new())),
+        }
     }
 
     /// How long a chunk waits for more items.
     pub(in crate::adapters) fn timeout(&self) -> Duration {
-        self.open.timeout
+        self.open_chunk.timeout
     }
 
     pub(in crate::adapters) fn has_failed(&self) -> bool {
@@ -61,56 +67,56 @@ impl<T, E> ChunkBuffer<T, E> {
         yield_point: &mut YieldPoint,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        let _lingering = poll_scope::linger(self.timeout());
+        let _linger_guard = poll_scope::linger(self.timeout());
         let requests = FlushRequests::from_now();
         loop {
             ready!(yield_point.poll_proceed(cx));
-            let Some(item) = self.ready_item(source.as_mut(), cx) else { break };
+            let Some(item) = self.next_ready_item(source.as_mut(), cx) else { break };
             let item = as_result(item, &mut self.input);
             self.accept(item, source.as_mut());
         }
-        self.open.apply_requests(requests);
+        self.open_chunk.apply_flush_requests(requests);
         Poll::Ready(())
     }
 
     /// The next chunk. None once the source has ended or failed, and every earlier item was in a chunk.
     pub(in crate::adapters) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<T>>> {
-        match self.full.pop_front() {
+        match self.full_chunks.pop_front() {
             Some(full) => Poll::Ready(Some(full)),
-            None if self.input.has_ended || self.has_failed() => Poll::Ready(self.open.take()),
-            None => self.open.poll_due(&mut self.input, cx),
+            None if self.input.has_ended || self.has_failed() => Poll::Ready(self.open_chunk.take()),
+            None => self.open_chunk.poll_due(&mut self.input, cx),
         }
     }
 
     /// Adds an item behind the waiting items.
     #[inline]
     pub(in crate::adapters) fn push(&mut self, item: T) {
-        self.full.extend(self.open.add(item));
+        self.full_chunks.extend(self.open_chunk.add(item));
     }
 
     /// Makes the open chunk due now.
     pub(in crate::adapters) fn flush(&mut self) {
-        self.open.request();
+        self.open_chunk.request_flush();
     }
 
     /// Whether a chunk is only waiting for its call.
     pub(in crate::adapters) fn has_ready_chunk(&self) -> bool {
-        !self.full.is_empty() || self.open.is_requested
+        !self.full_chunks.is_empty() || self.open_chunk.is_flush_requested
     }
 
     /// Puts items back before the waiting items, in chunks of their own.
     pub(in crate::adapters) fn push_front(&mut self, mut items: Vec<T>) {
         while !items.is_empty() {
-            let last_chunk = items.split_off(items.len().saturating_sub(self.open.n));
-            self.full.push_front(last_chunk);
+            let last_chunk = items.split_off(items.len().saturating_sub(self.open_chunk.max_items));
+            self.full_chunks.push_front(last_chunk);
         }
     }
 
     /// Lets `remove` take items out of each waiting chunk.
     pub(in crate::adapters) fn remove_items(&mut self, mut remove: impl FnMut(&mut Vec<T>)) {
-        self.full.iter_mut().for_each(&mut remove);
-        self.full.retain(|chunk| !chunk.is_empty());
-        self.open.remove_items(remove);
+        self.full_chunks.iter_mut().for_each(&mut remove);
+        self.full_chunks.retain(|chunk| !chunk.is_empty());
+        self.open_chunk.remove_items(remove);
     }
 
     /// The first error of the source, if there was one.
@@ -126,8 +132,8 @@ impl<T, E> ChunkBuffer<T, E> {
             // The subscription closes first, so that a panic uses no attempt of the waiting records.
             source.set(None);
             drop_call();
-            self.full.clear();
-            self.open.take();
+            self.full_chunks.clear();
+            self.open_chunk.take();
             self.failure = None;
         });
         self.set_busy(false);
@@ -136,10 +142,10 @@ impl<T, E> ChunkBuffer<T, E> {
 
     /// The next item of the source, if it has one ready and the step takes it.
     #[inline]
-    fn ready_item<S: Stream>(&mut self, source: Pin<&mut Option<S>>, cx: &mut Context<'_>) -> Option<S::Item> {
+    fn next_ready_item<S: Stream>(&mut self, source: Pin<&mut Option<S>>, cx: &mut Context<'_>) -> Option<S::Item> {
         let has_failed = self.has_failed();
-        let holds_back = !self.full.is_empty() || has_failed;
-        if self.input.has_ended || holds_back && !self.keeps_input_moving() {
+        let holds_back = !self.full_chunks.is_empty() || has_failed;
+        if self.input.has_ended || holds_back && !self.should_drive_upstream() {
             return None;
         }
         let source = source.as_pin_mut()?;
@@ -154,10 +160,11 @@ impl<T, E> ChunkBuffer<T, E> {
     }
 
     /// Whether to poll the source although the step wants no new record: its calls may hold what a write needs (B11).
-    fn keeps_input_moving(&self) -> bool {
+    fn should_drive_upstream(&self) -> bool {
         let after_error = self.failure.as_ref().map_or(0, |(_, later)| later.len());
-        let waiting = self.full.len().saturating_mul(self.open.n).saturating_add(self.open.len());
-        let after_next_chunk = waiting.saturating_sub(self.open.n);
+        let waiting =
+            self.full_chunks.len().saturating_mul(self.open_chunk.max_items).saturating_add(self.open_chunk.len());
+        let after_next_chunk = waiting.saturating_sub(self.open_chunk.max_items);
         let awaits_parts = self.has_failed() && self.input.has_overtaken_parts();
         (self.is_busy || awaits_parts) && after_next_chunk.saturating_add(after_error) < MAX_WAITING_ITEMS
     }

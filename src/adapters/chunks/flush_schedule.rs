@@ -31,9 +31,9 @@ const BACKOFF_FACTOR: u32 = 4;
 /// The times that decide whether the open chunk goes out for a blocked shard.
 #[derive(Clone, Copy, Debug)]
 struct ChunkTimes {
-    first_item: Instant,
-    last_item: Instant,
-    previous_chunk: Option<Instant>,
+    first_item_at: Instant,
+    last_item_at: Instant,
+    previous_chunk_at: Option<Instant>,
     /// The previous chunk went out for a blocked shard too.
     follows_flush: bool,
 }
@@ -41,20 +41,20 @@ struct ChunkTimes {
 impl ChunkTimes {
     /// No blocked shard makes the chunk go out before this time.
     fn earliest_flush(self) -> Instant {
-        (self.last_item + IDLE_TIME).min(self.first_item + MAX_FILL_TIME)
+        (self.last_item_at + IDLE_TIME).min(self.first_item_at + MAX_FILL_TIME)
     }
 
     /// When the chunk goes out for this blocked shard.
-    fn flush_for(self, wait: ShardWait) -> Instant {
+    fn flush_time_for(self, wait: ShardWait) -> Instant {
         let blocked_at = wait.since;
-        let fill_deadline = self.first_item.max(blocked_at) + MAX_FILL_TIME;
+        let fill_deadline = self.first_item_at.max(blocked_at) + MAX_FILL_TIME;
         let flush_at = match wait.fit {
             // A small bound would otherwise limit its shard to one chunk a second.
-            ChunkFit::Enough if self.follows_flush => fill_deadline.min(self.last_item + IDLE_TIME),
+            ChunkFit::Enough if self.follows_flush => fill_deadline.min(self.last_item_at + IDLE_TIME),
             ChunkFit::Enough => fill_deadline,
-            ChunkFit::TooFew => self.last_item.max(blocked_at) + LONG_IDLE_TIME,
+            ChunkFit::TooFew => self.last_item_at.max(blocked_at) + LONG_IDLE_TIME,
         };
-        let Some(previous) = self.previous_chunk.filter(|previous| *previous >= blocked_at) else { return flush_at };
+        let Some(previous) = self.previous_chunk_at.filter(|previous| *previous >= blocked_at) else { return flush_at };
         // The previous chunk has not helped, so the shard may be stuck on a record that fails or hangs.
         let waited = (previous - blocked_at).max(MAX_FILL_TIME);
         flush_at.max(blocked_at + waited * BACKOFF_FACTOR)
@@ -100,16 +100,16 @@ impl FlushSchedule {
         self.last_growth.take_if(|(earlier_len, _)| *earlier_len != len);
         let (_, last_item_at) = *self.last_growth.get_or_insert((len, now));
         let times = ChunkTimes {
-            first_item: first_item_at,
-            last_item: last_item_at,
-            previous_chunk: self.previous_chunk_at,
+            first_item_at,
+            last_item_at,
+            previous_chunk_at: self.previous_chunk_at,
             follows_flush: self.was_previous_flushed,
         };
         let scan_at = times.earliest_flush().max(self.next_scan.unwrap_or(now));
         if now < scan_at {
             return Some(scan_at);
         }
-        if input.shard_waits(len, now).into_iter().any(|wait| times.flush_for(wait) <= now) {
+        if input.shard_waits(len, now).into_iter().any(|wait| times.flush_time_for(wait) <= now) {
             self.is_flushing = true;
             return Some(now);
         }
@@ -118,7 +118,7 @@ impl FlushSchedule {
     }
 
     /// Notes that a chunk has gone out, for whatever reason.
-    pub(super) fn chunk_taken(&mut self, now: Instant) {
+    pub(super) fn on_chunk_taken(&mut self, now: Instant) {
         self.previous_chunk_at = Some(now);
         self.was_previous_flushed = mem::take(&mut self.is_flushing);
         self.next_drain_flush = self.drain_timeout.take().map(|drain| now + drain / FLUSHES_PER_DRAIN);
@@ -153,12 +153,12 @@ mod tests {
         ];
         for row @ (fit, follows_flush, first, last, previous, blocked, expected) in table {
             let times = ChunkTimes {
-                first_item: at(first),
-                last_item: at(last),
-                previous_chunk: previous.map(at),
+                first_item_at: at(first),
+                last_item_at: at(last),
+                previous_chunk_at: previous.map(at),
                 follows_flush,
             };
-            assert_eq!(times.flush_for(ShardWait { since: at(blocked), fit }), at(expected), "{row:?}");
+            assert_eq!(times.flush_time_for(ShardWait { since: at(blocked), fit }), at(expected), "{row:?}");
             assert!(times.earliest_flush() <= at(expected), "{row:?}");
         }
     }

@@ -35,7 +35,7 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        let result = ready!(this.calls.as_mut().poll_end(identity, this.f, cx));
+        let result = ready!(this.calls.as_mut().poll_run(identity, this.f, cx));
         this.calls.cancel();
         Poll::Ready(result)
     }
@@ -61,7 +61,7 @@ impl<S: Stream<Item = T>, T, Fut: Future<Output = ()>, F: FnMut(Vec<T>) -> Fut> 
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let mut this = self.project();
-        let Ok(()) = ready!(this.calls.as_mut().poll_end(Ok, |chunk| (this.f)(chunk).never_error(), cx));
+        let Ok(()) = ready!(this.calls.as_mut().poll_run(Ok, |chunk| (this.f)(chunk).never_error(), cx));
         this.calls.cancel();
         Poll::Ready(())
     }
@@ -104,7 +104,7 @@ impl<S, T, E, Fut> PinnedDrop for ChunkCalls<S, T, E, Fut> {
 }
 
 impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fut> {
-    fn poll_end(
+    fn poll_run(
         self: Pin<&mut Self>,
         as_result: impl Fn(S::Item) -> Result<T, E>,
         mut f: impl FnMut(Vec<T>) -> Fut,

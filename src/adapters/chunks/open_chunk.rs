@@ -19,9 +19,9 @@ pub(super) struct OpenChunk<T> {
     /// None if the chunk is empty.
     first_item_at: Option<Instant>,
     /// The items are due now.
-    pub(super) is_requested: bool,
+    pub(super) is_flush_requested: bool,
     schedule: FlushSchedule,
-    pub(super) n: usize,
+    pub(super) max_items: usize,
     pub(super) timeout: Duration,
     timer: Timer,
 }
@@ -31,9 +31,9 @@ impl<T> OpenChunk<T> {
         Self {
             items: Vec::new(),
             first_item_at: None,
-            is_requested: false,
+            is_flush_requested: false,
             schedule: FlushSchedule::default(),
-            n: n.max(1),
+            max_items: n.max(1),
             timeout,
             timer: Timer::default(),
         }
@@ -44,15 +44,15 @@ impl<T> OpenChunk<T> {
     }
 
     /// Makes the items so far due if a subscription has asked for them. The request may not be repeated.
-    pub(super) fn apply_requests(&mut self, requests: FlushRequests) {
+    pub(super) fn apply_flush_requests(&mut self, requests: FlushRequests) {
         if requests.any() {
-            self.request();
+            self.request_flush();
         }
     }
 
     /// Makes the items so far due.
-    pub(super) fn request(&mut self) {
-        self.is_requested = !self.items.is_empty();
+    pub(super) fn request_flush(&mut self) {
+        self.is_flush_requested = !self.items.is_empty();
     }
 
     /// Adds an item. Returns the chunk if it is full.
@@ -61,12 +61,12 @@ impl<T> OpenChunk<T> {
             self.first_item_at = Some(Instant::now());
         }
         self.items.push(item);
-        if self.items.len() < self.n {
+        if self.items.len() < self.max_items {
             return None;
         }
         // After a full chunk the next one is likely to fill too, and growing it would copy its items several times.
         let full = self.take();
-        self.items.reserve_exact(self.n);
+        self.items.reserve_exact(self.max_items);
         full
     }
 
@@ -76,8 +76,8 @@ impl<T> OpenChunk<T> {
             return None;
         }
         self.first_item_at = None;
-        self.is_requested = false;
-        self.schedule.chunk_taken(Instant::now());
+        self.is_flush_requested = false;
+        self.schedule.on_chunk_taken(Instant::now());
         Some(mem::take(&mut self.items))
     }
 
@@ -86,7 +86,7 @@ impl<T> OpenChunk<T> {
         remove(&mut self.items);
         if self.items.is_empty() {
             self.first_item_at = None;
-            self.is_requested = false;
+            self.is_flush_requested = false;
         }
     }
 
@@ -94,7 +94,7 @@ impl<T> OpenChunk<T> {
     pub(super) fn poll_due(&mut self, input: &mut StepInput, cx: &mut Context<'_>) -> Poll<Option<Vec<T>>> {
         let Some(first_item_at) = self.first_item_at else { return Poll::Pending };
         let timeout_at = first_item_at.checked_add(self.timeout);
-        while !self.is_requested {
+        while !self.is_flush_requested {
             let now = Instant::now();
             let drain_flush_at = self.schedule.check_drain(input.poll_drain(cx), now);
             let check_at =
@@ -109,8 +109,8 @@ impl<T> OpenChunk<T> {
     }
 
     /// How many chunks come of these items and of as many as the source says.
-    pub(super) fn size_hint(&self, (least, most): (usize, Option<usize>)) -> (usize, Option<usize>) {
-        let here = self.items.len();
-        (least.saturating_add(here).div_ceil(self.n), most.and_then(|most| most.checked_add(here)))
+    pub(super) fn size_hint(&self, (lower, upper): (usize, Option<usize>)) -> (usize, Option<usize>) {
+        let buffered = self.items.len();
+        (lower.saturating_add(buffered).div_ceil(self.max_items), upper.and_then(|upper| upper.checked_add(buffered)))
     }
 }

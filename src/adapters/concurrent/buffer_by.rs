@@ -1,4 +1,4 @@
-//! Parallel work that keeps the order of each partition key: [`KeyedWork`] as a stream of its results.
+//! Parallel work that keeps the order of each partition key: [`KeyedExecutor`] as a stream of its results.
 
 use std::{
     fmt,
@@ -10,7 +10,7 @@ use std::{
 use futures::{Stream, stream::FusedStream};
 use pin_project::{pin_project, pinned_drop};
 
-use super::{KeptItems, KeyedWork, key_order::QueueBy};
+use super::{KeyedExecutor, RetryBacklog, key_order::QueueBy};
 use crate::{
     adapters::order::resequencer::Resequencer,
     delivery::{
@@ -32,7 +32,7 @@ pub struct BufferBy<S, T, F, Fut> {
     // acknowledge those while the subscription lives.
     #[pin]
     source: S,
-    work: KeyedWork<T, KeyedCall<Fut>>,
+    work: KeyedExecutor<T, KeyedCall<Fut>>,
     f: F,
     id: StepId,
 }
@@ -47,9 +47,9 @@ struct KeyedCall<Fut> {
 }
 
 /// Drops a future while its panic unwinds, so that a delivery in one of its closures counts as dropped by the panic.
-struct DropsAtPanic<'a, Fut>(Pin<&'a mut Option<Fut>>);
+struct DropOnUnwind<'a, Fut>(Pin<&'a mut Option<Fut>>);
 
-impl<Fut> Drop for DropsAtPanic<'_, Fut> {
+impl<Fut> Drop for DropOnUnwind<'_, Fut> {
     fn drop(&mut self) {
         if thread::panicking() {
             self.0.set(None);
@@ -63,7 +63,7 @@ impl<Fut: Future> Future for KeyedCall<Fut> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
         let polled = this.call.run(|| {
-            let mut future = DropsAtPanic(this.future);
+            let mut future = DropOnUnwind(this.future);
             future.0.as_mut().as_pin_mut().map(|future| future.poll(cx))
         });
         polled.flatten().map_or(Poll::Ready(None), |polled| polled.map(Some))
@@ -82,7 +82,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     where
         S: Stream,
     {
-        let work = KeyedWork::new(source.size_hint().1, StepRole::Worker, queue_by, n);
+        let work = KeyedExecutor::new(source.size_hint().1, StepRole::Worker, queue_by, n);
         Self { source, f, work, id: StepId::unique() }
     }
 
@@ -125,17 +125,17 @@ where
         ready!(this.work.yield_point.poll_proceed(cx));
         while let Poll::Ready(finished) = this.work.poll_finished(&mut poll_source, &mut first_call, cx)? {
             let Some((result, queue)) = finished else { return Poll::Ready(None) };
-            this.work.release(queue);
+            this.work.release_queue(queue);
             if result.is_some() {
                 return Poll::Ready(result);
             }
         }
-        this.work.poll_standstill(KeptItems::default(), cx).map(|()| None)
+        this.work.poll_progress_timeout(RetryBacklog::default(), cx).map(|()| None)
     }
 
     /// There is no lower bound, because deliveries may still be given back without a result.
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, self.work.most(&self.source))
+        (0, self.work.max_remaining(&self.source))
     }
 }
 
@@ -154,8 +154,8 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for BufferBy<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BufferBy")
             .field("source", &self.source)
-            .field("running", &self.work.running())
-            .field("waiting", &self.work.waiting())
+            .field("running", &self.work.running_count())
+            .field("waiting", &self.work.waiting_count())
             .finish_non_exhaustive()
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! **Records behind a redelivery have no separate bound.** The record can be redelivered only if the stream is polled,
 //! and the other keys have to make progress meanwhile. `max_in_flight` and `max_buffered_bytes` bound them. Records
-//! behind work in progress count in the [`KeyRoom`], and need no poll to become fewer.
+//! behind work in progress count in the [`KeyWaitLimit`], and need no poll to become fewer.
 //!
 //! **All queues are visited oldest first.** The order of the map follows a random hash. It would decide the order of
 //! nacks and so of redeliveries, and no seed of a simulation could repeat that.
@@ -14,7 +14,7 @@ use std::collections::{HashMap, VecDeque, hash_map::Entry};
 
 use foldhash::fast::RandomState;
 
-use super::key_room::KeyRoom;
+use super::key_wait_limit::KeyWaitLimit;
 use crate::delivery::step::RecordKey;
 
 /// All queues. `I` is what they hold.
@@ -26,43 +26,43 @@ pub(super) struct KeyQueues<I> {
     /// In the order in which they became ready.
     ready: VecDeque<u64>,
     /// How many queues wait for a redelivery.
-    awaiting: usize,
+    awaiting_redelivery: usize,
     /// How many records are in the queues.
     len: usize,
     /// Counts those that do not wait behind a redelivery.
-    pub(super) room: KeyRoom,
+    pub(super) wait_limit: KeyWaitLimit,
 }
 
 #[derive(Debug)]
 struct KeyQueue<I> {
     /// An older queue has a smaller one.
     serial: u64,
-    state: QueueState,
-    records: VecDeque<QueuedRecord<I>>,
+    state: KeyQueueState,
+    records: VecDeque<KeyQueueEntry<I>>,
 }
 
 #[derive(Debug)]
-struct QueuedRecord<I> {
+struct KeyQueueEntry<I> {
     key: RecordKey,
     item: I,
     /// False once the record has waited behind a redelivery.
-    is_behind_work: bool,
+    counts_toward_limit: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum QueueState {
+enum KeyQueueState {
     Busy,
     Ready,
-    Waits(RecordKey),
+    AwaitingRedelivery(RecordKey),
 }
 
 /// How the work on a record ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WorkEnd {
+pub(super) enum KeyWorkOutcome {
     /// The next record of the queue may start.
-    Free,
+    Completed,
     /// The record was nacked and will be redelivered.
-    Back(RecordKey),
+    WillRedeliver(RecordKey),
     /// The record was nacked and will not be redelivered in this generation of its shard.
     Lost(RecordKey),
 }
@@ -73,70 +73,70 @@ impl<I> KeyQueues<I> {
             by_id: HashMap::default(),
             created: 0,
             ready: VecDeque::new(),
-            awaiting: 0,
+            awaiting_redelivery: 0,
             len: 0,
-            room: KeyRoom::default(),
+            wait_limit: KeyWaitLimit::default(),
         }
     }
 
     /// A record arrives, for the first time or `again`. If its queue is free for it, this returns it and the queue is
     /// busy; else the record is queued.
-    pub(super) fn arrive(&mut self, id: u64, record: RecordKey, again: bool, item: I) -> Option<I> {
+    pub(super) fn acquire_or_enqueue(&mut self, id: u64, record: RecordKey, is_redelivery: bool, item: I) -> Option<I> {
         let queue = self.by_id.entry(id).or_insert_with(|| {
             self.created += 1;
-            KeyQueue { serial: self.created, state: QueueState::Ready, records: VecDeque::new() }
+            KeyQueue { serial: self.created, state: KeyQueueState::Ready, records: VecDeque::new() }
         });
-        let waits = match queue.state {
-            QueueState::Ready if queue.records.is_empty() => {
-                queue.state = QueueState::Busy;
+        let is_blocked = match queue.state {
+            KeyQueueState::Ready if queue.records.is_empty() => {
+                queue.state = KeyQueueState::Busy;
                 return Some(item);
             }
-            QueueState::Waits(awaited) if awaited == record => {
-                queue.state = QueueState::Busy;
-                self.awaiting -= 1;
+            KeyQueueState::AwaitingRedelivery(awaited) if awaited == record => {
+                queue.state = KeyQueueState::Busy;
+                self.awaiting_redelivery -= 1;
                 return Some(item);
             }
-            QueueState::Waits(_) => true,
-            QueueState::Ready | QueueState::Busy => false,
+            KeyQueueState::AwaitingRedelivery(_) => true,
+            KeyQueueState::Ready | KeyQueueState::Busy => false,
         };
-        queue.insert(QueuedRecord { key: record, item, is_behind_work: !waits }, again);
+        queue.insert(KeyQueueEntry { key: record, item, counts_toward_limit: !is_blocked }, is_redelivery);
         self.len += 1;
-        if !waits {
-            self.room.add(record.shard);
+        if !is_blocked {
+            self.wait_limit.add(record.shard);
         }
         None
     }
 
     /// The next record of a ready queue, which is busy from then on.
     #[inline]
-    pub(super) fn next(&mut self) -> Option<(u64, I)> {
+    pub(super) fn pop_ready(&mut self) -> Option<(u64, I)> {
         let id = self.ready.pop_front()?;
         let queue = self.by_id.get_mut(&id)?;
-        let QueuedRecord { key, item, is_behind_work } = queue.records.pop_front()?;
-        queue.state = QueueState::Busy;
+        let KeyQueueEntry { key, item, counts_toward_limit } = queue.records.pop_front()?;
+        queue.state = KeyQueueState::Busy;
         self.len -= 1;
-        if is_behind_work {
-            self.room.remove(key.shard);
+        if counts_toward_limit {
+            self.wait_limit.remove(key.shard);
         }
         Some((id, item))
     }
 
     /// The work of a busy queue has ended. Returns the records that must not be worked on any more.
-    pub(super) fn done(&mut self, id: u64, end: WorkEnd) -> Vec<I> {
-        match end {
-            WorkEnd::Free => self.release(id),
-            WorkEnd::Back(record) => self.wait(id, record),
-            WorkEnd::Lost(record) => {
-                self.wait(id, record);
-                return self.lost(id, record);
+    pub(super) fn on_work_finished(&mut self, id: u64, outcome: KeyWorkOutcome) -> Vec<I> {
+        match outcome {
+            KeyWorkOutcome::Completed => self.release(id),
+            KeyWorkOutcome::WillRedeliver(record) => self.await_redelivery(id, record),
+            KeyWorkOutcome::Lost(record) => {
+                self.await_redelivery(id, record);
+                return self.on_lost(id, record);
             }
         }
         Vec::new()
     }
 
     /// The record was settled elsewhere. If its queue waits for it, the queue becomes ready.
-    pub(super) fn settled(&mut self, id: u64, record: RecordKey) {
-        if self.end_wait(id, record) {
+    pub(super) fn on_settled(&mut self, id: u64, record: RecordKey) {
+        if self.stop_awaiting(id, record) {
             self.release(id);
         }
     }
@@ -144,8 +144,8 @@ impl<I> KeyQueues<I> {
     /// The record will not be redelivered. If its queue waits for it, the queue becomes ready, with the records of
     /// other shards or generations. Returns the records that were behind it: no checkpoint passes it, so they are read
     /// again after it.
-    pub(super) fn lost(&mut self, id: u64, record: RecordKey) -> Vec<I> {
-        if !self.end_wait(id, record) {
+    pub(super) fn on_lost(&mut self, id: u64, record: RecordKey) -> Vec<I> {
+        if !self.stop_awaiting(id, record) {
             return Vec::new();
         }
         let Some(queue) = self.by_id.get_mut(&id) else { return Vec::new() };
@@ -158,39 +158,42 @@ impl<I> KeyQueues<I> {
     }
 
     /// Nothing arrives any more, so no record is redelivered. Returns the records that were behind a redelivery.
-    pub(super) fn end(&mut self) -> Vec<I> {
+    pub(super) fn on_input_end(&mut self) -> Vec<I> {
         let awaited = |(id, queue): (u64, &mut KeyQueue<I>)| match queue.state {
-            QueueState::Waits(record) => Some((id, record)),
-            QueueState::Busy | QueueState::Ready => None,
+            KeyQueueState::AwaitingRedelivery(record) => Some((id, record)),
+            KeyQueueState::Busy | KeyQueueState::Ready => None,
         };
         let waiting: Vec<(u64, RecordKey)> = self.oldest_first(|_| true).filter_map(awaited).collect();
-        waiting.into_iter().flat_map(|(id, record)| self.lost(id, record)).collect()
+        waiting.into_iter().flat_map(|(id, record)| self.on_lost(id, record)).collect()
     }
 
     /// All records, in the order of each queue.
-    pub(super) fn clear(&mut self) -> impl Iterator<Item = I> {
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = I> {
         let records: Vec<_> = self.oldest_first(|_| true).flat_map(|(_, queue)| queue.records.drain(..)).collect();
         *self = Self::new();
         records.into_iter().map(|record| record.item)
     }
 
     /// What the queues with a `wanted` item hold, each with its queue.
-    pub(super) fn items_mut(&mut self, wanted: impl Fn(&I) -> bool) -> impl Iterator<Item = (u64, &mut I)> {
-        let queues = self.oldest_first(move |queue| queue.records.iter().any(|record| wanted(&record.item)));
+    pub(super) fn items_mut(&mut self, predicate: impl Fn(&I) -> bool) -> impl Iterator<Item = (u64, &mut I)> {
+        let queues = self.oldest_first(move |queue| queue.records.iter().any(|record| predicate(&record.item)));
         queues.flat_map(|(id, queue)| queue.records.iter_mut().map(move |record| (id, &mut record.item)))
     }
 
     /// The queues that are `wanted`. In an outage thousands may wait, so the others are left out before the sort.
-    fn oldest_first(&mut self, wanted: impl Fn(&KeyQueue<I>) -> bool) -> impl Iterator<Item = (u64, &mut KeyQueue<I>)> {
+    fn oldest_first(
+        &mut self,
+        predicate: impl Fn(&KeyQueue<I>) -> bool,
+    ) -> impl Iterator<Item = (u64, &mut KeyQueue<I>)> {
         let mut queues: Vec<_> =
-            self.by_id.iter_mut().filter(|(_, queue)| wanted(queue)).map(|(id, queue)| (*id, queue)).collect();
+            self.by_id.iter_mut().filter(|(_, queue)| predicate(queue)).map(|(id, queue)| (*id, queue)).collect();
         queues.sort_unstable_by_key(|(_, queue)| queue.serial);
         queues.into_iter()
     }
 
     /// How many records wait for work to end, of their own queue or of any.
-    pub(super) fn behind_work(&self) -> usize {
-        self.room.total()
+    pub(super) fn waiting_behind_work(&self) -> usize {
+        self.wait_limit.total()
     }
 
     /// How many records are in the queues.
@@ -199,8 +202,8 @@ impl<I> KeyQueues<I> {
     }
 
     /// Whether any queue waits for a redelivery.
-    pub(super) fn is_awaiting(&self) -> bool {
-        self.awaiting > 0
+    pub(super) fn is_awaiting_redelivery(&self) -> bool {
+        self.awaiting_redelivery > 0
     }
 
     /// The queue becomes ready for its next record, or is removed if there is none.
@@ -209,37 +212,38 @@ impl<I> KeyQueues<I> {
         if queue.get().records.is_empty() {
             queue.remove();
         } else {
-            queue.get_mut().state = QueueState::Ready;
+            queue.get_mut().state = KeyQueueState::Ready;
             self.ready.push_back(id);
         }
     }
 
     /// The queue waits for the redelivery of this record, unless it is already in the queue.
-    fn wait(&mut self, id: u64, record: RecordKey) {
+    fn await_redelivery(&mut self, id: u64, record: RecordKey) {
         let Some(queue) = self.by_id.get_mut(&id) else { return };
         if queue.records.iter().any(|queued| queued.key == record) {
             return self.release(id);
         }
-        for queued in queue.records.iter_mut().filter(|queued| queued.is_behind_work) {
-            queued.is_behind_work = false;
-            self.room.remove(queued.key.shard);
+        for queued in queue.records.iter_mut().filter(|queued| queued.counts_toward_limit) {
+            queued.counts_toward_limit = false;
+            self.wait_limit.remove(queued.key.shard);
         }
-        self.awaiting += 1;
-        queue.state = QueueState::Waits(record);
+        self.awaiting_redelivery += 1;
+        queue.state = KeyQueueState::AwaitingRedelivery(record);
     }
 
-    fn end_wait(&mut self, id: u64, record: RecordKey) -> bool {
-        let waited = self.by_id.get(&id).is_some_and(|queue| queue.state == QueueState::Waits(record));
-        self.awaiting -= usize::from(waited);
-        waited
+    fn stop_awaiting(&mut self, id: u64, record: RecordKey) -> bool {
+        let was_awaiting =
+            self.by_id.get(&id).is_some_and(|queue| queue.state == KeyQueueState::AwaitingRedelivery(record));
+        self.awaiting_redelivery -= usize::from(was_awaiting);
+        was_awaiting
     }
 }
 
 impl<I> KeyQueue<I> {
     /// At the end; a redelivery goes before the records that follow it in its shard.
-    fn insert(&mut self, record: QueuedRecord<I>, again: bool) {
-        if again && let Some(at) = self.records.iter().position(|queued| record.key.precedes(&queued.key)) {
-            return self.records.insert(at, record);
+    fn insert(&mut self, record: KeyQueueEntry<I>, is_redelivery: bool) {
+        if is_redelivery && let Some(index) = self.records.iter().position(|queued| record.key.precedes(&queued.key)) {
+            return self.records.insert(index, record);
         }
         self.records.push_back(record);
     }
@@ -268,7 +272,7 @@ mod tests {
 
     /// Lets records arrive for the first time. Returns those that may start.
     fn arrive(queues: &mut KeyQueues<u64>, id: u64, offsets: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        offsets.into_iter().filter_map(|offset| queues.arrive(id, at(offset), false, offset)).collect()
+        offsets.into_iter().filter_map(|offset| queues.acquire_or_enqueue(id, at(offset), false, offset)).collect()
     }
 
     #[test]
@@ -279,25 +283,25 @@ mod tests {
             for first in 0..50 {
                 let id = first * 7 % 50;
                 arrive(&mut queues, id, [first, first + 100]);
-                queues.done(id, WorkEnd::Back(at(first)));
+                queues.on_work_finished(id, KeyWorkOutcome::WillRedeliver(at(first)));
             }
             queues
         };
         assert_eq!(waiting().items_mut(|_| true).map(|(_, offset)| *offset).collect::<Vec<_>>(), offsets);
-        assert_eq!(waiting().clear().collect::<Vec<_>>(), offsets);
-        assert_eq!(waiting().end(), offsets);
+        assert_eq!(waiting().take_all().collect::<Vec<_>>(), offsets);
+        assert_eq!(waiting().on_input_end(), offsets);
     }
 
     fn counts(queues: &KeyQueues<u64>) -> (usize, usize, bool) {
-        (queues.len(), queues.behind_work(), queues.is_awaiting())
+        (queues.len(), queues.waiting_behind_work(), queues.is_awaiting_redelivery())
     }
 
     /// Works on all records of the only queue, which has this id.
     fn rest(queues: &mut KeyQueues<u64>, id: u64) -> Vec<u64> {
         let mut rest = Vec::new();
-        assert_eq!(queues.done(id, WorkEnd::Free), NOTHING);
-        while let Some((of, item)) = queues.next() {
-            assert_eq!((of, queues.done(id, WorkEnd::Free)), (id, Vec::new()));
+        assert_eq!(queues.on_work_finished(id, KeyWorkOutcome::Completed), NOTHING);
+        while let Some((of, item)) = queues.pop_ready() {
+            assert_eq!((of, queues.on_work_finished(id, KeyWorkOutcome::Completed)), (id, Vec::new()));
             rest.push(item);
         }
         rest
@@ -308,14 +312,14 @@ mod tests {
         let mut queues = KeyQueues::new();
         assert_eq!(arrive(&mut queues, 1, [0, 1, 2]), [0]);
         assert_eq!(arrive(&mut queues, 2, [3, 4]), [3]);
-        assert_eq!((queues.next(), counts(&queues)), (None, (3, 3, false)));
-        queues.done(2, WorkEnd::Free);
-        queues.done(1, WorkEnd::Free);
-        assert_eq!((queues.next(), queues.next(), queues.next()), (Some((2, 4)), Some((1, 1)), None));
-        queues.done(2, WorkEnd::Free);
-        queues.done(1, WorkEnd::Free);
-        assert_eq!((queues.next(), queues.next()), (Some((1, 2)), None));
-        queues.done(1, WorkEnd::Free);
+        assert_eq!((queues.pop_ready(), counts(&queues)), (None, (3, 3, false)));
+        queues.on_work_finished(2, KeyWorkOutcome::Completed);
+        queues.on_work_finished(1, KeyWorkOutcome::Completed);
+        assert_eq!((queues.pop_ready(), queues.pop_ready(), queues.pop_ready()), (Some((2, 4)), Some((1, 1)), None));
+        queues.on_work_finished(2, KeyWorkOutcome::Completed);
+        queues.on_work_finished(1, KeyWorkOutcome::Completed);
+        assert_eq!((queues.pop_ready(), queues.pop_ready()), (Some((1, 2)), None));
+        queues.on_work_finished(1, KeyWorkOutcome::Completed);
         assert_eq!((counts(&queues), queues.by_id.len()), ((0, 0, false), 0));
     }
 
@@ -325,10 +329,10 @@ mod tests {
         let mut queues = KeyQueues::new();
         arrive(&mut queues, 1, [0, 1]);
         assert_eq!(counts(&queues), (1, 1, false));
-        queues.done(1, WorkEnd::Back(at(0)));
+        queues.on_work_finished(1, KeyWorkOutcome::WillRedeliver(at(0)));
         assert_eq!(arrive(&mut queues, 1, [2]), NOTHING);
-        assert_eq!((queues.next(), counts(&queues)), (None, (2, 0, true)));
-        assert_eq!(queues.arrive(1, at(0), true, 0), Some(0));
+        assert_eq!((queues.pop_ready(), counts(&queues)), (None, (2, 0, true)));
+        assert_eq!(queues.acquire_or_enqueue(1, at(0), true, 0), Some(0));
         assert_eq!(arrive(&mut queues, 1, [3]), NOTHING);
         assert_eq!(counts(&queues), (3, 1, false));
         assert_eq!((rest(&mut queues, 1), counts(&queues)), (vec![1, 2, 3], (0, 0, false)));
@@ -339,13 +343,13 @@ mod tests {
     fn a_redelivery_to_a_busy_queue_goes_before_later_records_of_its_shard() {
         let mut queues = KeyQueues::new();
         arrive(&mut queues, 1, [1]);
-        assert_eq!(queues.arrive(1, record_of(2, 1, 0), false, 90), None);
+        assert_eq!(queues.acquire_or_enqueue(1, record_of(2, 1, 0), false, 90), None);
         arrive(&mut queues, 1, [2, 3]);
-        assert_eq!(queues.arrive(1, at(0), true, 0), None);
-        assert_eq!(queues.arrive(1, at(1), true, 1), None);
+        assert_eq!(queues.acquire_or_enqueue(1, at(0), true, 0), None);
+        assert_eq!(queues.acquire_or_enqueue(1, at(1), true, 1), None);
         // The queue is busy with a record that was nacked and is already queued again.
-        assert_eq!(queues.done(1, WorkEnd::Back(at(1))), NOTHING);
-        assert_eq!(queues.next(), Some((1, 90)));
+        assert_eq!(queues.on_work_finished(1, KeyWorkOutcome::WillRedeliver(at(1))), NOTHING);
+        assert_eq!(queues.pop_ready(), Some((1, 90)));
         assert_eq!((rest(&mut queues, 1), counts(&queues)), (vec![0, 1, 2, 3], (0, 0, false)));
     }
 
@@ -354,13 +358,13 @@ mod tests {
     fn a_queue_becomes_ready_when_the_record_it_waits_for_is_settled_elsewhere() {
         let mut queues = KeyQueues::new();
         arrive(&mut queues, 1, [0, 1]);
-        queues.settled(1, at(0));
-        assert_eq!(queues.next(), None);
-        queues.done(1, WorkEnd::Back(at(0)));
-        queues.settled(1, at(1));
-        assert_eq!(queues.next(), None);
-        queues.settled(1, at(0));
-        assert_eq!((queues.next(), counts(&queues)), (Some((1, 1)), (0, 0, false)));
+        queues.on_settled(1, at(0));
+        assert_eq!(queues.pop_ready(), None);
+        queues.on_work_finished(1, KeyWorkOutcome::WillRedeliver(at(0)));
+        queues.on_settled(1, at(1));
+        assert_eq!(queues.pop_ready(), None);
+        queues.on_settled(1, at(0));
+        assert_eq!((queues.pop_ready(), counts(&queues)), (Some((1, 1)), (0, 0, false)));
     }
 
     // A7
@@ -368,12 +372,12 @@ mod tests {
     fn records_behind_a_lost_record_are_returned_and_other_shards_and_generations_continue() {
         let mut queues = KeyQueues::new();
         arrive(&mut queues, 1, [0, 1]);
-        queues.arrive(1, record_of(2, 1, 5), false, 25);
-        queues.arrive(1, record_of(1, 2, 0), false, 10);
+        queues.acquire_or_enqueue(1, record_of(2, 1, 5), false, 25);
+        queues.acquire_or_enqueue(1, record_of(1, 2, 0), false, 10);
         arrive(&mut queues, 1, [2]);
-        assert_eq!(queues.done(1, WorkEnd::Lost(at(0))), [1, 2]);
-        assert_eq!((queues.next(), counts(&queues)), (Some((1, 25)), (1, 0, false)));
-        assert_eq!(queues.lost(1, at(0)), NOTHING);
+        assert_eq!(queues.on_work_finished(1, KeyWorkOutcome::Lost(at(0))), [1, 2]);
+        assert_eq!((queues.pop_ready(), counts(&queues)), (Some((1, 25)), (1, 0, false)));
+        assert_eq!(queues.on_lost(1, at(0)), NOTHING);
         assert_eq!(rest(&mut queues, 1), [10]);
     }
 
@@ -383,8 +387,8 @@ mod tests {
         let mut queues = KeyQueues::new();
         arrive(&mut queues, 1, [0, 1]);
         arrive(&mut queues, 2, [2, 3]);
-        queues.done(1, WorkEnd::Back(at(0)));
-        assert_eq!((queues.end(), counts(&queues)), (vec![1], (1, 1, false)));
+        queues.on_work_finished(1, KeyWorkOutcome::WillRedeliver(at(0)));
+        assert_eq!((queues.on_input_end(), counts(&queues)), (vec![1], (1, 1, false)));
         assert_eq!(rest(&mut queues, 2), [3]);
         assert_eq!(queues.by_id.len(), 0);
     }
@@ -448,12 +452,12 @@ mod tests {
                     let offset = self.arrived;
                     self.arrived += 1;
                     self.queue_of.insert(offset, *queue);
-                    if let Some(offset) = self.queues.arrive(*queue, at(offset), false, offset) {
+                    if let Some(offset) = self.queues.acquire_or_enqueue(*queue, at(offset), false, offset) {
                         self.begins(*queue, offset);
                     }
                 }
                 Step::Start => {
-                    if let Some((queue, offset)) = self.queues.next() {
+                    if let Some((queue, offset)) = self.queues.pop_ready() {
                         self.begins(queue, offset);
                     }
                 }
@@ -461,16 +465,16 @@ mod tests {
                     let Some((offset, queue)) = nth(&self.working, *which) else { return };
                     self.working.remove(&offset);
                     let end = match ending {
-                        Ending::Free => WorkEnd::Free,
-                        Ending::Back => WorkEnd::Back(at(offset)),
-                        Ending::Lost => WorkEnd::Lost(at(offset)),
+                        Ending::Free => KeyWorkOutcome::Completed,
+                        Ending::Back => KeyWorkOutcome::WillRedeliver(at(offset)),
+                        Ending::Lost => KeyWorkOutcome::Lost(at(offset)),
                     };
                     match ending {
                         Ending::Free => self.settled.insert(offset),
                         Ending::Back => self.back.insert(offset, queue).is_none(),
                         Ending::Lost => self.lost.insert(offset),
                     };
-                    self.lost.extend(self.queues.done(queue, end));
+                    self.lost.extend(self.queues.on_work_finished(queue, end));
                 }
                 Step::Then(which, ending) => {
                     let Some((offset, queue)) = nth(&self.back, *which) else { return };
@@ -478,16 +482,16 @@ mod tests {
                     match ending {
                         Ending::Free => {
                             self.settled.insert(offset);
-                            self.queues.settled(queue, at(offset));
+                            self.queues.on_settled(queue, at(offset));
                         }
                         Ending::Back => {
-                            let begins = self.queues.arrive(queue, at(offset), true, offset);
+                            let begins = self.queues.acquire_or_enqueue(queue, at(offset), true, offset);
                             assert_eq!(begins, Some(offset));
                             self.begins(queue, offset);
                         }
                         Ending::Lost => {
                             self.lost.insert(offset);
-                            self.lost.extend(self.queues.lost(queue, at(offset)));
+                            self.lost.extend(self.queues.on_lost(queue, at(offset)));
                         }
                     }
                 }
@@ -498,7 +502,7 @@ mod tests {
         fn check(&self) {
             let queued: usize = self.queues.by_id.values().map(|queue| queue.records.len()).sum();
             let records = self.queues.by_id.values().flat_map(|queue| &queue.records);
-            let behind_redelivery = records.filter(|record| !record.is_behind_work).count();
+            let behind_redelivery = records.filter(|record| !record.counts_toward_limit).count();
             let there = queued + self.working.len() + self.back.len() + self.settled.len() + self.lost.len();
             assert_eq!(u64::try_from(there).unwrap(), self.arrived);
             assert_eq!(counts(&self.queues), (queued, queued - behind_redelivery, !self.back.is_empty()));

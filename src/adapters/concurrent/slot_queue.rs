@@ -9,15 +9,15 @@ use crate::delivery::step::{FlowControlHold, ShardHandle, StoppedShards};
 pub(super) enum ItemKind {
     New,
     /// A redelivery or a retry. Backpressure does not stop these, and they are bounded where they come from.
-    Again,
+    Retry,
 }
 
 /// A queue in which new and repeated items alternate, so that records which keep failing do not stop the others.
 #[derive(Debug)]
 pub(super) struct SlotQueue<I> {
-    new: VecDeque<I>,
-    again: VecDeque<I>,
-    last: ItemKind,
+    new_items: VecDeque<I>,
+    retries: VecDeque<I>,
+    last_kind: ItemKind,
     hold: FlowControlHold,
     has_backpressure: bool,
 }
@@ -25,12 +25,18 @@ pub(super) struct SlotQueue<I> {
 impl<I> SlotQueue<I> {
     pub(super) fn new() -> Self {
         let hold = FlowControlHold::default();
-        Self { new: VecDeque::new(), again: VecDeque::new(), last: ItemKind::New, hold, has_backpressure: false }
+        Self {
+            new_items: VecDeque::new(),
+            retries: VecDeque::new(),
+            last_kind: ItemKind::New,
+            hold,
+            has_backpressure: false,
+        }
     }
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.new.is_empty() && self.again.is_empty()
+        self.new_items.is_empty() && self.retries.is_empty()
     }
 
     pub(super) fn has_backpressure(&self) -> bool {
@@ -40,53 +46,53 @@ impl<I> SlotQueue<I> {
     #[inline]
     pub(super) fn push(&mut self, item: I, kind: ItemKind) {
         match kind {
-            ItemKind::New => self.new.push_back(item),
-            ItemKind::Again => self.again.push_back(item),
+            ItemKind::New => self.new_items.push_back(item),
+            ItemKind::Retry => self.retries.push_back(item),
         }
     }
 
     pub(super) fn peek(&self) -> Option<&I> {
-        match self.next() {
-            ItemKind::New => self.new.front(),
-            ItemKind::Again => self.again.front(),
+        match self.next_kind() {
+            ItemKind::New => self.new_items.front(),
+            ItemKind::Retry => self.retries.front(),
         }
     }
 
     #[inline]
     pub(super) fn pop(&mut self) -> Option<I> {
-        self.last = self.next();
-        match self.last {
-            ItemKind::New => self.new.pop_front(),
-            ItemKind::Again => self.again.pop_front(),
+        self.last_kind = self.next_kind();
+        match self.last_kind {
+            ItemKind::New => self.new_items.pop_front(),
+            ItemKind::Retry => self.retries.pop_front(),
         }
     }
 
-    fn next(&self) -> ItemKind {
-        let is_turn_of_again = self.last == ItemKind::New || self.new.is_empty();
-        if is_turn_of_again && !self.again.is_empty() { ItemKind::Again } else { ItemKind::New }
+    fn next_kind(&self) -> ItemKind {
+        let prefers_retry = self.last_kind == ItemKind::New || self.new_items.is_empty();
+        if prefers_retry && !self.retries.is_empty() { ItemKind::Retry } else { ItemKind::New }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &I> {
-        self.again.iter().chain(&self.new)
+        self.retries.iter().chain(&self.new_items)
     }
 
     /// Stops the shard once more new items wait than its `lead` and its `held` slots together, and lets it go on at its
     /// lead. Each stop sets a page aside, so the two differ.
     #[inline]
-    pub(super) fn regulate(
+    pub(super) fn update_backpressure(
         &mut self,
         shard: &ShardHandle,
         stopped: &StoppedShards,
-        held: usize,
-        lead: impl FnOnce() -> usize,
+        held_slots: usize,
+        prefetch: impl FnOnce() -> usize,
     ) {
-        let waiting = self.new.len();
+        let waiting = self.new_items.len();
         if self.has_backpressure {
-            if waiting <= lead() {
+            if waiting <= prefetch() {
                 self.hold.lift_backpressure();
                 self.has_backpressure = false;
             }
-        } else if waiting > held && waiting > held + lead() {
+        } else if waiting > held_slots && waiting > held_slots + prefetch() {
             self.hold.stop_shard(shard, stopped);
             self.has_backpressure = true;
         }

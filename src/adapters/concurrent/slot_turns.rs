@@ -8,12 +8,12 @@ pub(super) struct SlotTurns<S> {
     shards: VecDeque<S>,
     /// Where the last search has found the next shard. While a slot is kept free, the step asks again after each item
     /// that it takes.
-    found: Option<usize>,
+    cached_next: Option<usize>,
 }
 
 impl<S: Copy> SlotTurns<S> {
     pub(super) fn new() -> Self {
-        Self { shards: VecDeque::new(), found: None }
+        Self { shards: VecDeque::new(), cached_next: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -28,28 +28,28 @@ impl<S: Copy> SlotTurns<S> {
     #[inline]
     pub(super) fn push(&mut self, shard: S) {
         self.shards.push_back(shard);
-        self.found = None;
+        self.cached_next = None;
     }
 
     /// Notes that a shard has taken or freed a slot.
     #[inline]
-    pub(super) fn note_change(&mut self) {
-        self.found = None;
+    pub(super) fn invalidate_cache(&mut self) {
+        self.cached_next = None;
     }
 
     /// The first of the shards that hold the fewest slots.
     #[inline]
     pub(super) fn find_next(&mut self, held_by: impl Fn(S) -> usize) -> Option<S> {
-        if self.found.is_none() {
-            self.found = self.search(held_by);
+        if self.cached_next.is_none() {
+            self.cached_next = self.find_least_loaded(held_by);
         }
-        self.shards.get(self.found?).copied()
+        self.shards.get(self.cached_next?).copied()
     }
 
     /// Removes the shard that [`find_next`](Self::find_next) has just returned.
     #[inline]
     pub(super) fn remove_next(&mut self) {
-        match self.found.take() {
+        match self.cached_next.take() {
             Some(0) => _ = self.shards.pop_front(),
             Some(turn) => _ = self.shards.remove(turn),
             None => {}
@@ -57,17 +57,17 @@ impl<S: Copy> SlotTurns<S> {
     }
 
     /// The search passes at most as many shards as the step has slots, since no more can hold any.
-    fn search(&self, held_by: impl Fn(S) -> usize) -> Option<usize> {
+    fn find_least_loaded(&self, held_by: impl Fn(S) -> usize) -> Option<usize> {
         let mut first = None;
-        let mut fewest = usize::MAX;
+        let mut min_held = usize::MAX;
         for (turn, shard) in self.iter().enumerate() {
             let held = held_by(shard);
             if held == 0 {
                 return Some(turn);
             }
-            if held < fewest {
+            if held < min_held {
                 first = Some(turn);
-                fewest = held;
+                min_held = held;
             }
         }
         first
@@ -91,7 +91,7 @@ mod tests {
         turns.remove_next();
         assert_eq!(turns.find_next(|shard| held[shard]), Some(1));
         held[0] = 2;
-        turns.note_change();
+        turns.invalidate_cache();
         assert_eq!(turns.find_next(|shard| held[shard]), Some(0));
         turns.remove_next();
         assert_eq!(turns.iter().collect::<Vec<_>>(), [1, 2]);

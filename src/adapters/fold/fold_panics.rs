@@ -11,12 +11,12 @@ use crate::{
 };
 
 /// How many records are remembered. One that is forgotten costs its shard another reading.
-const MOST_RECORDS: usize = 10_000;
+const MAX_TRACKED_RECORDS: usize = 10_000;
 
 /// What is done with a record before it goes into a fold.
 #[derive(Debug)]
-pub(super) enum Precaution<'a> {
-    TryAlone,
+pub(super) enum PanicGuardAction<'a> {
+    TryInIsolation,
     /// The record passes alone, and has spoilt a fold as often as it has attempts.
     Reject(&'a NackReason),
 }
@@ -27,23 +27,27 @@ pub(super) struct FoldPanics(HashMap<(usize, ExtendedSequenceNumber), (u32, Nack
 
 impl FoldPanics {
     #[inline]
-    pub(super) fn precaution<T>(&self, delivery: &Delivery<T>) -> Option<Precaution<'_>> {
+    pub(super) fn action_for<T>(&self, delivery: &Delivery<T>) -> Option<PanicGuardAction<'_>> {
         if self.0.is_empty() {
             return None;
         }
-        let (spoilt, reason) = self.0.get(&key(delivery))?;
+        let (panic_count, reason) = self.0.get(&key(delivery))?;
         // Only an attempt alone counts towards a broken process, so each record gets one.
-        let most = delivery.handle().settings().retries.max_attempts.unwrap_or(u32::MAX).max(2);
-        Some(if *spoilt < most { Precaution::TryAlone } else { Precaution::Reject(reason) })
+        let max_panics = delivery.handle().settings().retries.max_attempts.unwrap_or(u32::MAX).max(2);
+        Some(if *panic_count < max_panics {
+            PanicGuardAction::TryInIsolation
+        } else {
+            PanicGuardAction::Reject(reason)
+        })
     }
 
     /// Notes that a delivery has spoilt its fold.
-    pub(super) fn spoilt<T>(&mut self, delivery: &Delivery<T>, reason: NackReason) {
-        if self.0.len() >= MOST_RECORDS {
+    pub(super) fn record_panic<T>(&mut self, delivery: &Delivery<T>, reason: NackReason) {
+        if self.0.len() >= MAX_TRACKED_RECORDS {
             self.0.clear();
         }
-        let before = self.0.get(&key(delivery)).map_or(0, |(spoilt, _)| *spoilt);
-        self.0.insert(key(delivery), (before + 1, reason));
+        let previous_count = self.0.get(&key(delivery)).map_or(0, |(panic_count, _)| *panic_count);
+        self.0.insert(key(delivery), (previous_count + 1, reason));
     }
 }
 

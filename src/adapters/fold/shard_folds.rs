@@ -64,10 +64,10 @@ pub(super) struct ShardFolds<A> {
     sealed: VecDeque<Fold<A>>,
     open: Option<Fold<A>>,
     /// The last record of the folds that were yielded.
-    yielded: Option<RecordId>,
+    last_yielded: Option<RecordId>,
     /// How many folds had only earlier records. All generations count together, because a seek keeps the epoch.
-    stragglers: Arc<AtomicU64>,
-    watch: GapWatch,
+    straggler_count: Arc<AtomicU64>,
+    gap_watch: GapWatch,
     hold: FlowControlHold,
 }
 
@@ -85,8 +85,8 @@ struct Fold<A> {
 enum FoldReadiness {
     /// With the end of the settled records behind it, if the sink stores its position.
     Complete(Option<RecordPosition>),
-    Waits(BlockingRecord),
-    Void,
+    Blocked(BlockingRecord),
+    Invalid,
 }
 
 impl<A> ShardFolds<A> {
@@ -94,7 +94,7 @@ impl<A> ShardFolds<A> {
         first: &Delivery<T>,
         sink: Option<SinkId>,
         is_per_record: bool,
-        stragglers: &Arc<AtomicU64>,
+        straggler_count: &Arc<AtomicU64>,
     ) -> Self {
         Self {
             shard: first.handle().clone(),
@@ -103,9 +103,9 @@ impl<A> ShardFolds<A> {
             has_nacked: false,
             sealed: VecDeque::new(),
             open: None,
-            yielded: None,
-            stragglers: Arc::clone(stragglers),
-            watch: GapWatch::default(),
+            last_yielded: None,
+            straggler_count: Arc::clone(straggler_count),
+            gap_watch: GapWatch::default(),
             hold: FlowControlHold::default(),
         }
     }
@@ -136,9 +136,9 @@ impl<A> ShardFolds<A> {
         if self.goes_into_open_fold(record_id) {
             return self.open.take_if(|fold| fold.acks.is_empty()).is_some();
         }
-        let at = self.sealed.partition_point(|fold| fold.last < record_id);
-        let is_empty = self.sealed.get(at).is_some_and(|fold| fold.last == record_id && fold.acks.is_empty());
-        is_empty && self.sealed.remove(at).is_some()
+        let index = self.sealed.partition_point(|fold| fold.last < record_id);
+        let is_empty = self.sealed.get(index).is_some_and(|fold| fold.last == record_id && fold.acks.is_empty());
+        is_empty && self.sealed.remove(index).is_some()
     }
 
     /// The fold for this record, and whether it is sealed. `init` makes the value of a new one.
@@ -151,12 +151,12 @@ impl<A> ShardFolds<A> {
         if self.goes_into_open_fold(record_id) {
             return (self.open.get_or_insert_with(new), false);
         }
-        let at = self.sealed.partition_point(|fold| fold.last < record_id);
-        if self.is_per_record && self.sealed.get(at).is_none_or(|fold| fold.last != record_id) {
-            self.sealed.insert(at, new());
+        let index = self.sealed.partition_point(|fold| fold.last < record_id);
+        if self.is_per_record && self.sealed.get(index).is_none_or(|fold| fold.last != record_id) {
+            self.sealed.insert(index, new());
         }
-        self.sealed[at].since = Instant::now();
-        (&mut self.sealed[at], true)
+        self.sealed[index].since = Instant::now();
+        (&mut self.sealed[index], true)
     }
 
     /// Adds a delivery to its fold. Returns whether that is a sealed one, or has just begun.
@@ -198,9 +198,9 @@ impl<A> ShardFolds<A> {
     /// Discards the fold that holds an earlier attempt of this record. False if it has other records, too, so that the
     /// shard is read again.
     pub(super) fn discard(&mut self, record_id: RecordId) -> bool {
-        let own = |fold: &Fold<A>| (fold.first, fold.last) == (record_id, record_id);
-        let sealed = self.sealed.iter().position(own).and_then(|at| self.sealed.remove(at));
-        let Some(fold) = sealed.or_else(|| self.open.take_if(|fold| own(fold))) else {
+        let holds_only_record = |fold: &Fold<A>| (fold.first, fold.last) == (record_id, record_id);
+        let sealed = self.sealed.iter().position(holds_only_record).and_then(|index| self.sealed.remove(index));
+        let Some(fold) = sealed.or_else(|| self.open.take_if(|fold| holds_only_record(fold))) else {
             self.shard.rewind();
             return false;
         };
@@ -213,33 +213,38 @@ impl<A> ShardFolds<A> {
     }
 
     /// Moves the sealed folds that are complete to `closed`. `ended` is when the source has ended.
-    pub(super) fn close(&mut self, closed: &mut VecDeque<Folded<A>>, limits: &FoldLimits, ended: Option<Instant>) {
+    pub(super) fn close_completed(
+        &mut self,
+        closed: &mut VecDeque<Folded<A>>,
+        limits: &FoldLimits,
+        source_ended_at: Option<Instant>,
+    ) {
         let now = Instant::now();
         while let Some(fold) = self.sealed.front() {
-            match self.judge(fold, ended, now) {
+            match self.readiness(fold, source_ended_at, now) {
                 FoldReadiness::Complete(end) => {
                     closed.extend(self.sealed.pop_front().and_then(|fold| self.finish(fold, end)));
                 }
-                FoldReadiness::Waits(obstacle) => {
-                    self.wait(&obstacle, now);
+                FoldReadiness::Blocked(obstacle) => {
+                    self.report_blocked(&obstacle, now);
                     break;
                 }
-                FoldReadiness::Void => {
+                FoldReadiness::Invalid => {
                     self.shard.rewind();
                     (self.sealed, self.open) = (VecDeque::new(), None);
                 }
             }
         }
-        if self.is_crowded(limits) {
+        if self.needs_backpressure(limits) {
             self.hold.apply_backpressure(&self.shard);
         } else {
             self.hold.lift_backpressure();
         }
     }
 
-    fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> FoldReadiness {
-        let (is_stored, redelivers) = (self.sink.is_some(), self.shard.assignment().allows_delivery());
-        let fate = |obstacle: &BlockingRecord, waited| {
+    fn readiness(&self, fold: &Fold<A>, source_ended_at: Option<Instant>, now: Instant) -> FoldReadiness {
+        let (stores_positions, redelivers) = (self.sink.is_some(), self.shard.assignment().allows_delivery());
+        let decide = |obstacle: &BlockingRecord, waited| {
             let record = match obstacle.stage {
                 None if obstacle.sink == self.sink && obstacle.record_id <= fold.last => FoldPredecessor::InOwnSet,
                 None => FoldPredecessor::InOtherSet,
@@ -247,53 +252,54 @@ impl<A> ShardFolds<A> {
                 Some(_) if redelivers => FoldPredecessor::AwaitingRedelivery,
                 Some(_) => FoldPredecessor::Abandoned,
             };
-            decide_fold(is_stored, record, waited)
+            decide_fold(stores_positions, record, waited)
         };
-        let passes = |obstacle: &BlockingRecord| fate(obstacle, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
-        let Ok(reach) = self.shard.reach(passes) else { return FoldReadiness::Void };
+        let passes =
+            |obstacle: &BlockingRecord| decide(obstacle, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
+        let Ok(reach) = self.shard.reach(passes) else { return FoldReadiness::Invalid };
         let Some(obstacle) = reach.blocker_for(fold.last) else {
             return FoldReadiness::Complete(self.sink.and(reach.last));
         };
-        let waited = match ended {
+        let waited = match source_ended_at {
             Some(since) if now - since >= wait_after_input_end(&self.shard) => FoldWait::FinalTimeout,
             None if now - fold.since < STRAGGLER_WAIT => FoldWait::WithinGracePeriod,
             _ => FoldWait::StragglerTimeout,
         };
-        match fate(&obstacle, waited) {
+        match decide(&obstacle, waited) {
             FoldDecision::Complete => FoldReadiness::Complete(None),
-            FoldDecision::Wait => FoldReadiness::Waits(obstacle),
-            FoldDecision::Discard => FoldReadiness::Void,
+            FoldDecision::Wait => FoldReadiness::Blocked(obstacle),
+            FoldDecision::Discard => FoldReadiness::Invalid,
         }
     }
 
-    fn wait(&mut self, obstacle: &BlockingRecord, now: Instant) {
+    fn report_blocked(&mut self, obstacle: &BlockingRecord, now: Instant) {
         if let Some(sink) = self.sink {
             self.shard.register_waiting_sink(sink);
             if obstacle.stage.is_some_and(|stage| stage < ResequenceStage::SINK) {
-                self.watch.report_wait(&self.shard, obstacle, now);
+                self.gap_watch.report_wait(&self.shard, obstacle, now);
             }
         }
     }
 
     /// Whether the sealed folds hold two folds' weight, and more than a resequencer would.
-    fn is_crowded(&self, limits: &FoldLimits) -> bool {
-        let most = self.shard.settings().max_in_flight;
+    fn needs_backpressure(&self, limits: &FoldLimits) -> bool {
+        let max_in_flight = self.shard.settings().max_in_flight;
         let (weight, items) = self
             .sealed
             .iter()
             .fold((0_usize, 0), |(weight, items), fold| (weight.saturating_add(fold.weight), items + fold.acks.len()));
-        self.sealed.len() >= most || items >= most && weight / 2 >= limits.max_weight
+        self.sealed.len() >= max_in_flight || items >= max_in_flight && weight / 2 >= limits.max_weight
     }
 
     /// Turns a fold into its result. None if all its records were rejected.
     fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<RecordPosition>) -> Option<Folded<A>> {
         let (epoch, (record_id, number)) = acks.extend_end(end)?;
-        let ordinal = if self.yielded < Some(record_id) {
-            self.yielded = Some(record_id);
+        let ordinal = if self.last_yielded < Some(record_id) {
+            self.last_yielded = Some(record_id);
             record_id.ordinal()
         } else {
             // The last record of this fold may have ended an earlier fold. No generation has ordinals this low.
-            self.stragglers.fetch_add(1, Relaxed) + 1
+            self.straggler_count.fetch_add(1, Relaxed) + 1
         };
         let position = SinkPosition::for_delivery(self.shard.id().clone(), epoch, ordinal, number);
         Some(Folded { value, acks, position })

@@ -10,12 +10,12 @@ use crate::delivery::{
 };
 
 /// One lane of a resequencer. No handler has seen these records, so dropping it nacks them.
-pub(super) struct HeldRecords<T> {
+pub(super) struct ResequencerLane<T> {
     pub(super) shard: ShardHandle,
     held: BTreeMap<RecordId, HeldRecord<T>>,
     /// [`ShardHandle::failed_part_count`] at the last check.
     failed_parts: usize,
-    watch: GapWatch,
+    gap_watch: GapWatch,
 }
 
 /// A record, or the parts of it that have arrived: at least one.
@@ -25,9 +25,9 @@ struct HeldRecord<T> {
     stage: ResequenceStage,
 }
 
-impl<T> HeldRecords<T> {
+impl<T> ResequencerLane<T> {
     pub(super) fn new(shard: &ShardHandle) -> Self {
-        Self { shard: shard.clone(), held: BTreeMap::new(), failed_parts: 0, watch: GapWatch::default() }
+        Self { shard: shard.clone(), held: BTreeMap::new(), failed_parts: 0, gap_watch: GapWatch::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -46,12 +46,12 @@ impl<T> HeldRecords<T> {
     }
 
     /// Nacks the parts of a record. It is redelivered only once all of them are.
-    pub(super) fn release(&mut self, record_id: RecordId) {
+    pub(super) fn nack_record(&mut self, record_id: RecordId) {
         self.held.remove(&record_id);
     }
 
     /// The first record, if it is whole and nothing is missing before it. Its parts have the order of their split.
-    pub(super) fn pass(&mut self) -> Option<Vec<Delivery<T>>> {
+    pub(super) fn pop_ready(&mut self) -> Option<Vec<Delivery<T>>> {
         loop {
             let first = self.held.first_entry()?;
             match self.shard.first_gap(first.get().stage) {
@@ -78,7 +78,7 @@ impl<T> HeldRecords<T> {
             Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().allows_delivery() => {
                 drop(self.held.split_off(&gap.record_id));
             }
-            Ok(Some(gap)) if gap.record_id <= *record_id => self.watch.report_wait(&self.shard, &gap, now),
+            Ok(Some(gap)) if gap.record_id <= *record_id => self.gap_watch.report_wait(&self.shard, &gap, now),
             Ok(_) | Err(_) => {}
         }
     }

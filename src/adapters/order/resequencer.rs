@@ -2,7 +2,7 @@
 //!
 //! The resequencer stamps each arrival with a [`ResequenceStage`], and the shard's tracker says which record is the first that
 //! has not reached that stage. Records before this *gap* pass, and the others wait in their shard's lane, a
-//! [`HeldRecords`]. A record that is settled elsewhere, or nacked below, moves the gap without telling anybody. So
+//! [`ResequencerLane`]. A record that is settled elsewhere, or nacked below, moves the gap without telling anybody. So
 //! while the resequencer holds records, it also checks on a timer.
 
 use std::{
@@ -15,7 +15,7 @@ use std::{
 use futures::Stream;
 use tokio::time::Instant;
 
-use super::lane::HeldRecords;
+use super::lane::ResequencerLane;
 use crate::{
     config::position_sink::PositionSink,
     delivery::{
@@ -27,15 +27,15 @@ use crate::{
 
 /// Which deliveries a resequencer puts in order. The others pass as they come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum ResequenceScope {
     /// The deliveries of a subscription whose positions the user stores.
-    Resumed,
+    ResumeFromOnly,
     All,
 }
 
 /// A record that has passed.
-pub(crate) enum Passed<T> {
-    One(Delivery<T>),
+pub(crate) enum OrderedRecord<T> {
+    Single(Delivery<T>),
     Parts(Vec<Delivery<T>>),
 }
 
@@ -48,7 +48,7 @@ fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Source {
+enum ResequencerInput {
     Open,
     /// The source ended at this time. Other tasks may still close a gap.
     Ended(Instant),
@@ -58,37 +58,37 @@ enum Source {
 
 /// Holds the records that come early, and lets each pass once nothing is missing before it.
 pub(crate) struct Resequencer<T> {
-    scope: Scope,
+    scope: ResequenceScope,
     /// What passes goes to a sink that stores positions. Parts in other branches then have to be settled first.
     pub(crate) feeds_sink: bool,
     /// The rest of the record that is being yielded.
     parts: Buffered<vec::IntoIter<Delivery<T>>>,
     /// The held records, in one lane for each generation of a shard. No lane is empty.
-    lanes: BTreeMap<LaneKey, HeldRecords<T>>,
+    lanes: BTreeMap<LaneKey, ResequencerLane<T>>,
     /// The lanes whose first record may be able to pass.
-    due: Vec<LaneKey>,
-    source: Source,
+    lanes_to_check: Vec<LaneKey>,
+    input: ResequencerInput,
     intake: SinkIntake,
     /// The serial number of the shard whose subscription was last told of the intake.
-    fed_by: Option<usize>,
+    last_input_shard: Option<usize>,
     /// When a record was last held, and when to check the lanes. None before the next poll has read the clock.
-    held_at: Option<Instant>,
+    last_held_at: Option<Instant>,
     recheck_at: Option<Instant>,
     timer: Timer,
 }
 
 impl<T> Resequencer<T> {
-    pub(crate) fn new(scope: Scope) -> Self {
+    pub(crate) fn new(scope: ResequenceScope) -> Self {
         Self {
             scope,
             feeds_sink: false,
             parts: Buffered::default(),
             lanes: BTreeMap::new(),
-            due: Vec::new(),
-            source: Source::Open,
+            lanes_to_check: Vec::new(),
+            input: ResequencerInput::Open,
             intake: SinkIntake::default(),
-            fed_by: None,
-            held_at: None,
+            last_input_shard: None,
+            last_held_at: None,
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -96,21 +96,21 @@ impl<T> Resequencer<T> {
 
     /// How many deliveries the resequencer holds.
     pub(crate) fn len(&self) -> usize {
-        self.parts.records.len() + self.lanes.values().map(HeldRecords::len).sum::<usize>()
+        self.parts.records.len() + self.lanes.values().map(ResequencerLane::len).sum::<usize>()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.lanes.is_empty() && self.parts.records.len() == 0
     }
 
-    pub(crate) fn has_source(&self) -> bool {
-        self.source == Source::Open
+    pub(crate) fn is_source_open(&self) -> bool {
+        self.input == ResequencerInput::Open
     }
 
     /// Stops polling the source. The resequencer ends once it has passed what can pass now.
     pub(crate) fn stop(&mut self) {
-        self.source = Source::Stopped;
-        self.due.extend(self.lanes.keys());
+        self.input = ResequencerInput::Stopped;
+        self.lanes_to_check.extend(self.lanes.keys());
     }
 
     /// Nacks all deliveries that the resequencer holds.
@@ -135,8 +135,8 @@ impl<T> Resequencer<T> {
                 return Poll::Ready(Some(Ok(part)));
             }
             match ready!(self.poll_record(source.as_mut(), cx)?) {
-                Some(Passed::One(delivery)) => return Poll::Ready(Some(Ok(delivery))),
-                Some(Passed::Parts(parts)) => self.parts.records = parts.into_iter(),
+                Some(OrderedRecord::Single(delivery)) => return Poll::Ready(Some(Ok(delivery))),
+                Some(OrderedRecord::Parts(parts)) => self.parts.records = parts.into_iter(),
                 None => return Poll::Ready(None),
             }
         }
@@ -148,14 +148,14 @@ impl<T> Resequencer<T> {
         &mut self,
         mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Passed<T>, E>>> {
+    ) -> Poll<Option<Result<OrderedRecord<T>, E>>> {
         loop {
             if !self.lanes.is_empty()
-                && let Some(parts) = self.pass()
+                && let Some(parts) = self.pop_ready()
             {
-                return Poll::Ready(Some(Ok(Passed::Parts(parts))));
+                return Poll::Ready(Some(Ok(OrderedRecord::Parts(parts))));
             }
-            if self.source == Source::Open {
+            if self.input == ResequencerInput::Open {
                 self.intake.mark_waiting();
                 match source.as_mut().poll_next(cx) {
                     Poll::Ready(Some(Err(error))) => {
@@ -164,22 +164,22 @@ impl<T> Resequencer<T> {
                     }
                     Poll::Ready(Some(Ok(mut delivery))) => {
                         self.intake.mark_item_taken();
-                        let Some(arrival) = self.arrive(&mut delivery) else {
-                            return Poll::Ready(Some(Ok(Passed::One(delivery))));
+                        let Some(arrival) = self.advance_stage(&mut delivery) else {
+                            return Poll::Ready(Some(Ok(OrderedRecord::Single(delivery))));
                         };
                         self.hold(delivery, arrival);
                         continue;
                     }
                     Poll::Ready(None) => {
                         self.intake.mark_stopped();
-                        (self.source, self.recheck_at) = (Source::Ended(Instant::now()), None);
+                        (self.input, self.recheck_at) = (ResequencerInput::Ended(Instant::now()), None);
                         continue;
                     }
                     Poll::Pending if self.lanes.is_empty() => return Poll::Pending,
                     Poll::Pending => {}
                 }
             }
-            if self.lanes.is_empty() || self.source == Source::Stopped {
+            if self.lanes.is_empty() || self.input == ResequencerInput::Stopped {
                 self.lanes.clear();
                 return Poll::Ready(None);
             }
@@ -189,23 +189,23 @@ impl<T> Resequencer<T> {
 
     /// Takes a delivery. Returns it if it passes at once.
     pub(crate) fn offer(&mut self, mut delivery: Delivery<T>) -> Option<Delivery<T>> {
-        let Some(arrival) = self.arrive(&mut delivery) else { return Some(delivery) };
+        let Some(arrival) = self.advance_stage(&mut delivery) else { return Some(delivery) };
         self.hold(delivery, arrival);
         None
     }
 
     /// Moves a delivery to this stage. None if it passes at once.
     #[inline]
-    fn arrive(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
+    fn advance_stage(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
-            Scope::Resumed => matches!(delivery.handle().settings().position_sink, PositionSink::User),
-            Scope::All => true,
+            ResequenceScope::ResumeFromOnly => matches!(delivery.handle().settings().position_sink, PositionSink::User),
+            ResequenceScope::All => true,
         };
         if !is_ordered {
             return None;
         }
         let shard = delivery.handle().key().shard;
-        if self.fed_by.replace(shard) != Some(shard) {
+        if self.last_input_shard.replace(shard) != Some(shard) {
             delivery.handle().register_intake(&self.intake);
         }
         let arrival =
@@ -217,40 +217,40 @@ impl<T> Resequencer<T> {
     fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
         let key = lane_key(&delivery);
         if arrival == StageArrival::Stale {
-            self.lanes.entry(key).and_modify(|lane| lane.release(delivery.handle().key().record_id));
+            self.lanes.entry(key).and_modify(|lane| lane.nack_record(delivery.handle().key().record_id));
             delivery.nack_unseen();
         } else {
-            self.lanes.entry(key).or_insert_with(|| HeldRecords::new(delivery.handle())).hold(delivery);
-            self.held_at = None;
+            self.lanes.entry(key).or_insert_with(|| ResequencerLane::new(delivery.handle())).hold(delivery);
+            self.last_held_at = None;
         }
         if arrival != StageArrival::Partial && self.lanes.contains_key(&key) {
-            self.due.push(key);
+            self.lanes_to_check.push(key);
         }
     }
 
     /// A held record that may pass now.
-    fn pass(&mut self) -> Option<Vec<Delivery<T>>> {
+    fn pop_ready(&mut self) -> Option<Vec<Delivery<T>>> {
         let now = Instant::now();
-        if self.held_at.is_none() {
-            self.held_at = Some(now);
+        if self.last_held_at.is_none() {
+            self.last_held_at = Some(now);
             self.recheck_at = Some(self.recheck_at.unwrap_or(now).min(next_recheck(now, now)));
         }
         if self.recheck_at.is_none_or(|at| at <= now) {
             self.recheck(now);
         }
-        while let Some(key) = self.due.last().copied() {
-            let parts = self.lanes.get_mut(&key).and_then(HeldRecords::pass);
-            if self.lanes.get(&key).is_some_and(HeldRecords::is_empty) {
+        while let Some(key) = self.lanes_to_check.last().copied() {
+            let parts = self.lanes.get_mut(&key).and_then(ResequencerLane::pop_ready);
+            if self.lanes.get(&key).is_some_and(ResequencerLane::is_empty) {
                 self.lanes.remove(&key);
             }
             if parts.is_none() || !self.lanes.contains_key(&key) {
-                self.due.pop();
+                self.lanes_to_check.pop();
             }
             if parts.is_some() {
                 return parts;
             }
         }
-        if let Source::Ended(since) = self.source {
+        if let ResequencerInput::Ended(since) = self.input {
             self.lanes.retain(|_, lane| now - since < wait_after_input_end(&lane.shard));
         }
         None
@@ -258,8 +258,8 @@ impl<T> Resequencer<T> {
 
     fn recheck(&mut self, now: Instant) {
         self.lanes.values_mut().for_each(|lane| lane.recheck(now));
-        self.due.clear();
-        self.due.extend(self.lanes.keys());
-        self.recheck_at = Some(next_recheck(self.held_at.unwrap_or(now), now));
+        self.lanes_to_check.clear();
+        self.lanes_to_check.extend(self.lanes.keys());
+        self.recheck_at = Some(next_recheck(self.last_held_at.unwrap_or(now), now));
     }
 }

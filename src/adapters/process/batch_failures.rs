@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
-use super::trials::{Trial, TrialEnd};
+use super::trials::{TrialOutcome, TrialStrategy};
 use crate::{
-    adapters::calls::handler_error::{Meaning, meaning_in},
+    adapters::calls::handler_error::{FailureClass, classify_by_display},
     config::redelivery::NackReason,
     delivery::step::Nack,
 };
@@ -40,91 +40,95 @@ use crate::{
 #[must_use = "the answer of a handler says which records of a batch failed"]
 pub struct BatchFailures {
     /// What becomes of all records.
-    all: Option<RecordEnd>,
-    by_index: BTreeMap<usize, RecordEnd>,
+    all: Option<BatchItemOutcome>,
+    by_index: BTreeMap<usize, BatchItemOutcome>,
 }
 
 /// The answer to one call. A handler of the user's gives only [`BatchFailures`]; a sink of the library can say more.
 #[derive(Clone, Debug)]
-pub(crate) enum CallAnswer {
+pub(crate) enum HandlerResponse {
     /// Settle the records like this. These trials precede the retry.
-    Settle(BatchFailures, Option<Trial>),
+    Settle(BatchFailures, Option<TrialStrategy>),
     /// The same records get another call at once.
-    Again,
+    RetryNow,
     /// The whole call has failed, as with an error that has this meaning.
-    Failed(Meaning, NackReason),
+    Failed(FailureClass, NackReason),
 }
 
-impl CallAnswer {
+impl HandlerResponse {
     /// Whether the answer names items by their index.
-    pub(super) fn names_items(&self) -> bool {
+    pub(super) fn has_per_item_failures(&self) -> bool {
         matches!(self, Self::Settle(failures, _) if failures.all.is_none() && !failures.by_index.is_empty())
     }
 }
 
-impl<R: Into<BatchFailures>> From<R> for CallAnswer {
+impl<R: Into<BatchFailures>> From<R> for HandlerResponse {
     fn from(failures: R) -> Self {
         Self::Settle(failures.into(), None)
     }
 }
 
 /// A failure for which the handler gave no reason.
-const NACKED: RecordEnd = RecordEnd::Failed(Nack::Retry(None), NackReason::Nacked);
+const NACKED: BatchItemOutcome = BatchItemOutcome::Failed(Nack::Retry(None), NackReason::Nacked);
 
 /// What becomes of one record of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum RecordEnd {
+pub(super) enum BatchItemOutcome {
     Done,
     Failed(Nack, NackReason),
     /// The next call follows after this time at the earliest.
     Overloaded(NackReason, Duration),
 }
 
-impl RecordEnd {
-    fn because(nack: Nack, reason: impl Display) -> Self {
+impl BatchItemOutcome {
+    fn failed(nack: Nack, reason: impl Display) -> Self {
         Self::Failed(nack, NackReason::from_message(reason))
     }
 }
 
 /// What follows from the answer of a handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum AfterCall {
+pub(super) enum BatchAction {
     /// Settle the records like this.
-    Settle(Vec<RecordEnd>),
+    Settle(Vec<BatchItemOutcome>),
     /// Call the handler with this many records, and then with the rest, because of this error.
     Halve(usize, NackReason),
     /// Call the handler with these records again. The call was no attempt.
-    Again,
+    RetryNow,
 }
 
-impl AfterCall {
+impl BatchAction {
     /// Whether a record is done.
     pub(super) fn has_succeeded(&self) -> bool {
-        matches!(self, Self::Settle(ends) if ends.contains(&RecordEnd::Done))
+        matches!(self, Self::Settle(item_outcomes) if item_outcomes.contains(&BatchItemOutcome::Done))
     }
 
     /// What the handler's answer means for a trial.
-    pub(super) fn of_trial(&self) -> TrialEnd {
+    pub(super) fn trial_outcome(&self) -> TrialOutcome {
         match self {
-            _ if self.has_succeeded() => TrialEnd::Succeeded,
-            Self::Settle(ends) if matches!(ends[..], [RecordEnd::Failed(Nack::Unavailable, _), ..]) => TrialEnd::Void,
-            _ => TrialEnd::Refused,
+            _ if self.has_succeeded() => TrialOutcome::Succeeded,
+            Self::Settle(item_outcomes)
+                if matches!(item_outcomes[..], [BatchItemOutcome::Failed(Nack::Unavailable, _), ..]) =>
+            {
+                TrialOutcome::Inconclusive
+            }
+            _ => TrialOutcome::Refused,
         }
     }
 
     /// Whether the sink has refused a record for overload.
     pub(super) fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Settle(ends) if ends.iter().any(|end| matches!(end, RecordEnd::Overloaded(..))))
+        matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Overloaded(..))))
     }
 
     /// Whether a record is rejected.
     pub(super) fn has_rejected(&self) -> bool {
-        matches!(self, Self::Settle(ends) if ends.iter().any(|end| matches!(end, RecordEnd::Failed(Nack::Reject, _))))
+        matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(Nack::Reject, _))))
     }
 
     /// Whether a record is not done.
     pub(super) fn has_failed(&self) -> bool {
-        !matches!(self, Self::Settle(ends) if ends.iter().all(|end| *end == RecordEnd::Done))
+        !matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done))
     }
 }
 
@@ -138,24 +142,24 @@ impl BatchFailures {
     /// as with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see
     /// [`unavailable`](Self::unavailable).
     pub fn all(reason: impl Display) -> Self {
-        Self { all: Some(RecordEnd::because(Nack::Retry(None), reason)), ..Self::none() }
+        Self { all: Some(BatchItemOutcome::failed(Nack::Retry(None), reason)), ..Self::none() }
     }
 
     /// No record is done, because the sink is unavailable. All records are nacked without spending an attempt, and
     /// delivery pauses, as [`Delivery::unavailable`](crate::Delivery::unavailable) says.
     pub fn unavailable(reason: impl Display) -> Self {
-        Self { all: Some(RecordEnd::because(Nack::Unavailable, reason)), ..Self::none() }
+        Self { all: Some(BatchItemOutcome::failed(Nack::Unavailable, reason)), ..Self::none() }
     }
 
     /// The record at this index failed and is nacked, as [`Delivery::nack_because`](crate::Delivery::nack_because)
     /// does. That spends an attempt, so use [`overloaded`](Self::overloaded) if the sink is merely at its limit.
     pub fn retry(&mut self, index: usize, reason: impl Display) {
-        self.by_index.insert(index, RecordEnd::because(Nack::Retry(None), reason));
+        self.by_index.insert(index, BatchItemOutcome::failed(Nack::Retry(None), reason));
     }
 
     /// The record at this index is rejected, as [`Delivery::reject`](crate::Delivery::reject) does.
     pub fn reject(&mut self, index: usize, reason: impl Display) {
-        self.by_index.insert(index, RecordEnd::because(Nack::Reject, reason));
+        self.by_index.insert(index, BatchItemOutcome::failed(Nack::Reject, reason));
     }
 
     /// The sink works, but has refused the item at this index because it exceeds a limit, as with the HTTP status 429.
@@ -180,57 +184,57 @@ impl BatchFailures {
     /// }
     /// ```
     pub fn overloaded(&mut self, index: usize, reason: impl Display) {
-        self.by_index.insert(index, RecordEnd::Overloaded(NackReason::from_message(reason), Duration::ZERO));
+        self.by_index.insert(index, BatchItemOutcome::Overloaded(NackReason::from_message(reason), Duration::ZERO));
     }
 
     /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all
     /// records are nacked.
-    fn ends(self, len: usize) -> Vec<RecordEnd> {
-        if let Some(end) = self.all {
-            return vec![end; len];
+    fn into_outcomes(self, len: usize) -> Vec<BatchItemOutcome> {
+        if let Some(outcome) = self.all {
+            return vec![outcome; len];
         }
-        let mut ends = vec![RecordEnd::Done; len];
-        for (index, end) in self.by_index {
-            let Some(place) = ends.get_mut(index) else {
+        let mut item_outcomes = vec![BatchItemOutcome::Done; len];
+        for (index, outcome) in self.by_index {
+            let Some(entry) = item_outcomes.get_mut(index) else {
                 let reason = format!("the handler named record {index} in a batch of {len}");
-                return vec![RecordEnd::because(Nack::Retry(None), reason); len];
+                return vec![BatchItemOutcome::failed(Nack::Retry(None), reason); len];
             };
-            *place = end;
+            *entry = outcome;
         }
-        ends
+        item_outcomes
     }
 }
 
 /// What is known of the records of a call.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CalledPart {
+pub(super) struct SubBatchInfo {
     pub(super) len: usize,
     pub(super) has_dead_letters: bool,
     pub(super) halves_if_unavailable: bool,
 }
 
 /// What follows from the answer to a call (A8). `may_cut` says whether a half may begin at an index.
-pub(super) fn after_call(
-    CalledPart { len, has_dead_letters, halves_if_unavailable }: CalledPart,
-    answer: Result<CallAnswer, impl Display>,
-    may_cut: impl Fn(usize) -> bool,
-) -> AfterCall {
-    let (meaning, reason) = match answer {
-        Ok(CallAnswer::Settle(failures, _)) => return AfterCall::Settle(failures.ends(len)),
-        Ok(CallAnswer::Again) => return AfterCall::Again,
-        Ok(CallAnswer::Failed(meaning, reason)) => (meaning, reason),
-        Err(error) => meaning_in(error),
+pub(super) fn decide_batch_action(
+    SubBatchInfo { len, has_dead_letters, halves_if_unavailable }: SubBatchInfo,
+    result: Result<HandlerResponse, impl Display>,
+    can_split_at: impl Fn(usize) -> bool,
+) -> BatchAction {
+    let (class, reason) = match result {
+        Ok(HandlerResponse::Settle(failures, _)) => return BatchAction::Settle(failures.into_outcomes(len)),
+        Ok(HandlerResponse::RetryNow) => return BatchAction::RetryNow,
+        Ok(HandlerResponse::Failed(class, reason)) => (class, reason),
+        Err(error) => classify_by_display(error),
     };
-    let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
-    match (meaning.unless_lossy(has_dead_letters), cut) {
-        (Meaning::Overloaded(retry_after), _) => {
-            AfterCall::Settle(vec![RecordEnd::Overloaded(reason, retry_after); len])
+    let split_index = (1..len).filter(|index| can_split_at(*index)).min_by_key(|index| index.abs_diff(len.div_ceil(2)));
+    match (class.downgrade_lossy_reject(has_dead_letters), split_index) {
+        (FailureClass::Overloaded(retry_after), _) => {
+            BatchAction::Settle(vec![BatchItemOutcome::Overloaded(reason, retry_after); len])
         }
         // A batch that is too large for the sink, or one of its records, can look like an outage for ever.
-        (Meaning::Nack(nack), Some(first)) if nack != Nack::Unavailable || halves_if_unavailable => {
-            AfterCall::Halve(first, reason)
+        (FailureClass::Nack(nack), Some(first_half_len)) if nack != Nack::Unavailable || halves_if_unavailable => {
+            BatchAction::Halve(first_half_len, reason)
         }
-        (Meaning::Nack(nack), _) => AfterCall::Settle(vec![RecordEnd::Failed(nack, reason); len]),
+        (FailureClass::Nack(nack), _) => BatchAction::Settle(vec![BatchItemOutcome::Failed(nack, reason); len]),
     }
 }
 
@@ -264,8 +268,8 @@ mod tests {
 
     type Answer = Result<BatchFailures, &'static str>;
 
-    fn retry(reason: &str) -> RecordEnd {
-        RecordEnd::because(Nack::Retry(None), reason)
+    fn retry(reason: &str) -> BatchItemOutcome {
+        BatchItemOutcome::failed(Nack::Retry(None), reason)
     }
 
     // A8
@@ -278,52 +282,59 @@ mod tests {
         twice.retry(0, "busy");
         twice.reject(0, "no digit");
         let outside = "the handler named record 2 in a batch of 2";
-        let done = RecordEnd::Done;
-        let settled = AfterCall::Settle;
-        let table: Vec<(usize, Answer, AfterCall)> = vec![
+        let done = BatchItemOutcome::Done;
+        let settled = BatchAction::Settle;
+        let table: Vec<(usize, Answer, BatchAction)> = vec![
             (3, Ok(().into()), settled(vec![done.clone(); 3])),
             (3, Ok(vec![1].into()), settled(vec![done.clone(), NACKED, done.clone()])),
-            (4, Ok(mixed), settled(vec![NACKED, retry("busy"), RecordEnd::because(Nack::Reject, "no digit"), done])),
-            (1, Ok(twice), settled(vec![RecordEnd::because(Nack::Reject, "no digit")])),
+            (
+                4,
+                Ok(mixed),
+                settled(vec![NACKED, retry("busy"), BatchItemOutcome::failed(Nack::Reject, "no digit"), done]),
+            ),
+            (1, Ok(twice), settled(vec![BatchItemOutcome::failed(Nack::Reject, "no digit")])),
             (2, Ok(BatchFailures::all("away")), settled(vec![retry("away"); 2])),
             (2, Ok(vec![0, 2].into()), settled(vec![retry(outside); 2])),
             (1, Err("poison"), settled(vec![retry("poison")])),
-            (2, Err("poison"), AfterCall::Halve(1, NackReason::from_message("poison"))),
-            (5, Err("poison"), AfterCall::Halve(3, NackReason::from_message("poison"))),
+            (2, Err("poison"), BatchAction::Halve(1, NackReason::from_message("poison"))),
+            (5, Err("poison"), BatchAction::Halve(3, NackReason::from_message("poison"))),
             (0, Err("poison"), settled(Vec::new())),
         ];
         for (len, answer, expected) in table {
             assert_eq!(
-                after_call(part(len), answer.clone().map(CallAnswer::from), |_| true),
+                decide_batch_action(part(len), answer.clone().map(HandlerResponse::from), |_| true),
                 expected,
                 "{len}, {answer:?}"
             );
         }
         assert_eq!(
-            after_call(part(9), Err("poison"), |at| at == 1 || at == 7),
-            AfterCall::Halve(7, NackReason::from_message("poison"))
+            decide_batch_action(part(9), Err("poison"), |at| at == 1 || at == 7),
+            BatchAction::Halve(7, NackReason::from_message("poison"))
         );
-        assert_eq!(after_call(part(2), Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
+        assert_eq!(decide_batch_action(part(2), Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
         for (has_dead_letters, nack) in [(true, Nack::Reject), (false, Nack::Retry(None))] {
-            let then = after_call(
-                CalledPart { has_dead_letters, ..part(1) },
+            let then = decide_batch_action(
+                SubBatchInfo { has_dead_letters, ..part(1) },
                 Err(crate::HandlerError::reject("poison")),
                 |_| true,
             );
-            assert_eq!(then, settled(vec![RecordEnd::Failed(nack, NackReason::from_message("rejected: poison"))]));
+            assert_eq!(
+                then,
+                settled(vec![BatchItemOutcome::Failed(nack, NackReason::from_message("rejected: poison"))])
+            );
         }
         for halves_if_unavailable in [false, true] {
-            let then = after_call(
-                CalledPart { halves_if_unavailable, ..part(2) },
+            let then = decide_batch_action(
+                SubBatchInfo { halves_if_unavailable, ..part(2) },
                 Err(crate::HandlerError::unavailable("down")),
                 |_| true,
             );
-            assert_eq!(matches!(then, AfterCall::Halve(..)), halves_if_unavailable);
+            assert_eq!(matches!(then, BatchAction::Halve(..)), halves_if_unavailable);
         }
     }
 
-    fn part(len: usize) -> CalledPart {
-        CalledPart { len, ..CalledPart::default() }
+    fn part(len: usize) -> SubBatchInfo {
+        SubBatchInfo { len, ..SubBatchInfo::default() }
     }
 
     /// Which ranges of a batch a handler is called with, if it fails whenever one of the poison records is in it, and
@@ -333,12 +344,12 @@ mod tests {
         while let Some(range) = left.pop() {
             calls.push(range.clone());
             let answer = if poison.range(range.clone()).next().is_some() { Err("poison") } else { Ok(().into()) };
-            match after_call(part(range.len()), answer, |_| true) {
-                AfterCall::Halve(first, _) => {
+            match decide_batch_action(part(range.len()), answer, |_| true) {
+                BatchAction::Halve(first, _) => {
                     left.extend([range.start + first..range.end, range.start..range.start + first]);
                 }
-                AfterCall::Settle(ends) if ends.contains(&RecordEnd::Done) => {}
-                AfterCall::Settle(_) | AfterCall::Again => alone.extend(range),
+                BatchAction::Settle(ends) if ends.contains(&BatchItemOutcome::Done) => {}
+                BatchAction::Settle(_) | BatchAction::RetryNow => alone.extend(range),
             }
         }
         (calls, alone)

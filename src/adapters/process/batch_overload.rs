@@ -3,7 +3,7 @@
 use tokio::time::{Duration, Instant};
 
 use super::{
-    batch_failures::RecordEnd,
+    batch_failures::BatchItemOutcome,
     call_size::{CallSize, SinkCapacity},
     congestion::SentCall,
 };
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// What a call has shown of the limit of its sink. An item that has failed in another way was within that limit.
-pub(super) enum Acceptance {
+pub(super) enum SinkAcceptance {
     All {
         sent: usize,
     },
@@ -30,20 +30,21 @@ pub(super) enum Acceptance {
     Unknown,
 }
 
-impl Acceptance {
+impl SinkAcceptance {
     /// What these ends of a call show.
-    pub(super) fn of<T>(part: &Batch<T>, ends: &[RecordEnd]) -> Self {
-        let sent = part.len();
-        let mut refused = part.deliveries.iter().zip(ends).filter_map(|(delivery, end)| match end {
-            RecordEnd::Overloaded(reason, retry_after) => Some((delivery.handle(), reason, *retry_after)),
-            RecordEnd::Done | RecordEnd::Failed(..) => None,
-        });
+    pub(super) fn from_outcomes<T>(sub_batch: &Batch<T>, item_outcomes: &[BatchItemOutcome]) -> Self {
+        let sent = sub_batch.len();
+        let mut refused =
+            sub_batch.deliveries.iter().zip(item_outcomes).filter_map(|(delivery, outcome)| match outcome {
+                BatchItemOutcome::Overloaded(reason, retry_after) => Some((delivery.handle(), reason, *retry_after)),
+                BatchItemOutcome::Done | BatchItemOutcome::Failed(..) => None,
+            });
         match refused.next() {
             Some((first, reason, retry_after)) => {
                 let refused = 1 + refused.count();
                 Self::Limited { sent, refused, first: first.clone(), reason: reason.clone(), retry_after }
             }
-            None if ends.contains(&RecordEnd::Done) => Self::All { sent },
+            None if item_outcomes.contains(&BatchItemOutcome::Done) => Self::All { sent },
             None => Self::Unknown,
         }
     }
@@ -62,30 +63,30 @@ impl BatchOverload {
         Self { size: CallSize::NEW, call_started_at: now, overload: None }
     }
 
-    pub(super) fn begin_call(&mut self, now: Instant) {
+    pub(super) fn on_call_start(&mut self, now: Instant) {
         self.call_started_at = now;
     }
 
     /// Notes the answer to a call. Returns the pause before the next one, if the sink has refused items and no fallback
     /// follows at once.
-    pub(super) fn called(
+    pub(super) fn on_call_result(
         &mut self,
-        acceptance: Acceptance,
+        acceptance: SinkAcceptance,
         capacity: &mut SinkCapacity,
         now: Instant,
     ) -> Option<OverloadDelay> {
         let started_at = self.call_started_at;
         match acceptance {
-            Acceptance::Unknown => self.overload = None,
-            Acceptance::All { sent } => {
-                self.accepted(now);
+            SinkAcceptance::Unknown => self.overload = None,
+            SinkAcceptance::All { sent } => {
+                self.on_accepted(now);
                 self.size.on_accepted(sent, SentCall { items: sent, started_at }, capacity, now);
             }
-            Acceptance::Limited { sent, refused, first, reason, retry_after } => {
+            SinkAcceptance::Limited { sent, refused, first, reason, retry_after } => {
                 let call = SentCall { items: sent, started_at };
                 let mut has_new_limits = false;
                 if refused < sent {
-                    self.accepted(now);
+                    self.on_accepted(now);
                     self.size.on_accepted(sent - refused, call, capacity, now);
                 } else {
                     has_new_limits = self.size.on_refused(call, retry_after, capacity, now);
@@ -106,21 +107,21 @@ impl BatchOverload {
         None
     }
 
-    fn accepted(&mut self, now: Instant) {
+    fn on_accepted(&mut self, now: Instant) {
         if let Some(overload) = self.overload.take() {
             overload.on_accepted(now);
         }
     }
 
     /// Notes that a success has ended the pause early.
-    pub(super) fn take_turn(&mut self, now: Instant) {
+    pub(super) fn on_early_retry(&mut self, now: Instant) {
         if let Some(overload) = &mut self.overload {
             overload.on_early_retry(now);
         }
     }
 
     /// Gives up the `refused` items that exceed `max_age`. Returns whether the others have to wait out their pause.
-    pub(super) fn review<T>(&mut self, refused: &mut Batch<T>, now: Instant) -> bool {
+    pub(super) fn recheck_refused<T>(&mut self, refused: &mut Batch<T>, now: Instant) -> bool {
         // The time in which a shard is paused must not count towards a stall.
         self.overload.take_if(|overload| overload.is_interrupted());
         let Some(overload) = &self.overload else { return false };

@@ -19,16 +19,16 @@ const REFUSALS_BEFORE_HALVING: u32 = 3;
 
 /// A single item goes alone after this many refusals, if this many calls of other batches were accepted meanwhile. The
 /// items of the refused batch may be heavier, and the success of the other batches prevents a timeout.
-const REFUSALS_FOR_EACH_SINGLE: u32 = 16;
-const ACCEPTED_CALLS_FOR_EACH_SINGLE: u64 = 8;
+const REFUSALS_PER_SINGLE_CALL: u32 = 16;
+const ACCEPTED_PER_SINGLE_CALL: u64 = 8;
 
 /// A sink that sheds a share of each call would otherwise make the calls ever smaller.
-const SMALLEST_FITTED_CALL: usize = 16;
+const MIN_ITEMS_AFTER_PARTIAL_ACCEPT: usize = 16;
 
 /// What the batches of a step have learned about their sink.
 #[derive(Debug)]
 pub(super) struct SinkCapacity {
-    pub(super) control: CongestionControl,
+    pub(super) congestion: CongestionControl,
     /// The largest call of which the sink has accepted items. It is only a hint for fallbacks, so it may be outdated.
     known_fit: Option<usize>,
     /// A fallback has got through, so the sink limits items or their size, and not only the number of calls.
@@ -38,12 +38,12 @@ pub(super) struct SinkCapacity {
 
 impl SinkCapacity {
     pub(super) fn new() -> Self {
-        Self { control: CongestionControl::new(), known_fit: None, has_accepted_fallback: false, accepted_calls: 0 }
+        Self { congestion: CongestionControl::new(), known_fit: None, has_accepted_fallback: false, accepted_calls: 0 }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NextCall {
+enum NextCallSize {
     /// The batch has never been refused.
     Whole,
     Large,
@@ -57,73 +57,73 @@ enum NextCall {
 /// What the answers to the calls for one batch have shown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallSize {
-    next: NextCall,
-    large: usize,
+    next: NextCallSize,
+    large_size: usize,
     /// The size of the next halved fallback, before any further halving.
-    halved: Option<usize>,
+    halved_size: Option<usize>,
     /// How many calls in a row were refused whole, apart from fallbacks.
     refusals: u32,
     /// The step's `accepted_calls` at the first of these refusals, or at the last single item.
     accepted_calls_before: u64,
     /// The sink has accepted part of an earlier call.
-    has_accepted_part: bool,
-    /// The last call that the sink has accepted was a [single](NextCall::Single) item.
+    has_partial_accept: bool,
+    /// The last call that the sink has accepted was a [single](NextCallSize::Single) item.
     has_accepted_single: bool,
 }
 
 impl CallSize {
     pub(super) const NEW: Self = Self {
-        next: NextCall::Whole,
-        large: usize::MAX,
-        halved: None,
+        next: NextCallSize::Whole,
+        large_size: usize::MAX,
+        halved_size: None,
         refusals: 0,
         accepted_calls_before: 0,
-        has_accepted_part: false,
+        has_partial_accept: false,
         has_accepted_single: false,
     };
 
     /// The most items of the next call.
-    pub(super) fn items(self, capacity: &SinkCapacity) -> usize {
+    pub(super) fn max_items(self, capacity: &SinkCapacity) -> usize {
         match self.next {
-            NextCall::Whole => usize::MAX,
-            NextCall::Large => self.large.min(capacity.control.window()),
-            NextCall::KnownFit(items) | NextCall::Halved(items) => items,
-            NextCall::Single => 1,
+            NextCallSize::Whole => usize::MAX,
+            NextCallSize::Large => self.large_size.min(capacity.congestion.window()),
+            NextCallSize::KnownFit(items) | NextCallSize::Halved(items) => items,
+            NextCallSize::Single => 1,
         }
     }
 
     /// Whether the next call is a fallback, which needs no pause.
     pub(super) fn is_fallback(self) -> bool {
-        matches!(self.next, NextCall::KnownFit(_) | NextCall::Halved(_))
+        matches!(self.next, NextCallSize::KnownFit(_) | NextCallSize::Halved(_))
     }
 
     /// Records that the sink has `accepted` at least one item of a call.
     pub(super) fn on_accepted(&mut self, accepted: usize, call: SentCall, capacity: &mut SinkCapacity, now: Instant) {
         let is_partial = accepted < call.items;
         match self.next {
-            NextCall::KnownFit(_) | NextCall::Halved(_) => self.large = 2 * call.items,
-            NextCall::Single if self.has_accepted_single => self.large = 2 * call.items,
+            NextCallSize::KnownFit(_) | NextCallSize::Halved(_) => self.large_size = 2 * call.items,
+            NextCallSize::Single if self.has_accepted_single => self.large_size = 2 * call.items,
             // The pause may have helped, and a large call would have got through too.
-            NextCall::Single => {}
-            _ if !is_partial => self.large = self.large.max(MAX_GROWTH * call.items),
-            _ if self.has_accepted_part => self.large = SMALLEST_FITTED_CALL.max(2 * accepted),
+            NextCallSize::Single => {}
+            _ if !is_partial => self.large_size = self.large_size.max(MAX_GROWTH * call.items),
+            _ if self.has_partial_accept => self.large_size = MIN_ITEMS_AFTER_PARTIAL_ACCEPT.max(2 * accepted),
             // One such answer may be a stray one, and is not worth several further calls.
-            _ => self.has_accepted_part = true,
+            _ => self.has_partial_accept = true,
         }
         capacity.known_fit = capacity.known_fit.max(Some(call.items));
         capacity.accepted_calls += 1;
         capacity.has_accepted_fallback |= self.is_fallback();
         if is_partial || self.is_fallback() {
-            capacity.control.lift_limits();
+            capacity.congestion.lift_limits();
         }
-        capacity.control.on_accepted(call, now);
+        capacity.congestion.on_accepted(call, now);
         self.refusals = 0;
-        if self.is_fallback() || self.halved.is_some() {
-            self.halved = Some(call.items);
+        if self.is_fallback() || self.halved_size.is_some() {
+            self.halved_size = Some(call.items);
         }
-        self.has_accepted_single = self.next == NextCall::Single;
-        if is_partial || self.next != NextCall::Whole {
-            self.next = NextCall::Large;
+        self.has_accepted_single = self.next == NextCallSize::Single;
+        if is_partial || self.next != NextCallSize::Whole {
+            self.next = NextCallSize::Large;
         }
     }
 
@@ -135,61 +135,61 @@ impl CallSize {
         capacity: &mut SinkCapacity,
         now: Instant,
     ) -> bool {
-        let was_spaced = capacity.control.spaces_retries();
+        let was_spaced = capacity.congestion.spaces_retries();
         let mut has_new_limits = false;
         if self.is_fallback() && retry_after.is_zero() {
-            capacity.control.on_fallback_refused(now);
+            capacity.congestion.on_fallback_refused(now);
         } else {
-            has_new_limits = capacity.control.on_refused(call, retry_after, now);
+            has_new_limits = capacity.congestion.on_refused(call, retry_after, now);
             if self.refusals == 0 {
                 self.accepted_calls_before = capacity.accepted_calls;
             }
             self.refusals = self.refusals.saturating_add(1);
         }
-        let is_overtaken = capacity.accepted_calls - self.accepted_calls_before >= ACCEPTED_CALLS_FOR_EACH_SINGLE;
-        self.next = if is_overtaken && !self.is_fallback() && self.refusals.is_multiple_of(REFUSALS_FOR_EACH_SINGLE) {
+        let is_starved = capacity.accepted_calls - self.accepted_calls_before >= ACCEPTED_PER_SINGLE_CALL;
+        self.next = if is_starved && !self.is_fallback() && self.refusals.is_multiple_of(REFUSALS_PER_SINGLE_CALL) {
             self.accepted_calls_before = capacity.accepted_calls;
-            NextCall::Single
+            NextCallSize::Single
         } else if retry_after.is_zero() {
             self.choose_fallback(call.items, capacity, was_spaced)
         } else {
-            NextCall::Large
+            NextCallSize::Large
         };
         has_new_limits
     }
 
     /// What follows the refusal of a call with `refused` items: a fallback, or a large call after a pause.
-    fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCall {
+    fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCallSize {
         let is_halving = self.refusals >= REFUSALS_BEFORE_HALVING;
         // Halving after every refusal of the known fit would make the batches compete with ever smaller calls.
         let halves_known_fit = self.refusals > REFUSALS_BEFORE_HALVING && self.refusals.is_multiple_of(2);
         match (self.next, capacity.known_fit) {
-            (NextCall::Halved(_), _) => return NextCall::Large,
-            (NextCall::KnownFit(_), _) if !halves_known_fit => return NextCall::Large,
-            (NextCall::Whole | NextCall::Large, Some(fit))
-                if fit < refused && (is_halving || self.halved.is_none()) =>
+            (NextCallSize::Halved(_), _) => return NextCallSize::Large,
+            (NextCallSize::KnownFit(_), _) if !halves_known_fit => return NextCallSize::Large,
+            (NextCallSize::Whole | NextCallSize::Large, Some(fit))
+                if fit < refused && (is_halving || self.halved_size.is_none()) =>
             {
                 if capacity.has_accepted_fallback {
-                    self.large = self.large.min(2 * fit);
+                    self.large_size = self.large_size.min(2 * fit);
                 }
-                return NextCall::KnownFit(fit);
+                return NextCallSize::KnownFit(fit);
             }
             _ => {}
         }
-        let mut halved = self.halved.unwrap_or(refused);
+        let mut halved = self.halved_size.unwrap_or(refused);
         if is_halving {
             halved = halved.min(refused).div_ceil(2);
         }
         if halved >= refused {
-            return NextCall::Large;
+            return NextCallSize::Large;
         }
-        self.halved = Some(halved);
+        self.halved_size = Some(halved);
         // A sink that counts refused calls has room for a tiny call even directly after a refusal. Its success would
         // lift the spacing that such a sink needs.
         if was_spaced {
             halved = halved.max(refused.div_ceil(2));
         }
-        NextCall::Halved(halved)
+        NextCallSize::Halved(halved)
     }
 }
 
@@ -226,7 +226,7 @@ mod tests {
                     'w' => _ = size.on_refused(call, Duration::from_secs(1), &mut capacity, now),
                     _ => _ = size.on_refused(call, Duration::ZERO, &mut capacity, now),
                 }
-                call.items = size.items(&capacity).min(100);
+                call.items = size.max_items(&capacity).min(100);
                 assert_eq!(call.items, *expected, "{answers}");
             }
         }
@@ -242,7 +242,7 @@ mod tests {
             for items in [100, 5] {
                 size.on_refused(SentCall { items, started_at: now }, Duration::ZERO, &mut capacity, now);
             }
-            assert_eq!(size.items(&capacity).min(100), expected);
+            assert_eq!(size.max_items(&capacity).min(100), expected);
         }
     }
 
@@ -253,18 +253,18 @@ mod tests {
         let mut size = CallSize::NEW;
         let mut capacity = SinkCapacity::new();
         for expected_after_single in [100, 2] {
-            for _ in 0..REFUSALS_FOR_EACH_SINGLE {
-                assert_eq!(size.items(&capacity).min(100), 100);
+            for _ in 0..REFUSALS_PER_SINGLE_CALL {
+                assert_eq!(size.max_items(&capacity).min(100), 100);
                 size.on_refused(SentCall { items: 100, started_at: now }, Duration::from_secs(1), &mut capacity, now);
                 capacity.accepted_calls += 1;
             }
-            assert_eq!(size.items(&capacity), 1);
+            assert_eq!(size.max_items(&capacity), 1);
             size.on_accepted(1, SentCall { items: 1, started_at: now }, &mut capacity, now);
-            assert_eq!(size.items(&capacity).min(100), expected_after_single);
+            assert_eq!(size.max_items(&capacity).min(100), expected_after_single);
         }
-        for _ in 0..2 * REFUSALS_FOR_EACH_SINGLE {
+        for _ in 0..2 * REFUSALS_PER_SINGLE_CALL {
             size.on_refused(SentCall { items: 2, started_at: now }, Duration::from_secs(1), &mut capacity, now);
-            assert_eq!(size.items(&capacity), 2, "no other batch succeeds");
+            assert_eq!(size.max_items(&capacity), 2, "no other batch succeeds");
         }
     }
 }

@@ -23,7 +23,7 @@ impl CallStart {
 
     /// Reports the success to the subscriptions of the `written` deliveries. The records of another subscription may go
     /// to another sink, so their subscription learns nothing.
-    pub(super) fn succeeded<T>(&self, written: &[Delivery<T>]) {
+    pub(super) fn report_success<T>(&self, written: &[Delivery<T>]) {
         for (shard, call) in &self.0 {
             if written.iter().any(|delivery| delivery.handle().shares_subscription(shard)) {
                 shard.on_call_success(*call);

@@ -1,6 +1,6 @@
 //! The calls of `process_chunks` for one chunk at a time (B17).
 //!
-//! [`BatchParts`] halves the chunk, sizes its calls and settles its rows, as it does for a batch of `process`.
+//! [`SubBatches`] halves the chunk, sizes its calls and settles its rows, as it does for a batch of `process`.
 
 use std::{
     collections::VecDeque,
@@ -15,13 +15,13 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::CallAnswer,
-    batch_parts::{BatchParts, NextStep},
+    batch_failures::HandlerResponse,
     call_size::SinkCapacity,
-    halving::HalvingPace,
+    halving::HalvingThrottle,
     handler_call::{FinishedCall, HandlerCall},
     part_retries::PartRetries,
     shard_gate::ShardGate,
+    sub_batches::{SubBatchStep, SubBatches},
 };
 use crate::{
     adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
@@ -39,8 +39,8 @@ enum WriterState<T, Fut> {
     Idle,
     Calling(Pin<Box<HandlerCall<T, Fut>>>),
     /// The sink is overloaded, halving has slowed down, or another task still holds the rows of the last call.
-    Paused {
-        parts: Box<BatchParts<T>>,
+    Delayed {
+        sub_batches: Box<SubBatches<T>>,
         until: Instant,
     },
 }
@@ -50,7 +50,7 @@ enum WriterState<T, Fut> {
 pub(super) enum WriterEvent {
     CallSucceeded,
     CallFailed,
-    PauseEnded,
+    DelayElapsed,
 }
 
 /// Calls the handler, and keeps what one chunk leaves for later chunks.
@@ -60,7 +60,7 @@ pub(super) struct ChunkWriter<T, F, Fut> {
     pub(super) timeout: Option<Duration>,
     state: WriterState<T, Fut>,
     capacity: SinkCapacity,
-    pace: HalvingPace,
+    halving_throttle: HalvingThrottle,
     retries: PartRetries<T>,
     gate: ShardGate<T>,
     /// The rows whose next attempt gets a call of its own. Finding such a row again would cost a timeout for each
@@ -76,7 +76,7 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
             timeout: None,
             state: WriterState::Idle,
             capacity: SinkCapacity::new(),
-            pace: HalvingPace::default(),
+            halving_throttle: HalvingThrottle::default(),
             retries: PartRetries::new(),
             gate: ShardGate::new(),
             timed_out_rows: VecDeque::new(),
@@ -99,34 +99,34 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
     }
 
     /// The limit of the call for which the writer is waiting, if any. No timeout ends the wait for a clone.
-    pub(super) fn awaited_call(&self) -> Option<CallLimit> {
+    pub(super) fn pending_call_limit(&self) -> Option<CallLimit> {
         match &self.state {
             WriterState::Idle => None,
             WriterState::Calling(_) if self.timeout.is_some() => Some(CallLimit::Timeout),
             WriterState::Calling(_) => Some(CallLimit::None),
-            WriterState::Paused { parts, .. } => parts.awaits_clone().then_some(CallLimit::None),
+            WriterState::Delayed { sub_batches, .. } => sub_batches.is_held_by_handler().then_some(CallLimit::None),
         }
     }
 
     /// When the writer next has something to do, apart from a running call.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let of_state = match &self.state {
+        let state_due_at = match &self.state {
             WriterState::Idle => self.gate.recheck_at(),
             WriterState::Calling(_) => None,
-            WriterState::Paused { until, .. } => Some(*until),
+            WriterState::Delayed { until, .. } => Some(*until),
         };
-        of_state.into_iter().chain(self.retries.due_at()).min()
+        state_due_at.into_iter().chain(self.retries.due_at()).min()
     }
 
     /// Gives the rows that are due for another call to the buffer.
-    pub(super) fn return_due_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
-        let mut is_of_bounded_read = false;
+    pub(super) fn requeue_due_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
+        let mut has_bounded_read = false;
         self.retries.take_due(now, |part| {
-            is_of_bounded_read |= part.handle().settings().stop_at.is_some();
+            has_bounded_read |= part.handle().settings().stop_at.is_some();
             buffer.push(part);
         });
         // A bounded read sees no delivery in this retry. It would take the part for abandoned, and end at once (B6).
-        if is_of_bounded_read {
+        if has_bounded_read {
             buffer.flush();
         }
         // The current chunk may have later rows of a resumed shard, which have to be set aside first.
@@ -137,13 +137,13 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
 
     /// Nacks the rows of draining shards that would have to wait out a pause, so that no pause delays a close or a
     /// hand-over.
-    pub(super) fn leave_waiting_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>) {
+    pub(super) fn nack_draining_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>) {
         self.retries.nack_leaving();
-        let WriterState::Paused { parts, .. } = &mut self.state else { return };
-        parts.filter_waiting_parts(|rows| self.gate.remove_leaving(rows));
-        buffer.remove_items(|rows| self.gate.remove_leaving(rows));
+        let WriterState::Delayed { sub_batches, .. } = &mut self.state else { return };
+        sub_batches.filter_queued(|rows| self.gate.nack_leaving(rows));
+        buffer.remove_items(|rows| self.gate.nack_leaving(rows));
         // While more rows may follow, the pause that the sink has asked for also holds for them.
-        if parts.is_done() && (buffer.input.has_ended || buffer.has_failed()) {
+        if sub_batches.is_done() && (buffer.input.has_ended || buffer.has_failed()) {
             self.state = WriterState::Idle;
         }
     }
@@ -160,7 +160,7 @@ impl<T, F, Fut, R, X> ChunkWriter<T, F, Fut>
 where
     F: FnMut(Arc<Batch<T>>) -> Fut,
     Fut: Future<Output = Result<R, X>>,
-    R: Into<CallAnswer>,
+    R: Into<HandlerResponse>,
     X: Display,
 {
     /// Begins the work on a chunk. The writer must not be busy.
@@ -172,7 +172,7 @@ where
             first.handle().report(StepEvent::BatchStarted);
         }
         let singles = self.take_timed_out_rows(&mut chunk);
-        self.state = self.advance(BatchParts::from_chunk(chunk, singles, self.id), now);
+        self.state = self.advance(SubBatches::from_chunk(chunk, singles, self.id), now);
     }
 
     /// Takes the rows out whose last attempt has timed out alone, and forgets them.
@@ -198,10 +198,10 @@ where
         }
         let now = Instant::now();
         match mem::replace(&mut self.state, WriterState::Idle) {
-            WriterState::Paused { mut parts, until } if until <= now => {
-                parts.review_refused(now);
-                self.state = self.advance(*parts, now);
-                Poll::Ready(WriterEvent::PauseEnded)
+            WriterState::Delayed { mut sub_batches, until } if until <= now => {
+                sub_batches.recheck_refused(now);
+                self.state = self.advance(*sub_batches, now);
+                Poll::Ready(WriterEvent::DelayElapsed)
             }
             unchanged => {
                 self.state = unchanged;
@@ -210,47 +210,52 @@ where
         }
     }
 
-    fn finish_call(&mut self, FinishedCall { parts, has_succeeded }: FinishedCall<T>) -> WriterEvent {
+    fn finish_call(&mut self, FinishedCall { sub_batches, has_succeeded }: FinishedCall<T>) -> WriterEvent {
         let now = Instant::now();
-        self.retries.called(has_succeeded, now);
-        self.timed_out_rows.extend(parts.timed_out_alone());
+        self.retries.on_call_result(has_succeeded, now);
+        self.timed_out_rows.extend(sub_batches.timed_out_alone());
         if self.timed_out_rows.len() > MAX_TIMED_OUT_ROWS {
             self.timed_out_rows.pop_front();
         }
         // A sink that rejects a row is not down. Without this, a run of rejected rows would slow all shards down.
-        if has_succeeded || parts.has_rejected() {
-            self.pace = HalvingPace::default();
+        if has_succeeded || sub_batches.has_rejected() {
+            self.halving_throttle = HalvingThrottle::default();
         }
-        self.state = self.advance(parts, now);
+        self.state = self.advance(sub_batches, now);
         if has_succeeded { WriterEvent::CallSucceeded } else { WriterEvent::CallFailed }
     }
 
     /// Goes on with a chunk: calls the handler with its next part, pauses, or is done with it.
-    fn advance(&mut self, mut parts: BatchParts<T>, now: Instant) -> WriterState<T, Fut> {
-        let paused = |parts, until| WriterState::Paused { parts: Box::new(parts), until };
-        if let Some(pause) = parts.settle_call() {
-            return paused(parts, now + pause);
+    fn advance(&mut self, mut sub_batches: SubBatches<T>, now: Instant) -> WriterState<T, Fut> {
+        let delayed = |sub_batches, until| WriterState::Delayed { sub_batches: Box::new(sub_batches), until };
+        if let Some(delay) = sub_batches.settle_call() {
+            return delayed(sub_batches, now + delay);
         }
-        if let Some((failed, pause)) = parts.take_failed() {
-            self.retries.add(failed, pause);
+        if let Some((failed, delay)) = sub_batches.take_failed() {
+            self.retries.add(failed, delay);
         }
-        if let Some(pause) = parts.take_overload_pause(&mut self.capacity, now) {
-            return paused(parts, self.capacity.control.retry_time(pause.until));
+        if let Some(delay) = sub_batches.take_overload_delay(&mut self.capacity, now) {
+            return delayed(sub_batches, self.capacity.congestion.retry_time(delay.until));
         }
-        parts.filter_next_part(|rows| self.gate.admit(rows));
-        if parts.is_searching()
-            && let Err(until) = self.pace.admit(now)
+        sub_batches.filter_next(|rows| self.gate.admit(rows));
+        if sub_batches.is_searching_for_poison()
+            && let Err(until) = self.halving_throttle.admit(now)
         {
-            return paused(parts, until);
+            return delayed(sub_batches, until);
         }
-        match parts.next(usize::MAX, &self.capacity) {
-            NextStep::Call(part) => {
+        match sub_batches.next_step(usize::MAX, &self.capacity) {
+            SubBatchStep::Call(sub_batch) => {
                 let timeout = self.timeout;
-                WriterState::Calling(Box::pin(HandlerCall::start(parts, || (self.handler)(part), timeout, None)))
+                WriterState::Calling(Box::pin(HandlerCall::start(
+                    sub_batches,
+                    || (self.handler)(sub_batch),
+                    timeout,
+                    None,
+                )))
             }
-            NextStep::Pause(pause) => paused(parts, now + pause),
-            NextStep::Await(until) => paused(parts, until),
-            NextStep::Done | NextStep::Blocked(_) => WriterState::Idle,
+            SubBatchStep::Delay(delay) => delayed(sub_batches, now + delay),
+            SubBatchStep::AwaitEarlier(until) => delayed(sub_batches, until),
+            SubBatchStep::Done | SubBatchStep::Blocked(_) => WriterState::Idle,
         }
     }
 }

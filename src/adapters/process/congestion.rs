@@ -27,7 +27,7 @@ use crate::config::timing::{
 pub(super) const MAX_GROWTH: usize = 4;
 
 /// The accepted calls between the first failed probe and the next probe, and the most calls between two probes.
-const FIRST_PROBE_INTERVAL: u32 = 4;
+const INITIAL_PROBE_INTERVAL: u32 = 4;
 const MAX_PROBE_INTERVAL: u32 = 64;
 
 /// A call that the sink has answered.
@@ -48,7 +48,7 @@ impl RetryLimits {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ControlPhase {
+enum CongestionPhase {
     Steady,
     /// From a timeout until a call is accepted.
     BackingOff {
@@ -84,7 +84,7 @@ impl ProbeSchedule {
     }
 
     fn back_off(&mut self) {
-        self.interval = (4 * self.interval).clamp(FIRST_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
+        self.interval = (4 * self.interval).clamp(INITIAL_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
         self.calls_left = self.interval;
     }
 }
@@ -102,7 +102,7 @@ struct LastRefusal {
 #[derive(Debug)]
 pub(super) struct CongestionControl {
     limits: RetryLimits,
-    phase: ControlPhase,
+    phase: CongestionPhase,
     timer: ProgressTimer,
     window_probes: ProbeSchedule,
     spacing_probes: ProbeSchedule,
@@ -121,7 +121,7 @@ impl CongestionControl {
     pub(super) fn new() -> Self {
         Self {
             limits: RetryLimits::NONE,
-            phase: ControlPhase::Steady,
+            phase: CongestionPhase::Steady,
             timer: ProgressTimer::default(),
             window_probes: ProbeSchedule::default(),
             spacing_probes: ProbeSchedule::default(),
@@ -144,11 +144,11 @@ impl CongestionControl {
     }
 
     /// When a refused batch may retry, if its own pause ends at `pause_end`.
-    pub(super) fn retry_time(&self, pause_end: Instant) -> Instant {
-        if self.released_at.is_some_and(|at| pause_end <= at) {
-            return pause_end;
+    pub(super) fn retry_time(&self, backoff_end: Instant) -> Instant {
+        if self.released_at.is_some_and(|at| backoff_end <= at) {
+            return backoff_end;
         }
-        self.retry_at.map_or(pause_end, |at| at.max(pause_end))
+        self.retry_at.map_or(backoff_end, |at| at.max(backoff_end))
     }
 
     /// Records that a refused batch has ended its pause, so that the next batch keeps the spacing.
@@ -162,22 +162,22 @@ impl CongestionControl {
     /// does not count refused calls, and each batch finds its size without a pause.
     pub(super) fn lift_limits(&mut self) {
         self.limits = RetryLimits::NONE;
-        self.phase = ControlPhase::Steady;
+        self.phase = CongestionPhase::Steady;
     }
 
     /// Records that the sink has accepted items of a call.
     pub(super) fn on_accepted(&mut self, call: SentCall, now: Instant) {
         self.retry_at = None;
-        let awaited_refusal = self.awaited_refusal();
+        let outstanding_refusal = self.outstanding_refusal();
         // The sink has accepted as much directly after a refusal, so the spacing is of no use.
-        if self.follows_refusal(call) && awaited_refusal.is_some_and(|refusal| call.items >= refusal.items) {
+        if self.follows_refusal(call) && outstanding_refusal.is_some_and(|refusal| call.items >= refusal.items) {
             self.limits.spacing = Duration::ZERO;
-            if let ControlPhase::ProbingSpacing { .. } = self.phase {
-                self.phase = ControlPhase::Steady;
+            if let CongestionPhase::ProbingSpacing { .. } = self.phase {
+                self.phase = CongestionPhase::Steady;
             }
         }
         // A smaller call than the refused calls needs less time, so it does not show that the spacing is enough.
-        if let (ControlPhase::ProbingSpacing { .. }, Some(refusal)) = (self.phase, awaited_refusal)
+        if let (CongestionPhase::ProbingSpacing { .. }, Some(refusal)) = (self.phase, outstanding_refusal)
             && call.items < refusal.items
         {
             return;
@@ -187,33 +187,33 @@ impl CongestionControl {
         self.spacing_probes.count_call();
         if call.items > self.limits.window {
             // A call that ignored the new limits, or was already running, shows that the backoff was needless.
-            if let ControlPhase::BackingOff { before } = self.phase {
+            if let CongestionPhase::BackingOff { before } = self.phase {
                 self.limits = before;
             }
             self.limits.window = self.limits.window.max(call.items);
-            self.phase = ControlPhase::Steady;
+            self.phase = CongestionPhase::Steady;
         }
         self.phase = match self.phase {
-            ControlPhase::Steady => self.next_probe(),
-            ControlPhase::BackingOff { before } => self.probe_old_window(before.window),
-            ControlPhase::ProbingWindow { confirmed, wait_to_match } if call.items > confirmed => {
+            CongestionPhase::Steady => self.next_probe(),
+            CongestionPhase::BackingOff { before } => self.probe_old_window(before.window),
+            CongestionPhase::ProbingWindow { confirmed, wait_to_match } if call.items > confirmed => {
                 self.confirm_window(call.items, wait_to_match)
             }
             // The batches may never be large enough for this probe, so it gives way to a probe of the spacing.
-            ControlPhase::ProbingWindow { confirmed, wait_to_match: None } if self.is_spacing_probe_due() => {
+            CongestionPhase::ProbingWindow { confirmed, wait_to_match: None } if self.is_spacing_probe_due() => {
                 self.limits.window = confirmed;
                 self.next_probe()
             }
-            unconfirmed @ ControlPhase::ProbingWindow { .. } => {
+            unconfirmed @ CongestionPhase::ProbingWindow { .. } => {
                 // No batch may ever be large enough to end this probe, and the spacing must not outlast the overload.
-                if awaited_refusal.is_none() {
-                    self.limits.spacing = shortened(self.limits.spacing);
+                if outstanding_refusal.is_none() {
+                    self.limits.spacing = reduced_spacing(self.limits.spacing);
                 }
                 unconfirmed
             }
-            ControlPhase::ProbingSpacing { confirmed } => {
+            CongestionPhase::ProbingSpacing { confirmed } => {
                 // The batch's own backoff may have made the pause as long as the confirmed spacing.
-                if awaited_refusal.is_some_and(|refusal| call.started_at >= refusal.at + confirmed) {
+                if outstanding_refusal.is_some_and(|refusal| call.started_at >= refusal.at + confirmed) {
                     self.fail_spacing_probe(confirmed);
                 } else {
                     self.spacing_probes = ProbeSchedule::default();
@@ -226,29 +226,29 @@ impl CongestionControl {
     /// Records that the sink has refused a whole call. Returns whether the limits have changed.
     pub(super) fn on_refused(&mut self, call: SentCall, retry_after: Duration, now: Instant) -> bool {
         if self.last_refusal.is_some_and(|last| now > last.at + last.retry_after + MAX_PROGRESS_TIMEOUT) {
-            self.forget_timing();
+            self.reset_timing();
         }
-        let earlier = self.awaited_refusal();
+        let earlier = self.outstanding_refusal();
         let retry_after = retry_after.min(earlier.map_or(MAX_RETRY_AFTER, |last| last.retry_after));
         let has_kept_spacing = earlier.is_some_and(|last| call.started_at >= last.at + self.spacing(last.retry_after));
         if has_kept_spacing {
             self.released_at = Some(now);
             // A probe may have succeeded by luck. Limits at which only some retries succeed never time out.
-            if self.phase == ControlPhase::Steady && self.limits.spacing < self.backoff_spacing {
+            if self.phase == CongestionPhase::Steady && self.limits.spacing < self.backoff_spacing {
                 self.limits.spacing = (self.limits.spacing * 9 / 8).min(self.backoff_spacing);
             }
         }
         let timeout = match self.phase {
-            ControlPhase::Steady => self.timer.timeout(retry_after),
-            ControlPhase::BackingOff { .. } => Duration::ZERO,
-            ControlPhase::ProbingWindow { wait_to_match: Some(wait), .. } => {
+            CongestionPhase::Steady => self.timer.timeout(retry_after),
+            CongestionPhase::BackingOff { .. } => Duration::ZERO,
+            CongestionPhase::ProbingWindow { wait_to_match: Some(wait), .. } => {
                 wait.min(MAX_PROGRESS_TIMEOUT).max(self.timer.usual_wait())
             }
-            ControlPhase::ProbingWindow { .. } | ControlPhase::ProbingSpacing { .. } => self.timer.usual_wait(),
+            CongestionPhase::ProbingWindow { .. } | CongestionPhase::ProbingSpacing { .. } => self.timer.usual_wait(),
         };
         self.timer.on_refused(now);
-        let is_fair_try = has_kept_spacing || !self.spaces_retries();
-        let has_timed_out = is_fair_try && self.timer.expires(call.started_at, timeout, now);
+        let counts_for_timeout = has_kept_spacing || !self.spaces_retries();
+        let has_timed_out = counts_for_timeout && self.timer.check_expired(call.started_at, timeout, now);
         if has_timed_out {
             self.on_timeout(call.items, retry_after, now);
         }
@@ -267,7 +267,7 @@ impl CongestionControl {
     }
 
     /// The last refusal, unless a call was accepted since.
-    fn awaited_refusal(&self) -> Option<LastRefusal> {
+    fn outstanding_refusal(&self) -> Option<LastRefusal> {
         self.last_refusal.filter(|_| self.timer.is_waiting())
     }
 
@@ -286,44 +286,46 @@ impl CongestionControl {
     }
 
     /// Forgets the timing of an overload that has long been over. The window stays, since a size limit does not end.
-    fn forget_timing(&mut self) {
+    fn reset_timing(&mut self) {
         match self.phase {
-            ControlPhase::BackingOff { before } => self.limits.window = before.window,
-            ControlPhase::ProbingWindow { confirmed, wait_to_match: None } => self.limits.window = confirmed,
-            ControlPhase::ProbingWindow { .. } | ControlPhase::ProbingSpacing { .. } | ControlPhase::Steady => {}
+            CongestionPhase::BackingOff { before } => self.limits.window = before.window,
+            CongestionPhase::ProbingWindow { confirmed, wait_to_match: None } => self.limits.window = confirmed,
+            CongestionPhase::ProbingWindow { .. }
+            | CongestionPhase::ProbingSpacing { .. }
+            | CongestionPhase::Steady => {}
         }
         self.limits.spacing = Duration::ZERO;
-        self.phase = ControlPhase::Steady;
+        self.phase = CongestionPhase::Steady;
         self.timer = ProgressTimer::default();
         self.last_refusal = None;
     }
 
     fn on_timeout(&mut self, refused_items: usize, retry_after: Duration, now: Instant) {
         match self.phase {
-            ControlPhase::Steady => {
-                self.phase = ControlPhase::BackingOff { before: self.limits };
+            CongestionPhase::Steady => {
+                self.phase = CongestionPhase::BackingOff { before: self.limits };
                 self.failed_window = refused_items.min(self.limits.window);
                 self.window_probes = ProbeSchedule::default();
                 self.tighten_limits(refused_items, retry_after);
             }
             // Not even one item is accepted, so the limits are not the cause. The sink may be down.
-            ControlPhase::BackingOff { before } if self.limits.window == 1 => {
+            CongestionPhase::BackingOff { before } if self.limits.window == 1 => {
                 self.limits = before;
-                self.phase = ControlPhase::Steady;
-                self.timer.tolerate(self.timer.waited(now));
+                self.phase = CongestionPhase::Steady;
+                self.timer.raise_timeout_for(self.timer.current_wait(now));
             }
-            ControlPhase::BackingOff { .. } => self.tighten_limits(refused_items, retry_after),
-            ControlPhase::ProbingWindow { confirmed, .. } => {
+            CongestionPhase::BackingOff { .. } => self.tighten_limits(refused_items, retry_after),
+            CongestionPhase::ProbingWindow { confirmed, .. } => {
                 let failed = refused_items.clamp(confirmed, confirmed.saturating_mul(2));
                 self.failed_window = self.failed_window.min(failed);
                 self.limits.window = confirmed;
                 self.window_probes.back_off();
-                self.phase = ControlPhase::Steady;
+                self.phase = CongestionPhase::Steady;
                 self.timer.restart_wait(now);
             }
-            ControlPhase::ProbingSpacing { confirmed } => {
+            CongestionPhase::ProbingSpacing { confirmed } => {
                 self.fail_spacing_probe(confirmed);
-                self.phase = ControlPhase::Steady;
+                self.phase = CongestionPhase::Steady;
                 self.timer.restart_wait(now);
             }
         }
@@ -336,16 +338,16 @@ impl CongestionControl {
     }
 
     /// Ends a backoff. Small calls would waste a limit on the number of calls, so the old window is tried first.
-    fn probe_old_window(&mut self, old_window: usize) -> ControlPhase {
+    fn probe_old_window(&mut self, old_window: usize) -> CongestionPhase {
         let confirmed = self.limits.window;
         self.limits.window = old_window;
         self.backoff_spacing = self.limits.spacing;
         self.spacing_probes = ProbeSchedule::default();
-        ControlPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait()) }
+        CongestionPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait()) }
     }
 
     /// Continues after a probe's call of `items` was accepted.
-    fn confirm_window(&mut self, items: usize, wait_to_match: Option<Duration>) -> ControlPhase {
+    fn confirm_window(&mut self, items: usize, wait_to_match: Option<Duration>) -> CongestionPhase {
         if items >= self.failed_window {
             // The size was not the cause of the last timeout, or the sink has raised its limit.
             self.failed_window = usize::MAX;
@@ -355,7 +357,7 @@ impl CongestionControl {
             }
         } else if wait_to_match.is_some() {
             // The call was the rest of a batch, and says nothing about the old window.
-            return ControlPhase::ProbingWindow { confirmed: items, wait_to_match };
+            return CongestionPhase::ProbingWindow { confirmed: items, wait_to_match };
         } else {
             self.limits.window = items;
         }
@@ -372,22 +374,22 @@ impl CongestionControl {
     }
 
     /// Relaxes the limit whose probe is due, if any.
-    fn next_probe(&mut self) -> ControlPhase {
+    fn next_probe(&mut self) -> CongestionPhase {
         let RetryLimits { window, spacing } = self.limits;
         if self.is_spacing_probe_due() {
-            self.limits.spacing = shortened(spacing);
-            ControlPhase::ProbingSpacing { confirmed: spacing }
+            self.limits.spacing = reduced_spacing(spacing);
+            CongestionPhase::ProbingSpacing { confirmed: spacing }
         } else if window < usize::MAX && self.window_probes.is_due() {
             self.limits.window = probed_window(window, self.failed_window);
-            ControlPhase::ProbingWindow { confirmed: window, wait_to_match: None }
+            CongestionPhase::ProbingWindow { confirmed: window, wait_to_match: None }
         } else {
-            ControlPhase::Steady
+            CongestionPhase::Steady
         }
     }
 }
 
 /// Three quarters of a spacing, or none once a batch's own pause is about as long.
-fn shortened(spacing: Duration) -> Duration {
+fn reduced_spacing(spacing: Duration) -> Duration {
     let shorter = spacing * 3 / 4;
     if shorter < INITIAL_BATCH_BACKOFF { Duration::ZERO } else { shorter }
 }

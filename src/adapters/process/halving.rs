@@ -8,12 +8,12 @@ use crate::config::timing::{HALVING_BURST, HALVING_INTERVAL};
 /// call it twice for each record. Ending the search would charge good records for a run of poison ones, so it only
 /// slows down.
 #[derive(Debug, Default)]
-pub(super) struct HalvingPace {
+pub(super) struct HalvingThrottle {
     calls: u32,
     next_at: Option<Instant>,
 }
 
-impl HalvingPace {
+impl HalvingThrottle {
     /// Admits one call, or says when to ask again.
     pub(super) fn admit(&mut self, now: Instant) -> Result<(), Instant> {
         if let Some(at) = self.next_at.filter(|at| now < *at) {
@@ -31,26 +31,26 @@ impl HalvingPace {
 /// [trial](super::trials), one sign remains: a batch failed, an earlier part of it then succeeded, and now a record
 /// fails alone. That explains one record, so the next one needs a sign of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Evidence {
+pub(super) enum PoisonSearch {
     #[default]
-    None,
+    Inactive,
     /// A call has failed, and none has succeeded since.
-    Begun,
+    Started,
     Narrowed,
 }
 
-impl Evidence {
+impl PoisonSearch {
     /// Notes a call that failed for some of its records, and was halved.
-    pub(super) fn halved(&mut self) {
-        if *self == Self::None {
-            *self = Self::Begun;
+    pub(super) fn on_halved(&mut self) {
+        if *self == Self::Inactive {
+            *self = Self::Started;
         }
     }
 
     /// Notes a call that was not halved. Returns whether it has found the record that the search was for.
-    pub(super) fn called(&mut self, has_succeeded: bool) -> bool {
+    pub(super) fn on_call_result(&mut self, has_succeeded: bool) -> bool {
         let before = *self;
-        *self = if has_succeeded && before != Self::None { Self::Narrowed } else { Self::None };
+        *self = if has_succeeded && before != Self::Inactive { Self::Narrowed } else { Self::Inactive };
         !has_succeeded && before == Self::Narrowed
     }
 }
@@ -64,11 +64,11 @@ mod tests {
     fn a_record_is_poison_if_a_part_has_succeeded_since_its_batch_failed() {
         // A call is halved (h), succeeds (s), or fails alone (f). A capital marks a record that counts as poison.
         for calls in ["f", "hhf", "hhfsf", "sf", "hsF", "hshhF", "hsFff", "hsFsf", "hsFhsF"] {
-            let mut evidence = Evidence::default();
+            let mut evidence = PoisonSearch::default();
             for call in calls.chars() {
                 match call {
-                    'h' => evidence.halved(),
-                    _ => assert_eq!(evidence.called(call == 's'), call == 'F', "{calls}"),
+                    'h' => evidence.on_halved(),
+                    _ => assert_eq!(evidence.on_call_result(call == 's'), call == 'F', "{calls}"),
                 }
             }
         }

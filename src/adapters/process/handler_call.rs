@@ -11,7 +11,7 @@ use std::{
 use pin_project::pin_project;
 use tokio::time::Instant;
 
-use super::{batch_failures::CallAnswer, batch_parts::BatchParts};
+use super::{batch_failures::HandlerResponse, sub_batches::SubBatches};
 use crate::{
     adapters::calls::call_timeout::CallTimeout,
     config::timing::CLONE_RECHECK,
@@ -27,7 +27,7 @@ pub(super) struct HandlerCall<T, Fut> {
     #[pin]
     future: Option<Fut>,
     // None after the call is over.
-    parts: Option<BatchParts<T>>,
+    sub_batches: Option<SubBatches<T>>,
     timeout: Option<CallTimeout>,
     has_succeeded: bool,
     timer: Timer,
@@ -36,7 +36,7 @@ pub(super) struct HandlerCall<T, Fut> {
 
 /// The batch of a call that is over.
 pub(super) struct FinishedCall<T> {
-    pub(super) parts: BatchParts<T>,
+    pub(super) sub_batches: SubBatches<T>,
     /// The call has acknowledged at least one item.
     pub(super) has_succeeded: bool,
 }
@@ -44,16 +44,16 @@ pub(super) struct FinishedCall<T> {
 impl<T, Fut> HandlerCall<T, Fut> {
     /// Begins the call. `call_handler` gives the handler the part that `parts` has chosen.
     pub(super) fn start(
-        mut parts: BatchParts<T>,
+        mut sub_batches: SubBatches<T>,
         call_handler: impl FnOnce() -> Fut,
         timeout: Option<Duration>,
         watch: Option<WatchedCalls>,
     ) -> Self {
         let future = poll_scope::with_cleared_scope(|| catch_unwind(AssertUnwindSafe(call_handler)));
-        let future = future.map_err(|panic| parts.panicked(panic)).ok();
+        let future = future.map_err(|panic| sub_batches.on_panic(panic)).ok();
         Self {
             future,
-            parts: Some(parts),
+            sub_batches: Some(sub_batches),
             timeout: timeout.map(CallTimeout::started),
             has_succeeded: false,
             timer: Timer::default(),
@@ -65,7 +65,7 @@ impl<T, Fut> HandlerCall<T, Fut> {
 impl<T, Fut, R, X> Future for HandlerCall<T, Fut>
 where
     Fut: Future<Output = Result<R, X>>,
-    R: Into<CallAnswer>,
+    R: Into<HandlerResponse>,
     X: Display,
 {
     type Output = Option<FinishedCall<T>>;
@@ -77,25 +77,29 @@ where
                 Some(timeout) => timeout.poll(future, cx),
                 None => future.poll(cx).map(Ok),
             };
-            let answer = match catch_unwind(AssertUnwindSafe(poll_handler)) {
+            let result = match catch_unwind(AssertUnwindSafe(poll_handler)) {
                 Ok(polled) => Ok(ready!(polled)),
                 Err(panic) => Err(panic),
             };
             this.future.set(None);
-            match (this.parts.as_mut(), answer) {
+            match (this.sub_batches.as_mut(), result) {
                 // This drops the answer, which may hold the batch.
-                (Some(parts), Ok(Ok(answer))) => *this.has_succeeded = parts.called(answer.map(Into::into)),
-                (Some(parts), Ok(Err(limit))) => parts.timed_out(limit),
-                (Some(parts), Err(panic)) => parts.panicked(panic),
+                (Some(sub_batches), Ok(Ok(result))) => {
+                    *this.has_succeeded = sub_batches.on_handler_result(result.map(Into::into))
+                }
+                (Some(sub_batches), Ok(Err(limit))) => sub_batches.on_timeout(limit),
+                (Some(sub_batches), Err(panic)) => sub_batches.on_panic(panic),
                 (None, _) => {}
             }
         }
-        while let Some(pause) = this.parts.as_mut().and_then(BatchParts::settle_call)
+        while let Some(delay) = this.sub_batches.as_mut().and_then(SubBatches::settle_call)
             // A longer pause is no part of the call: the next step of the batch waits for it.
-            && pause <= CLONE_RECHECK
+            && delay <= CLONE_RECHECK
         {
-            ready!(this.timer.poll(Instant::now() + pause, cx));
+            ready!(this.timer.poll(Instant::now() + delay, cx));
         }
-        Poll::Ready(this.parts.take().map(|parts| FinishedCall { parts, has_succeeded: *this.has_succeeded }))
+        Poll::Ready(
+            this.sub_batches.take().map(|sub_batches| FinishedCall { sub_batches, has_succeeded: *this.has_succeeded }),
+        )
     }
 }

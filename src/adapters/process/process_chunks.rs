@@ -119,7 +119,7 @@ where
             buffer,
             writer: ChunkWriter::new(handler),
             failed_at: None,
-            waiting_since: None,
+            no_progress_since: None,
             timer: Timer::default(),
         }
     }
@@ -137,7 +137,7 @@ pub struct ProcessChunks<S, T, E, F, Fut> {
     /// When the first error of the source came.
     failed_at: Option<Instant>,
     /// Since when the source has been at its end without a call having succeeded.
-    waiting_since: Option<Instant>,
+    no_progress_since: Option<Instant>,
     timer: Timer,
 }
 
@@ -211,7 +211,7 @@ where
             ready!(self.poll_source(&mut yield_point, cx));
             // 4. A drain waits for calls, but for no pause. A close without any lease shows only as the end.
             if self.buffer.input.poll_drain(cx).is_some() || self.buffer.input.has_ended {
-                self.writer.leave_waiting_rows(self.buffer);
+                self.writer.nack_draining_rows(self.buffer);
             }
             // 5. An idle writer takes the next chunk. No suspended shard is awaited after an error.
             if !self.writer.is_busy() {
@@ -242,10 +242,10 @@ where
             self.buffer.input.watch_chunk_call(None);
         }
         if polled == Poll::Ready(WriterEvent::CallSucceeded) {
-            *self.waiting_since = None;
+            *self.no_progress_since = None;
         }
-        self.buffer.input.watch_chunk_call(self.writer.awaited_call());
-        self.writer.return_due_rows(self.buffer, Instant::now());
+        self.buffer.input.watch_chunk_call(self.writer.pending_call_limit());
+        self.writer.requeue_due_rows(self.buffer, Instant::now());
         polled.is_ready()
     }
 
@@ -284,7 +284,7 @@ where
     fn deadline(&mut self, now: Instant) -> Option<Instant> {
         let since = match *self.failed_at {
             Some(failed_at) => failed_at,
-            None if self.buffer.input.has_ended => *self.waiting_since.get_or_insert(now),
+            None if self.buffer.input.has_ended => *self.no_progress_since.get_or_insert(now),
             None => return None,
         };
         since.checked_add(self.buffer.input.final_chunks_timeout(self.failed_at.is_some())?)
@@ -303,9 +303,9 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let polled = this.poll_phases(cx);
-        this.buffer.input.record_busy_since(began);
+        this.buffer.input.record_busy_since(started_at);
         if polled.is_pending() {
             this.buffer.input.set_saturated(this.writer.is_busy());
             return Poll::Pending;

@@ -52,7 +52,7 @@ impl ProgressTimer {
 
     /// Whether a refused call has started after the `timeout`, which then runs again. A timeout lasts at least two
     /// calls, because a sink that limits concurrent calls refuses all others while a slow call succeeds.
-    pub(super) fn expires(&mut self, started_at: Instant, timeout: Duration, now: Instant) -> bool {
+    pub(super) fn check_expired(&mut self, started_at: Instant, timeout: Duration, now: Instant) -> bool {
         let Some(wait) = &mut self.current else { return false };
         let has_expired = started_at > wait.restarted_at + timeout.max(2 * self.call_time);
         if has_expired {
@@ -76,19 +76,19 @@ impl ProgressTimer {
     }
 
     /// For how long no call has been accepted.
-    pub(super) fn waited(&self, now: Instant) -> Duration {
+    pub(super) fn current_wait(&self, now: Instant) -> Duration {
         self.current.map_or(Duration::ZERO, |wait| now - wait.since)
     }
 
     /// Makes later timeouts tolerate a wait of this length. If several instances share a limit, long waits are chance.
-    pub(super) fn tolerate(&mut self, wait: Duration) {
+    pub(super) fn raise_timeout_for(&mut self, wait: Duration) {
         self.raised_timeout = self.raised_timeout.max(MAX_PROGRESS_TIMEOUT.min(3 * wait));
     }
 
     /// Records that the sink has accepted the old size of calls after a wait that had timed out. One such wait may have
     /// been an outage. If it recurs, it is the period of a quota, and is tolerated however long it is.
     pub(super) fn on_spurious_timeout(&mut self, wait: Duration) {
-        self.tolerate(wait);
+        self.raise_timeout_for(wait);
         self.raised_timeout = self.raised_timeout.max(2 * wait.min(self.last_spurious_wait));
         self.last_spurious_wait = wait;
     }
@@ -120,7 +120,7 @@ mod tests {
                 now += Duration::from_secs(*wait);
                 timer.on_accepted(now, now);
             }
-            timer.tolerate(Duration::from_secs(tolerated));
+            timer.raise_timeout_for(Duration::from_secs(tolerated));
             assert_eq!(timer.timeout(Duration::from_secs(retry_after)).as_secs(), expected, "{row:?}");
         }
     }
@@ -143,8 +143,8 @@ mod tests {
         let mut timer = ProgressTimer::default();
         timer.on_accepted(at(0), at(10));
         timer.on_refused(at(10));
-        assert!(!timer.expires(at(30), Duration::ZERO, at(30)));
-        assert!(timer.expires(at(31), Duration::ZERO, at(31)));
+        assert!(!timer.check_expired(at(30), Duration::ZERO, at(30)));
+        assert!(timer.check_expired(at(31), Duration::ZERO, at(31)));
     }
 
     // B13
@@ -158,8 +158,8 @@ mod tests {
             [(0, 1, false), (2, 5, false), (4, 6, true), (5, 9, false), (9, 9, true)]
         {
             timer.on_refused(at(ended));
-            assert_eq!(timer.expires(at(started), Duration::from_secs(2), at(ended)), expected, "{row:?}");
+            assert_eq!(timer.check_expired(at(started), Duration::from_secs(2), at(ended)), expected, "{row:?}");
         }
-        assert_eq!(timer.waited(at(10)), Duration::from_secs(9));
+        assert_eq!(timer.current_wait(at(10)), Duration::from_secs(9));
     }
 }

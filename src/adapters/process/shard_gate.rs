@@ -20,20 +20,20 @@ enum RowDecision {
     Call,
     SetAside,
     /// The row is nacked without an attempt, for the next owner of its shard.
-    Leave,
+    Nack,
 }
 
 /// Decides for a row whose shard has this standing. `earlier` says what has become of the shard's earlier rows.
-fn decide(standing: AssignmentStatus, earlier: RowDecision) -> RowDecision {
+fn decide(status: AssignmentStatus, earlier: RowDecision) -> RowDecision {
     // The checkpoint cannot pass a row that was left, so the next owner would repeat the later rows.
-    if standing.assignment == Assignment::Revoked || earlier == RowDecision::Leave {
-        RowDecision::Leave
-    } else if !standing.is_suspended {
+    if status.assignment == Assignment::Revoked || earlier == RowDecision::Nack {
+        RowDecision::Nack
+    } else if !status.is_suspended {
         earlier
-    } else if standing.assignment.allows_new_work() {
+    } else if status.assignment.allows_new_work() {
         RowDecision::SetAside
     } else {
-        RowDecision::Leave
+        RowDecision::Nack
     }
 }
 
@@ -53,22 +53,22 @@ fn generations<T>(rows: &[Delivery<T>]) -> HashMap<Generation, &ShardHandle> {
 
 /// The rows that one step has set aside, and the shards whose rows it leaves. Dropping it nacks the rows.
 pub(super) struct ShardGate<T> {
-    aside: Buffered<Vec<Delivery<T>>>,
+    suspended_rows: Buffered<Vec<Delivery<T>>>,
     /// The generations that have rows in `aside`. Their later rows must not overtake those rows.
-    aside_generations: HashSet<Generation>,
+    suspended_generations: HashSet<Generation>,
     /// Nothing notifies a step that a shard has resumed. None while no row is set aside.
     recheck_at: Option<Instant>,
     /// By the serial number of its shard, the last row that was left to the next owner.
-    left: HashMap<usize, RecordKey>,
+    last_nacked: HashMap<usize, RecordKey>,
 }
 
 impl<T> ShardGate<T> {
     pub(super) fn new() -> Self {
         Self {
-            aside: Buffered::default(),
-            aside_generations: HashSet::default(),
+            suspended_rows: Buffered::default(),
+            suspended_generations: HashSet::default(),
             recheck_at: None,
-            left: HashMap::default(),
+            last_nacked: HashMap::default(),
         }
     }
 
@@ -79,34 +79,34 @@ impl<T> ShardGate<T> {
 
     /// Removes the rows that may get no call now.
     pub(super) fn admit(&mut self, rows: &mut Vec<Delivery<T>>) {
-        let mut refused = HashMap::default();
+        let mut excluded = HashMap::default();
         for (generation, shard) in generations(rows) {
-            let decided = decide(shard.status(), self.earlier_rows(shard));
-            if decided != RowDecision::Call {
-                refused.insert(generation, decided);
+            let decision = decide(shard.status(), self.earlier_decision(shard));
+            if decision != RowDecision::Call {
+                excluded.insert(generation, decision);
             }
         }
-        if refused.is_empty() {
+        if excluded.is_empty() {
             return;
         }
-        for row in rows.extract_if(.., |row| refused.contains_key(&generation(row.handle()))) {
-            if refused.get(&generation(row.handle())) == Some(&RowDecision::SetAside) {
+        for row in rows.extract_if(.., |row| excluded.contains_key(&generation(row.handle()))) {
+            if excluded.get(&generation(row.handle())) == Some(&RowDecision::SetAside) {
                 self.set_aside(row);
             } else {
-                self.leave(row);
+                self.nack_for_next_owner(row);
             }
         }
     }
 
     /// Removes the rows of shards that are draining or gone.
-    pub(super) fn remove_leaving(&mut self, rows: &mut Vec<Delivery<T>>) {
+    pub(super) fn nack_leaving(&mut self, rows: &mut Vec<Delivery<T>>) {
         let shards = generations(rows).into_iter();
         let leaving: HashSet<Generation> = shards
             .filter(|(_, shard)| !shard.assignment().allows_new_work())
             .map(|(generation, _)| generation)
             .collect();
         for row in rows.extract_if(.., |row| leaving.contains(&generation(row.handle()))) {
-            self.leave(row);
+            self.nack_for_next_owner(row);
         }
     }
 
@@ -115,17 +115,17 @@ impl<T> ShardGate<T> {
         if self.recheck_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
         }
-        let mut rows = self.aside.take();
-        self.aside_generations.clear();
+        let mut rows = self.suspended_rows.take();
+        self.suspended_generations.clear();
         self.admit(&mut rows);
         rows
     }
 
-    fn earlier_rows(&self, shard: &ShardHandle) -> RowDecision {
+    fn earlier_decision(&self, shard: &ShardHandle) -> RowDecision {
         let key = shard.key();
-        if self.left.get(&key.shard).is_some_and(|left| left.shares_generation(&key)) {
-            RowDecision::Leave
-        } else if self.aside_generations.contains(&generation(shard)) {
+        if self.last_nacked.get(&key.shard).is_some_and(|nacked| nacked.shares_generation(&key)) {
+            RowDecision::Nack
+        } else if self.suspended_generations.contains(&generation(shard)) {
             RowDecision::SetAside
         } else {
             RowDecision::Call
@@ -134,13 +134,13 @@ impl<T> ShardGate<T> {
 
     fn set_aside(&mut self, row: Delivery<T>) {
         self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK);
-        self.aside_generations.insert(generation(row.handle()));
-        self.aside.records.push(row);
+        self.suspended_generations.insert(generation(row.handle()));
+        self.suspended_rows.records.push(row);
     }
 
-    fn leave(&mut self, row: Delivery<T>) {
+    fn nack_for_next_owner(&mut self, row: Delivery<T>) {
         let key = row.handle().key();
-        self.left.insert(key.shard, key);
+        self.last_nacked.insert(key.shard, key);
         row.nack_unseen();
     }
 }
@@ -149,7 +149,7 @@ impl<T> ShardGate<T> {
 mod tests {
     use super::{
         Assignment::{Active, Draining, Finishing, Revoked},
-        RowDecision::{Call, Leave, SetAside},
+        RowDecision::{Call, Nack, SetAside},
         *,
     };
 
@@ -160,13 +160,13 @@ mod tests {
         let table = [
             (Active, false, Call, Call),
             (Draining, false, Call, Call),
-            (Revoked, false, Call, Leave),
+            (Revoked, false, Call, Nack),
             (Active, true, Call, SetAside),
             (Finishing, true, Call, SetAside),
-            (Draining, true, SetAside, Leave),
+            (Draining, true, SetAside, Nack),
             (Active, false, SetAside, SetAside),
             (Draining, false, SetAside, SetAside),
-            (Draining, false, Leave, Leave),
+            (Draining, false, Nack, Nack),
         ];
         for row @ (assignment, is_suspended, earlier, expected) in table {
             assert_eq!(decide(AssignmentStatus { assignment, is_suspended }, earlier), expected, "{row:?}");

@@ -24,10 +24,10 @@ use tokio::{
 use tracing::Span;
 
 use super::{
-    decoded,
-    job_size::{JOB_BYTES, JobSize},
-    left_shards::LeftShards,
-    surplus::Surplus,
+    decode_or_settle,
+    decode_surplus::DecodeSurplus,
+    drain_filter::DrainFilter,
+    job_size::{JobSize, TARGET_JOB_BYTES},
 };
 use crate::{
     config::redelivery::NackReason,
@@ -40,35 +40,35 @@ use crate::{
 /// One job of a thread is being decoded while the results of the other wait for their turn.
 const JOBS_PER_THREAD: usize = 2;
 
-/// How many times the [`Surplus`] may exceed what fits into the jobs.
-const MOST_SURPLUS: usize = 4;
+/// How many times the [`DecodeSurplus`] may exceed what fits into the jobs.
+const MAX_SURPLUS_FACTOR: usize = 4;
 
 /// What the function has made of one payload.
-type Answer<U> = Result<Result<U, NackReason>, PanicPayload>;
+type DecodeResult<U> = Result<Result<U, NackReason>, PanicPayload>;
 
-type Answers<U> = oneshot::Receiver<Vec<Answer<U>>>;
+type JobReceiver<U> = oneshot::Receiver<Vec<DecodeResult<U>>>;
 
 /// Calls [`spawn_job`], with the bounds that only `parallel()` demands.
-pub(super) type SpawnJob<T, U, F> = fn(&F, Vec<T>) -> Answers<U>;
+pub(super) type SpawnJob<T, U, F> = fn(&F, Vec<T>) -> JobReceiver<U>;
 
 /// Decodes payloads on the blocking pool, until the result is dropped.
 pub(super) fn spawn_job<T: Send + 'static, U: Send + 'static, X: Display>(
     mut decode: impl FnMut(&T) -> Result<U, X> + Send + 'static,
     payloads: Vec<T>,
-) -> Answers<U> {
+) -> JobReceiver<U> {
     let (sender, receiver) = oneshot::channel();
     let span = Span::current();
     spawn_blocking(move || {
         let _entered = span.enter();
-        let mut answers = Vec::with_capacity(payloads.len());
+        let mut results = Vec::with_capacity(payloads.len());
         for payload in payloads {
             if sender.is_closed() {
                 return;
             }
             let decode = &mut decode;
-            answers.push(catch_unwind(AssertUnwindSafe(move || decode(&payload).map_err(NackReason::from_message))));
+            results.push(catch_unwind(AssertUnwindSafe(move || decode(&payload).map_err(NackReason::from_message))));
         }
-        drop(sender.send(answers));
+        drop(sender.send(results));
     });
     receiver
 }
@@ -77,37 +77,37 @@ pub(super) fn spawn_job<T: Send + 'static, U: Send + 'static, X: Display>(
 struct WaitingJob<T> {
     payloads: Vec<T>,
     deliveries: Buffered<Vec<Delivery<()>>>,
-    reads: Vec<OpenReadGuard>,
+    open_reads: Vec<OpenReadGuard>,
     bytes: usize,
-    most_records: usize,
+    max_records: usize,
 }
 
 impl<T> WaitingJob<T> {
     fn is_full(&self) -> bool {
-        self.payloads.len() >= self.most_records || self.bytes >= JOB_BYTES
+        self.payloads.len() >= self.max_records || self.bytes >= TARGET_JOB_BYTES
     }
 }
 
 /// A job that has started, with its answers or their receiver.
 struct StartedJob<A> {
-    answers: A,
+    results: A,
     started_at: Instant,
     deliveries: Buffered<vec::IntoIter<Delivery<()>>>,
     /// One for each record of a bounded read, because the records may be of several subscriptions.
-    reads: Vec<OpenReadGuard>,
+    open_reads: Vec<OpenReadGuard>,
 }
 
 /// The jobs of one step, from the oldest on. Dropping it nacks their records.
 pub(super) struct DecodeJobs<T, U, F> {
-    finished: Option<StartedJob<vec::IntoIter<Answer<U>>>>,
-    running: VecDeque<StartedJob<Answers<U>>>,
+    finished: Option<StartedJob<vec::IntoIter<DecodeResult<U>>>>,
+    running: VecDeque<StartedJob<JobReceiver<U>>>,
     waiting: VecDeque<WaitingJob<T>>,
     /// The records of all jobs.
     len: usize,
     /// None before the first poll, because the step may be built outside of its runtime.
     pub(super) threads: Option<usize>,
-    surplus: Surplus,
-    left: LeftShards,
+    surplus: DecodeSurplus,
+    drain_filter: DrainFilter,
     size: JobSize,
     decode: F,
     spawn: SpawnJob<T, U, F>,
@@ -122,8 +122,8 @@ impl<T, U, F> DecodeJobs<T, U, F> {
             waiting: VecDeque::new(),
             len: 0,
             threads: None,
-            left: LeftShards::default(),
-            surplus: Surplus::default(),
+            drain_filter: DrainFilter::default(),
+            surplus: DecodeSurplus::default(),
             size: JobSize::default(),
             decode,
             spawn,
@@ -136,13 +136,13 @@ impl<T, U, F> DecodeJobs<T, U, F> {
     }
 
     /// How many jobs may run. None if the surplus is so large that records are decoded one at a time.
-    fn most_jobs(&mut self) -> Option<usize> {
+    fn max_jobs(&mut self) -> Option<usize> {
         let jobs = *self.threads.get_or_insert_with(thread_count) * JOBS_PER_THREAD;
-        (self.surplus.bytes() < MOST_SURPLUS * jobs * JOB_BYTES).then_some(jobs)
+        (self.surplus.bytes() < MAX_SURPLUS_FACTOR * jobs * TARGET_JOB_BYTES).then_some(jobs)
     }
 
     pub(super) fn is_full(&mut self) -> bool {
-        self.running.len() >= self.most_jobs().unwrap_or(1)
+        self.running.len() >= self.max_jobs().unwrap_or(1)
     }
 
     /// Adds a record to the last job, and starts that job if it is full and may run.
@@ -153,7 +153,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         let Some(job) = self.waiting.back_mut() else { return };
         self.len += 1;
         job.bytes += delivery.bytes();
-        job.reads.extend(OpenReadGuard::for_shard(delivery.handle()));
+        job.open_reads.extend(OpenReadGuard::for_shard(delivery.handle()));
         job.deliveries.push(delivery.map(|payload| job.payloads.push(payload)));
         if job.is_full() {
             self.start_waiting();
@@ -161,14 +161,14 @@ impl<T, U, F> DecodeJobs<T, U, F> {
     }
 
     fn add_job(&mut self) {
-        self.surplus.review();
-        let most_records = self.most_jobs().map_or(1, |jobs| self.size.records(jobs, Instant::now()));
+        self.surplus.prune_resumed();
+        let max_records = self.max_jobs().map_or(1, |jobs| self.size.records_per_job(jobs, Instant::now()));
         self.waiting.push_back(WaitingJob {
-            payloads: Vec::with_capacity(most_records),
-            deliveries: Buffered::new(Vec::with_capacity(most_records)),
-            reads: Vec::new(),
+            payloads: Vec::with_capacity(max_records),
+            deliveries: Buffered::new(Vec::with_capacity(max_records)),
+            open_reads: Vec::new(),
             bytes: 0,
-            most_records,
+            max_records,
         });
     }
 
@@ -179,8 +179,13 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         {
             let mut deliveries = Buffered::new(job.deliveries.take().into_iter());
             deliveries.hold = mem::take(&mut job.deliveries.hold);
-            let answers = (self.spawn)(&self.decode, job.payloads);
-            self.running.push_back(StartedJob { answers, started_at: Instant::now(), deliveries, reads: job.reads });
+            let results = (self.spawn)(&self.decode, job.payloads);
+            self.running.push_back(StartedJob {
+                results,
+                started_at: Instant::now(),
+                deliveries,
+                open_reads: job.open_reads,
+            });
         }
     }
 
@@ -188,14 +193,14 @@ impl<T, U, F> DecodeJobs<T, U, F> {
     pub(super) fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(oldest) = self.running.front_mut() else { return Poll::Pending };
         // A runtime that is shutting down runs no job. The records without an answer are nacked.
-        let answers = ready!(oldest.answers.poll_unpin(cx)).unwrap_or_default().into_iter();
-        self.size.taken(answers.len());
+        let results = ready!(oldest.results.poll_unpin(cx)).unwrap_or_default().into_iter();
+        self.size.record_consumed(results.len());
         let oldest = self.running.pop_front();
-        self.finished = oldest.map(|StartedJob { started_at, deliveries, reads, .. }| StartedJob {
-            answers,
+        self.finished = oldest.map(|StartedJob { started_at, deliveries, open_reads, .. }| StartedJob {
+            results,
             started_at,
             deliveries,
-            reads,
+            open_reads,
         });
         self.start_waiting();
         Poll::Ready(())
@@ -206,14 +211,14 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         let job = self.finished.as_mut()?;
         for delivery in job.deliveries.records.by_ref() {
             self.len -= 1;
-            let is_wanted = self.left.admit(delivery.handle(), job.started_at);
-            match job.answers.next() {
+            let is_admitted = self.drain_filter.admit(delivery.handle(), job.started_at);
+            match job.results.next() {
                 // `stop_after_rejections` may have ended the subscription, and so wants no further dead letter.
                 Some(Ok(Err(_))) if delivery.handle().has_failed() => delivery.nack_unseen(),
-                Some(answer) if is_wanted => {
-                    let replay = |(): &()| answer.unwrap_or_else(|panic| resume_unwind(panic));
-                    if let Some(delivery) = decoded(self.id, delivery, replay) {
-                        self.surplus.note(&delivery);
+                Some(result) if is_admitted => {
+                    let replay = |(): &()| result.unwrap_or_else(|panic| resume_unwind(panic));
+                    if let Some(delivery) = decode_or_settle(self.id, delivery, replay) {
+                        self.surplus.record_yield(&delivery);
                         return Some(delivery);
                     }
                 }

@@ -11,7 +11,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    adapters::concurrent::lead::{self, Lead},
+    adapters::concurrent::prefetch::{self, Prefetch},
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
@@ -29,7 +29,7 @@ struct ShardParts<U> {
     shard: ShardHandle,
     parts: Buffered<VecDeque<Delivery<U>>>,
     /// The latest record of which a part may have gone on.
-    last_begun: RecordId,
+    last_started: RecordId,
     /// An earlier step has yielded a record although the shard was held back. The parts of one record mostly share a
     /// key, so a keyed step runs calls in parallel only if it gets to see those of several records.
     has_late_record: bool,
@@ -38,12 +38,12 @@ struct ShardParts<U> {
 impl<U> ShardParts<U> {
     /// At a close or a hand-over, nacks the records that no later step would start any more (B1). Passing them on would
     /// only keep the steps in between busy.
-    fn nack_unwanted(&mut self) {
+    fn nack_unstarted_if_draining(&mut self) {
         if self.shard.assignment() != Assignment::Draining || !self.shard.can_settle() {
             return;
         }
         for part in self.parts.take() {
-            if part.handle().key().record_id <= self.last_begun {
+            if part.handle().key().record_id <= self.last_started {
                 self.parts.records.push_back(part);
             } else {
                 nack_unstarted(part);
@@ -63,10 +63,10 @@ pub(super) struct HeldParts<U> {
     pub(super) has_ended: bool,
     stopped: StoppedShards,
     /// Later steps no longer see that the steps before the split need time to yield again, so the lead is kept here.
-    lead: Lead,
+    prefetch: Prefetch,
     /// The most stored bytes of the lead beyond one record, and how many parts of the latest size that allows.
-    pub(super) lead_bytes: Option<usize>,
-    most_lead: usize,
+    pub(super) max_prefetch_bytes: Option<usize>,
+    max_prefetch_parts: usize,
     recheck_at: Option<Instant>,
     timer: Timer,
 }
@@ -91,9 +91,9 @@ impl<U> HeldParts<U> {
             len: 0,
             has_ended: false,
             stopped,
-            lead: Lead::default(),
-            lead_bytes: None,
-            most_lead: usize::MAX,
+            prefetch: Prefetch::default(),
+            max_prefetch_bytes: None,
+            max_prefetch_parts: usize::MAX,
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -116,9 +116,9 @@ impl<U> HeldParts<U> {
             return vec::IntoIter::default();
         }
         if !self.is_held_back(first.handle()) {
-            self.lead.end_run();
+            self.prefetch.reset_late_streak();
         }
-        if self.len == 0 && self.lead.items(Instant::now) == 0 {
+        if self.len == 0 && self.prefetch.target_items(Instant::now) == 0 {
             return parts.into_iter();
         }
         self.push(parts.into_iter());
@@ -135,26 +135,26 @@ impl<U> HeldParts<U> {
         self.len += parts.len();
         // A download before the split may have a single slot, and so never yield late. With a lead of one record, it
         // still overlaps the work on the parts. The cap keeps a single large record from making the step overfull.
-        self.lead.arrived(parts.len().min(lead::MOST), true);
-        if let Some(bytes) = self.lead_bytes {
-            self.most_lead = (bytes / parts.as_slice()[0].bytes().max(1)).max(parts.len());
+        self.prefetch.record_arrival(parts.len().min(prefetch::MAX_ITEMS), true);
+        if let Some(bytes) = self.max_prefetch_bytes {
+            self.max_prefetch_parts = (bytes / parts.as_slice()[0].bytes().max(1)).max(parts.len());
         }
         let known = self.shards.iter().position(|held| held.shard.shares_generation(&shard));
         let is_late = known.is_some() && self.is_held_back(&shard);
-        let at = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             self.shards.push_back(ShardParts {
                 shard: shard.clone(),
                 parts: Buffered::default(),
-                last_begun: shard.key().record_id,
+                last_started: shard.key().record_id,
                 has_late_record: false,
             });
             self.shards.len() - 1
         });
-        let held = &mut self.shards[at];
+        let held = &mut self.shards[index];
         held.has_late_record |= is_late;
         held.parts.records.extend(parts);
         held.parts.hold.keep_read_open(&shard);
-        if held.parts.records.len() > self.lead.items(Instant::now).min(self.most_lead) {
+        if held.parts.records.len() > self.prefetch.target_items(Instant::now).min(self.max_prefetch_parts) {
             held.parts.hold.stop_shard(&shard, &self.stopped);
         }
         if held.shard.key().precedes(&shard.key()) {
@@ -164,8 +164,8 @@ impl<U> HeldParts<U> {
 
     /// Notes a part that the step yields, held or not.
     #[inline]
-    pub(super) fn note_yield(&mut self) {
-        self.lead.call_ended();
+    pub(super) fn record_yield(&mut self) {
+        self.prefetch.record_completion();
     }
 
     /// The next part that may go on. Without one, the task is woken once a later step wants one.
@@ -178,42 +178,42 @@ impl<U> HeldParts<U> {
             return None;
         }
         // A later step would nack the part of a paused shard, and all parts of its record would come again.
-        let may_go = |held: &ShardParts<U>| {
+        let can_yield = |held: &ShardParts<U>| {
             !poll_scope::poll_stopped(&held.shard, held.has_late_record, cx) && !held.shard.is_suspended()
         };
-        let turn = self.shards.iter().position(may_go)?;
+        let turn = self.shards.iter().position(can_yield)?;
         self.shards.rotate_left(turn);
-        let ShardParts { parts, last_begun, .. } = &mut self.shards[0];
+        let ShardParts { parts, last_started, .. } = &mut self.shards[0];
         let part = parts.records.pop_front()?;
-        *last_begun = part.handle().key().record_id.max(*last_begun);
+        *last_started = part.handle().key().record_id.max(*last_started);
         self.len -= 1;
         if parts.records.is_empty() {
             self.shards.pop_front();
-        } else if parts.records.len() <= self.lead.items(Instant::now).min(self.most_lead) {
+        } else if parts.records.len() <= self.prefetch.target_items(Instant::now).min(self.max_prefetch_parts) {
             parts.hold.lift_backpressure();
         }
         Some(part)
     }
 
     /// Whether so few parts are ready to go on that the steps before the split have to begin new work now.
-    pub(super) fn check_low_supply(&mut self) -> bool {
-        let lead = self.lead.items(Instant::now).min(self.most_lead);
-        if lead == 0 || !self.released.records.is_empty() || poll_scope::is_held_back() {
+    pub(super) fn needs_refill(&mut self) -> bool {
+        let prefetch = self.prefetch.target_items(Instant::now).min(self.max_prefetch_parts);
+        if prefetch == 0 || !self.released.records.is_empty() || poll_scope::is_held_back() {
             return false;
         }
         let ready = self.shards.iter().filter(|held| !poll_scope::is_shard_held_back(&held.shard));
-        ready.map(|held| held.parts.records.len()).sum::<usize>() <= lead
+        ready.map(|held| held.parts.records.len()).sum::<usize>() <= prefetch
     }
 
     /// Whether the input has yielded so many parts although a later step is full that it is polled no more.
     pub(super) fn is_overfull(&self) -> bool {
-        poll_scope::is_held_back() && self.lead.late().min(self.len) >= MAX_WAITING_ITEMS
+        poll_scope::is_held_back() && self.prefetch.late_streak().min(self.len) >= MAX_WAITING_ITEMS
     }
 
     /// Lets the parts of these shards go on.
-    pub(super) fn release(&mut self, is_meant: impl Fn(&ShardHandle) -> bool) {
+    pub(super) fn release(&mut self, predicate: impl Fn(&ShardHandle) -> bool) {
         self.shards.retain_mut(|held| {
-            if is_meant(&held.shard) {
+            if predicate(&held.shard) {
                 self.released.records.append(&mut held.parts.records);
             }
             !held.parts.records.is_empty()
@@ -224,14 +224,14 @@ impl<U> HeldParts<U> {
     pub(super) fn release_leaving(&mut self) {
         for held in &mut self.shards {
             self.len -= held.parts.records.len();
-            held.nack_unwanted();
+            held.nack_unstarted_if_draining();
             self.len += held.parts.records.len();
         }
         self.release(|shard| !shard.assignment().allows_new_work());
     }
 
     /// Lets all parts follow an error of the input, which has overtaken them.
-    pub(super) fn release_behind_error(&mut self) {
+    pub(super) fn release_after_error(&mut self) {
         self.shards.iter().for_each(|held| held.shard.mark_overtaken_by_error());
         self.release(|_| true);
     }

@@ -1,43 +1,43 @@
 //! How many records go into one job of a parallel decoder (B14): pure, with the time passed in.
 //!
 //! A job costs some microseconds, so quick records need large jobs. But a record of a quiet shard waits behind all that
-//! is decoded ahead, and so does a close. So the jobs together hold what the later steps take in one [`WINDOW`]. That
+//! is decoded ahead, and so does a close. So the jobs together hold what the later steps take in one [`RATE_WINDOW`]. That
 //! also spreads slow records over all threads.
 
 use tokio::time::{Duration, Instant};
 
-const WINDOW: Duration = Duration::from_millis(50);
+const RATE_WINDOW: Duration = Duration::from_millis(50);
 
-const MOST_RECORDS: usize = 128;
+const MAX_JOB_RECORDS: usize = 128;
 
 /// A job takes no further record once it has so many bytes, as they are stored.
-pub(super) const JOB_BYTES: usize = 256 << 10;
+pub(super) const TARGET_JOB_BYTES: usize = 256 << 10;
 
 /// The counts from which the size follows.
 #[derive(Debug, Default)]
 pub(super) struct JobSize {
     /// When the current window began, and how many records were taken in it and in the one before.
-    since: Option<Instant>,
-    current: usize,
-    previous: usize,
+    window_start: Option<Instant>,
+    current_window_records: usize,
+    previous_window_records: usize,
 }
 
 impl JobSize {
     /// Notes records that the later steps take.
-    pub(super) fn taken(&mut self, records: usize) {
-        self.current = self.current.saturating_add(records);
+    pub(super) fn record_consumed(&mut self, records: usize) {
+        self.current_window_records = self.current_window_records.saturating_add(records);
     }
 
     /// The most records of each of so many jobs.
-    pub(super) fn records(&mut self, jobs: usize, now: Instant) -> usize {
-        let elapsed = now - *self.since.get_or_insert(now);
-        if elapsed >= WINDOW {
-            let in_window = self.current as u128 * WINDOW.as_millis() / elapsed.as_millis();
-            self.previous = usize::try_from(in_window).unwrap_or(usize::MAX);
-            self.current = 0;
-            self.since = Some(now);
+    pub(super) fn records_per_job(&mut self, jobs: usize, now: Instant) -> usize {
+        let elapsed = now - *self.window_start.get_or_insert(now);
+        if elapsed >= RATE_WINDOW {
+            let in_window = self.current_window_records as u128 * RATE_WINDOW.as_millis() / elapsed.as_millis();
+            self.previous_window_records = usize::try_from(in_window).unwrap_or(usize::MAX);
+            self.current_window_records = 0;
+            self.window_start = Some(now);
         }
-        (self.current.max(self.previous) / jobs).clamp(1, MOST_RECORDS)
+        (self.current_window_records.max(self.previous_window_records) / jobs).clamp(1, MAX_JOB_RECORDS)
     }
 }
 
@@ -53,8 +53,8 @@ mod tests {
         // The millisecond, the records that were taken since the row before, and the size.
         let table = [(0, 0, 1), (1, 8, 2), (2, 192, 50), (50, 0, 50), (60, 4_000, 128), (1_050, 0, 50), (1_100, 3, 1)];
         for (millis, taken, expected) in table {
-            size.taken(taken);
-            assert_eq!(size.records(4, start + Duration::from_millis(millis)), expected, "at {millis} ms");
+            size.record_consumed(taken);
+            assert_eq!(size.records_per_job(4, start + Duration::from_millis(millis)), expected, "at {millis} ms");
         }
     }
 }

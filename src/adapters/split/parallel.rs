@@ -70,7 +70,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, 
     }
 
     /// Ready once the jobs have outlasted a close, or the end of the input (B9, L9).
-    fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.input.poll_drain_expired(true, cx).is_ready() {
             return Poll::Ready(());
         }
@@ -100,7 +100,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDe
                 this.take_input(true, cx);
                 has_polled_source = true;
             } else if this.jobs.len() > 0 {
-                ready!(this.poll_overdue(cx));
+                ready!(this.poll_deadlines(cx));
                 this.jobs.clear();
                 this.input.on_end();
             } else if let Some(error) = this.error.take() {
@@ -115,9 +115,9 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDe
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let here = self.jobs.len() + usize::from(self.error.is_some());
-        let later = if self.input.has_ended { Some(0) } else { self.source.size_hint().1 };
-        (0, later.and_then(|later| later.checked_add(here)))
+        let buffered = self.jobs.len() + usize::from(self.error.is_some());
+        let upstream = if self.input.has_ended { Some(0) } else { self.source.size_hint().1 };
+        (0, upstream.and_then(|upstream| upstream.checked_add(buffered)))
     }
 }
 

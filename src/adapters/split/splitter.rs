@@ -36,8 +36,8 @@ impl<U> Splitter<U> {
 
     /// A parallel decoder yields many records late, so the lead would grow to all that it decodes ahead. Each shard
     /// that a later step stops keeps a lead.
-    pub(super) fn with_small_lead(mut self) -> Self {
-        self.held.lead_bytes = Some(64 << 10);
+    pub(super) fn with_capped_prefetch(mut self) -> Self {
+        self.held.max_prefetch_bytes = Some(64 << 10);
         self
     }
 
@@ -54,7 +54,7 @@ impl<U> Splitter<U> {
             if let Some(next) = self.parts.records.as_slice().first() {
                 if !poll_scope::is_shard_held_back(next.handle()) {
                     ready!(self.yield_point.poll_proceed(cx));
-                    self.held.note_yield();
+                    self.held.record_yield();
                     return Poll::Ready(self.parts.records.next().map(Ok));
                 }
                 self.held.push(self.parts.take());
@@ -63,15 +63,15 @@ impl<U> Splitter<U> {
             let wants_input = !is_source_pending && !self.held.has_ended && !self.held.is_overfull();
             if self.held.has_ended {
                 // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
-                let is_heard = self.input.is_polled_by_handle();
-                self.held.release(|shard| !is_heard || !shard.is_running() || shard.is_suspended());
+                let is_polled_by_handle = self.input.is_polled_by_handle();
+                self.held.release(|shard| !is_polled_by_handle || !shard.is_running() || shard.is_suspended());
                 self.input.announce_end(self.held.len());
             }
             if self.held.len() > 0
-                && !(wants_input && self.held.check_low_supply())
+                && !(wants_input && self.held.needs_refill())
                 && let Some(part) = self.held.pop(cx)
             {
-                self.held.note_yield();
+                self.held.record_yield();
                 return Poll::Ready(Some(Ok(part)));
             }
             if !wants_input {
@@ -91,7 +91,7 @@ impl<U> Splitter<U> {
                 }
                 // The type of this stream does not name that of the error, so the error cannot wait behind the parts.
                 Poll::Ready(Some(Err(error))) => {
-                    self.held.release_behind_error();
+                    self.held.release_after_error();
                     return Poll::Ready(Some(Err(error)));
                 }
                 Poll::Ready(None) if self.held.len() == 0 => return Poll::Ready(None),

@@ -9,15 +9,15 @@ use crate::delivery::{Delivery, step::ShardHandle};
 
 /// The stored bytes of those records, by the serial number of their shard.
 #[derive(Debug, Default)]
-pub(super) struct Surplus {
+pub(super) struct DecodeSurplus {
     shards: HashMap<usize, (ShardHandle, usize)>,
     total: usize,
 }
 
-impl Surplus {
+impl DecodeSurplus {
     /// Notes a record that the step yields.
     #[inline]
-    pub(super) fn note<T>(&mut self, delivery: &Delivery<T>) {
+    pub(super) fn record_yield<T>(&mut self, delivery: &Delivery<T>) {
         let shard = delivery.handle();
         if shard.has_backpressure() {
             let (_, bytes) = self.shards.entry(shard.key().shard).or_insert_with(|| (shard.clone(), 0));
@@ -27,7 +27,7 @@ impl Surplus {
     }
 
     /// Forgets the shards that may deliver again, since their records have been taken.
-    pub(super) fn review(&mut self) {
+    pub(super) fn prune_resumed(&mut self) {
         for (_, (_, bytes)) in self.shards.extract_if(|_, (shard, _)| !shard.has_backpressure()) {
             self.total -= bytes;
         }

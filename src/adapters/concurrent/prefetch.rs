@@ -7,64 +7,64 @@
 use tokio::time::{Duration, Instant};
 
 /// The time that the waiting items last: the longest call of a `map_retrying`, by default.
-const WINDOW: Duration = Duration::from_secs(5);
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The most items that wait for this reason.
-pub(crate) const MOST: usize = 1_000;
+pub(crate) const MAX_ITEMS: usize = 1_000;
 
 /// The counts from which the lead follows. Counting reads no clock.
 #[derive(Debug, Default)]
-pub(crate) struct Lead {
+pub(crate) struct Prefetch {
     /// How many items in a row have come although their supply was stopped, and the most ever.
-    late: usize,
-    most_late: usize,
+    late_streak: usize,
+    max_late_streak: usize,
     /// When the current window began, and how many calls have ended in it and in the one before.
-    since: Option<Instant>,
-    current: usize,
-    previous: usize,
+    window_start: Option<Instant>,
+    current_window_calls: usize,
+    previous_window_calls: usize,
 }
 
-impl Lead {
+impl Prefetch {
     /// Notes so many items, and whether their supply was stopped when they came.
     #[inline]
-    pub(crate) fn arrived(&mut self, items: usize, is_late: bool) {
+    pub(crate) fn record_arrival(&mut self, items: usize, is_late: bool) {
         if is_late {
-            self.late += items;
-            self.most_late = self.most_late.max(self.late);
+            self.late_streak += items;
+            self.max_late_streak = self.max_late_streak.max(self.late_streak);
         } else {
-            self.end_run();
+            self.reset_late_streak();
         }
     }
 
     /// How many items in a row have come although their supply was stopped.
-    pub(crate) fn late(&self) -> usize {
-        self.late
+    pub(crate) fn late_streak(&self) -> usize {
+        self.late_streak
     }
 
     /// Notes that the supply is no longer stopped.
-    pub(crate) fn end_run(&mut self) {
-        self.late = 0;
+    pub(crate) fn reset_late_streak(&mut self) {
+        self.late_streak = 0;
     }
 
     #[inline]
-    pub(crate) fn call_ended(&mut self) {
-        self.current = self.current.wrapping_add(1);
+    pub(crate) fn record_completion(&mut self) {
+        self.current_window_calls = self.current_window_calls.wrapping_add(1);
     }
 
     /// How many items to keep waiting.
-    pub(crate) fn items(&mut self, now: impl FnOnce() -> Instant) -> usize {
-        if self.most_late == 0 {
+    pub(crate) fn target_items(&mut self, now: impl FnOnce() -> Instant) -> usize {
+        if self.max_late_streak == 0 {
             return 0;
         }
         let now = now();
-        let elapsed = now - *self.since.get_or_insert(now);
-        if elapsed >= WINDOW {
-            let in_window = self.current as u128 * WINDOW.as_millis() / elapsed.as_millis();
-            self.previous = usize::try_from(in_window).unwrap_or(MOST);
-            self.current = 0;
-            self.since = Some(now);
+        let elapsed = now - *self.window_start.get_or_insert(now);
+        if elapsed >= RATE_WINDOW {
+            let in_window = self.current_window_calls as u128 * RATE_WINDOW.as_millis() / elapsed.as_millis();
+            self.previous_window_calls = usize::try_from(in_window).unwrap_or(MAX_ITEMS);
+            self.current_window_calls = 0;
+            self.window_start = Some(now);
         }
-        self.current.max(self.previous).min(self.most_late).min(MOST)
+        self.current_window_calls.max(self.previous_window_calls).min(self.max_late_streak).min(MAX_ITEMS)
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
     // B11
     #[test]
     fn the_lead_follows_the_calls_up_to_what_the_earlier_steps_hold() {
-        let (mut lead, start) = (Lead::default(), Instant::now());
+        let (mut lead, start) = (Prefetch::default(), Instant::now());
         // The second; the late items in a row and the calls that have ended since the row before; the lead.
         let table = [
             (0, 0, 3, 0),
@@ -89,10 +89,10 @@ mod tests {
             (900, 0, 0, 29),
         ];
         for (second, late, ended, expected) in table {
-            lead.arrived(1, false);
-            lead.arrived(late, true);
-            (0..ended).for_each(|_| lead.call_ended());
-            assert_eq!(lead.items(|| start + Duration::from_secs(second)), expected, "at {second} s");
+            lead.record_arrival(1, false);
+            lead.record_arrival(late, true);
+            (0..ended).for_each(|_| lead.record_completion());
+            assert_eq!(lead.target_items(|| start + Duration::from_secs(second)), expected, "at {second} s");
         }
     }
 }

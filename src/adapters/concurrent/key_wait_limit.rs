@@ -1,0 +1,76 @@
+//! How the shards share `max_waiting`, the places behind busy keys (B10).
+
+use std::collections::HashMap;
+
+use foldhash::fast::RandomState;
+
+use crate::delivery::step::{FlowControlHold, ShardHandle, SharedLimitUsage, StoppedShards};
+
+/// How many records of each shard wait behind work, and the backpressure on the shards that have their share.
+#[derive(Debug, Default)]
+pub(super) struct KeyWaitLimit {
+    /// By the serial number of the shard. No count is zero.
+    waiting_by_shard: HashMap<usize, usize, RandomState>,
+    total: usize,
+    stopped: HashMap<usize, FlowControlHold, RandomState>,
+    /// The stopped shards whose count has fallen since the last [`resume`](Self::resume).
+    resume_candidates: Vec<usize>,
+}
+
+impl KeyWaitLimit {
+    pub(super) fn total(&self) -> usize {
+        self.total
+    }
+
+    #[inline]
+    pub(super) fn has_stopped_shards(&self) -> bool {
+        !self.stopped.is_empty()
+    }
+
+    pub(super) fn add(&mut self, shard: usize) {
+        *self.waiting_by_shard.entry(shard).or_default() += 1;
+        self.total += 1;
+    }
+
+    pub(super) fn remove(&mut self, shard: usize) {
+        let Some(count) = self.waiting_by_shard.get_mut(&shard) else { return };
+        *count -= 1;
+        self.total -= 1;
+        if *count == 0 {
+            self.waiting_by_shard.remove(&shard);
+        }
+        if self.stopped.contains_key(&shard) && self.resume_candidates.last() != Some(&shard) {
+            self.resume_candidates.push(shard);
+        }
+    }
+
+    /// Stops a shard if it has its share of the `bound`, which so many `shards` share.
+    pub(super) fn stop_if_full(
+        &mut self,
+        shard: &ShardHandle,
+        max_waiting: usize,
+        shard_count: usize,
+        stopped_shards: &StoppedShards,
+    ) {
+        let serial = shard.key().shard;
+        if !self.allows_more(serial, max_waiting, shard_count) {
+            self.stopped.entry(serial).or_default().stop_shard(shard, stopped_shards);
+            stopped_shards.mark_busy_keys(shard);
+        }
+    }
+
+    /// Lets the shards go on that have room again because fewer of their own records wait.
+    #[inline]
+    pub(super) fn resume(&mut self, max_waiting: usize, shard_count: impl Fn() -> usize) {
+        while let Some(shard) = self.resume_candidates.pop() {
+            if self.allows_more(shard, max_waiting, shard_count()) {
+                self.stopped.remove(&shard);
+            }
+        }
+    }
+
+    fn allows_more(&self, shard: usize, max_waiting: usize, shard_count: usize) -> bool {
+        let own = self.waiting_by_shard.get(&shard).copied().unwrap_or(0);
+        SharedLimitUsage { own, total: self.total, limit: max_waiting }.allows_more(|| shard_count)
+    }
+}
