@@ -20,12 +20,12 @@
 //! Every object under `PREFIX/data/` is complete and committed. `docs/object-storage.md` describes the layout, the
 //! commit protocol and the permissions.
 
-mod commits;
+mod committer;
 mod encoder;
 mod entry;
 mod error;
 mod files;
-pub(crate) mod gate;
+pub(crate) mod input_gate;
 mod json_lines;
 mod layout;
 mod logs;

@@ -325,7 +325,8 @@ impl KinesisBroker {
             let format = self.settings.wire_format.unwrap_or_else(of_environment);
             self.connection.opened_with.get_or_init(|| {
                 #[cfg(feature = "object-store-aws")]
-                lock(&self.connection.s3_config).get_or_insert_with(|| s3::config(&config, &self.settings.access));
+                lock(&self.connection.s3_config)
+                    .get_or_insert_with(|| s3::config_for_s3(&config, &self.settings.access));
                 self.connection.open(Arc::new(SdkService::new(&config, format)));
                 self.settings.clone()
             });
@@ -556,7 +557,7 @@ impl ConnectedKinesisBroker {
         adjust: impl FnOnce(object_store::aws::AmazonS3Builder) -> object_store::aws::AmazonS3Builder,
     ) -> Result<Arc<dyn object_store::ObjectStore>, KinesisError> {
         let config = lock(&self.connection.s3_config).clone().ok_or(KinesisError::NotConnected)?;
-        Ok(Arc::new(s3::store(&config, bucket, adjust)?))
+        Ok(Arc::new(s3::build_store(&config, bucket, adjust)?))
     }
 
     /// Closes every subscription that this broker made, in parallel and as [`Closer::close`](crate::Closer::close)

@@ -22,7 +22,7 @@ use tokio::{
     time::{Duration, Instant, timeout, timeout_at},
 };
 
-use self::answers::{Answer, Answers, Failure};
+use self::cache::{SchemaCache, SchemaLookupError, SchemaLookupResult};
 use crate::{
     adapters::calls::handler_error::{FailureClass, HandlerError, classify_error},
     delivery::step::Nack,
@@ -30,20 +30,20 @@ use crate::{
     util::mutex::lock,
 };
 
-mod answers;
+mod cache;
 
 /// How long after the start of a lookup, or of their own call, callers report an outage: before the usual timeout of a
 /// step, which would spend an attempt.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CALLER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// When a lookup is cancelled. This exceeds [`PATIENCE`], or a slow registry would never deliver a schema.
+/// When a lookup is cancelled. This exceeds [`CALLER_TIMEOUT`], or a slow registry would never deliver a schema.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Bounds the tasks that cancelled callers leave behind.
-const MOST_LOOKUPS: usize = 1_000;
+const MAX_CONCURRENT_LOOKUPS: usize = 1_000;
 
-type AnyError = Box<dyn Error + Send + Sync>;
-type LookupFn<T> = dyn Fn(SchemaVersionId) -> BoxFuture<'static, Result<Option<T>, AnyError>> + Send + Sync;
+type BoxedLookupError = Box<dyn Error + Send + Sync>;
+type LookupFn<T> = dyn Fn(SchemaVersionId) -> BoxFuture<'static, Result<Option<T>, BoxedLookupError>> + Send + Sync;
 
 /// A cache for the schemas of the AWS Glue Schema Registry, in whatever form `T` your lookup gives them. Clones share
 /// the cache. `examples/glue.rs` is a whole consumer of Avro.
@@ -66,21 +66,21 @@ type LookupFn<T> = dyn Fn(SchemaVersionId) -> BoxFuture<'static, Result<Option<T
 ///     handled.await.map(drop)
 /// }
 /// ```
-pub struct GlueSchemas<T>(Arc<Shared<T>>);
+pub struct GlueSchemas<T>(Arc<GlueSchemasShared<T>>);
 
-struct Shared<T> {
+struct GlueSchemasShared<T> {
     lookup: Box<LookupFn<T>>,
     permits: Arc<Semaphore>,
-    state: Mutex<State<T>>,
+    state: Mutex<SchemaLookupState<T>>,
 }
 
-struct State<T> {
-    answers: Answers<T>,
-    running: HashMap<SchemaVersionId, Running<T>>,
+struct SchemaLookupState<T> {
+    cache: SchemaCache<T>,
+    in_flight: HashMap<SchemaVersionId, InFlightSchemaLookup<T>>,
 }
 
 /// Where the answer of a lookup arrives, and until when callers wait for it.
-type Running<T> = (watch::Receiver<Option<Answer<T>>>, Instant);
+type InFlightSchemaLookup<T> = (watch::Receiver<Option<SchemaLookupResult<T>>>, Instant);
 
 impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// An empty cache. `lookup` usually calls Glue's `GetSchemaVersion`, and parses the definition. It returns:
@@ -95,12 +95,12 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     where
         F: Fn(SchemaVersionId) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Option<T>, E>> + Send + 'static,
-        E: Into<AnyError> + 'static,
+        E: Into<BoxedLookupError> + 'static,
     {
-        Self(Arc::new(Shared {
+        Self(Arc::new(GlueSchemasShared {
             lookup: Box::new(move |id| lookup(id).map_err(Into::into).boxed()),
-            permits: Arc::new(Semaphore::new(MOST_LOOKUPS)),
-            state: Mutex::new(State { answers: Answers::new(), running: HashMap::new() }),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
+            state: Mutex::new(SchemaLookupState { cache: SchemaCache::new(), in_flight: HashMap::new() }),
         }))
     }
 
@@ -129,87 +129,88 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// This method is cancel safe. The lookup runs as a task of tokio for up to 15 s, and its result is cached even if
     /// nobody waits for it any more.
     pub async fn get(&self, id: SchemaVersionId) -> Result<Arc<T>, HandlerError> {
-        let kept = lock(&self.0.state).answers.get(id, Instant::now);
-        let answer = match kept {
-            Some(answer) => answer,
+        let cached = lock(&self.0.state).cache.get(id, Instant::now);
+        let result = match cached {
+            Some(result) => result,
             // The box keeps the future of a hit small.
             None => Box::pin(self.wait_for_lookup(id)).await,
         };
-        answer.map_err(|failure| error_of(&failure, id))
+        result.map_err(|failure| to_handler_error(&failure, id))
     }
 
-    /// Joins the running lookup of this id, or starts one. Waits for at most [`PATIENCE`] in total.
-    async fn wait_for_lookup(&self, id: SchemaVersionId) -> Answer<T> {
-        let caller_deadline = Instant::now() + PATIENCE;
+    /// Joins the running lookup of this id, or starts one. Waits for at most [`CALLER_TIMEOUT`] in total.
+    async fn wait_for_lookup(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
+        let caller_deadline = Instant::now() + CALLER_TIMEOUT;
         let mut permit = None;
         // Only starting a lookup needs a permit. The state can change during that wait, so check it again.
         let (mut receiver, lookup_deadline) = loop {
             {
                 let mut state = lock(&self.0.state);
-                if let Some(answer) = state.answers.get(id, Instant::now) {
-                    return answer;
+                if let Some(result) = state.cache.get(id, Instant::now) {
+                    return result;
                 }
                 // A closed channel is left of a task whose runtime has shut down.
-                if let Some(running) = state.running.get(&id).filter(|(receiver, _)| receiver.has_changed().is_ok()) {
-                    break running.clone();
+                if let Some(in_flight) = state.in_flight.get(&id).filter(|(receiver, _)| receiver.has_changed().is_ok())
+                {
+                    break in_flight.clone();
                 }
                 if let Some(permit) = permit.take() {
                     let (sender, receiver) = watch::channel(None);
-                    let running = (receiver, Instant::now() + PATIENCE);
-                    state.running.insert(id, running.clone());
-                    tokio::spawn(self.clone().look_up(id, sender).map(|()| drop(permit)));
-                    break running;
+                    let in_flight = (receiver, Instant::now() + CALLER_TIMEOUT);
+                    state.in_flight.insert(id, in_flight.clone());
+                    tokio::spawn(self.clone().run_lookup(id, sender).map(|()| drop(permit)));
+                    break in_flight;
                 }
             }
             match timeout_at(caller_deadline, Arc::clone(&self.0.permits).acquire_owned()).await {
                 Ok(acquired) => permit = Some(acquired),
-                Err(_elapsed) => return self.answer_after_timeout(id),
+                Err(_elapsed) => return self.result_after_timeout(id),
             }
         };
         drop(permit);
         _ = timeout_at(caller_deadline.min(lookup_deadline), receiver.changed()).await;
-        let answer = receiver.borrow().clone();
-        answer.unwrap_or_else(|| self.answer_after_timeout(id))
+        let result = receiver.borrow().clone();
+        result.unwrap_or_else(|| self.result_after_timeout(id))
     }
 
     /// The result for a caller whose deadline has passed. Another caller's lookup may have filled the cache meanwhile.
-    fn answer_after_timeout(&self, id: SchemaVersionId) -> Answer<T> {
-        let answers = &mut lock(&self.0.state).answers;
-        let cached = answers.get(id, Instant::now);
+    fn result_after_timeout(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
+        let cache = &mut lock(&self.0.state).cache;
+        let cached = cache.get(id, Instant::now);
         // The failure of a slow lookup expires between two probes, so no caller might ever see it otherwise.
-        cached.unwrap_or_else(|| Err(answers.last_failure(id).unwrap_or_else(|| no_answer(PATIENCE))))
+        cached.unwrap_or_else(|| Err(cache.last_failure(id).unwrap_or_else(|| timeout_failure(CALLER_TIMEOUT))))
     }
 
-    async fn look_up(self, id: SchemaVersionId, callers: watch::Sender<Option<Answer<T>>>) {
+    async fn run_lookup(self, id: SchemaVersionId, result_tx: watch::Sender<Option<SchemaLookupResult<T>>>) {
         let lookup = AssertUnwindSafe(async { (self.0.lookup)(id).await }).catch_unwind();
-        let answer = match timeout(LOOKUP_TIMEOUT, lookup).await {
-            Ok(Ok(Ok(schema))) => schema.map(Arc::new).ok_or(Failure::Unknown),
+        let result = match timeout(LOOKUP_TIMEOUT, lookup).await {
+            Ok(Ok(Ok(schema))) => schema.map(Arc::new).ok_or(SchemaLookupError::NotFound),
             Ok(Ok(Err(error))) => match classify_error(&*error, true) {
-                (FailureClass::Nack(Nack::Reject), reason) => Err(Failure::Rejected(reason.to_string())),
-                (_, reason) => Err(Failure::Unavailable(reason.to_string())),
+                (FailureClass::Nack(Nack::Reject), reason) => Err(SchemaLookupError::Rejected(reason.to_string())),
+                (_, reason) => Err(SchemaLookupError::Unavailable(reason.to_string())),
             },
-            Ok(Err(_panic)) => Err(Failure::Unavailable("the lookup function panicked".to_owned())),
-            Err(_elapsed) => Err(no_answer(LOOKUP_TIMEOUT)),
+            Ok(Err(_panic)) => Err(SchemaLookupError::Unavailable("the lookup function panicked".to_owned())),
+            Err(_elapsed) => Err(timeout_failure(LOOKUP_TIMEOUT)),
         };
         let mut state = lock(&self.0.state);
-        state.running.remove(&id);
-        state.answers.keep(id, answer.clone(), Instant::now());
-        callers.send_replace(Some(answer));
+        state.in_flight.remove(&id);
+        state.cache.insert(id, result.clone(), Instant::now());
+        result_tx.send_replace(Some(result));
     }
 }
 
-fn no_answer(limit: Duration) -> Failure {
-    Failure::Unavailable(format!("no answer within {limit:?}"))
+fn timeout_failure(limit: Duration) -> SchemaLookupError {
+    SchemaLookupError::Unavailable(format!("no answer within {limit:?}"))
 }
 
-fn error_of(failure: &Failure, id: SchemaVersionId) -> HandlerError {
+fn to_handler_error(failure: &SchemaLookupError, id: SchemaVersionId) -> HandlerError {
     let schema = format!("the schema version {id} in the Glue Schema Registry");
     match failure {
-        Failure::Unknown => HandlerError::failed(format!(
+        SchemaLookupError::NotFound => HandlerError::failed(format!(
             "cannot find {schema}: unless it was deleted, check the region and the account"
         )),
-        Failure::Rejected(cause) => HandlerError::reject(format!("cannot use {schema}: {cause}")),
-        Failure::Unavailable(cause) => HandlerError::unavailable(format!("cannot look up {schema}: {cause}")),
+        SchemaLookupError::Rejected(cause) => HandlerError::reject(format!("cannot use {schema}: {cause}")),
+        SchemaLookupError::Unavailable(cause) => HandlerError::unavailable(format!("cannot look up {schema}: {cause}")),
     }
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::layout::FolderNames;
+use super::layout::FolderNaming;
 use crate::{position::sink::progress::SinkProgress, types::sink_position::SinkPosition};
 
 /// The version of the entries and of the layout around them.
@@ -20,7 +20,7 @@ pub(super) struct Entry {
     pub(super) position: Option<SinkPosition>,
     /// The committed files, relative to `data/`. Only a commit has any.
     pub(super) files: Vec<String>,
-    /// Set if the folders have [`FolderNames::Hive`]. Release 0.1.2 ignores it.
+    /// Set if the folders have [`FolderNaming::Hive`]. Release 0.1.2 ignores it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     hive_names: bool,
     /// See [`SinkProgress`]. Release 0.1.3 ignores and drops them.
@@ -29,9 +29,9 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(stream: &str, epoch: u64, progress: SinkProgress, names: FolderNames) -> Self {
+    pub(super) fn new(stream: &str, epoch: u64, progress: SinkProgress, naming: FolderNaming) -> Self {
         let id = Uuid::new_v4().simple().to_string();
-        let hive_names = names == FolderNames::Hive;
+        let hive_names = naming == FolderNaming::Hive;
         let (stream, marks, position) = (stream.to_owned(), progress.encode_marks(), progress.position);
         Self { version: VERSION, id, stream, epoch, position, files: Vec::new(), hive_names, marks }
     }
@@ -40,17 +40,17 @@ impl Entry {
         SinkProgress::parse(self.position.clone(), &self.marks)
     }
 
-    pub(super) fn names(&self) -> FolderNames {
-        if self.hive_names { FolderNames::Hive } else { FolderNames::Escaped }
+    pub(super) fn folder_naming(&self) -> FolderNaming {
+        if self.hive_names { FolderNaming::Hive } else { FolderNaming::Escaped }
     }
 
     pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Mark {
+        struct EntryVersion {
             version: u32,
         }
         let malformed = |cause| format!("it is malformed ({cause}); restore it, or use a new prefix");
-        match serde_json::from_slice::<Mark>(json).map_err(malformed)?.version {
+        match serde_json::from_slice::<EntryVersion>(json).map_err(malformed)?.version {
             VERSION => serde_json::from_slice(json).map_err(malformed),
             other => Err(format!("it has version {other}, and this release reads {VERSION}; upgrade kinesis-stream")),
         }

@@ -11,9 +11,10 @@ use crate::error::service::{
 };
 
 /// The name that the errors of the broker's credentials have as their store.
-pub(super) const CREDENTIALS: &str = "AWS credentials";
+pub(super) const CREDENTIALS_STORE_NAME: &str = "AWS credentials";
 
-const DENIED: &str = "access is denied: check the permissions on the bucket or folder, and on its KMS key";
+const ACCESS_DENIED_MESSAGE: &str =
+    "access is denied: check the permissions on the bucket or folder, and on its KMS key";
 
 /// Each message includes its cause, because it becomes the reason of a nack.
 #[derive(Debug, thiserror::Error)]
@@ -38,60 +39,65 @@ pub(super) enum ArchiveError {
 
 impl From<ArchiveError> for StoreError {
     fn from(error: ArchiveError) -> Self {
-        let (kind, what) = match &error {
-            ArchiveError::Store(error) => of_store(error).unwrap_or((Temporary, "the object store failed")),
+        let (kind, message) = match &error {
+            ArchiveError::Store(error) => classify_store_error(error).unwrap_or((Temporary, "the object store failed")),
             ArchiveError::Fenced | ArchiveError::NotCopied(_) => return Self::new(error.to_string()),
             _ => return Self::new(crate::util::truncate::truncate(&error.to_string())).with_kind(Unusable),
         };
-        Self::new(what).with_kind(kind).caused_by(Flat(error.to_string()))
+        Self::new(message).with_kind(kind).caused_by(FlattenedStoreError(error.to_string()))
     }
 }
 
 /// The text of an error of `object_store`, which repeats those of its sources.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Flat(String);
+struct FlattenedStoreError(String);
 
 /// The kind and the remedy, if waiting does not help.
-fn of_store(error: &object_store::Error) -> Option<(StoreErrorKind, &'static str)> {
+fn classify_store_error(error: &object_store::Error) -> Option<(StoreErrorKind, &'static str)> {
     use io::ErrorKind as Io;
     use object_store::Error as Store;
     let chain = iter::successors(Some(error as &dyn Error), |error| (*error).source());
-    let of_file = chain.filter_map(|error| error.downcast_ref::<io::Error>()).find_map(|error| match error.kind() {
-        Io::PermissionDenied | Io::ReadOnlyFilesystem => Some(DENIED),
+    let io_message = chain.filter_map(|error| error.downcast_ref::<io::Error>()).find_map(|error| match error.kind() {
+        Io::PermissionDenied | Io::ReadOnlyFilesystem => Some(ACCESS_DENIED_MESSAGE),
         Io::StorageFull | Io::QuotaExceeded => Some("the disk is full"),
         Io::NotADirectory | Io::InvalidFilename => Some("the path cannot be used: check the prefix"),
         _ => None,
     });
-    of_response(&error.to_string()).or(match error {
-        Store::Generic { store: CREDENTIALS, .. } => Some((Credentials, "the credentials do not load")),
+    classify_response_text(&error.to_string()).or(match error {
+        Store::Generic { store: CREDENTIALS_STORE_NAME, .. } => Some((Credentials, "the credentials do not load")),
         Store::Unauthenticated { .. } => Some((Credentials, "the credentials are not accepted")),
-        Store::PermissionDenied { .. } => Some((Unusable, DENIED)),
+        Store::PermissionDenied { .. } => Some((Unusable, ACCESS_DENIED_MESSAGE)),
         Store::NotImplemented { .. } | Store::NotSupported { .. } => {
             Some((Unusable, "the object store lacks an operation: it needs conditional puts and copies"))
         }
-        _ => of_file.map(|what| (Unusable, what)),
+        _ => io_message.map(|message| (Unusable, message)),
     })
 }
 
 /// `object_store` shows the status and the code of most responses only in its text.
-fn of_response(text: &str) -> Option<(StoreErrorKind, &'static str)> {
-    let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
-    Some(if says(&["<Code>KMS.Throttling", "<Code>KMS.KMSInternal", "<Code>RequestTimeout<"]) {
+fn classify_response_text(text: &str) -> Option<(StoreErrorKind, &'static str)> {
+    let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    Some(if contains_any(&["<Code>KMS.Throttling", "<Code>KMS.KMSInternal", "<Code>RequestTimeout<"]) {
         return None;
-    } else if says(&["<Code>KMS."]) {
+    } else if contains_any(&["<Code>KMS."]) {
         (Unusable, "the KMS key of the bucket cannot be used")
-    } else if says(&["<Code>RequestTimeTooSkewed<"]) {
+    } else if contains_any(&["<Code>RequestTimeTooSkewed<"]) {
         (Unusable, "the clock of this host is wrong")
-    } else if says(&["<Code>NoSuchBucket<"]) {
+    } else if contains_any(&["<Code>NoSuchBucket<"]) {
         (Unusable, "there is no such bucket")
-    } else if says(&["redirect without LOCATION", "<Code>AuthorizationHeaderMalformed<"]) {
+    } else if contains_any(&["redirect without LOCATION", "<Code>AuthorizationHeaderMalformed<"]) {
         (Unusable, "the bucket is in another region")
-    } else if says(&["Token</Code>", "<Code>InvalidAccessKeyId<", "<Code>SignatureDoesNotMatch<", "status code: 401"]) {
+    } else if contains_any(&[
+        "Token</Code>",
+        "<Code>InvalidAccessKeyId<",
+        "<Code>SignatureDoesNotMatch<",
+        "status code: 401",
+    ]) {
         (Credentials, "the credentials are not accepted")
-    } else if says(&["status code: 403", "(code: AccessDenied)"]) {
-        (Unusable, DENIED)
-    } else if says(&["status code: 400", "status code: 405", "status code: 501"]) {
+    } else if contains_any(&["status code: 403", "(code: AccessDenied)"]) {
+        (Unusable, ACCESS_DENIED_MESSAGE)
+    } else if contains_any(&["status code: 400", "status code: 405", "status code: 501"]) {
         (Unusable, "the object store refuses the request")
     } else {
         return None;

@@ -11,9 +11,9 @@ use super::{
 };
 use crate::{delivery::Delivery, error::KinesisError};
 
-const LARGEST_PUT: u64 = 5 << 30;
+const MAX_S3_PUT_BYTES: u64 = 5 << 30;
 
-type Getter<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
+type ItemExtractor<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
 
 /// How items of type `T` become files: their format, their folders, and when they roll.
 ///
@@ -30,9 +30,9 @@ type Getter<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
 /// ```
 #[must_use = "pass it to `Archive::write`"]
 pub struct Files<T, C> {
-    pub(super) encoder: Box<dyn Fn() -> C + Send + Sync>,
-    pub(super) partitions: Vec<(String, Getter<T, String>)>,
-    pub(super) time: Option<Getter<T, SystemTime>>,
+    pub(super) new_encoder: Box<dyn Fn() -> C + Send + Sync>,
+    pub(super) partitions: Vec<(String, ItemExtractor<T, String>)>,
+    pub(super) time_extractor: Option<ItemExtractor<T, SystemTime>>,
     pub(super) time_folders: TimeFolders,
     pub(super) max_bytes: usize,
     pub(super) max_open: usize,
@@ -44,9 +44,9 @@ impl<T, C: Encoder<T>> Files<T, C> {
     /// Calls `encoder` for each new file.
     pub fn new(encoder: impl Fn() -> C + Send + Sync + 'static) -> Self {
         Self {
-            encoder: Box::new(encoder),
+            new_encoder: Box::new(encoder),
             partitions: Vec::new(),
-            time: None,
+            time_extractor: None,
             time_folders: TimeFolders::Hourly(["date".into(), "hour".into()]),
             max_bytes: 64 << 20,
             max_open: 10_000,
@@ -99,7 +99,7 @@ impl<T, C: Encoder<T>> Files<T, C> {
     /// The time that selects an item's time folders, in UTC. By default it is the
     /// [arrival time](Delivery::arrived_at). A record is rejected if the time is outside the years 1 to 9999.
     pub fn time_by(self, time: impl Fn(&Delivery<T>) -> SystemTime + Send + Sync + 'static) -> Self {
-        Self { time: Some(Box::new(time)), ..self }
+        Self { time_extractor: Some(Box::new(time)), ..self }
     }
 
     /// Makes a folder for each day and in it one for each hour, with these names of 1 to 64 bytes. The default is
@@ -119,7 +119,7 @@ impl<T, C: Encoder<T>> Files<T, C> {
         Self { time_folders: TimeFolders::None, ..self }
     }
 
-    pub(super) fn total_bound(&self) -> usize {
+    pub(super) fn memory_limit(&self) -> usize {
         self.max_total_bytes.unwrap_or_else(|| self.max_bytes.saturating_mul(2).max(192 << 20))
     }
 
@@ -128,11 +128,11 @@ impl<T, C: Encoder<T>> Files<T, C> {
     }
 
     /// `store` is how the object store displays itself.
-    pub(super) fn check(&self, store: &str) -> Result<(), KinesisError> {
-        if store.contains("AmazonS3(") && self.max_bytes.min(self.total_bound()) as u64 > LARGEST_PUT {
+    pub(super) fn validate(&self, store: &str) -> Result<(), KinesisError> {
+        if store.contains("AmazonS3(") && self.max_bytes.min(self.memory_limit()) as u64 > MAX_S3_PUT_BYTES {
             return Err(KinesisError::invalid("max_bytes", "a file is one put, and S3 takes at most 5 GiB: lower it"));
         }
-        let checked = layout::check_names(self.partition_names(), &self.time_folders);
+        let checked = layout::validate_folder_names(self.partition_names(), &self.time_folders);
         checked.map_err(|problem| KinesisError::invalid("files", problem))
     }
 }

@@ -14,22 +14,22 @@ use super::encoder::{EncodeError, Encoder};
 use crate::delivery::Delivery;
 
 /// The capacity of the buffer for new lines. Once three quarters are used, they move to a block of their exact size.
-const BUFFER: usize = 16 << 10;
+const BUFFER_CAPACITY: usize = 16 << 10;
 
 /// Whole lines.
-type Blocks = Vec<Box<[u8]>>;
+type LineBlocks = Vec<Box<[u8]>>;
 
-type Compress = fn(Blocks) -> io::Result<Vec<u8>>;
+type CompressFn = fn(LineBlocks) -> io::Result<Vec<u8>>;
 
 /// Encodes each payload as one line of JSON. Pass a constructor to [`Files::new`](super::Files::new).
 ///
 /// To keep a payload's JSON as it is, decode it to `Box<serde_json::value::RawValue>`. Line breaks in it become spaces.
 pub struct JsonLines {
     extension: &'static str,
-    blocks: Blocks,
+    blocks: LineBlocks,
     buffer: Vec<u8>,
     /// Only `finish` has a compressor: its tables outweigh most files, and its work would stall the runtime.
-    compress: Option<Compress>,
+    compress: Option<CompressFn>,
 }
 
 impl JsonLines {
@@ -45,7 +45,7 @@ impl JsonLines {
     pub fn gzip() -> Self {
         use flate2::{Compression, write::GzEncoder};
         Self::compressed("jsonl.gz", |blocks| {
-            write_all(GzEncoder::new(Vec::new(), Compression::new(6)), blocks)?.finish()
+            write_blocks(GzEncoder::new(Vec::new(), Compression::new(6)), blocks)?.finish()
         })
     }
 
@@ -56,18 +56,18 @@ impl JsonLines {
         Self::compressed("jsonl.zst", |blocks| {
             let mut encoder = zstd::Encoder::new(Vec::new(), 3)?;
             // A small file then gets small tables.
-            encoder.set_pledged_src_size(Some(size(&blocks) as u64))?;
-            write_all(encoder, blocks)?.finish()
+            encoder.set_pledged_src_size(Some(total_len(&blocks) as u64))?;
+            write_blocks(encoder, blocks)?.finish()
         })
     }
 
-    fn first_line<V: DeserializeOwned>(&self) -> BTreeMap<String, V> {
+    fn parse_first_line<V: DeserializeOwned>(&self) -> BTreeMap<String, V> {
         let lines = serde_json::Deserializer::from_slice(self.blocks.first().map_or(&self.buffer[..], |block| block));
         lines.into_iter().next().and_then(Result::ok).unwrap_or_default()
     }
 
     #[cfg(any(feature = "gzip", feature = "zstd"))]
-    fn compressed(extension: &'static str, compress: Compress) -> Self {
+    fn compressed(extension: &'static str, compress: CompressFn) -> Self {
         Self { extension, compress: Some(compress), ..Self::plain() }
     }
 
@@ -82,7 +82,7 @@ impl JsonLines {
         Some(self.take_blocks().into_iter().map(Bytes::from).collect())
     }
 
-    fn take_blocks(&mut self) -> Blocks {
+    fn take_blocks(&mut self) -> LineBlocks {
         if !self.buffer.is_empty() {
             self.blocks.push(mem::take(&mut self.buffer).into());
         }
@@ -90,11 +90,11 @@ impl JsonLines {
     }
 }
 
-fn size(blocks: &Blocks) -> usize {
+fn total_len(blocks: &LineBlocks) -> usize {
     blocks.iter().map(|block| block.len()).sum()
 }
 
-fn write_all<W: io::Write>(mut output: W, blocks: Blocks) -> io::Result<W> {
+fn write_blocks<W: io::Write>(mut output: W, blocks: LineBlocks) -> io::Result<W> {
     blocks.into_iter().try_for_each(|block| output.write_all(&block))?;
     Ok(output)
 }
@@ -108,7 +108,7 @@ impl<T: Serialize> Encoder<T> for JsonLines {
         let start = self.buffer.len();
         if let Err(cause) = serde_json::to_writer(&mut self.buffer, item.payload()) {
             self.buffer.truncate(start);
-            self.buffer.shrink_to(BUFFER);
+            self.buffer.shrink_to(BUFFER_CAPACITY);
             return Err(format!("cannot encode the item as JSON: {cause}").into());
         }
         // Only a `RawValue` has line breaks, and only between tokens.
@@ -117,21 +117,21 @@ impl<T: Serialize> Encoder<T> for JsonLines {
         }
         self.buffer.push(b'\n');
         let added = self.buffer.len() - start;
-        if self.buffer.len() >= BUFFER / 4 * 3 {
+        if self.buffer.len() >= BUFFER_CAPACITY / 4 * 3 {
             self.blocks.push(self.buffer.as_slice().into());
             self.buffer.clear();
-            self.buffer.shrink_to(BUFFER);
+            self.buffer.shrink_to(BUFFER_CAPACITY);
         }
         Ok(added)
     }
 
     /// The field names of the first line.
     fn fields(&self) -> Vec<String> {
-        self.first_line::<IgnoredAny>().into_keys().collect()
+        self.parse_first_line::<IgnoredAny>().into_keys().collect()
     }
 
     fn first_value(&self, field: &str) -> Option<String> {
-        Some(match self.first_line().remove(field)? {
+        Some(match self.parse_first_line().remove(field)? {
             Value::String(text) => text,
             Value::Null => String::new(),
             other => other.to_string(),
@@ -142,7 +142,7 @@ impl<T: Serialize> Encoder<T> for JsonLines {
         let blocks = self.take_blocks();
         match self.compress {
             Some(compress) => Ok(compress(blocks)?),
-            None => Ok(write_all(Vec::with_capacity(size(&blocks)), blocks)?),
+            None => Ok(write_blocks(Vec::with_capacity(total_len(&blocks)), blocks)?),
         }
     }
 }

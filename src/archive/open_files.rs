@@ -12,8 +12,8 @@ use super::{
     encoder::{EncodeError, Encoder},
     files::Files,
     json_lines::JsonLines,
-    layout::{self, FolderNames},
-    memory::{FoldMemory, Memory},
+    layout::{self, FolderNaming},
+    memory::{ArchiveMemory, FoldMemory},
 };
 use crate::{
     delivery::Delivery,
@@ -21,13 +21,13 @@ use crate::{
 };
 
 /// What an open file takes besides its items: its names, its encoder and its place in the map.
-const FILE_BYTES: usize = 1 << 10;
+const FILE_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// A buffer may have twice the size of its content. So this many of the first bytes of a file count twice.
-const SPARE_BYTES: usize = 16 << 10;
+const MAX_SPARE_CAPACITY_BYTES: usize = 16 << 10;
 
 /// A file that is ready for upload.
-pub(super) struct File {
+pub(super) struct EncodedFile {
     pub(super) folder: String,
     pub(super) extension: &'static str,
     pub(super) content: PutPayload,
@@ -40,29 +40,29 @@ struct OpenFile<C> {
 }
 
 /// Encoders whose files are due.
-pub(super) struct DueFiles<C>(BTreeMap<(i64, Vec<String>), OpenFile<C>>);
+pub(super) struct FileEncoders<C>(BTreeMap<(i64, Vec<String>), OpenFile<C>>);
 
 /// By period and partition values.
 pub(super) struct OpenFiles<C> {
-    files: DueFiles<C>,
-    names: FolderNames,
+    files: FileEncoders<C>,
+    naming: FolderNaming,
     weight: usize,
     /// The bound of the archive has sealed them.
-    pub(super) is_crowded: bool,
+    pub(super) hit_memory_limit: bool,
     /// The key of the last item, for its allocation.
-    key: (i64, Vec<String>),
-    pub(super) share: FoldMemory,
+    scratch_key: (i64, Vec<String>),
+    pub(super) reservation: FoldMemory,
 }
 
 impl<C> OpenFiles<C> {
-    pub(super) fn new(names: FolderNames, memory: &Arc<Memory>) -> Self {
+    pub(super) fn new(naming: FolderNaming, memory: &Arc<ArchiveMemory>) -> Self {
         Self {
-            files: DueFiles(BTreeMap::new()),
-            names,
+            files: FileEncoders(BTreeMap::new()),
+            naming,
             weight: 0,
-            is_crowded: false,
-            key: (0, Vec::new()),
-            share: FoldMemory::new(memory),
+            hit_memory_limit: false,
+            scratch_key: (0, Vec::new()),
+            reservation: FoldMemory::new(memory),
         }
     }
 
@@ -76,68 +76,72 @@ impl<C> OpenFiles<C> {
     where
         C: Encoder<T>,
     {
-        let time = || files.time.as_ref().map(|time| time(item)).or_else(|| item.arrived_at());
-        self.key.0 = files.time_folders.period(|| time().map_or_else(unix_millis, to_unix_millis));
-        self.key.1.clear();
-        self.key.1.extend(files.partitions.iter().map(|(_, value)| value(item)));
-        let (before, added, overhead) = match self.files.0.get_mut(&self.key) {
+        let time = || files.time_extractor.as_ref().map(|time| time(item)).or_else(|| item.arrived_at());
+        self.scratch_key.0 = files.time_folders.start_hour(|| time().map_or_else(unix_millis, to_unix_millis));
+        self.scratch_key.1.clear();
+        self.scratch_key.1.extend(files.partitions.iter().map(|(_, value)| value(item)));
+        let (before, added, overhead) = match self.files.0.get_mut(&self.scratch_key) {
             Some(file) => {
                 let (before, added) = (file.bytes, file.encoder.add(item)?);
                 file.bytes = before.saturating_add(added);
                 (before, added, 0)
             }
-            None => (0, self.open(files, item)?, FILE_BYTES),
+            None => (0, self.open_file(files, item)?, FILE_OVERHEAD_BYTES),
         };
-        let spare = added.min(SPARE_BYTES.saturating_sub(before));
-        self.is_crowded |= self.share.grow(added.saturating_add(spare + overhead));
+        let spare = added.min(MAX_SPARE_CAPACITY_BYTES.saturating_sub(before));
+        self.hit_memory_limit |= self.reservation.grow(added.saturating_add(spare + overhead));
         self.weight = self.weight.saturating_add(added);
-        if self.is_crowded || self.weight >= files.max_bytes || self.len() >= files.max_open {
-            self.share.seal();
+        if self.hit_memory_limit || self.weight >= files.max_bytes || self.len() >= files.max_open {
+            self.reservation.seal();
             return Ok(files.max_bytes);
         }
         Ok(added)
     }
 
-    fn open<T>(&mut self, files: &Files<T, C>, item: &Delivery<T>) -> Result<usize, EncodeError>
+    fn open_file<T>(&mut self, files: &Files<T, C>, item: &Delivery<T>) -> Result<usize, EncodeError>
     where
         C: Encoder<T>,
     {
-        let (period, values) = &self.key;
+        let (start_hour, values) = &self.scratch_key;
         let partitions = files.partition_names().zip(values.iter().map(String::as_str));
-        let folder = layout::folder(self.names, partitions, &files.time_folders, *period)?;
-        let mut encoder = (files.encoder)();
+        let folder = layout::folder_path(self.naming, partitions, &files.time_folders, *start_hour)?;
+        let mut encoder = (files.new_encoder)();
         let bytes = encoder.add(item)?;
-        self.files.0.insert(self.key.clone(), OpenFile { folder, encoder, bytes });
+        self.files.0.insert(self.scratch_key.clone(), OpenFile { folder, encoder, bytes });
         Ok(bytes)
     }
 
-    pub(super) fn into_due(self) -> (DueFiles<C>, FoldMemory) {
-        (self.files, self.share)
+    pub(super) fn into_parts(self) -> (FileEncoders<C>, FoldMemory) {
+        (self.files, self.reservation)
     }
 }
 
-impl<C> DueFiles<C> {
+impl<C> FileEncoders<C> {
     /// Encodes the files on the blocking pool. Returns them, and the names of their fields in lower case, except those
     /// that have the value of the partition of their name.
-    pub(super) async fn finish<T>(self, partitions: Vec<String>) -> Result<(Vec<File>, BTreeSet<String>), EncodeError>
+    pub(super) async fn finish<T>(
+        self,
+        partitions: Vec<String>,
+    ) -> Result<(Vec<EncodedFile>, BTreeSet<String>), EncodeError>
     where
         C: Encoder<T>,
     {
         // As a pointer, this does not need `T` to outlive the task.
-        let finish: Finish<C> = |OpenFile { folder, encoder, .. }, partitions, fields| {
-            let is_repeated = |field: &String| {
+        let finish: FinishFileFn<C> = |OpenFile { folder, encoder, .. }, partitions, fields| {
+            let matches_partition = |field: &String| {
                 let partition = partitions.iter().find(|(name, _)| name.to_lowercase() == field.to_lowercase());
                 partition.is_some_and(|(_, value)| encoder.first_value(field).as_ref() == Some(value))
             };
-            fields
-                .extend(encoder.fields().iter().filter(|field| !is_repeated(field)).map(|field| field.to_lowercase()));
-            Ok(File { folder, extension: encoder.extension(), content: content(encoder)? })
+            fields.extend(
+                encoder.fields().iter().filter(|field| !matches_partition(field)).map(|field| field.to_lowercase()),
+            );
+            Ok(EncodedFile { folder, extension: encoder.extension(), content: finish_encoder(encoder)? })
         };
         let finish_all = move || {
             let mut fields = BTreeSet::new();
-            let each =
+            let finish_one =
                 |((_, values), file)| finish(file, &partitions.iter().zip(values).collect::<Vec<_>>(), &mut fields);
-            let files: Result<_, _> = self.0.into_iter().map(each).collect();
+            let files: Result<_, _> = self.0.into_iter().map(finish_one).collect();
             files.map(|files| (files, fields))
         };
         tokio::task::spawn_blocking(finish_all).await?
@@ -145,7 +149,7 @@ impl<C> DueFiles<C> {
 }
 
 /// Finishes a file.
-fn content<T>(mut encoder: impl Encoder<T>) -> Result<PutPayload, EncodeError> {
+fn finish_encoder<T>(mut encoder: impl Encoder<T>) -> Result<PutPayload, EncodeError> {
     let lines = (&mut encoder as &mut dyn Any).downcast_mut::<JsonLines>();
     if let Some(blocks) = lines.and_then(JsonLines::take_uncompressed) {
         return Ok(blocks);
@@ -156,4 +160,4 @@ fn content<T>(mut encoder: impl Encoder<T>) -> Result<PutPayload, EncodeError> {
 }
 
 /// Encodes a file with these names and values of partitions, and adds its fields to the set.
-type Finish<C> = fn(OpenFile<C>, &[(&String, String)], &mut BTreeSet<String>) -> Result<File, EncodeError>;
+type FinishFileFn<C> = fn(OpenFile<C>, &[(&String, String)], &mut BTreeSet<String>) -> Result<EncodedFile, EncodeError>;

@@ -25,14 +25,14 @@ mod column;
 mod leaf;
 mod names;
 mod schema;
+mod schema_text;
 mod shredder;
-mod text;
 
 use self::{
-    column::{BLOCK, Column},
-    names::{Naming, Usage},
-    schema::{Schema, Shape},
-    shredder::{Misfit, RowSlot},
+    column::{BLOCK_BYTES, Column},
+    names::{ColumnUsage, FieldMatcher},
+    schema::{Schema, SchemaNodeKind},
+    shredder::{ConversionError, ValueShredder},
 };
 use super::encoder::{EncodeError, Encoder};
 use crate::{
@@ -92,12 +92,12 @@ use crate::{
 #[must_use = "pass a function that clones it to `Files::new`"]
 pub struct Parquet {
     schema: Arc<Schema>,
-    naming: Naming,
+    matcher: FieldMatcher,
     /// Clones share it.
-    usage: Arc<Mutex<Usage>>,
+    usage: Arc<Mutex<ColumnUsage>>,
     /// The newest rows, their bytes, and the columns of earlier blocks of rows.
     columns: Vec<Column>,
-    bytes: usize,
+    current_block_bytes: usize,
     blocks: Vec<Vec<Column>>,
 }
 
@@ -114,9 +114,9 @@ impl Parquet {
         Ok(Self {
             columns: vec![Column::default(); schema.root.columns.len()],
             schema: schema.into(),
-            naming: Naming::default(),
+            matcher: FieldMatcher::default(),
             usage: Arc::default(),
-            bytes: 0,
+            current_block_bytes: 0,
             blocks: Vec::new(),
         })
     }
@@ -124,7 +124,7 @@ impl Parquet {
     /// Leaves out the fields that the schema lacks. By default such an item is rejected, so that no data is lost
     /// unnoticed. If a column stays empty meanwhile, as a misspelt one does, one warning names it and those fields.
     pub fn ignore_unknown_fields(mut self) -> Self {
-        self.naming.ignores_unknown = true;
+        self.matcher.ignores_unknown = true;
         self
     }
 
@@ -136,10 +136,10 @@ impl Parquet {
     /// Returns the bytes of the row.
     fn end_row(&mut self) -> usize {
         let added = self.columns.iter_mut().map(Column::end_row).sum();
-        self.bytes += added;
+        self.current_block_bytes += added;
         // The buffers of a column take room even if they are empty, so a wide schema has larger blocks.
-        if self.bytes >= BLOCK.max(self.columns.len() << 12) {
-            self.bytes = 0;
+        if self.current_block_bytes >= BLOCK_BYTES.max(self.columns.len() << 12) {
+            self.current_block_bytes = 0;
             self.blocks.push(self.columns.iter_mut().map(Column::take_block).collect());
         }
         added
@@ -152,24 +152,24 @@ impl<T: Serialize> Encoder<T> for Parquet {
     }
 
     fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
-        self.naming.exact_only.clear();
-        while let Err(misfit) =
-            RowSlot::row(&self.schema.root, &mut self.columns, &mut self.naming).write(item.payload())
+        self.matcher.case_sensitive_paths.clear();
+        while let Err(error) =
+            ValueShredder::for_row(&self.schema.root, &mut self.columns, &mut self.matcher).write(item.payload())
         {
             self.columns.iter_mut().for_each(Column::discard_row);
-            match misfit {
-                Misfit::Ambiguous(path) => self.naming.exact_only.push(path),
-                misfit => return Err(format!("the item does not fit the Parquet schema: {misfit}").into()),
+            match error {
+                ConversionError::Ambiguous(path) => self.matcher.case_sensitive_paths.push(path),
+                error => return Err(format!("the item does not fit the Parquet schema: {error}").into()),
             }
         }
         Ok(self.end_row())
     }
 
     fn first_value(&self, field: &str) -> Option<String> {
-        let Shape::Group(fields, by_name) = &self.schema.root.shape else { return None };
+        let SchemaNodeKind::Group(fields, by_name) = &self.schema.root.kind else { return None };
         let field = &fields[*by_name.get(field)?];
-        let Shape::Leaf(leaf) = field.shape else { return None };
-        self.all_blocks().next()?[field.columns.start].first_text(leaf)
+        let SchemaNodeKind::Leaf(leaf) = field.kind else { return None };
+        self.all_blocks().next()?[field.columns.start].first_value_text(leaf)
     }
 
     fn fields(&self) -> Vec<String> {
@@ -178,7 +178,7 @@ impl<T: Serialize> Encoder<T> for Parquet {
 
     fn finish(mut self) -> Result<Vec<u8>, EncodeError> {
         let is_filled = |index: &usize| self.all_blocks().any(|block| block[*index].has_values());
-        lock(&self.usage).note_file(&self.schema.root, &self.naming, (0..self.columns.len()).filter(is_filled));
+        lock(&self.usage).record_file(&self.schema.root, &self.matcher, (0..self.columns.len()).filter(is_filled));
         let mut properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?));
         let columns = SchemaDescriptor::new(Arc::clone(&self.schema.message));
         for column in
@@ -198,20 +198,20 @@ impl<T: Serialize> Encoder<T> for Parquet {
         }
         rows.close()?;
         let mut content = file.into_inner()?;
-        use_old_column_order(&mut content, columns.num_columns());
+        use_legacy_column_order(&mut content, columns.num_columns());
         Ok(content)
     }
 }
 
 /// Replaces the order `IEEE_754_TOTAL_ORDER` of floats, for which older readers refuse the whole file. The crate has no
 /// setting for it. The orders end the footer, three bytes each; its stop byte, its length and `PAR1` follow.
-fn use_old_column_order(file: &mut [u8], columns: usize) {
-    const OLD: [u8; 3] = [0x1c, 0, 0];
-    const TOTAL: [u8; 3] = [0x2c, 0, 0];
+fn use_legacy_column_order(file: &mut [u8], columns: usize) {
+    const TYPE_DEFINED_ORDER: [u8; 3] = [0x1c, 0, 0];
+    const IEEE_754_TOTAL_ORDER: [u8; 3] = [0x2c, 0, 0];
     let end = file.len().saturating_sub(9);
     let (orders, _) = file[end.saturating_sub(3 * columns)..end].as_chunks_mut();
-    if orders.iter().all(|order| [OLD, TOTAL].contains(order)) {
-        orders.fill(OLD);
+    if orders.iter().all(|order| [TYPE_DEFINED_ORDER, IEEE_754_TOTAL_ORDER].contains(order)) {
+        orders.fill(TYPE_DEFINED_ORDER);
     }
 }
 

@@ -18,49 +18,49 @@ use crate::util::mutex::lock;
 #[derive(Debug, Default)]
 pub(super) struct QueuedCommits {
     /// How many are queued, by the serial number of the shard. No count is zero.
-    shards: Mutex<BTreeMap<usize, usize>>,
+    counts_by_shard: Mutex<BTreeMap<usize, usize>>,
     /// Every item asks, so this is outside of the lock.
     has_any: AtomicBool,
-    started: AtomicWaker,
+    start_waker: AtomicWaker,
 }
 
 impl QueuedCommits {
     /// Notes a commit of this shard, until the result is dropped.
-    pub(super) fn add(&self, shard: usize) -> QueuedCommit<'_> {
-        *lock(&self.shards).entry(shard).or_default() += 1;
+    pub(super) fn add(&self, shard: usize) -> QueuedCommitGuard<'_> {
+        *lock(&self.counts_by_shard).entry(shard).or_default() += 1;
         self.has_any.store(true, Relaxed);
-        QueuedCommit { all: self, shard }
+        QueuedCommitGuard { queue: self, shard }
     }
 
     /// Wakes the task once a queued commit starts.
     #[inline]
     pub(super) fn register(&self, cx: &Context<'_>) {
         if self.has_any.load(Relaxed) {
-            self.started.register(cx.waker());
+            self.start_waker.register(cx.waker());
         }
     }
 
     #[inline]
     pub(super) fn contains(&self, shard: usize) -> bool {
-        self.has_any.load(Relaxed) && lock(&self.shards).contains_key(&shard)
+        self.has_any.load(Relaxed) && lock(&self.counts_by_shard).contains_key(&shard)
     }
 }
 
 /// One of the [`QueuedCommits`].
 #[derive(Debug)]
-pub(super) struct QueuedCommit<'a> {
-    all: &'a QueuedCommits,
+pub(super) struct QueuedCommitGuard<'a> {
+    queue: &'a QueuedCommits,
     shard: usize,
 }
 
-impl Drop for QueuedCommit<'_> {
+impl Drop for QueuedCommitGuard<'_> {
     fn drop(&mut self) {
-        let mut shards = lock(&self.all.shards);
+        let mut shards = lock(&self.queue.counts_by_shard);
         if let Some(count) = shards.remove(&self.shard).filter(|count| *count > 1) {
             shards.insert(self.shard, count - 1);
         }
-        self.all.has_any.store(!shards.is_empty(), Relaxed);
+        self.queue.has_any.store(!shards.is_empty(), Relaxed);
         drop(shards);
-        self.all.started.wake();
+        self.queue.start_waker.wake();
     }
 }

@@ -10,7 +10,7 @@ use object_store::{
     client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector},
 };
 
-use super::error::CREDENTIALS;
+use super::error::CREDENTIALS_STORE_NAME;
 use crate::{
     aws::{
         config::{self, AwsOverrides},
@@ -21,8 +21,8 @@ use crate::{
 
 /// The configuration of a broker without an endpoint that was given for Kinesis alone, such as that of a VPC. A local
 /// server that takes test credentials may serve both.
-pub(crate) fn config(of_kinesis: &SdkConfig, access: &AwsOverrides) -> SdkConfig {
-    let mut config = of_kinesis.to_builder();
+pub(crate) fn config_for_s3(kinesis_config: &SdkConfig, access: &AwsOverrides) -> SdkConfig {
+    let mut config = kinesis_config.to_builder();
     if access.endpoint.is_some() && !access.test_credentials {
         config.set_endpoint_url(None);
     }
@@ -30,12 +30,12 @@ pub(crate) fn config(of_kinesis: &SdkConfig, access: &AwsOverrides) -> SdkConfig
 }
 
 /// See [`ConnectedKinesisBroker::s3_store`](crate::ConnectedKinesisBroker::s3_store).
-pub(crate) fn store(
+pub(crate) fn build_store(
     sdk: &SdkConfig,
     bucket: &str,
     adjust: impl FnOnce(AmazonS3Builder) -> AmazonS3Builder,
 ) -> Result<AmazonS3, KinesisError> {
-    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+    let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || "-._".contains(ch);
     if !(3..=255).contains(&bucket.len()) || !bucket.chars().all(is_allowed) {
         let problem = "expected the name of a bucket, without `s3://`; the prefix goes to `Archive::new`";
         return Err(KinesisError::invalid("bucket", problem));
@@ -49,7 +49,9 @@ pub(crate) fn store(
     if let Some(endpoint) = config::service_endpoint(sdk, "S3").or_else(|| sdk.endpoint_url().map(String::from)) {
         config::check_endpoint(&endpoint)?;
         builder = builder.with_allow_http(endpoint.starts_with("http:")).with_endpoint(endpoint);
-    } else if let Some(host) = special_host(&region, sdk.use_fips() == Some(true), sdk.use_dual_stack() == Some(true)) {
+    } else if let Some(host) =
+        non_default_host(&region, sdk.use_fips() == Some(true), sdk.use_dual_stack() == Some(true))
+    {
         builder = builder.with_virtual_hosted_style_request(true).with_endpoint(format!("https://{bucket}.{host}"));
     }
     // A bucket with a default retention of Object Lock refuses a put without a checksum.
@@ -58,7 +60,7 @@ pub(crate) fn store(
 }
 
 /// The host of S3, unless it is the one that `object_store` assumes.
-fn special_host(region: &str, is_fips: bool, is_dual_stack: bool) -> Option<String> {
+fn non_default_host(region: &str, is_fips: bool, is_dual_stack: bool) -> Option<String> {
     let mut words = region.split('-');
     let domain = match (words.next(), words.next()) {
         (Some("cn"), _) => "amazonaws.com.cn",
@@ -82,7 +84,7 @@ impl CredentialProvider for SdkCredentials {
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let keys = self.0.provide_credentials().await.map_err(|error| object_store::Error::Generic {
-            store: CREDENTIALS,
+            store: CREDENTIALS_STORE_NAME,
             source: io::Error::other(ErrorChain(&error).to_string()).into(),
         })?;
         Ok(Arc::new(AwsCredential {
@@ -96,19 +98,19 @@ impl CredentialProvider for SdkCredentials {
 impl HttpConnector for SdkCredentials {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(RefusalWatch { client, credentials: self.0.clone() }))
+        Ok(HttpClient::new(AuthFailureDetector { client, credentials: self.0.clone() }))
     }
 }
 
 /// Has the credentials loaded again when S3 may have refused them. `object_store` does not tell its provider of that.
 #[derive(Debug)]
-struct RefusalWatch {
+struct AuthFailureDetector {
     client: HttpClient,
     credentials: BackgroundCredentials,
 }
 
 #[async_trait::async_trait]
-impl HttpService for RefusalWatch {
+impl HttpService for AuthFailureDetector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.client.execute(request).await?;
         // An expired token has the status 400, and a response to HEAD has no body that could tell more.
@@ -135,7 +137,7 @@ mod tests {
             ("eu-isoe-west-1", false, Some("s3.eu-isoe-west-1.cloud.adc-e.uk")),
         ];
         for (region, is_fips, host) in table {
-            assert_eq!(special_host(region, is_fips, false).as_deref(), host);
+            assert_eq!(non_default_host(region, is_fips, false).as_deref(), host);
         }
     }
 }

@@ -22,8 +22,8 @@ use tokio::time::{Duration, Instant};
 use super::{
     entry::Entry,
     error::ArchiveError,
-    layout::{self, FolderNames, Layout},
-    open_files::File,
+    layout::{self, FolderNaming, ShardLayout},
+    open_files::EncodedFile,
 };
 use crate::{
     position::sink::progress::SinkProgress,
@@ -32,25 +32,25 @@ use crate::{
 };
 
 /// Concurrent requests for the files of one commit.
-pub(super) const REQUESTS: usize = 16;
+pub(super) const MAX_REQUESTS_PER_COMMIT: usize = 16;
 
 /// How many logs are searched for the beginning of the archive. Each new shard asks, so this keeps a start linear.
-const OLDEST_SHARDS: usize = 4;
+const MAX_SEARCHED_LOGS: usize = 4;
 
 /// How long a listing of the logs serves the shards that have none yet.
-const LISTING_LIFE: Duration = Duration::from_mins(1);
+const LISTING_TTL: Duration = Duration::from_mins(1);
 
 /// The shards that had a log at a recent time, the oldest first. Each new shard looks at a few of them, and a listing
-/// for each would make a first start quadratic. A listing of fewer than [`OLDEST_SHARDS`] is not kept.
+/// for each would make a first start quadratic. A listing of fewer than [`MAX_SEARCHED_LOGS`] is not kept.
 #[derive(Debug, Default)]
-pub(super) struct KnownLogs(Mutex<Option<(Arc<[ShardId]>, Instant)>>);
+pub(super) struct LogListingCache(Mutex<Option<(Arc<[ShardId]>, Instant)>>);
 
 /// The sizes of staged files.
-type Staged = HashMap<Path, u64>;
+type StagedFileSizes = HashMap<Path, u64>;
 
 /// An entry and its number.
 #[derive(Debug)]
-pub(super) struct Head {
+pub(super) struct NumberedEntry {
     number: u64,
     pub(super) entry: Entry,
 }
@@ -58,13 +58,18 @@ pub(super) struct Head {
 pub(super) struct ShardLog<'a> {
     store: &'a dyn ObjectStore,
     prefix: &'a Path,
-    layout: Layout,
-    known: &'a KnownLogs,
+    layout: ShardLayout,
+    listing_cache: &'a LogListingCache,
 }
 
 impl<'a> ShardLog<'a> {
-    pub(super) fn new(store: &'a dyn ObjectStore, prefix: &'a Path, known: &'a KnownLogs, shard: &ShardId) -> Self {
-        Self { store, prefix, layout: Layout::new(prefix, shard), known }
+    pub(super) fn new(
+        store: &'a dyn ObjectStore,
+        prefix: &'a Path,
+        listing_cache: &'a LogListingCache,
+        shard: &ShardId,
+    ) -> Self {
+        Self { store, prefix, layout: ShardLayout::new(prefix, shard), listing_cache }
     }
 
     /// Completes the last commit and appends a claim, unless the log has a higher epoch. Returns the last entry.
@@ -73,28 +78,30 @@ impl<'a> ShardLog<'a> {
         &self,
         stream: &str,
         epoch: u64,
-        names: Option<FolderNames>,
-    ) -> Result<Head, ArchiveError> {
-        let mut last = self.last().await?;
+        naming: Option<FolderNaming>,
+    ) -> Result<NumberedEntry, ArchiveError> {
+        let mut last = self.last_entry().await?;
         loop {
-            let (number, kept, progress) = match last {
-                None => (0, self.names_of_others().await?, SinkProgress::default()),
+            let (number, current_naming, progress) = match last {
+                None => (0, self.inherited_naming().await?, SinkProgress::default()),
                 Some(last) if last.entry.stream != stream => return Err(ArchiveError::OtherStream(last.entry.stream)),
                 Some(last) if last.entry.epoch > epoch => return Ok(last),
                 Some(last) => {
-                    self.publish(&last, &self.staged().await?).await?;
-                    (last.number.saturating_add(1), last.entry.names(), last.entry.progress())
+                    self.publish(&last, &self.list_staged().await?).await?;
+                    (last.number.saturating_add(1), last.entry.folder_naming(), last.entry.progress())
                 }
             };
-            let claim = Head { number, entry: Entry::new(stream, epoch, progress, names.unwrap_or(kept)) };
-            last = self.append(&claim).await?;
+            let claim =
+                NumberedEntry { number, entry: Entry::new(stream, epoch, progress, naming.unwrap_or(current_naming)) };
+            last = self.try_append(&claim).await?;
             if last.is_none() {
                 // Some S3-compatible servers ignore the condition, and would fence nobody.
-                if self.create(&claim).await? {
+                if self.create_entry(&claim).await? {
                     return Err(ArchiveError::Unconditional);
                 }
-                let mut orphans = self.staged().await?;
-                orphans.retain(|file, _| layout::number(file).is_some_and(|staged_for| staged_for <= number));
+                let mut orphans = self.list_staged().await?;
+                orphans
+                    .retain(|file, _| layout::parse_entry_number(file).is_some_and(|staged_for| staged_for <= number));
                 self.discard(orphans).await;
                 return Ok(claim);
             }
@@ -103,22 +110,27 @@ impl<'a> ShardLog<'a> {
 
     /// Commits the files and the position together, if `last` is still the last entry. After an error the outcome is
     /// unknown until the next claim.
-    pub(super) async fn commit(&self, last: &Head, files: Vec<File>, to: SinkPosition) -> Result<Head, ArchiveError> {
-        if last.entry.epoch != to.epoch() {
+    pub(super) async fn commit(
+        &self,
+        last: &NumberedEntry,
+        files: Vec<EncodedFile>,
+        position: SinkPosition,
+    ) -> Result<NumberedEntry, ArchiveError> {
+        if last.entry.epoch != position.epoch() {
             return Err(ArchiveError::Fenced);
         }
-        let progress = SinkProgress { position: Some(to), ..last.entry.progress() };
-        let mut entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.names());
-        let (number, mut staged, mut uploads) = (last.number.saturating_add(1), Staged::new(), Vec::new());
-        for (index, File { folder, extension, content }) in files.into_iter().enumerate() {
-            let path = self.layout.staged(number, &entry.id, index);
-            entry.files.push(self.layout.file(&folder, &path, extension));
+        let progress = SinkProgress { position: Some(position), ..last.entry.progress() };
+        let mut entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.folder_naming());
+        let (number, mut staged, mut uploads) = (last.number.saturating_add(1), StagedFileSizes::new(), Vec::new());
+        for (index, EncodedFile { folder, extension, content }) in files.into_iter().enumerate() {
+            let path = self.layout.staged_path(number, &entry.id, index);
+            entry.files.push(self.layout.relative_data_path(&folder, &path, extension));
             staged.insert(path.clone(), content.content_length() as u64);
             uploads.push(self.upload(path, content));
         }
-        stream::iter(uploads).buffer_unordered(REQUESTS).try_collect::<()>().await?;
-        let commit = Head { number, entry };
-        if self.append(&commit).await?.is_some() {
+        stream::iter(uploads).buffer_unordered(MAX_REQUESTS_PER_COMMIT).try_collect::<()>().await?;
+        let commit = NumberedEntry { number, entry };
+        if self.try_append(&commit).await?.is_some() {
             self.discard(staged).await;
             return Err(ArchiveError::Fenced);
         }
@@ -127,82 +139,89 @@ impl<'a> ShardLog<'a> {
     }
 
     /// Appends an entry without files, if `last` is still the last one.
-    pub(super) async fn note(&self, last: &Head, progress: SinkProgress) -> Result<Option<Head>, ArchiveError> {
-        let entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.names());
-        let note = Head { number: last.number.saturating_add(1), entry };
-        Ok(self.append(&note).await?.is_none().then_some(note))
+    pub(super) async fn append_progress(
+        &self,
+        last: &NumberedEntry,
+        progress: SinkProgress,
+    ) -> Result<Option<NumberedEntry>, ArchiveError> {
+        let entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.folder_naming());
+        let update = NumberedEntry { number: last.number.saturating_add(1), entry };
+        Ok(self.try_append(&update).await?.is_none().then_some(update))
     }
 
     /// The shards that have a log, the oldest first.
-    async fn shards(&self) -> Result<Arc<[ShardId]>, ArchiveError> {
-        if let Some((shards, listed_at)) = &*lock(&self.known.0)
-            && listed_at.elapsed() < LISTING_LIFE
+    async fn list_shards(&self) -> Result<Arc<[ShardId]>, ArchiveError> {
+        if let Some((shards, listed_at)) = &*lock(&self.listing_cache.0)
+            && listed_at.elapsed() < LISTING_TTL
         {
             return Ok(Arc::clone(shards));
         }
-        let mut logs = self.store.list_with_delimiter(Some(&self.layout.logs)).await?.common_prefixes;
+        let mut logs = self.store.list_with_delimiter(Some(&self.layout.logs_root)).await?.common_prefixes;
         logs.sort_unstable();
         let shards: Arc<[ShardId]> = logs.iter().filter_map(|log| Some(log.filename()?.into())).collect();
-        if shards.len() >= OLDEST_SHARDS {
-            *lock(&self.known.0) = Some((Arc::clone(&shards), Instant::now()));
+        if shards.len() >= MAX_SEARCHED_LOGS {
+            *lock(&self.listing_cache.0) = Some((Arc::clone(&shards), Instant::now()));
         }
         Ok(shards)
     }
 
     /// The names of the newest other shard, so that the children of a split continue in the folders of their parent.
-    async fn names_of_others(&self) -> Result<FolderNames, ArchiveError> {
-        for shard in self.shards().await?.iter().rev() {
-            if let Some(last) = Self::new(self.store, self.prefix, self.known, shard).last().await? {
-                return Ok(last.entry.names());
+    async fn inherited_naming(&self) -> Result<FolderNaming, ArchiveError> {
+        for shard in self.list_shards().await?.iter().rev() {
+            if let Some(last) = Self::new(self.store, self.prefix, self.listing_cache, shard).last_entry().await? {
+                return Ok(last.entry.folder_naming());
             }
         }
-        Ok(FolderNames::Hive)
+        Ok(FolderNaming::Hive)
     }
 
     /// The time at which the archive began, as far as its oldest shards say.
-    pub(super) async fn began_of_others(&self) -> Result<Option<i64>, ArchiveError> {
-        for shard in self.shards().await?.iter().take(OLDEST_SHARDS) {
-            let last = Self::new(self.store, self.prefix, self.known, shard).last().await?;
-            if let Some(began) = last.and_then(|last| last.entry.progress().started_at) {
-                return Ok(Some(began).filter(|began| *began > 0));
+    pub(super) async fn archive_start_time(&self) -> Result<Option<i64>, ArchiveError> {
+        for shard in self.list_shards().await?.iter().take(MAX_SEARCHED_LOGS) {
+            let last = Self::new(self.store, self.prefix, self.listing_cache, shard).last_entry().await?;
+            if let Some(started_at) = last.and_then(|last| last.entry.progress().started_at) {
+                return Ok(Some(started_at).filter(|started_at| *started_at > 0));
             }
         }
         Ok(None)
     }
 
     /// Finds the last entry. Older ones may have expired, and listings need not be sorted.
-    pub(super) async fn last(&self) -> Result<Option<Head>, ArchiveError> {
-        let mut folders = self.store.list_with_delimiter(Some(&self.layout.log)).await?.common_prefixes;
-        folders.sort_by_key(|folder| Reverse(layout::number(folder)));
+    pub(super) async fn last_entry(&self) -> Result<Option<NumberedEntry>, ArchiveError> {
+        let mut folders = self.store.list_with_delimiter(Some(&self.layout.log_dir)).await?.common_prefixes;
+        folders.sort_by_key(|folder| Reverse(layout::parse_entry_number(folder)));
         // On a file system, a crash can leave an empty folder.
         for folder in folders {
             let entries = self.store.list_with_delimiter(Some(&folder)).await?.objects;
-            if let Some(number) = entries.iter().filter_map(|entry| layout::number(&entry.location)).max() {
-                return self.read(number).await.map(Some);
+            if let Some(number) = entries.iter().filter_map(|entry| layout::parse_entry_number(&entry.location)).max() {
+                return self.read_entry(number).await.map(Some);
             }
         }
         Ok(None)
     }
 
-    async fn read(&self, number: u64) -> Result<Head, ArchiveError> {
-        let path = self.layout.entry(number);
+    async fn read_entry(&self, number: u64) -> Result<NumberedEntry, ArchiveError> {
+        let path = self.layout.entry_path(number);
         let json = self.store.get(&path).await?.bytes().await?;
-        Ok(Head { number, entry: Entry::parse(&json).map_err(|problem| ArchiveError::Unreadable { path, problem })? })
+        Ok(NumberedEntry {
+            number,
+            entry: Entry::parse(&json).map_err(|problem| ArchiveError::Unreadable { path, problem })?,
+        })
     }
 
     /// Appends an entry, or returns the one that took its number.
-    async fn append(&self, head: &Head) -> Result<Option<Head>, ArchiveError> {
-        if self.create(head).await? {
+    async fn try_append(&self, head: &NumberedEntry) -> Result<Option<NumberedEntry>, ArchiveError> {
+        if self.create_entry(head).await? {
             return Ok(None);
         }
         // The client retries after a lost response, and then conflicts with its own write.
-        let winner = self.read(head.number).await?;
+        let winner = self.read_entry(head.number).await?;
         Ok((winner.entry != head.entry).then_some(winner))
     }
 
-    async fn create(&self, head: &Head) -> Result<bool, ArchiveError> {
+    async fn create_entry(&self, head: &NumberedEntry) -> Result<bool, ArchiveError> {
         let json = serde_json::to_vec(&head.entry).map_err(|cause| ArchiveError::Encode(cause.into()))?;
-        Ok(self.put_if_absent(&self.layout.entry(head.number), json.into()).await?)
+        Ok(self.put_if_absent(&self.layout.entry_path(head.number), json.into()).await?)
     }
 
     async fn upload(&self, path: Path, content: PutPayload) -> Result<(), Error> {
@@ -221,20 +240,22 @@ impl<'a> ShardLog<'a> {
         }
     }
 
-    async fn staged(&self) -> Result<Staged, Error> {
-        self.store.list(Some(&self.layout.staging)).map_ok(|file| (file.location, file.size)).try_collect().await
+    async fn list_staged(&self) -> Result<StagedFileSizes, Error> {
+        self.store.list(Some(&self.layout.staging_dir)).map_ok(|file| (file.location, file.size)).try_collect().await
     }
 
     /// Publishes those files of an entry that are still staged.
-    async fn publish(&self, head: &Head, staged: &Staged) -> Result<(), ArchiveError> {
+    async fn publish(&self, head: &NumberedEntry, staged: &StagedFileSizes) -> Result<(), ArchiveError> {
         let mut copies = Vec::new();
         for (index, file) in head.entry.files.iter().enumerate() {
-            if let Some((from, size)) = staged.get_key_value(&self.layout.staged(head.number, &head.entry.id, index)) {
-                copies.push(self.copy(from, self.layout.published(file)?, *size));
+            if let Some((from, size)) =
+                staged.get_key_value(&self.layout.staged_path(head.number, &head.entry.id, index))
+            {
+                copies.push(self.copy_and_verify(from, self.layout.published_path(file)?, *size));
             }
         }
         let mut published = Vec::new();
-        let copies = stream::iter(copies).buffer_unordered(REQUESTS);
+        let copies = stream::iter(copies).buffer_unordered(MAX_REQUESTS_PER_COMMIT);
         let outcome = copies.map_ok(|from| published.push(from)).try_collect::<()>().await;
         let deleted = self.delete(published).await;
         outcome.and(deleted.map_err(ArchiveError::from))
@@ -242,21 +263,23 @@ impl<'a> ShardLog<'a> {
 
     /// Returns `from` once `to` is whole. The old and the new owner may both publish a file, and servers disagree on
     /// the error for a missing source, so only the target counts.
-    async fn copy(&self, from: &Path, to: Path, size: u64) -> Result<Path, ArchiveError> {
+    async fn copy_and_verify(&self, from: &Path, to: Path, size: u64) -> Result<Path, ArchiveError> {
         // On a file system, a copy that may overwrite makes a temporary file in `data/`, which readers would see.
         let copied = match self.store.copy_if_not_exists(from, &to).await {
             Err(Error::NotSupported { .. } | Error::NotImplemented { .. }) => self.store.copy(from, &to).await,
-            Err(Error::AlreadyExists { .. }) if !self.is_whole(&to, size).await? => self.store.copy(from, &to).await,
+            Err(Error::AlreadyExists { .. }) if !self.exists_with_size(&to, size).await? => {
+                self.store.copy(from, &to).await
+            }
             copied => copied,
         };
-        match (copied, self.is_whole(&to, size).await) {
+        match (copied, self.exists_with_size(&to, size).await) {
             (_, Ok(true)) => Ok(from.clone()),
             (Err(error), _) | (_, Err(error)) => Err(error.into()),
             (Ok(()), Ok(false)) => Err(ArchiveError::NotCopied(to)),
         }
     }
 
-    async fn is_whole(&self, path: &Path, size: u64) -> Result<bool, Error> {
+    async fn exists_with_size(&self, path: &Path, size: u64) -> Result<bool, Error> {
         match self.store.head(path).await {
             Err(Error::NotFound { .. }) => Ok(false),
             found => Ok(found?.size == size),
@@ -266,15 +289,15 @@ impl<'a> ShardLog<'a> {
     /// Tries every file, and returns the first error.
     async fn delete(&self, files: Vec<Path>) -> Result<(), Error> {
         let deletions = self.store.delete_stream(stream::iter(files).map(Ok).boxed());
-        let first = |outcome: Result<(), Error>, deletion| match deletion {
+        let keep_first_error = |outcome: Result<(), Error>, deletion| match deletion {
             Ok(_) | Err(Error::NotFound { .. }) => ready(outcome),
             Err(error) => ready(outcome.and(Err(error))),
         };
-        deletions.fold(Ok(()), first).await
+        deletions.fold(Ok(()), keep_first_error).await
     }
 
     /// Deletes staged files that can no longer be committed. The next claim deletes what remains.
-    async fn discard(&self, files: Staged) {
+    async fn discard(&self, files: StagedFileSizes) {
         if let Err(error) = self.delete(files.into_keys().collect()).await {
             tracing::debug!(%error, "cannot delete an uncommitted file of the archive");
         }

@@ -13,18 +13,18 @@ use object_store::{ObjectStore, path::Path};
 use tokio::time::Instant;
 
 use super::{
-    commits::Commits,
+    committer::ArchiveCommitter,
     encoder::Encoder,
     files::Files,
-    layout::FolderNames,
-    logs::{Logs, NOT_CLAIMED, StreamLogs},
-    memory::Memory,
+    layout::FolderNaming,
+    logs::{ArchiveLogs, ArchiveProgressStore, NOT_CLAIMED_MESSAGE},
+    memory::ArchiveMemory,
     open_files::OpenFiles,
     queued_commits::QueuedCommits,
 };
 use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, order::Resequence},
-    archive::gate::Gate,
+    archive::input_gate::SinkInputGate,
     config::position_sink::{BuiltInSink, PositionSink},
     delivery::{Delivery, step::ShardHandle},
     error::{KinesisError, chain::ErrorChain},
@@ -38,7 +38,7 @@ use crate::{
 /// Each instance of the consumer makes its own, for one subscription at a time. Clones share their claims.
 #[derive(Clone)]
 pub struct Archive {
-    logs: Logs,
+    logs: ArchiveLogs,
     /// Another stream than the first that was given to `resume`.
     second_stream: Arc<OnceLock<Arc<str>>>,
     sink: BuiltInSink,
@@ -47,7 +47,11 @@ pub struct Archive {
 impl Archive {
     /// An archive under `prefix`, which may be empty. The store must support [`object_store::PutMode::Create`].
     pub fn new(store: Arc<dyn ObjectStore>, prefix: impl Into<Path>) -> Self {
-        Self { logs: Logs::new(store, prefix.into()), second_stream: Arc::default(), sink: BuiltInSink::default() }
+        Self {
+            logs: ArchiveLogs::new(store, prefix.into()),
+            second_stream: Arc::default(),
+            sink: BuiltInSink::default(),
+        }
     }
 
     /// Gives the folders of an older prefix the names that a new one has. Call it before [`resume`](Self::resume).
@@ -57,7 +61,7 @@ impl Archive {
     /// Existing files stay where they are, so such a value then has two folders.
     #[must_use]
     pub fn hive_names(mut self) -> Self {
-        self.logs.forced_names = Some(FolderNames::Hive);
+        self.logs.naming_override = Some(FolderNaming::Hive);
         self
     }
 
@@ -74,7 +78,7 @@ impl Archive {
         if *self.logs.stream.get_or_init(|| Arc::clone(&name)) != name {
             self.second_stream.get_or_init(|| Arc::clone(&name));
         }
-        stream.resume_from_built_in(StreamLogs(logs, name), self.sink.clone())
+        stream.resume_from_built_in(ArchiveProgressStore(logs, name), self.sink.clone())
     }
 
     /// Writes and settles the items until their stream ends. You may filter, split or reorder records upstream,
@@ -109,43 +113,43 @@ impl Archive {
         C: Encoder<T>,
         E: From<KinesisError> + Send,
     {
-        self.check_stream()?;
-        files.check(&self.logs.store.to_string())?;
-        let memory = Memory::new(files.total_bound(), Arc::clone(&self.sink.memory));
+        self.check_single_stream()?;
+        files.validate(&self.logs.store.to_string())?;
+        let memory = ArchiveMemory::new(files.memory_limit(), Arc::clone(&self.sink.memory));
         let (mut error, mut source) = (None, None);
         // A shard of a new subscription. The gate is polling when it comes, and may not get its item for a long time.
-        let arrived = Mutex::new(None);
+        let new_source = Mutex::new(None);
         // An error ends the items. Their subscription lives on until the commits are done.
         let items = items.scan((), |(), item| {
-            let item = item.and_then(|item| Ok(self.admit(item, &mut source, &arrived)?));
-            ready(item.map_err(|failed| error = Some(failed)).ok().map(Ok))
+            let item = item.and_then(|item| Ok(self.admit(item, &mut source, &new_source)?));
+            ready(item.map_err(|failure| error = Some(failure)).ok().map(Ok))
         });
         {
             let mut items = pin!(Resequence::new(items, true));
-            let gate = Mutex::new(Gate::new());
+            let gate = Mutex::new(SinkInputGate::new());
             let queued = QueuedCommits::default();
             let items = stream::poll_fn(|cx| {
                 queued.register(cx);
-                let is_full = memory.poll_room(cx).is_pending();
+                let is_full = memory.poll_capacity(cx).is_pending();
                 lock(&gate).poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx)
             });
-            let open = |first: &Delivery<T>| OpenFiles::new(self.logs.names(first.handle().id()), &memory);
+            let open = |first: &Delivery<T>| OpenFiles::new(self.logs.folder_naming(first.handle().id()), &memory);
             let folds = items.fold_by_shard(open, |open, item| {
                 open.add(&files, item).map_err(|error| ErrorChain(&*error).to_string())
             });
             let folds = pin!(folds.for_builtin_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
-            let commits = Commits::new(&self.logs, &files);
+            let commits = ArchiveCommitter::new(&self.logs, &files);
             let mut committed = pin!(commits.commit_all(folds, &queued));
             let committed_or_overdue = poll_fn(|cx| {
-                let began = Instant::now();
+                let poll_started_at = Instant::now();
                 if let Poll::Ready(result) = committed.as_mut().poll(cx) {
                     return Poll::Ready(result);
                 }
                 let input = &mut lock(&gate).input;
-                if let Some(shard) = lock(&arrived).take() {
+                if let Some(shard) = lock(&new_source).take() {
                     input.on_item(&shard);
                 }
-                input.record_busy_since(began);
+                input.record_busy_since(poll_started_at);
                 input.poll_drain_expired(commits.has_unfinished(), cx).map(Ok)
             });
             committed_or_overdue.await?;
@@ -160,7 +164,7 @@ impl Archive {
         Ok(completion.await?)
     }
 
-    fn check_stream(&self) -> Result<(), KinesisError> {
+    fn check_single_stream(&self) -> Result<(), KinesisError> {
         let Some((first, second)) = self.logs.stream.get().zip(self.second_stream.get()) else { return Ok(()) };
         let problem = format!("it holds one stream; given: {first} and {second}. Give each its own archive and prefix");
         Err(KinesisError::invalid("archive", problem))
@@ -171,7 +175,7 @@ impl Archive {
         &self,
         item: Delivery<T>,
         source: &mut Option<ShardHandle>,
-        arrived: &Mutex<Option<ShardHandle>>,
+        new_source: &Mutex<Option<ShardHandle>>,
     ) -> Result<Delivery<T>, KinesisError> {
         let shard = item.handle();
         if source.as_ref().is_some_and(|source| source.shares_subscription(shard)) {
@@ -182,10 +186,10 @@ impl Archive {
             "they come from two subscriptions; give each its own archive and prefix"
         } else if is_resumed || shard.is_ephemeral() && self.logs.stream.get().is_some() {
             *source = Some(shard.clone());
-            lock(arrived).clone_from(source);
+            lock(new_source).clone_from(source);
             return Ok(item);
         } else {
-            NOT_CLAIMED
+            NOT_CLAIMED_MESSAGE
         };
         item.nack_unseen();
         Err(KinesisError::invalid("items", problem))

@@ -9,42 +9,42 @@ use parquet::{
     errors::{ParquetError, Result},
 };
 
-use super::leaf::{Leaf, Stored};
+use super::leaf::{ColumnValue, LeafType};
 
 /// Rows are moved to a block once they have this many bytes, so that no buffer grows beyond its first size.
-pub(super) const BLOCK: usize = 16 << 10;
+pub(super) const BLOCK_BYTES: usize = 16 << 10;
 
 /// The definition level and the repetition level of a value or a null.
 pub(super) type Levels = (i16, i16);
 
 #[derive(Clone, Default)]
 pub(super) struct Column {
-    definitions: Vec<i16>,
-    repetitions: Vec<i16>,
+    definition_levels: Vec<i16>,
+    repetition_levels: Vec<i16>,
     /// For each value that is not null: the number, or the end of its bytes.
     words: Vec<u64>,
     bytes: Vec<u8>,
     /// The lengths of levels, words and bytes after the last whole row.
-    lengths: [usize; 3],
+    row_start_lengths: [usize; 3],
 }
 
 impl Column {
     #[inline]
     pub(super) fn push_null(&mut self, (definition, repetition): Levels) {
-        self.definitions.push(definition);
-        self.repetitions.push(repetition);
+        self.definition_levels.push(definition);
+        self.repetition_levels.push(repetition);
     }
 
     #[inline]
-    pub(super) fn push(&mut self, levels: Levels, value: Stored<'_>) {
+    pub(super) fn push(&mut self, levels: Levels, value: ColumnValue<'_>) {
         // A value at level 0 is in a column that has no levels.
         if levels.0 > 0 {
             self.push_null(levels);
         }
         match value {
-            Stored::Word(word) => return self.words.push(word),
-            Stored::Bytes(bytes) => self.bytes.extend_from_slice(bytes),
-            Stored::BigEndian(number, bytes) => {
+            ColumnValue::Word(word) => return self.words.push(word),
+            ColumnValue::Bytes(bytes) => self.bytes.extend_from_slice(bytes),
+            ColumnValue::BigEndian(number, bytes) => {
                 self.bytes.extend_from_slice(&number.to_be_bytes()[size_of::<i128>() - bytes..]);
             }
         }
@@ -54,9 +54,9 @@ impl Column {
     /// Moves its rows to a column without spare capacity.
     pub(super) fn take_block(&mut self) -> Self {
         let block = self.clone();
-        self.lengths = [0; 3];
+        self.row_start_lengths = [0; 3];
         self.discard_row();
-        self.bytes.shrink_to(BLOCK);
+        self.bytes.shrink_to(BLOCK_BYTES);
         block
     }
 
@@ -65,23 +65,23 @@ impl Column {
     }
 
     /// The value in the first row of a top-level column, as a folder would spell it. None for other types.
-    pub(super) fn first_text(&self, leaf: Leaf) -> Option<String> {
-        if self.definitions.first() == Some(&0) {
+    pub(super) fn first_value_text(&self, leaf: LeafType) -> Option<String> {
+        if self.definition_levels.first() == Some(&0) {
             return Some(String::new());
         }
         let word = *self.words.first()?;
         Some(match leaf {
-            Leaf::Text => String::from_utf8_lossy(self.bytes.get(..word.try_into().ok()?)?).into(),
-            Leaf::Integer { is_signed: true, .. } => word.cast_signed().to_string(),
-            Leaf::Integer { is_signed: false, .. } => word.to_string(),
-            Leaf::Boolean => (word != 0).to_string(),
-            Leaf::Date => DateTime::from_secs(word.cast_signed() * 86_400).to_string().get(..10)?.into(),
+            LeafType::Text => String::from_utf8_lossy(self.bytes.get(..word.try_into().ok()?)?).into(),
+            LeafType::Integer { is_signed: true, .. } => word.cast_signed().to_string(),
+            LeafType::Integer { is_signed: false, .. } => word.to_string(),
+            LeafType::Boolean => (word != 0).to_string(),
+            LeafType::Date => DateTime::from_secs(word.cast_signed() * 86_400).to_string().get(..10)?.into(),
             _ => return None,
         })
     }
 
     /// Whether two of the last `count` values are equal.
-    pub(super) fn repeats_in_last(&self, count: usize) -> bool {
+    pub(super) fn has_duplicates_in_last(&self, count: usize) -> bool {
         let (mut words, mut texts) = (HashSet::default(), HashSet::default());
         let end_of = |index: Option<usize>| index.and_then(|index| self.words[index].try_into().ok()).unwrap_or(0);
         // Without bytes, the words are numbers, or the equal ends of empty texts.
@@ -96,15 +96,15 @@ impl Column {
     #[inline]
     pub(super) fn end_row(&mut self) -> usize {
         let size = |[levels, words, bytes]: [usize; 3]| levels * size_of::<Levels>() + words * size_of::<u64>() + bytes;
-        let before = size(self.lengths);
-        self.lengths = [self.definitions.len(), self.words.len(), self.bytes.len()];
-        size(self.lengths) - before
+        let before = size(self.row_start_lengths);
+        self.row_start_lengths = [self.definition_levels.len(), self.words.len(), self.bytes.len()];
+        size(self.row_start_lengths) - before
     }
 
     pub(super) fn discard_row(&mut self) {
-        let [levels, words, bytes] = self.lengths;
-        self.definitions.truncate(levels);
-        self.repetitions.truncate(levels);
+        let [levels, words, bytes] = self.row_start_lengths;
+        self.definition_levels.truncate(levels);
+        self.repetition_levels.truncate(levels);
         self.words.truncate(words);
         self.bytes.truncate(bytes);
     }
@@ -129,11 +129,11 @@ impl Column {
     fn write_as<T: DataType>(self, writer: &mut ColumnWriterImpl<'_, T>, value: impl FnMut(u64) -> T::T) -> Result<()> {
         let values: Vec<_> = self.words.into_iter().map(value).collect();
         // The newest block has no rows if the last row has filled the one before.
-        if values.is_empty() && self.definitions.is_empty() {
+        if values.is_empty() && self.definition_levels.is_empty() {
             return Ok(());
         }
         let [definitions, repetitions] =
-            [&self.definitions[..], &self.repetitions].map(|levels| (!levels.is_empty()).then_some(levels));
+            [&self.definition_levels[..], &self.repetition_levels].map(|levels| (!levels.is_empty()).then_some(levels));
         writer.write_batch(&values, definitions, repetitions).map(drop)
     }
 }

@@ -14,8 +14,8 @@ use futures::{FutureExt, Stream, TryStreamExt, channel::oneshot};
 use tokio::sync::Semaphore;
 
 use super::{
-    encoder::Encoder, error::ArchiveError, files::Files, logs::Logs, open_files::OpenFiles,
-    queued_commits::QueuedCommits, shard_log::REQUESTS,
+    encoder::Encoder, error::ArchiveError, files::Files, logs::ArchiveLogs, open_files::OpenFiles,
+    queued_commits::QueuedCommits, shard_log::MAX_REQUESTS_PER_COMMIT,
 };
 use crate::{
     adapters::fold::shard_folds::Folded,
@@ -23,42 +23,45 @@ use crate::{
     error::{KinesisError, chain::ErrorChain, service::StoreError},
 };
 
-/// The requests that all commits may make at once, which stay below the usual limit of open files. A commit counts for
-/// one request for each file, but for at least `LEAST_REQUESTS`: most of its time goes into small calls in a row.
-const ALL_REQUESTS: usize = 512;
-const LEAST_REQUESTS: usize = 4;
+/// Users filter logs by target, so the target does not follow the path of this module.
+const LOG_TARGET: &str = "kinesis_stream::archive::commits";
 
-pub(super) struct Commits<'a, T, C> {
-    logs: &'a Logs,
+/// The requests that all commits may make at once, which stay below the usual limit of open files. A commit counts for
+/// one request for each file, but for at least `MIN_REQUESTS_PER_COMMIT`: most of its time goes into small calls in a row.
+const MAX_TOTAL_REQUESTS: usize = 512;
+const MIN_REQUESTS_PER_COMMIT: usize = 4;
+
+pub(super) struct ArchiveCommitter<'a, T, C> {
+    logs: &'a ArchiveLogs,
     files: &'a Files<T, C>,
     /// One for each core, so that the runtime's threads keep getting their turns.
-    encodings: Semaphore,
-    requests: Semaphore,
+    encode_permits: Semaphore,
+    request_permits: Semaphore,
     /// The commits that wait or run.
-    unfinished: AtomicUsize,
-    warned_of_files: AtomicBool,
-    warned_of_memory: AtomicBool,
-    warned_of_field: AtomicBool,
+    unfinished_commits: AtomicUsize,
+    warned_file_limit: AtomicBool,
+    warned_memory_limit: AtomicBool,
+    warned_shadowed_field: AtomicBool,
 }
 
-impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
-    pub(super) fn new(logs: &'a Logs, files: &'a Files<T, C>) -> Self {
-        let encodings = Semaphore::new(thread::available_parallelism().map_or(1, NonZero::get));
-        let (warned_of_files, warned_of_memory, warned_of_field) = Default::default();
+impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
+    pub(super) fn new(logs: &'a ArchiveLogs, files: &'a Files<T, C>) -> Self {
+        let encode_permits = Semaphore::new(thread::available_parallelism().map_or(1, NonZero::get));
+        let (warned_file_limit, warned_memory_limit, warned_shadowed_field) = Default::default();
         Self {
             logs,
             files,
-            encodings,
-            requests: Semaphore::new(ALL_REQUESTS),
-            unfinished: AtomicUsize::new(0),
-            warned_of_files,
-            warned_of_memory,
-            warned_of_field,
+            encode_permits,
+            request_permits: Semaphore::new(MAX_TOTAL_REQUESTS),
+            unfinished_commits: AtomicUsize::new(0),
+            warned_file_limit,
+            warned_memory_limit,
+            warned_shadowed_field,
         }
     }
 
     pub(super) fn has_unfinished(&self) -> bool {
-        self.unfinished.load(Relaxed) > 0
+        self.unfinished_commits.load(Relaxed) > 0
     }
 
     pub(super) async fn commit_all(
@@ -66,29 +69,29 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
         folds: Pin<&mut (impl Stream<Item = Result<Folded<OpenFiles<C>>, KinesisError>> + Send)>,
         queued: &QueuedCommits,
     ) -> Result<(), KinesisError> {
-        let mut latest = HashMap::new();
+        let mut last_commit_by_shard = HashMap::new();
         let commit_in_order = |mut fold: Folded<OpenFiles<C>>| {
-            fold.value.share.begin_commit();
-            let (running, ended) = oneshot::channel::<()>();
-            let previous = latest.insert(fold.position.shard().clone(), ended);
+            fold.value.reservation.start_commit();
+            let (done_sender, done_receiver) = oneshot::channel::<()>();
+            let previous = last_commit_by_shard.insert(fold.position.shard().clone(), done_receiver);
             let shard = fold.acks.shard_handle().map(|shard| {
-                let mut work = FlowControlHold::for_work(&shard);
-                work.apply_backpressure(&shard);
-                (queued.add(shard.key().shard), shard, work)
+                let mut hold = FlowControlHold::for_work(&shard);
+                hold.apply_backpressure(&shard);
+                (queued.add(shard.key().shard), shard, hold)
             });
-            self.unfinished.fetch_add(1, Relaxed);
+            self.unfinished_commits.fetch_add(1, Relaxed);
             let commit = async move {
                 if let Some(previous) = previous {
                     _ = previous.await;
                 }
-                let Some((queued, shard, mut work)) = shard else { return Ok(()) };
+                let Some((queued, shard, mut hold)) = shard else { return Ok(()) };
                 drop(queued);
-                work.lift_backpressure();
+                hold.lift_backpressure();
                 self.commit(&shard, fold).await?;
-                drop((running, work));
+                drop((done_sender, hold));
                 Ok(())
             };
-            commit.inspect(|_| _ = self.unfinished.fetch_sub(1, Relaxed))
+            commit.inspect(|_| _ = self.unfinished_commits.fetch_sub(1, Relaxed))
         };
         folds.try_for_each_concurrent(None, commit_in_order).await
     }
@@ -99,18 +102,19 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
         if acks.is_superseded() {
             return Ok(());
         }
-        let claim = self.logs.claim_for(shard, position.epoch()).await?;
-        self.warn_if_early(shard, &open);
-        let (due, mut memory) = open.into_due();
+        let claim = self.logs.claim_for_commit(shard, position.epoch()).await?;
+        self.warn_if_limit_reached(shard, &open);
+        let (sealed, mut memory) = open.into_parts();
         let committed = async {
-            let encoding = self.encodings.acquire().await;
+            let encode_permit = self.encode_permits.acquire().await;
             let partitions = self.files.partition_names().map(String::from).collect();
-            let (files, fields) = due.finish(partitions).await.map_err(ArchiveError::Encode)?;
-            drop(encoding);
+            let (files, fields) = sealed.finish(partitions).await.map_err(ArchiveError::Encode)?;
+            drop(encode_permit);
             memory.resize(files.iter().map(|file| file.content.content_length()).sum());
-            self.warn_if_hidden(shard, &fields);
-            let requests = u32::try_from(files.len().clamp(LEAST_REQUESTS, REQUESTS)).unwrap_or(1);
-            let _requests = self.requests.acquire_many(requests).await;
+            self.warn_if_field_shadowed(shard, &fields);
+            let requests =
+                u32::try_from(files.len().clamp(MIN_REQUESTS_PER_COMMIT, MAX_REQUESTS_PER_COMMIT)).unwrap_or(1);
+            let _request_permits = self.request_permits.acquire_many(requests).await;
             // The lease may have been released while the commit waited for its turn.
             if acks.is_superseded() {
                 return Ok(false);
@@ -125,7 +129,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             }
             Err(failure) => {
                 let (stream, error) = (shard.stream(), ErrorChain(&failure));
-                tracing::warn!(
+                tracing::warn!( target: LOG_TARGET,
                     %stream, shard = %shard.id(), %error, "a commit to the archive failed; its records are read again"
                 );
                 if failure.may_need_operator() {
@@ -137,30 +141,30 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
         Ok(())
     }
 
-    fn warn_if_early(&self, shard: &ShardHandle, open: &OpenFiles<C>) {
+    fn warn_if_limit_reached(&self, shard: &ShardHandle, open: &OpenFiles<C>) {
         let files = open.len();
-        if open.is_crowded && !self.warned_of_memory.swap(true, Relaxed) {
-            tracing::warn!(
+        if open.hit_memory_limit && !self.warned_memory_limit.swap(true, Relaxed) {
+            tracing::warn!( target: LOG_TARGET,
                 stream = %shard.stream(), shard = %shard.id(), files,
                 "a shard has reached its share of `max_total_bytes`: it commits smaller files. For larger ones, raise \
                  the limit, or use fewer partitions"
             );
         }
-        if files >= self.files.max_open && !self.warned_of_files.swap(true, Relaxed) {
-            tracing::warn!(
+        if files >= self.files.max_open && !self.warned_file_limit.swap(true, Relaxed) {
+            tracing::warn!( target: LOG_TARGET,
                 stream = %shard.stream(), shard = %shard.id(), files,
                 "a shard has reached `max_files`: it commits small files. Raise the limit, or use fewer partitions"
             );
         }
     }
 
-    fn warn_if_hidden(&self, shard: &ShardHandle, fields: &BTreeSet<String>) {
+    fn warn_if_field_shadowed(&self, shard: &ShardHandle, fields: &BTreeSet<String>) {
         let mut folders =
             self.files.partition_names().chain(self.files.time_folders.names().iter().map(String::as_str));
         if let Some(name) = folders.find(|name| fields.contains(&name.to_lowercase()))
-            && !self.warned_of_field.swap(true, Relaxed)
+            && !self.warned_shadowed_field.swap(true, Relaxed)
         {
-            tracing::warn!(
+            tracing::warn!( target: LOG_TARGET,
                 stream = %shard.stream(), name,
                 "a field of the items has the name of a folder: query engines show the value of the folder in its \
                  place. Rename the folder, with `hourly`, `daily` or `partition_by`"
