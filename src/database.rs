@@ -9,14 +9,14 @@
 
 use std::{error::Error, time::Duration};
 
-pub(crate) mod blame;
 #[cfg(any(test, feature = "contract"))]
 pub(crate) mod contract;
 pub(crate) mod fault;
-mod mark;
+mod marker;
+pub(crate) mod recovery;
 pub(crate) mod row_state;
-pub(crate) mod rows;
 pub(crate) mod sink;
+pub(crate) mod state_table;
 mod throttle;
 mod transaction;
 pub(crate) mod write_loop;

@@ -101,7 +101,7 @@ impl PostgresSink {
     fn from_address(address: Address, positions: &str) -> Result<Self, KinesisError> {
         Ok(Self(
             DatabaseSink::new(PositionTable::new(address, positions)?)
-                .with_survey_and_own_check(PositionTable::read_other_rows),
+                .with_table_scan_and_no_markers(PositionTable::read_other_rows),
         ))
     }
 
@@ -220,7 +220,7 @@ impl PostgresSink {
         X: Into<Box<dyn Error + Send + Sync>>,
     {
         let insert = async move |open: &mut OpenTransaction, rows: &[Delivery<T>]| open.insert(rows, insert).await;
-        self.0.write_checked(items, insert, self.0.database().check()).await
+        self.0.write_with_setup_check(items, insert, self.0.database().check()).await
     }
 }
 

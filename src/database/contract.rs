@@ -8,20 +8,20 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     SinkDatabase,
     row_state::RowState,
-    rows::{Rows, STATE_TIMEOUT},
+    state_table::{STATE_TIMEOUT, SinkStateTable},
 };
 use crate::{
-    database::blame::{Failed, Fault},
+    database::recovery::{DatabaseFailure, FaultKind},
     position::{resume::SinkKey, sink::progress::PositionUpdate},
     types::sink_position::SinkPosition,
 };
 
 /// How long a claim gets to overtake a transaction that should hold its row.
-const OVERTAKING: Duration = Duration::from_millis(500);
+const COMPETING_CLAIM_WAIT: Duration = Duration::from_millis(500);
 
 /// The timeout of a transaction that is left idle, and how long its row may stay locked.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-const IDLE_LIMIT: Duration = Duration::from_secs(10);
+const MAX_IDLE_LOCK_TIME: Duration = Duration::from_secs(10);
 
 /// Checks each promise of a database: several consumers and streams in one table, a stale epoch, two claims at once, a
 /// rollback, a commit whose response is lost, and the timeout of a transaction whose host has died. The suite cannot
@@ -45,22 +45,22 @@ const IDLE_LIMIT: Duration = Duration::from_secs(10);
 ///
 /// Panics at the first broken promise, with its remedy, and if the database returns an unexpected error.
 pub async fn run_database<D: SinkDatabase>(first: D, second: D) {
-    let suite = Suite { first: Rows::new(first), second: Rows::new(second) };
+    let suite = DatabaseContractSuite { first: SinkStateTable::new(first), second: SinkStateTable::new(second) };
     suite.each_consumer_stream_and_shard_has_its_own_row().await;
     suite.a_stale_epoch_writes_nothing().await;
     suite.a_rollback_undoes_the_store().await;
     suite.a_locked_row_loses_no_claim().await;
-    suite.of_two_claims_at_once_the_higher_one_holds().await;
+    suite.the_higher_of_two_concurrent_claims_wins().await;
     suite.a_commit_without_a_response_leaves_a_whole_state().await;
     suite.an_idle_transaction_frees_its_row().await;
 }
 
-struct Suite<D> {
-    first: Rows<D>,
-    second: Rows<D>,
+struct DatabaseContractSuite<D> {
+    first: SinkStateTable<D>,
+    second: SinkStateTable<D>,
 }
 
-impl<D: SinkDatabase> Suite<D> {
+impl<D: SinkDatabase> DatabaseContractSuite<D> {
     /// A key that no other check or run uses.
     fn key(&self, stream: &str) -> SinkKey {
         let consumer = format!("contract-{}", self.first.writer).into();
@@ -69,16 +69,16 @@ impl<D: SinkDatabase> Suite<D> {
 
     /// The epoch in a row, as the second process sees it.
     async fn epoch(&self, key: &SinkKey) -> Option<u64> {
-        works("reading a row", self.second.read(key).await).map(|state| state.epoch)
+        expect_ok("reading a row", self.second.read(key).await).map(|state| state.epoch)
     }
 
     /// A transaction of the first process that has stored this epoch, and has not ended.
-    async fn stored(&self, key: &SinkKey, epoch: u64) -> D::Transaction {
-        let (mut transaction, _) = works("locking a row", self.first.open(key, STATE_TIMEOUT).await);
+    async fn store_uncommitted(&self, key: &SinkKey, epoch: u64) -> D::Transaction {
+        let (mut transaction, _) = expect_ok("locking a row", self.first.begin_and_lock(key, STATE_TIMEOUT).await);
         let state = RowState { epoch, ..RowState::default() }.text();
-        works(
+        expect_ok(
             "`store`",
-            self.first.call(STATE_TIMEOUT, self.first.database.store(&mut transaction, key, &state)).await,
+            self.first.call_with_timeout(STATE_TIMEOUT, self.first.database.store(&mut transaction, key, &state)).await,
         );
         transaction
     }
@@ -98,7 +98,7 @@ impl<D: SinkDatabase> Suite<D> {
         let whole_key = "each statement must use consumer, stream and shard as the key, and their case matters";
         for (epoch, key) in (1..).zip(&keys) {
             assert_eq!(self.epoch(key).await, None, "`lock` finds a row that was never created: {whole_key}");
-            works("a claim", self.first.claim_row(key, epoch).await);
+            expect_ok("a claim", self.first.claim_row(key, epoch).await);
         }
         for (epoch, key) in (1..).zip(&keys) {
             assert_eq!(self.epoch(key).await, Some(epoch), "a row does not keep its state: {whole_key}");
@@ -108,7 +108,7 @@ impl<D: SinkDatabase> Suite<D> {
     async fn a_stale_epoch_writes_nothing(&self) {
         // This makes the state about as long as it can be.
         let key = &SinkKey { arn: Some("a".repeat(3_500).into()), ..self.key("stale") };
-        let note = |delivery| {
+        let position_update = |delivery| {
             let record = crate::ExtendedSequenceNumber::new("9".repeat(129), 0);
             let settled_position = Some(SinkPosition::for_delivery(key.shard.clone(), 2, delivery, record));
             PositionUpdate {
@@ -119,45 +119,46 @@ impl<D: SinkDatabase> Suite<D> {
                 ..PositionUpdate::default()
             }
         };
-        works("a claim", self.first.claim_row(key, 2).await);
-        let held = works("a claim", self.second.claim_row(key, 1).await);
+        expect_ok("a claim", self.first.claim_row(key, 2).await);
+        let held = expect_ok("a claim", self.second.claim_row(key, 1).await);
         assert_eq!(held.epoch, 2, "a lower epoch has replaced a higher one: `create` must leave a row that exists");
-        let stored = works("storing a position", self.first.note_row(key, &note(1)).await);
-        let held = works("a claim", self.second.claim_row(key, 3).await);
+        let stored = expect_ok("storing a position", self.first.write_position_update(key, &position_update(1)).await);
+        let held = expect_ok("a claim", self.second.claim_row(key, 3).await);
         assert_eq!(Some(held.progress), stored, "the next owner does not get the state that was committed");
-        let stale = works("storing a position", self.first.note_row(key, &note(2)).await);
+        let stale = expect_ok("storing a position", self.first.write_position_update(key, &position_update(2)).await);
         assert_eq!(stale, None, "an owner that was overtaken still writes: `lock` must read the latest state");
     }
 
     async fn a_rollback_undoes_the_store(&self) {
         let key = &self.key("rollback");
-        works("a claim", self.first.claim_row(key, 1).await);
-        works("`rollback`", self.first.roll_back(self.stored(key, 2).await).await);
+        expect_ok("a claim", self.first.claim_row(key, 1).await);
+        expect_ok("`rollback`", self.first.roll_back(self.store_uncommitted(key, 2).await).await);
         assert_eq!(self.epoch(key).await, Some(1), "a state outlasts its rollback: `store` must use the transaction");
-        drop(self.stored(key, 3).await);
-        let held = works("locking a row after a transaction was dropped", self.second.read(key).await);
+        drop(self.store_uncommitted(key, 3).await);
+        let held = expect_ok("locking a row after a transaction was dropped", self.second.read(key).await);
         let rolls_back = "a state outlasts its dropped transaction, which must roll back";
         assert_eq!(held.map(|state| state.epoch), Some(1), "{rolls_back}");
-        assert_eq!(works("a claim", self.first.claim_row(key, 1).await).epoch, 1, "{rolls_back}");
+        assert_eq!(expect_ok("a claim", self.first.claim_row(key, 1).await).epoch, 1, "{rolls_back}");
     }
 
     async fn a_locked_row_loses_no_claim(&self) {
         let key = self.key("lock");
-        works("a claim", self.first.claim_row(&key, 1).await);
-        let (transaction, _) = works("locking a row", self.first.open(&key, STATE_TIMEOUT).await);
-        let mut rival = claim_in_task(&self.second, &key, 3);
-        let early = timeout(OVERTAKING, &mut rival).await;
-        let written = self.first.replace(transaction, &key, &RowState { epoch: 2, ..RowState::default() }).await;
+        expect_ok("a claim", self.first.claim_row(&key, 1).await);
+        let (transaction, _) = expect_ok("locking a row", self.first.begin_and_lock(&key, STATE_TIMEOUT).await);
+        let mut competing_claim = claim_in_task(&self.second, &key, 3);
+        let early = timeout(COMPETING_CLAIM_WAIT, &mut competing_claim).await;
+        let written =
+            self.first.store_and_commit(transaction, &key, &RowState { epoch: 2, ..RowState::default() }).await;
         // A database without locks refuses the write instead.
         if early.is_err() {
-            works("a commit while a claim waits", written);
-            rival.await;
+            expect_ok("a commit while a claim waits", written);
+            competing_claim.await;
         }
         let lost = "a transaction has overwritten a later claim: `lock` must lock the row until the transaction ends";
         assert_eq!(self.epoch(&key).await, Some(3), "{lost}");
     }
 
-    async fn of_two_claims_at_once_the_higher_one_holds(&self) {
+    async fn the_higher_of_two_concurrent_claims_wins(&self) {
         for round in 0..20 {
             let key = self.key(&format!("race-{round}"));
             let epochs = if round % 2 == 0 { [1, 2] } else { [2, 1] };
@@ -169,58 +170,64 @@ impl<D: SinkDatabase> Suite<D> {
 
     async fn a_commit_without_a_response_leaves_a_whole_state(&self) {
         let key = &self.key("commit");
-        works("a claim", self.first.claim_row(key, 1).await);
-        drop(self.first.database.commit(self.stored(key, 2).await).now_or_never());
-        let held = works("locking a row after a commit was dropped", self.second.claim_row(key, 3).await);
+        expect_ok("a claim", self.first.claim_row(key, 1).await);
+        drop(self.first.database.commit(self.store_uncommitted(key, 2).await).now_or_never());
+        let held = expect_ok("locking a row after a commit was dropped", self.second.claim_row(key, 3).await);
         assert_eq!(held.epoch, 3, "a claim after a dropped commit does not hold");
         let late = "a dropped commit takes effect after a later claim: the row must stay locked until it has ended";
-        assert_eq!(works("a claim", self.first.claim_row(key, 1).await).epoch, 3, "{late}");
+        assert_eq!(expect_ok("a claim", self.first.claim_row(key, 1).await).epoch, 3, "{late}");
     }
 
     async fn an_idle_transaction_frees_its_row(&self) {
         let (key, other) = (self.key("idle"), self.key("beside-idle"));
-        works("a claim", self.first.claim_row(&key, 1).await);
-        works("a claim", self.first.claim_row(&other, 1).await);
-        let (_idle, _) = works("locking a row", self.first.open(&key, IDLE_TIMEOUT).await);
-        if !is_free(&self.second, &other).await {
+        expect_ok("a claim", self.first.claim_row(&key, 1).await);
+        expect_ok("a claim", self.first.claim_row(&other, 1).await);
+        let (_idle, _) = expect_ok("locking a row", self.first.begin_and_lock(&key, IDLE_TIMEOUT).await);
+        if !can_lock_row(&self.second, &other).await {
             return;
         }
-        let deadline = Instant::now() + IDLE_LIMIT;
-        while !is_free(&self.second, &key).await {
+        let deadline = Instant::now() + MAX_IDLE_LOCK_TIME;
+        while !can_lock_row(&self.second, &key).await {
             assert!(
                 Instant::now() < deadline,
-                "a transaction with a timeout of {IDLE_TIMEOUT:?} still locks its row after {IDLE_LIMIT:?}, as that of \
+                "a transaction with a timeout of {IDLE_TIMEOUT:?} still locks its row after {MAX_IDLE_LOCK_TIME:?}, as that of \
                  a dead host would: `begin` must have the server end a transaction that is idle for its timeout"
             );
-            sleep(OVERTAKING).await;
+            sleep(COMPETING_CLAIM_WAIT).await;
         }
     }
 }
 
 /// Claims in a task of its own, since a call may block its thread. A claim that meets a conflict is repeated.
-fn claim_in_task<D: SinkDatabase>(rows: &Rows<D>, key: &SinkKey, epoch: u64) -> impl Future<Output = ()> + use<D> {
-    let (rows, key) = (rows.clone(), key.clone());
+fn claim_in_task<D: SinkDatabase>(
+    table: &SinkStateTable<D>,
+    key: &SinkKey,
+    epoch: u64,
+) -> impl Future<Output = ()> + use<D> {
+    let (table, key) = (table.clone(), key.clone());
     let claim = tokio::spawn(async move {
-        match rows.claim_row(&key, epoch).await {
-            Err(Failed { fault: Fault::Conflict | Fault::Outage, .. }) => rows.claim_row(&key, epoch).await,
+        match table.claim_row(&key, epoch).await {
+            Err(DatabaseFailure { fault: FaultKind::Conflict | FaultKind::Outage, .. }) => {
+                table.claim_row(&key, epoch).await
+            }
             claimed => claimed,
         }
     });
     claim.map(|ended| {
-        let claimed = ended.unwrap_or_else(|panic| Err(Fault::Unknown.because(panic)));
-        works("a claim beside another transaction", claimed);
+        let claimed = ended.unwrap_or_else(|panic| Err(FaultKind::Unknown.with_reason(panic)));
+        expect_ok("a claim beside another transaction", claimed);
     })
 }
 
 /// Whether a row can be locked. This asks in a task of its own, since a call may block its thread.
-async fn is_free<D: SinkDatabase>(rows: &Rows<D>, key: &SinkKey) -> bool {
-    let (rows, key) = (rows.clone(), key.clone());
-    tokio::spawn(async move { rows.read(&key).await.is_ok() }).await.unwrap_or(false)
+async fn can_lock_row<D: SinkDatabase>(table: &SinkStateTable<D>, key: &SinkKey) -> bool {
+    let (table, key) = (table.clone(), key.clone());
+    tokio::spawn(async move { table.read(&key).await.is_ok() }).await.unwrap_or(false)
 }
 
 #[track_caller]
-fn works<T>(what: &str, outcome: Result<T, Failed>) -> T {
-    outcome.unwrap_or_else(|failed| panic!("{what} has failed: {}", failed.reason()))
+fn expect_ok<T>(operation: &str, outcome: Result<T, DatabaseFailure>) -> T {
+    outcome.unwrap_or_else(|failure| panic!("{operation} has failed: {}", failure.reason()))
 }
 
 #[cfg(test)]

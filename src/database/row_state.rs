@@ -26,7 +26,7 @@ pub(crate) struct RowState {
     pub(crate) arn: Option<String>,
     pub(crate) progress: SinkProgress,
     /// The [mark](super::mark) of a transaction. Release 0.1.4 ignores and drops it.
-    pub(crate) open: Option<String>,
+    pub(crate) marker: Option<String>,
 }
 
 impl RowState {
@@ -59,35 +59,35 @@ impl RowState {
             writer: field("writer")?.map(Into::into),
             arn: arn.map(Into::into),
             progress: SinkProgress::parse(position, field("marks")?.unwrap_or_default()),
-            open: fields["open"].as_str().map(Into::into),
+            marker: fields["open"].as_str().map(Into::into),
         })
     }
 
     pub(crate) fn text(&self) -> String {
-        let Self { epoch, writer, arn, progress, open } = self;
+        let Self { epoch, writer, arn, progress, marker } = self;
         let (position, marks) = (progress.position.as_ref().map(ToString::to_string), progress.encode_marks());
         let mut fields = json!({
             "format": FORMAT, "epoch": epoch, "writer": writer, "arn": arn, "position": position, "marks": marks
         });
-        if let Some(open) = open {
-            fields["open"] = open.as_str().into();
+        if let Some(marker) = marker {
+            fields["open"] = marker.as_str().into();
         }
         fields.to_string()
     }
 
     /// The state after a claim. None if the row holds a higher epoch.
-    pub(super) fn claimed(&self, key: &SinkKey, epoch: u64, writer: &str) -> Option<Self> {
+    pub(super) fn after_claim(&self, key: &SinkKey, epoch: u64, writer: &str) -> Option<Self> {
         let (writer, arn) = (Some(writer.into()), key.arn.as_deref().map(Into::into));
         (self.epoch <= epoch).then(|| Self { epoch, writer, arn, ..self.clone() })
     }
 
-    pub(super) fn is_claimed(&self, epoch: u64, writer: &str) -> bool {
+    pub(super) fn is_claimed_by(&self, epoch: u64, writer: &str) -> bool {
         self.epoch == epoch && self.writer.as_deref() == Some(writer)
     }
 
     /// The state after a note. None if the row is not as this sink left it.
-    pub(super) fn noted(&self, note: &PositionUpdate, writer: &str) -> Option<Self> {
-        let progress = note.apply(&self.progress).filter(|_| self.is_claimed(note.epoch, writer))?;
+    pub(super) fn after_position_update(&self, update: &PositionUpdate, writer: &str) -> Option<Self> {
+        let progress = update.apply(&self.progress).filter(|_| self.is_claimed_by(update.epoch, writer))?;
         Some(Self { progress, ..self.clone() })
     }
 }
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn version_1_is_read_whole_and_written_unchanged() {
         let state = RowState::parse(VERSION_1, &key()).unwrap();
-        assert!(state.is_claimed(3, "me") && state.progress.has_end());
+        assert!(state.is_claimed_by(3, "me") && state.progress.has_end());
         assert_eq!((state.progress.started_at, &state.progress.position), (Some(5), &"a.3.40.9.0".parse().ok()));
         let fields = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(fields(&state.text()), fields(VERSION_1));
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_mark_adds_a_field_to_version_1_and_changes_no_other() {
         let marked = VERSION_1.replace(r#""position""#, r#""open":"me.7.","position""#);
-        let expected = RowState { open: Some("me.7.".into()), ..RowState::parse(VERSION_1, &key()).unwrap() };
+        let expected = RowState { marker: Some("me.7.".into()), ..RowState::parse(VERSION_1, &key()).unwrap() };
         assert_eq!(RowState::parse(&marked, &key()).as_ref(), Ok(&expected));
         assert_eq!(expected.text().parse::<Value>().unwrap(), marked.parse::<Value>().unwrap());
     }
@@ -167,9 +167,9 @@ mod tests {
         for row @ (epoch, writer, holds, first_holds) in
             [(2, "you", false, true), (3, "me", true, true), (3, "you", true, false), (4, "me", true, false)]
         {
-            let after = state.claimed(&key(), epoch, writer).unwrap_or_else(|| state.clone());
-            let noted = after.noted(&PositionUpdate { epoch: 3, ..PositionUpdate::default() }, "me");
-            assert_eq!((after.is_claimed(epoch, writer), noted.is_some()), (holds, first_holds), "{row:?}");
+            let after = state.after_claim(&key(), epoch, writer).unwrap_or_else(|| state.clone());
+            let noted = after.after_position_update(&PositionUpdate { epoch: 3, ..PositionUpdate::default() }, "me");
+            assert_eq!((after.is_claimed_by(epoch, writer), noted.is_some()), (holds, first_holds), "{row:?}");
             assert_eq!(after.progress, state.progress);
         }
     }

@@ -7,7 +7,7 @@ use tokio::select;
 
 use super::{
     SinkDatabase,
-    rows::{Rows, of_stream},
+    state_table::{SinkStateTable, stream_row_key},
     transaction,
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
         position_sink::BuiltInSink,
     },
     database::{
-        blame::{Failed, Fault},
+        recovery::{DatabaseFailure, FaultKind},
         write_loop::write_all,
     },
     delivery::Delivery,
@@ -25,14 +25,14 @@ use crate::{
     subscription::descriptor::KinesisStream,
 };
 
-const BATCH_SIZE: usize = 1_000;
-const CONNECTIONS: usize = 8;
-const MOST_CONNECTIONS: usize = 1_000;
+const DEFAULT_BATCH_SIZE: usize = 1_000;
+const DEFAULT_CONNECTIONS: usize = 8;
+const MAX_CONNECTIONS: usize = 1_000;
 
 /// As long as a lease lives by default, so a paused process has lost its locks when another one takes over.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const SHORTEST_TIMEOUT: Duration = Duration::from_millis(100);
-const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const MIN_TIMEOUT: Duration = Duration::from_millis(100);
+const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Writes a stream to any [`SinkDatabase`], each item exactly once.
 ///
@@ -55,18 +55,24 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 /// database.
 #[must_use = "a sink does nothing until it writes"]
 pub struct DatabaseSink<D> {
-    rows: Rows<D>,
+    table: SinkStateTable<D>,
     batch_size: usize,
     connections: usize,
     timeout: Duration,
-    own: BuiltInSink,
+    sink_handle: BuiltInSink,
 }
 
 impl<D: SinkDatabase> DatabaseSink<D> {
     /// A sink in this database. This does no I/O.
     pub fn new(database: D) -> Self {
-        let (rows, own) = (Rows::new(database), BuiltInSink::default());
-        Self { rows, batch_size: BATCH_SIZE, connections: CONNECTIONS, timeout: TIMEOUT, own }
+        let (rows, own) = (SinkStateTable::new(database), BuiltInSink::default());
+        Self {
+            table: rows,
+            batch_size: DEFAULT_BATCH_SIZE,
+            connections: DEFAULT_CONNECTIONS,
+            timeout: DEFAULT_TIMEOUT,
+            sink_handle: own,
+        }
     }
 
     /// The most batches that are written at once, each of another shard; 8 by default. Keep it below the size of your
@@ -77,7 +83,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///
     /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
     pub fn max_connections(self, most: usize) -> Result<Self, KinesisError> {
-        check_range("max_connections", most, 1, MOST_CONNECTIONS)?;
+        check_range("max_connections", most, 1, MAX_CONNECTIONS)?;
         Ok(Self { connections: most, ..self })
     }
 
@@ -99,7 +105,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///
     /// [`KinesisError::Invalid`]: the time is not 100 ms to an hour.
     pub fn timeout(self, timeout: Duration) -> Result<Self, KinesisError> {
-        check_range("timeout", timeout, SHORTEST_TIMEOUT, LONGEST_TIMEOUT)?;
+        check_range("timeout", timeout, MIN_TIMEOUT, MAX_TIMEOUT)?;
         Ok(Self { timeout, ..self })
     }
 
@@ -109,7 +115,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can end
     /// the failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
-        stream.into().resume_from_built_in(self.rows.clone(), self.own.clone())
+        stream.into().resume_from_built_in(self.table.clone(), self.sink_handle.clone())
     }
 
     /// Writes and settles the items until their stream ends. Any steps may stand before it: it
@@ -147,32 +153,33 @@ impl<D: SinkDatabase> DatabaseSink<D> {
         T: Send + Sync,
         E: From<KinesisError> + Send,
     {
-        let nobody = of_stream(&SinkKey { consumer: "-".into(), stream: "-".into(), arn: None, shard: "".into() });
-        self.write_checked(items, insert, Box::pin(self.rows.read(&nobody)).map_ok(drop)).await
+        let dummy_key =
+            stream_row_key(&SinkKey { consumer: "-".into(), stream: "-".into(), arn: None, shard: "".into() });
+        self.write_with_setup_check(items, insert, Box::pin(self.table.read(&dummy_key)).map_ok(drop)).await
     }
 
     /// Writes, and ends at once if `check` finds a wrong setup. No item would come then, because every claim fails.
-    pub(crate) async fn write_checked<T, E>(
+    pub(crate) async fn write_with_setup_check<T, E>(
         &self,
         items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error> + Clone + Send,
-        check: impl Future<Output = Result<(), Failed>> + Send,
+        check: impl Future<Output = Result<(), DatabaseFailure>> + Send,
     ) -> Result<(), E>
     where
         T: Send + Sync,
         E: From<KinesisError> + Send,
     {
-        let unusable = async {
+        let setup_failure = async {
             match check.await {
-                Err(failed) if failed.fault == Fault::Setup => failed.reason(),
+                Err(failure) if failure.fault == FaultKind::Setup => failure.reason(),
                 _ => pending().await,
             }
         };
-        let transact = move |write| transaction::run(&self.rows, self.timeout, write, insert.clone());
+        let transact = move |write| transaction::run(&self.table, self.timeout, write, insert.clone());
         select! {
             biased;
-            reason = unusable => Err(KinesisError::invalid("sink", reason.to_string()).into()),
-            written = write_all(items, &self.own, (self.batch_size, self.connections), transact) => written,
+            reason = setup_failure => Err(KinesisError::invalid("sink", reason.to_string()).into()),
+            written = write_all(items, &self.sink_handle, (self.batch_size, self.connections), transact) => written,
         }
     }
 }
@@ -180,25 +187,25 @@ impl<D: SinkDatabase> DatabaseSink<D> {
 #[cfg(feature = "postgres")]
 impl<D: Clone> DatabaseSink<D> {
     /// For a database that can list its rows, and that notices itself if the function has ended a transaction.
-    pub(crate) fn with_survey_and_own_check(mut self, survey: super::rows::Survey<D>) -> Self {
-        self.rows.survey = Some(survey);
-        self.rows.marking = super::rows::Marking::off().into();
+    pub(crate) fn with_table_scan_and_no_markers(mut self, table_scan: super::state_table::TableScanFn<D>) -> Self {
+        self.table.table_scan = Some(table_scan);
+        self.table.markers = super::state_table::MarkerState::disabled().into();
         self
     }
 
     pub(crate) fn database(&self) -> &D {
-        &self.rows.database
+        &self.table.database
     }
 
     /// Clones of the sink keep the database as it was.
     pub(crate) fn database_mut(&mut self) -> &mut D {
-        std::sync::Arc::make_mut(&mut self.rows.database)
+        std::sync::Arc::make_mut(&mut self.table.database)
     }
 }
 
 impl<D> Clone for DatabaseSink<D> {
     fn clone(&self) -> Self {
-        Self { rows: self.rows.clone(), own: self.own.clone(), ..*self }
+        Self { table: self.table.clone(), sink_handle: self.sink_handle.clone(), ..*self }
     }
 }
 

@@ -10,33 +10,33 @@ use tokio::time::{Duration, Instant};
 use crate::adapters::process::sub_batches::WriteLimits;
 
 /// The time between two doublings of a limit, and before the first.
-const STEP: Duration = Duration::from_secs(5);
+const RAMP_UP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest time with one shard at a time.
-const LONGEST_CALM: Duration = Duration::from_mins(1);
+const MAX_SERIAL_PERIOD: Duration = Duration::from_mins(1);
 
 /// A conflict within this time of the first widening shows that it came too early.
-const RELAPSE_WITHIN: Duration = Duration::from_secs(30);
+const REPEAT_CONFLICT_WINDOW: Duration = Duration::from_secs(30);
 
 /// Smaller batches would spend their time on round trips.
-const FEWEST_ITEMS: usize = 16;
+const MIN_BATCH_ITEMS: usize = 16;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Throttle {
-    most: WriteLimits,
+pub(super) struct ConflictThrottle {
+    max_limits: WriteLimits,
     limits: WriteLimits,
     /// When the last time with one shard ends, and its length.
-    calm: Option<(Instant, Duration)>,
+    serial_period: Option<(Instant, Duration)>,
     /// When the limits double next.
-    widens_at: Option<Instant>,
+    next_ramp_up_at: Option<Instant>,
     /// How many transactions had begun at the last narrowing. Their conflicts say nothing new.
-    begun_before: u64,
+    ignore_conflicts_through: u64,
 }
 
-impl Throttle {
-    pub(super) fn new(most: WriteLimits) -> Self {
-        Self { most, limits: most, calm: None, widens_at: None, begun_before: 0 }
+impl ConflictThrottle {
+    pub(super) fn new(max_limits: WriteLimits) -> Self {
+        Self { max_limits, limits: max_limits, serial_period: None, next_ramp_up_at: None, ignore_conflicts_through: 0 }
     }
 
     pub(super) fn limits(&self) -> WriteLimits {
@@ -44,31 +44,31 @@ impl Throttle {
     }
 
     /// Notes a conflict of the transaction with this number, at a time when this many have begun.
-    pub(super) fn conflicted(&mut self, number: u64, begun: u64, now: Instant) {
-        if number <= self.begun_before {
+    pub(super) fn on_conflict(&mut self, number: u64, started_count: u64, now: Instant) {
+        if number <= self.ignore_conflicts_through {
             return;
         }
         if self.limits.max_shards > 1 {
-            let last = self.calm.filter(|(until, _)| now < *until + RELAPSE_WITHIN);
-            let calm = last.map_or(STEP, |(_, calm)| (calm * 4).min(LONGEST_CALM));
-            self.calm = Some((now + calm, calm));
+            let last = self.serial_period.filter(|(until, _)| now < *until + REPEAT_CONFLICT_WINDOW);
+            let period = last.map_or(RAMP_UP_INTERVAL, |(_, period)| (period * 4).min(MAX_SERIAL_PERIOD));
+            self.serial_period = Some((now + period, period));
         }
         self.limits = WriteLimits {
             max_shards: 1,
-            max_items: (self.limits.max_items / 4).max(FEWEST_ITEMS).min(self.most.max_items),
+            max_items: (self.limits.max_items / 4).max(MIN_BATCH_ITEMS).min(self.max_limits.max_items),
         };
-        (self.widens_at, self.begun_before) = (Some(now + STEP), begun);
+        (self.next_ramp_up_at, self.ignore_conflicts_through) = (Some(now + RAMP_UP_INTERVAL), started_count);
     }
 
-    pub(super) fn succeeded(&mut self, now: Instant) {
-        if self.widens_at.is_none_or(|at| now < at) {
+    pub(super) fn on_success(&mut self, now: Instant) {
+        if self.next_ramp_up_at.is_none_or(|at| now < at) {
             return;
         }
-        self.limits.max_items = (self.limits.max_items * 2).min(self.most.max_items);
-        if self.calm.is_none_or(|(until, _)| now >= until) {
-            self.limits.max_shards = (self.limits.max_shards * 2).min(self.most.max_shards);
+        self.limits.max_items = (self.limits.max_items * 2).min(self.max_limits.max_items);
+        if self.serial_period.is_none_or(|(until, _)| now >= until) {
+            self.limits.max_shards = (self.limits.max_shards * 2).min(self.max_limits.max_shards);
         }
-        self.widens_at = (self.limits != self.most).then_some(now + STEP);
+        self.next_ramp_up_at = (self.limits != self.max_limits).then_some(now + RAMP_UP_INTERVAL);
     }
 }
 
@@ -101,12 +101,13 @@ mod tests {
             (99, Some(99), 1, 250),
             (104, None, 2, 500),
         ];
-        let (mut throttle, start) = (Throttle::new(WriteLimits { max_shards: 8, max_items: 1_000 }), Instant::now());
+        let (mut throttle, start) =
+            (ConflictThrottle::new(WriteLimits { max_shards: 8, max_items: 1_000 }), Instant::now());
         for (second, conflict, max_shards, max_items) in table {
             let now = start + Duration::from_secs(second);
             match conflict {
-                Some(number) => throttle.conflicted(number, second, now),
-                None => throttle.succeeded(now),
+                Some(number) => throttle.on_conflict(number, second, now),
+                None => throttle.on_success(now),
             }
             assert_eq!(throttle.limits(), WriteLimits { max_shards, max_items }, "{second}");
         }

@@ -13,97 +13,101 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     SinkDatabase,
-    fault::without_connection,
-    mark::{MarkOutcome, TransactionMark},
+    fault::fault_after_failed_rollback,
+    marker::{MarkerOutcome, TransactionMarker},
     row_state::RowState,
-    rows::Rows,
+    state_table::SinkStateTable,
 };
 use crate::{
     database::{
-        blame::{Failed, Fault},
-        write_loop::{BatchWrite, FailedWrite, Reached},
+        recovery::{DatabaseFailure, FaultKind},
+        write_loop::{BatchWrite, FailedWrite, TransactionPhase},
     },
     delivery::{Delivery, step::panic_reason},
     position::resume::SinkKey,
 };
 
 /// A transaction that has locked the row of its shard.
-struct Locked<'a, D: SinkDatabase, T> {
-    rows: &'a Rows<D>,
+struct LockedTransaction<'a, D: SinkDatabase, T> {
+    table: &'a SinkStateTable<D>,
     key: &'a SinkKey,
     write: &'a BatchWrite<T>,
-    limit: Duration,
+    time_limit: Duration,
     transaction: D::Transaction,
     /// The records of a test subscription have no state: they are new each time.
     state: Option<RowState>,
-    mark: Option<Box<TransactionMark<'a, D>>>,
+    marker: Option<Box<TransactionMarker<'a, D>>>,
 }
 
 pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
-    rows: &Rows<D>,
-    limit: Duration,
+    table: &SinkStateTable<D>,
+    time_limit: Duration,
     write: BatchWrite<T>,
     insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
 ) -> Result<(), FailedWrite> {
     let key = write.shard.sink_key();
-    let locked = Locked::open(rows, &key, &write, limit).await.map_err(|failed| Reached::Nothing.with(failed))?;
-    locked.finish(insert).await
+    let locked = LockedTransaction::open(table, &key, &write, time_limit)
+        .await
+        .map_err(|failure| TransactionPhase::BeforeLock.with_failure(failure))?;
+    locked.execute(insert).await
 }
 
-impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
+impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
     async fn open(
-        rows: &'a Rows<D>,
+        table: &'a SinkStateTable<D>,
         key: &'a SinkKey,
         write: &'a BatchWrite<T>,
-        limit: Duration,
-    ) -> Result<Self, Failed> {
+        time_limit: Duration,
+    ) -> Result<Self, DatabaseFailure> {
         if write.shard.is_ephemeral() {
-            let transaction = rows.call(limit, rows.database.begin(limit)).await?;
-            return Ok(Self { rows, key, write, limit, transaction, state: None, mark: None });
+            let transaction = table.call_with_timeout(time_limit, table.database.begin(time_limit)).await?;
+            return Ok(Self { table, key, write, time_limit, transaction, state: None, marker: None });
         }
         loop {
-            let began = Instant::now();
-            let (transaction, state) = rows.open(key, limit).await?;
+            let lock_started_at = Instant::now();
+            let (transaction, state) = table.begin_and_lock(key, time_limit).await?;
             let deleted = "the sink's row of the shard was deleted, so its records are written again as for a new sink";
-            let state = state.ok_or_else(|| Fault::Stale.because(deleted))?;
-            if !state.is_claimed(write.to.epoch(), &rows.writer) {
-                return Err(Fault::Stale.because("the sink no longer holds the claim of this instance"));
+            let state = state.ok_or_else(|| FaultKind::Stale.with_reason(deleted))?;
+            if !state.is_claimed_by(write.position.epoch(), &table.writer) {
+                return Err(FaultKind::Stale.with_reason("the sink no longer holds the claim of this instance"));
             }
-            let (transaction, mark) = match TransactionMark::store(rows, key, transaction, &state, began).await? {
-                MarkOutcome::With(transaction, mark) => (transaction, Some(mark)),
-                MarkOutcome::Without(transaction) => (transaction, None),
-                MarkOutcome::RolledBack => continue,
-            };
-            return Ok(Self { rows, key, write, limit, transaction, state: Some(state), mark });
+            let (transaction, marker) =
+                match TransactionMarker::store(table, key, transaction, &state, lock_started_at).await? {
+                    MarkerOutcome::Marked(transaction, marker) => (transaction, Some(marker)),
+                    MarkerOutcome::Unmarked(transaction) => (transaction, None),
+                    MarkerOutcome::RolledBack => continue,
+                };
+            return Ok(Self { table, key, write, time_limit, transaction, state: Some(state), marker });
         }
     }
 
-    async fn finish(
+    async fn execute(
         mut self,
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
     ) -> Result<(), FailedWrite> {
-        let Self { rows, write, limit, .. } = self;
-        let locked = |failed| Reached::Lock.with(failed);
+        let Self { table, write, time_limit, .. } = self;
+        let after_lock = |failure| TransactionPhase::AfterLock.with_failure(failure);
         let stored = self.state.as_ref().map_or(&write.committed, |state| &state.progress.position);
-        let missing = write.rows(stored.as_ref()).map_err(locked)?;
-        let Ok(inserted) = timeout(limit, self.insert(missing, insert)).await else {
-            let late = format!("the transaction took more than {limit:?}: raise timeout(), or make it faster");
-            return Err(locked(Fault::TooLarge.because(late)));
+        let missing = write.missing_rows(stored.as_ref()).map_err(after_lock)?;
+        let Ok(inserted) = timeout(time_limit, self.insert(missing, insert)).await else {
+            let message = format!("the transaction took more than {time_limit:?}: raise timeout(), or make it faster");
+            return Err(after_lock(FaultKind::TooLarge.with_reason(message)));
         };
-        let broken = match inserted {
-            Ok(broken) => broken,
-            Err(failed) => {
-                if rows.roll_back(self.transaction).await.is_ok() {
-                    return Err(locked(failed));
+        let early_commit = match inserted {
+            Ok(early_commit) => early_commit,
+            Err(failure) => {
+                if table.roll_back(self.transaction).await.is_ok() {
+                    return Err(after_lock(failure));
                 }
-                return Err(Reached::Disconnect.with(Failed { fault: without_connection(failed.fault), ..failed }));
+                return Err(TransactionPhase::Disconnected
+                    .with_failure(DatabaseFailure { fault: fault_after_failed_rollback(failure.fault), ..failure }));
             }
         };
         if write.is_trial {
-            return rows.roll_back(self.transaction).await.map_err(locked);
+            return table.roll_back(self.transaction).await.map_err(after_lock);
         }
         let committed = self.commit(!missing.is_empty()).await;
-        broken.map_or(committed, Err).map_err(locked)
+        early_commit.map_or(committed, Err).map_err(after_lock)
     }
 
     /// Calls the user's function, and checks that it has not lost the transaction. If it has committed, the rows are
@@ -112,46 +116,47 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
         &mut self,
         missing: &[Delivery<T>],
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
-    ) -> Result<Option<Failed>, Failed> {
+    ) -> Result<Option<DatabaseFailure>, DatabaseFailure> {
         if let Some(first) = missing.first() {
             let inserting = AssertUnwindSafe(async { insert(&mut self.transaction, missing).await });
             match inserting.catch_unwind().await {
-                Ok(inserted) => inserted.map_err(|error| self.rows.judge(error))?,
-                Err(panic) => return Err(Fault::Panicked.because(panic_reason(first, missing.last(), panic))),
+                Ok(inserted) => inserted.map_err(|error| self.table.classify_write_error(error))?,
+                Err(panic) => return Err(FaultKind::Panicked.with_reason(panic_reason(first, missing.last(), panic))),
             }
         }
-        let Some(mark) = &self.mark else { return Ok(None) };
+        let Some(marker) = &self.marker else { return Ok(None) };
         // This comes first, because the check would lock the row again.
-        let broken = if self.write.is_trial { None } else { mark.find_committed(self.limit / 4).await };
+        let early_commit =
+            if self.write.is_trial { None } else { marker.detect_early_commit(self.time_limit / 4).await };
         // Also without rows: a database without locks may compare each `store` with the `lock` before it.
-        mark.check(&mut self.transaction).await?;
-        Ok(broken)
+        marker.check_still_open(&mut self.transaction).await?;
+        Ok(early_commit)
     }
 
     /// Stores the state, with the position of the batch if the transaction has rows, and commits.
-    async fn commit(self, has_rows: bool) -> Result<(), Failed> {
-        let Self { rows, key, write, limit, mut transaction, state, .. } = self;
+    async fn commit(self, has_rows: bool) -> Result<(), DatabaseFailure> {
+        let Self { table, key, write, time_limit, mut transaction, state, .. } = self;
         if let Some(mut state) = state {
-            state.open = None;
+            state.marker = None;
             if has_rows {
-                state.progress.position = Some(write.to.clone());
+                state.progress.position = Some(write.position.clone());
             }
-            rows.call(limit, rows.database.store(&mut transaction, key, &state.text())).await?;
+            table.call_with_timeout(time_limit, table.database.store(&mut transaction, key, &state.text())).await?;
         }
-        let failed = match timeout(limit, rows.database.commit(transaction)).await {
+        let failure = match timeout(time_limit, table.database.commit(transaction)).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => rows.judge(error),
-            Err(_) => Fault::Outage.because(format_args!(
-                "the commit gave no response in {limit:?}: check the network, the load, and any synchronous standby"
+            Ok(Err(error)) => table.classify_write_error(error),
+            Err(_) => FaultKind::Outage.with_reason(format_args!(
+                "the commit gave no response in {time_limit:?}: check the network, the load, and any synchronous standby"
             )),
         };
         // A record must not become a dead letter beside its row, even if the fault is misjudged.
-        if failed.fault.may_be_of_row() && !write.shard.is_ephemeral() {
-            let stored = rows.read(key).await?.and_then(|state| state.progress.position);
-            if !has_rows || stored.is_some_and(|stored| stored.covers(&write.to)) {
-                return Err(Failed { fault: Fault::Outage, ..failed });
+        if failure.fault.may_be_row_error() && !write.shard.is_ephemeral() {
+            let stored = table.read(key).await?.and_then(|state| state.progress.position);
+            if !has_rows || stored.is_some_and(|stored| stored.covers(&write.position)) {
+                return Err(DatabaseFailure { fault: FaultKind::Outage, ..failure });
             }
         }
-        Err(failed)
+        Err(failure)
     }
 }

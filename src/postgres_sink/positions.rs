@@ -17,10 +17,10 @@ use super::{
 use crate::{
     database::{
         SinkDatabase,
-        blame::{Failed, Fault},
-        fault::{DatabaseFault, without_connection},
+        fault::{DatabaseFault, fault_after_failed_rollback},
+        recovery::{DatabaseFailure, FaultKind},
         row_state::RowState,
-        rows::unreadable,
+        state_table::unreadable_row_error,
     },
     error::{KinesisError, chain::ErrorChain, service::StoreError},
     position::{
@@ -66,7 +66,7 @@ impl PositionTable {
     }
 
     /// Creates the table if it is missing, and has the server check its columns, its key and the role's permissions.
-    pub(super) async fn check(&self) -> Result<(), Failed> {
+    pub(super) async fn check(&self) -> Result<(), DatabaseFailure> {
         let check = format!(
             "EXPLAIN INSERT INTO {} AS held (consumer, stream, shard, format, epoch) VALUES ('', '', '', {FORMAT}, 0) \
              ON CONFLICT (consumer, stream, shard) DO UPDATE \
@@ -106,23 +106,23 @@ impl PositionTable {
         row.try_get(column).map_err(|error| self.table.store_error(PostgresFailure::Column(error)))
     }
 
-    fn decode_state(&self, key: &SinkKey, row: &Row) -> Result<RowState, Failed> {
+    fn decode_state(&self, key: &SinkKey, row: &Row) -> Result<RowState, DatabaseFailure> {
         let (column, text) =
             (|error| self.classify_failure(PostgresFailure::Column(error)), |name| self.text_column(row, name));
         if row.try_get::<_, i32>("format").map_err(column)? != FORMAT {
             let problem = format!("its format is not {FORMAT}: use the version of kinesis-stream that wrote the row");
-            return Err(unreadable(key, &problem));
+            return Err(unreadable_row_error(key, &problem));
         }
         let [writer, arn, position] =
             ["writer", "arn", "position"].map(|name| text(name).map_err(faults::classify_store_error));
         let (writer, position) = (writer?, position?.map(str::parse::<SinkPosition>).transpose());
-        let position = position.map_err(|malformed| unreadable(key, &malformed.to_string()))?;
+        let position = position.map_err(|malformed| unreadable_row_error(key, &malformed.to_string()))?;
         Ok(RowState {
             epoch: row.try_get::<_, i64>("epoch").map_err(column)?.try_into().unwrap_or_default(),
             writer: writer.and_then(|writer| writer.split(';').next()).map(Into::into),
             arn: arn?.map(Into::into),
             progress: SinkProgress::parse(position, writer.unwrap_or_default()),
-            open: None,
+            marker: None,
         })
     }
 
@@ -155,12 +155,14 @@ impl PositionTable {
         transaction.execute_typed(&update, &[&key.parameters()[..], &columns].concat()).await.map(drop)
     }
 
-    fn classify_write_error(&self, error: tokio_postgres::Error) -> Failed {
+    fn classify_write_error(&self, error: tokio_postgres::Error) -> DatabaseFailure {
         match faults::classify_row_error(&error).fault {
-            _ if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => Fault::Broken.because(TRANSACTION_ENDED_MESSAGE),
-            Fault::Unknown => Fault::Unknown
-                .because("the function of the sink has ignored an error of the server, or has not finished a COPY"),
-            Fault::Setup | Fault::RowOrSetup => Fault::Setup.because(format_args!(
+            _ if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => {
+                FaultKind::NotAtomic.with_reason(TRANSACTION_ENDED_MESSAGE)
+            }
+            FaultKind::Unknown => FaultKind::Unknown
+                .with_reason("the function of the sink has ignored an error of the server, or has not finished a COPY"),
+            FaultKind::Setup | FaultKind::RowOrSetup => FaultKind::Setup.with_reason(format_args!(
                 "the position cannot be stored, as if its function had changed the role or search_path; restore them, \
                  or name the schema of the table of positions: {}",
                 ErrorChain(&error)
@@ -170,20 +172,20 @@ impl PositionTable {
     }
 
     /// Judges a failure of the connection, or of a statement of the sink.
-    fn classify_failure(&self, failure: PostgresFailure) -> Failed {
+    fn classify_failure(&self, failure: PostgresFailure) -> DatabaseFailure {
         // A position that is locked is that of a paused instance, which a narrower sink would not get past.
         let is_conflict =
             failure.has_sql_state(&[SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED]);
         let failed = faults::classify_store_error(self.table.store_error(failure));
-        if is_conflict { Failed { fault: Fault::Conflict, ..failed } } else { failed }
+        if is_conflict { DatabaseFailure { fault: FaultKind::Conflict, ..failed } } else { failed }
     }
 }
 
 impl SinkDatabase for PositionTable {
     type Transaction = OpenTransaction;
-    type Error = Failed;
+    type Error = DatabaseFailure;
 
-    async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
+    async fn create(&self, key: &SinkKey) -> Result<(), DatabaseFailure> {
         let create = format!(
             "INSERT INTO {} (consumer, stream, shard, format, epoch) SELECT $1, $2, $3, {FORMAT}, 0 \
              ON CONFLICT (consumer, stream, shard) DO NOTHING",
@@ -196,14 +198,14 @@ impl SinkDatabase for PositionTable {
             .map_err(faults::classify_store_error)
     }
 
-    async fn begin(&self, timeout: Duration) -> Result<OpenTransaction, Failed> {
+    async fn begin(&self, timeout: Duration) -> Result<OpenTransaction, DatabaseFailure> {
         let connection = self.table.pool.acquire().await.map_err(|failure| self.classify_failure(failure))?;
         Ok(OpenTransaction { connection, timeout, stage: TransactionStage::New, is_reusable: true })
     }
 
     /// Also limits the transaction on the server. The limits are local, so that they work through PgBouncer. That for
     /// an idle transaction frees the row if this process is paused.
-    async fn lock(&self, open: &mut OpenTransaction, key: &SinkKey) -> Result<Option<String>, Failed> {
+    async fn lock(&self, open: &mut OpenTransaction, key: &SinkKey) -> Result<Option<String>, DatabaseFailure> {
         let (millis, failed) =
             (open.timeout.as_millis(), |error| self.classify_failure(PostgresFailure::Statement(error)));
         let lock = format!(
@@ -221,14 +223,14 @@ impl SinkDatabase for PositionTable {
         row.map(|row| Ok(self.decode_state(key, &row)?.text())).transpose()
     }
 
-    async fn store(&self, open: &mut OpenTransaction, key: &SinkKey, state: &str) -> Result<(), Failed> {
-        let state = RowState::parse(state, key).map_err(|problem| unreadable(key, &problem))?;
+    async fn store(&self, open: &mut OpenTransaction, key: &SinkKey, state: &str) -> Result<(), DatabaseFailure> {
+        let state = RowState::parse(state, key).map_err(|problem| unreadable_row_error(key, &problem))?;
         open.stage = TransactionStage::Stored(key.clone(), Box::new(state));
         Ok(())
     }
 
     /// Advances the position and commits. If the former fails, the `COMMIT` rolls back.
-    async fn commit(&self, open: OpenTransaction) -> Result<(), Failed> {
+    async fn commit(&self, open: OpenTransaction) -> Result<(), DatabaseFailure> {
         let OpenTransaction { mut connection, stage, .. } = open;
         let commit = connection.begin_commit();
         let (transaction, _) =
@@ -237,20 +239,20 @@ impl SinkDatabase for PositionTable {
             (Ok(()), committed) => committed.map_err(|error| faults::classify_commit_error(&error)),
             (Err(error), Ok(())) => Err(self.classify_write_error(error)),
             (Err(error), Err(_)) => {
-                let Failed { fault, error } = self.classify_write_error(error);
-                Err(Failed { fault: without_connection(fault), error })
+                let DatabaseFailure { fault, error } = self.classify_write_error(error);
+                Err(DatabaseFailure { fault: fault_after_failed_rollback(fault), error })
             }
         };
         connection.release(committed.as_ref().err().is_none_or(|failed| keeps_connection(failed.fault)));
         committed
     }
 
-    async fn rollback(&self, open: OpenTransaction) -> Result<(), Failed> {
+    async fn rollback(&self, open: OpenTransaction) -> Result<(), DatabaseFailure> {
         open.roll_back().await.map_err(|error| self.classify_failure(PostgresFailure::Statement(error)))
     }
 
-    fn fault(&self, error: &Failed) -> DatabaseFault {
-        DatabaseFault::of(error.fault)
+    fn fault(&self, error: &DatabaseFailure) -> DatabaseFault {
+        DatabaseFault::from_kind(error.fault)
     }
 }
 

@@ -11,7 +11,7 @@ use tokio_postgres::Transaction;
 use super::faults;
 use crate::{
     database::{
-        blame::{Failed, Fault},
+        recovery::{DatabaseFailure, FaultKind},
         row_state::RowState,
     },
     delivery::Delivery,
@@ -65,14 +65,14 @@ impl OpenTransaction {
         &mut self,
         rows: &[Delivery<T>],
         insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), DatabaseFailure> {
         let is_locked = matches!(self.stage, TransactionStage::Locked);
         let (transaction, begin) = self.ensure_begun().await.map_err(|error| faults::classify_row_error(&error))?;
         begin.await.map_err(|error| faults::classify_row_error(&error))?;
         let classify = |error: X| faults::classify_row_error(&*error.into());
         let Err(failed) = insert(transaction, rows).await.map_err(classify) else { return Ok(()) };
         let failed = if is_locked && has_transaction_ended(transaction).await {
-            Fault::Broken.because(TRANSACTION_ENDED_MESSAGE)
+            FaultKind::NotAtomic.with_reason(TRANSACTION_ENDED_MESSAGE)
         } else {
             failed
         };
@@ -94,8 +94,8 @@ impl OpenTransaction {
 }
 
 /// Whether the connection is used again after this fault. The search for a bad row keeps its connection.
-pub(super) fn keeps_connection(fault: Fault) -> bool {
-    fault.may_be_of_row() || matches!(fault, Fault::Conflict | Fault::Overloaded(_))
+pub(super) fn keeps_connection(fault: FaultKind) -> bool {
+    fault.may_be_row_error() || matches!(fault, FaultKind::Conflict | FaultKind::Overloaded(_))
 }
 
 /// Whether the transaction that has locked the row has ended. One that has failed has not.

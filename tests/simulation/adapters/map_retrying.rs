@@ -13,7 +13,7 @@ use tokio::time::{Duration, sleep};
 
 use crate::{
     DeadLetter, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
-    database::blame::Fault,
+    database::recovery::FaultKind,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
         pipelines::steps::{EACH_ONCE, Item, Items, Transactions, index, items, parts, run_for, split, tally, to_end},
@@ -256,7 +256,8 @@ async fn a_pause_a_close_and_a_lost_lease_end_the_retries() {
 async fn with_poison(poison: &[usize], pause: Duration) -> u128 {
     let (harness, sink) = (Harness::new(&["a"]), Transactions::default());
     let items = items(harness.instance("me").subscribe(sink.resumes(example())).await);
-    let insert = |row: &Item| if poison.contains(&index(row)) { Err(Fault::Unknown.because("a bug")) } else { Ok(()) };
+    let insert =
+        |row: &Item| if poison.contains(&index(row)) { Err(FaultKind::Unknown.with_reason("a bug")) } else { Ok(()) };
     let done = async {
         while sink.rows().len() + dead(&harness).len() < 300 {
             sleep(millis(100)).await;
@@ -285,7 +286,7 @@ async fn a_function_that_fails_for_every_row_for_a_minute_makes_no_dead_letter()
     let (harness, sink) = (Harness::new(&["a"]), Transactions::default());
     let items = items(harness.instance("me").subscribe(sink.resumes(example())).await);
     let is_down = || (10_000..70_000).contains(&harness.millis());
-    let written = sink.write(items, |_| if is_down() { Err(Fault::Unknown.because("down")) } else { Ok(()) });
+    let written = sink.write(items, |_| if is_down() { Err(FaultKind::Unknown.with_reason("down")) } else { Ok(()) });
     during(written, join(produce(&harness, "a", 900, seconds(1)), harness.until(110_000))).await;
     assert_eq!((sink.rows(), dead(&harness).len()), (range("a", 0..900), 0));
 }

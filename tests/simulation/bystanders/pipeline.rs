@@ -18,7 +18,7 @@ use super::{
 use crate::{
     Batch, Batches, DatabaseSink, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Subscription,
     archive::{Archive, Files},
-    database::blame::Fault,
+    database::recovery::FaultKind,
     simulation::{
         model::harness::{horizon, millis, seconds},
         positions::exactly_once::sink::Sink as Database,
@@ -67,7 +67,10 @@ async fn database(world: &Arc<World>, size: usize) -> Result<(), KinesisError> {
     let items = flow(world, sink.resume(horizon())).await;
     let world = Arc::clone(world);
     let written = sink.write(items, async move |_, items| {
-        world.write(items.iter().map(Row::of).collect()).await.map_err(|failure| Fault::Unknown.because(failure))
+        world
+            .write(items.iter().map(Row::of).collect())
+            .await
+            .map_err(|failure| FaultKind::Unknown.with_reason(failure))
     });
     Box::pin(written).await
 }

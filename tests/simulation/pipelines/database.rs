@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::steps::{EACH_ONCE, Item, Transactions, index, into_table, items, run_for, tally, to_end, write};
 use crate::{
     DeliveryStreamExt, FailureKind, KinesisError, MemoryLeaseStore, Subscription,
-    database::blame::{Failed, Fault},
+    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// Fails for each chosen row the first time.
-fn fails_once(fault: Fault, is_chosen: fn(usize) -> bool) -> impl Fn(&Item) -> Result<(), Failed> + Sync {
+fn fails_once(fault: FaultKind, is_chosen: fn(usize) -> bool) -> impl Fn(&Item) -> Result<(), DatabaseFailure> + Sync {
     let failed = Mutex::new(BTreeSet::new());
     move |row| {
-        if is_chosen(index(row)) && lock(&failed).insert(index(row)) { Err(fault.because("once")) } else { Ok(()) }
+        if is_chosen(index(row)) && lock(&failed).insert(index(row)) { Err(fault.with_reason("once")) } else { Ok(()) }
     }
 }
 
@@ -44,7 +44,7 @@ async fn backfill(harness: &Harness, table: &Transactions) -> Subscription {
 // Z6, Z3
 #[tokio::test(start_paused = true)]
 async fn a_backfill_whose_last_batch_fails_once_is_whole_or_says_that_it_is_not() {
-    for fault in [Fault::Outage, Fault::Conflict, Fault::Unknown, Fault::TooLarge] {
+    for fault in [FaultKind::Outage, FaultKind::Conflict, FaultKind::Unknown, FaultKind::TooLarge] {
         let (harness, mut table) = (Harness::new(&["a"]), Transactions::default());
         table.sink = table.sink.batch_size(64).unwrap();
         harness.kinesis.put("a", 500);
@@ -55,7 +55,7 @@ async fn a_backfill_whose_last_batch_fails_once_is_whole_or_says_that_it_is_not(
     let (harness, table) = (Harness::new(&["a"]), Transactions::default());
     harness.kinesis.put("a", 500);
     let records = items(backfill(&harness, &table).await.close_on(sleep(seconds(10))));
-    let written = to_end(table.write(records, |_| Err(Fault::Outage.because("down")))).await;
+    let written = to_end(table.write(records, |_| Err(FaultKind::Outage.with_reason("down")))).await;
     assert!(matches!(written, Err(KinesisError::Incomplete { .. })), "{written:?}");
 }
 
@@ -64,7 +64,7 @@ async fn a_backfill_whose_last_batch_fails_once_is_whole_or_says_that_it_is_not(
 async fn a_bad_row_outlasts_a_deploy_while_the_dead_letters_are_down() {
     let (harness, table) = (Harness::new(&["a"]), Transactions::default());
     harness.kinesis.put("a", 100);
-    let insert = |row: &Item| if index(row) == 5 { Err(Fault::Row.because("too long")) } else { Ok(()) };
+    let insert = |row: &Item| if index(row) == 5 { Err(FaultKind::BadRow.with_reason("too long")) } else { Ok(()) };
     let old = harness.instance("old");
     old.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Unreachable);
     let records = old.subscribe(table.resumes(horizon().dead_letter("dead"))).await.close_on(sleep(seconds(10)));
@@ -87,7 +87,7 @@ async fn a_row_that_fails_alone_is_written_once_whenever_the_close_comes() {
         let fails = |row: &Item| index(row) == 50 && harness.millis() < 1_000;
         let records = harness.instance("old").subscribe(table.resumes(horizon())).await;
         let records = items(records.close_on(sleep(millis(closes_after))));
-        let insert = |row: &Item| if fails(row) { Err(Fault::Unknown.because("not yet")) } else { Ok(()) };
+        let insert = |row: &Item| if fails(row) { Err(FaultKind::Unknown.with_reason("not yet")) } else { Ok(()) };
         to_end(table.write(records, insert)).await.unwrap();
         assert_eq!(table.rows().len(), if closes_after < 1_000 { 50 } else { 100 });
 
@@ -100,7 +100,7 @@ async fn a_row_that_fails_alone_is_written_once_whenever_the_close_comes() {
 // Z6
 #[tokio::test(start_paused = true)]
 async fn failures_of_two_in_a_hundred_and_an_outage_cost_little_time() {
-    let takes = async |insert: &(dyn Fn(&Item, u128) -> Result<(), Failed> + Sync)| {
+    let takes = async |insert: &(dyn Fn(&Item, u128) -> Result<(), DatabaseFailure> + Sync)| {
         let (harness, table) = (Harness::new(&["a"]), Transactions::default());
         harness.kinesis.put("a", 10_000);
         let records = items(harness.instance("me").subscribe(table.resumes(horizon().stop_at_tip())).await);
@@ -108,11 +108,12 @@ async fn failures_of_two_in_a_hundred_and_an_outage_cost_little_time() {
         assert_eq!(tally(&table.rows(), &range("a", 0..10_000)), EACH_ONCE);
         harness.millis()
     };
-    let once = fails_once(Fault::Unknown, |row| row % 50 == 7);
+    let once = fails_once(FaultKind::Unknown, |row| row % 50 == 7);
     let (plain, failing) = (takes(&|_, _| Ok(())).await, takes(&|row, _| once(row)).await);
     assert!(10_000 * 1_000 / failing >= 3_200, "{failing} ms, and {plain} ms without failures");
     let is_down = |now| (500..10_500).contains(&now);
-    let with_outage = takes(&|_, now| if is_down(now) { Err(Fault::Outage.because("down")) } else { Ok(()) }).await;
+    let with_outage =
+        takes(&|_, now| if is_down(now) { Err(FaultKind::Outage.with_reason("down")) } else { Ok(()) }).await;
     assert!(with_outage <= plain + 10_000 + 6_000, "{with_outage} ms, and {plain} ms without the outage");
 }
 
@@ -123,7 +124,7 @@ async fn a_commit_whose_lost_response_is_misjudged_makes_no_dead_letter() {
     harness.kinesis.put("a", 1);
     let written = table.sink.write(items(backfill(&harness, &table).await), async |pending, rows| {
         pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
-        pending.lost_response = Some(Fault::Row.because("the connection was reset"));
+        pending.lost_response = Some(FaultKind::BadRow.with_reason("the connection was reset"));
         Ok(())
     });
     to_end(written).await.unwrap();
@@ -182,7 +183,7 @@ async fn the_commit_that_confirms_a_lost_response_locks_before_each_store() {
     harness.kinesis.put("a", 10);
     let written = table.sink.write(items(backfill(&harness, &table).await), async |pending, rows| {
         pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
-        pending.lost_response = Some(Fault::Outage.because("the connection was reset"));
+        pending.lost_response = Some(FaultKind::Outage.with_reason("the connection was reset"));
         Ok(())
     });
     to_end(written).await.unwrap();
@@ -196,7 +197,7 @@ async fn a_batch_that_looks_like_an_outage_is_halved_until_it_fits() {
     harness.kinesis.put("a", 5_000);
     let written = table.sink.write(items(backfill(&harness, &table).await), async |pending, rows| {
         pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
-        if rows.len() > 10 { Err(Fault::Outage.because("the connection is closed")) } else { Ok(()) }
+        if rows.len() > 10 { Err(FaultKind::Outage.with_reason("the connection is closed")) } else { Ok(()) }
     });
     to_end(written).await.unwrap();
     assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..5_000), 0));
@@ -211,7 +212,8 @@ async fn a_dead_letter_becomes_no_row_after_a_stop_or_a_kill_that_loses_the_leas
         harness.kinesis.put("a", records);
         let instance = harness.instance("broken");
         let stream = table.resumes(horizon().dead_letter("dead").stop_after_rejections(100));
-        let refuse = |row: &Item| if index(row) < 10 { Ok(()) } else { Err(Fault::Row.because("a new constraint")) };
+        let refuse =
+            |row: &Item| if index(row) < 10 { Ok(()) } else { Err(FaultKind::BadRow.with_reason("a new constraint")) };
         let written = table.write(items(instance.subscribe(stream).await), refuse);
         let mut before_kill = None;
         if is_killed {

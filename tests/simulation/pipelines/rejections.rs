@@ -9,7 +9,7 @@ use super::steps::{Bucket, Item, Transactions, index, into_table, items, take_ou
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     archive::{EncodeError, Encoder, Files},
-    database::blame::Fault,
+    database::recovery::FaultKind,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
         positions::exactly_once::sink::Sink,
@@ -66,7 +66,11 @@ async fn a_new_constraint_stalls_the_health_until_records_are_written_again() {
     // A filter makes gaps between the records that reach the sink.
     let rows = items(subscription).filter_acking(|item| index(item).is_multiple_of(2)).boxed();
     let insert = |row: &Item| {
-        if (100..400).contains(&index(row)) { Err(Fault::Row.because("null value in column")) } else { Ok(()) }
+        if (100..400).contains(&index(row)) {
+            Err(FaultKind::BadRow.with_reason("null value in column"))
+        } else {
+            Ok(())
+        }
     };
     let script = async {
         harness.until(25_250).await;

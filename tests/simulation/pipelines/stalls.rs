@@ -14,7 +14,7 @@ use super::steps::{
 use crate::{
     BatchFailures, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream, StatsHandle,
     TryChunkStreamExt,
-    database::blame::Fault,
+    database::recovery::FaultKind,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, next, range, seconds},
@@ -70,7 +70,8 @@ fn assert_one_line(logs: &CapturedLogs, message: &str, words: &[&str]) {
 async fn an_error_of_the_insert_is_logged_at_once_and_stalls_the_health() {
     let (harness, logs, table) = (Harness::new(&["a"]), CapturedLogs::new(), Transactions::default());
     let (items, stats) = subscribe(&harness, &["a"], 300, table.resumes(horizon().dead_letter("dead"))).await;
-    let insert = |row: &Item| if index(row) == 5 { Err(Fault::Unknown.because("not a number")) } else { Ok(()) };
+    let insert =
+        |row: &Item| if index(row) == 5 { Err(FaultKind::Unknown.with_reason("not a number")) } else { Ok(()) };
     let script = async {
         let samples = health_for(1, &stats).await;
         assert_one_line(&logs, "an attempt failed", &["shard=a", "not a number"]);
@@ -104,7 +105,7 @@ async fn a_sink_waits_for_a_dead_letter_beyond_the_patience_and_says_so() {
     instance.service.script.plan(Rule::on(ServiceOp::PutRecord).always(), script::Fault::Hang);
     let subscription = instance.subscribe(table.resumes(horizon().dead_letter("dead").patience(seconds(10)))).await;
     let stats = subscription.stats_handle();
-    let insert = |row: &Item| if index(row) == 5 { Err(Fault::Row.because("too long")) } else { Ok(()) };
+    let insert = |row: &Item| if index(row) == 5 { Err(FaultKind::BadRow.with_reason("too long")) } else { Ok(()) };
     assert_stalled(&during(table.write(items(subscription), insert), health_for(200, &stats)).await, "dead letter");
     assert_one_line(&logs, "the shard is stalled", &["shard=a", "sequence_number=a5", "dead letter"]);
 }
@@ -118,7 +119,7 @@ async fn the_stall_names_the_dead_letter_stream_and_ends_when_that_is_back() {
     instance.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Unreachable);
     let subscription = instance.subscribe(table.resumes(horizon().dead_letter("orders-dead"))).await;
     let stats = subscription.stats_handle();
-    let insert = |row: &Item| if index(row) == 5 { Err(Fault::Row.because("too long")) } else { Ok(()) };
+    let insert = |row: &Item| if index(row) == 5 { Err(FaultKind::BadRow.with_reason("too long")) } else { Ok(()) };
     let script = async {
         assert_stalled(&health_for(200, &stats).await, "orders-dead");
         instance.service.script.heal();
@@ -192,7 +193,7 @@ async fn records_that_spend_their_attempts_one_after_another_are_one_stall() {
     let (harness, logs, table) = (Harness::new(&["a"]), CapturedLogs::at(Level::INFO), Transactions::default());
     let stream = table.resumes(horizon().max_attempts(5).dead_letter("dead"));
     let (items, stats) = subscribe(&harness, &["a"], 8, stream).await;
-    let written = table.write(items, |_| Err(Fault::Unknown.because("not a number")));
+    let written = table.write(items, |_| Err(FaultKind::Unknown.with_reason("not a number")));
     assert_stalled(&during(written, health_for(100, &stats)).await, "not a number");
     assert_one_line(&logs, "stalled", &["WARN", "not a number"]);
 }

@@ -18,7 +18,7 @@ use tokio::time::{Duration, sleep, timeout};
 use crate::{
     Batch, BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
     archive::{Archive, Files, JsonLines},
-    database::blame::Failed,
+    database::recovery::DatabaseFailure,
     simulation::{
         model::{
             harness::{Instance, name, range, seconds},
@@ -162,7 +162,7 @@ impl Transactions {
     pub(crate) async fn write(
         &self,
         items: Items,
-        insert: impl Fn(&Item) -> Result<(), Failed> + Sync,
+        insert: impl Fn(&Item) -> Result<(), DatabaseFailure> + Sync,
     ) -> Result<(), KinesisError> {
         self.write_with(items, &insert).await
     }
@@ -171,7 +171,7 @@ impl Transactions {
     async fn write_with(
         &self,
         items: Items,
-        insert: &(dyn Fn(&Item) -> Result<(), Failed> + Sync),
+        insert: &(dyn Fn(&Item) -> Result<(), DatabaseFailure> + Sync),
     ) -> Result<(), KinesisError> {
         let written = self.sink.write(items, async move |pending, rows| {
             pending.rows = rows.iter().map(|row| row.payload().clone()).collect();

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::steps::{Item, Items, Transactions, index, items};
 use crate::{
-    database::blame::Fault,
+    database::recovery::FaultKind,
     simulation::{
         model::harness::{Harness, horizon, range, seconds},
         sinks::database::{dead, during, produce},
@@ -77,7 +77,7 @@ async fn an_outage_costs_no_dead_letter_and_new_records_do_not_hasten_its_retrie
             return Ok(());
         }
         *lock(&failures) += 1;
-        Err(Fault::Unknown.because("the lookup is down"))
+        Err(FaultKind::Unknown.with_reason("the lookup is down"))
     };
     let script = async {
         produce(&harness, "a", 1_300, seconds(1)).await;

@@ -18,7 +18,7 @@ use tokio::time::{Duration, sleep};
 
 use crate::{
     DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
-    database::blame::Fault,
+    database::recovery::FaultKind,
     simulation::{
         model::harness::{horizon, millis, seconds},
         pipelines::steps::{Bucket, Item, Items, Transactions, files},
@@ -162,7 +162,7 @@ impl Target {
             Ending::Database => {
                 let written = self.database.sink.write(items, async move |pending, rows| {
                     pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
-                    self.call(rows).await.map_err(|reason| Fault::Unknown.because(reason))
+                    self.call(rows).await.map_err(|reason| FaultKind::Unknown.with_reason(reason))
                 });
                 written.boxed_local()
             }

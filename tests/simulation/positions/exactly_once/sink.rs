@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     DatabaseFault, SinkClaim, SinkDatabase, SinkKey,
-    database::blame::{Failed, Fault},
+    database::recovery::{DatabaseFailure, FaultKind},
     subscription::descriptor::KinesisStream,
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
@@ -170,29 +170,29 @@ pub(crate) struct Pending {
     locks: u32,
     stores: u32,
     /// The commit takes effect, and returns this error.
-    pub(crate) lost_response: Option<Failed>,
+    pub(crate) lost_response: Option<DatabaseFailure>,
 }
 
 impl SinkDatabase for Sink {
     type Transaction = Pending;
-    type Error = Failed;
+    type Error = DatabaseFailure;
 
-    async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
+    async fn create(&self, key: &SinkKey) -> Result<(), DatabaseFailure> {
         lock(&self.tables).states.entry(row_key(key)).or_default();
         Ok(())
     }
 
-    async fn begin(&self, _: Duration) -> Result<Pending, Failed> {
+    async fn begin(&self, _: Duration) -> Result<Pending, DatabaseFailure> {
         Ok(Pending::default())
     }
 
-    async fn lock(&self, pending: &mut Pending, key: &SinkKey) -> Result<Option<String>, Failed> {
+    async fn lock(&self, pending: &mut Pending, key: &SinkKey) -> Result<Option<String>, DatabaseFailure> {
         pending.locks += 1;
         match self.second_lock {
             _ if pending.locks == 1 => {}
             SecondLock::MissesStore => {}
             SecondLock::Hangs => std::future::pending().await,
-            SecondLock::Conflicts => return Err(Fault::Conflict.because("the row is locked")),
+            SecondLock::Conflicts => return Err(FaultKind::Conflict.with_reason("the row is locked")),
             SecondLock::IsSlowOnce => {
                 if !std::mem::replace(&mut lock(&self.tables).was_slow, true) {
                     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -205,16 +205,16 @@ impl SinkDatabase for Sink {
         Ok(lock(&self.tables).states.get(&row_key(key)).cloned())
     }
 
-    async fn store(&self, pending: &mut Pending, key: &SinkKey, state: &str) -> Result<(), Failed> {
+    async fn store(&self, pending: &mut Pending, key: &SinkKey, state: &str) -> Result<(), DatabaseFailure> {
         pending.stores += 1;
         if self.second_lock == SecondLock::IsSlowOnce && pending.stores > pending.locks {
-            return Err(Fault::Conflict.because("the row has changed since it was read"));
+            return Err(FaultKind::Conflict.with_reason("the row has changed since it was read"));
         }
         pending.state = Some((row_key(key), state.into()));
         Ok(())
     }
 
-    async fn commit(&self, pending: Pending) -> Result<(), Failed> {
+    async fn commit(&self, pending: Pending) -> Result<(), DatabaseFailure> {
         let mut tables = lock(&self.tables);
         tables.writes += 1;
         tables.rows.extend(pending.rows);
@@ -222,7 +222,7 @@ impl SinkDatabase for Sink {
         pending.lost_response.map_or(Ok(()), Err)
     }
 
-    fn fault(&self, error: &Failed) -> DatabaseFault {
-        DatabaseFault::of(error.fault)
+    fn fault(&self, error: &DatabaseFailure) -> DatabaseFault {
+        DatabaseFault::from_kind(error.fault)
     }
 }

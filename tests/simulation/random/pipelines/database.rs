@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     DatabaseFault, DatabaseSink, HandlerError, KinesisError, SinkDatabase, SinkKey,
-    database::blame::{Failed, Fault},
+    database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
 
@@ -37,27 +37,30 @@ fn name(key: &SinkKey) -> [String; 2] {
 }
 
 /// Draws what a driver makes of a failure of a call with these rows.
-fn judge(world: &World, failure: Failure, rows: &[Item]) -> Failed {
-    use Fault::{Conflict, Dangling, Denied, KeyTaken, Outage, Row, RowOrSetup, TooLarge, Unknown, Unplaced};
-    let faults: &[Fault] = match failure {
+fn judge(world: &World, failure: Failure, rows: &[Item]) -> DatabaseFailure {
+    use FaultKind::{
+        BadRow, Conflict, Denied, ForeignKeyViolation, NoPartition, Outage, RowOrSetup, TooLarge, UniqueViolation,
+        Unknown,
+    };
+    let faults: &[FaultKind] = match failure {
         Failure::Overtaken => &[Conflict],
         _ if rows.is_empty() => &[Outage, Conflict],
         Failure::Down => &[Outage, Denied, Conflict],
         Failure::NoResponse => &[Outage, TooLarge],
-        Failure::Refused => &[Row, Unknown, Conflict, KeyTaken, Dangling, Unplaced, RowOrSetup],
+        Failure::Refused => &[BadRow, Unknown, Conflict, UniqueViolation, ForeignKeyViolation, NoPartition, RowOrSetup],
         Failure::Bug => &[Unknown],
     };
     let fault = faults[usize::try_from(world.below(faults.len() as u64)).unwrap()];
-    if fault.may_be_of_row() {
+    if fault.may_be_row_error() {
         world.oracle().blame(rows);
     }
     world.oracle().note(&format!("a transaction fails: {fault:?}"));
-    fault.because(failure)
+    fault.with_reason(failure)
 }
 
 /// Draws the result of the user's function for these rows.
-fn admit(world: &World, rows: &[Item]) -> Result<(), Failed> {
-    let answer = |error: HandlerError| Err(Failed { fault: Fault::Unknown, error: error.into() });
+fn admit(world: &World, rows: &[Item]) -> Result<(), DatabaseFailure> {
+    let answer = |error: HandlerError| Err(DatabaseFailure { fault: FaultKind::Unknown, error: error.into() });
     let records = rows.chunk_by(|one, next| one.record == next.record).count();
     if world.within_limit(records) < records {
         return answer(world.overloaded());
@@ -74,9 +77,9 @@ fn admit(world: &World, rows: &[Item]) -> Result<(), Failed> {
 
 impl SinkDatabase for DrawnDatabase {
     type Transaction = Changes;
-    type Error = Failed;
+    type Error = DatabaseFailure;
 
-    async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
+    async fn create(&self, key: &SinkKey) -> Result<(), DatabaseFailure> {
         let key = name(key);
         let create = move |world: &World| {
             lock(&world.table.0).states.entry(key).or_default();
@@ -85,14 +88,14 @@ impl SinkDatabase for DrawnDatabase {
         self.0.call(Vec::new(), create).await.map_err(|failure| judge(&self.0, failure, &[]))
     }
 
-    async fn begin(&self, _: Duration) -> Result<Changes, Failed> {
+    async fn begin(&self, _: Duration) -> Result<Changes, DatabaseFailure> {
         if self.0.below(4) == 0 {
             self.0.call(Vec::new(), |_| Ok(())).await.map_err(|failure| judge(&self.0, failure, &[]))?;
         }
         Ok(Changes::default())
     }
 
-    async fn lock(&self, changes: &mut Changes, key: &SinkKey) -> Result<Option<String>, Failed> {
+    async fn lock(&self, changes: &mut Changes, key: &SinkKey) -> Result<Option<String>, DatabaseFailure> {
         if self.1 && !changes.state.is_empty() {
             return Ok(Some(changes.state.clone()));
         }
@@ -101,12 +104,12 @@ impl SinkDatabase for DrawnDatabase {
         Ok(changes.read.clone())
     }
 
-    async fn store(&self, changes: &mut Changes, _: &SinkKey, state: &str) -> Result<(), Failed> {
+    async fn store(&self, changes: &mut Changes, _: &SinkKey, state: &str) -> Result<(), DatabaseFailure> {
         changes.state = state.into();
         Ok(())
     }
 
-    async fn commit(&self, Changes { key, read, state, rows }: Changes) -> Result<(), Failed> {
+    async fn commit(&self, Changes { key, read, state, rows }: Changes) -> Result<(), DatabaseFailure> {
         let written = rows.clone();
         let commit = move |world: &World| {
             let mut table = lock(&world.table.0);
@@ -125,8 +128,8 @@ impl SinkDatabase for DrawnDatabase {
         self.0.call(shards(&rows), commit).await.map_err(|failure| judge(&self.0, failure, &rows))
     }
 
-    fn fault(&self, error: &Failed) -> DatabaseFault {
-        DatabaseFault::of(error.fault)
+    fn fault(&self, error: &DatabaseFailure) -> DatabaseFault {
+        DatabaseFault::from_kind(error.fault)
     }
 }
 

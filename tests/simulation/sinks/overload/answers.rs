@@ -10,7 +10,7 @@ use tokio::time::Duration;
 use super::{Refuses, Service, TOO_MANY, backlog, one_attempt, readme};
 use crate::{
     DeadLetter, DeliveryStreamExt, HandlerError, KinesisStream,
-    database::blame::{Failed, Fault},
+    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{Harness, horizon, seconds},
@@ -28,15 +28,15 @@ enum Step {
     Process,
     InOrder,
     /// The database reports this fault for each error that is not its own.
-    Database(Fault),
+    Database(FaultKind),
 }
 
 const OF_BATCHES: [Step; 5] = [
     Step::Process,
     Step::InOrder,
-    Step::Database(Fault::Unknown),
-    Step::Database(Fault::Outage),
-    Step::Database(Fault::Setup),
+    Step::Database(FaultKind::Unknown),
+    Step::Database(FaultKind::Outage),
+    Step::Database(FaultKind::Setup),
 ];
 
 const WHOLE_CALLS: Limit = Limit::WholeCalls { per_second: 200, burst: 200 };
@@ -58,7 +58,7 @@ async fn run(harness: &Harness, stream: KinesisStream, step: Step, write: &Write
             to_end(if let Step::InOrder = step { process.in_order() } else { process }).await
         }
         Step::Database(fault) => {
-            let failed = |error: anyhow::Error| Failed { fault, error: error.into() };
+            let failed = |error: anyhow::Error| DatabaseFailure { fault, error: error.into() };
             to_end(table.sink.write(items, async |_, rows| write(rows).await.map_err(failed))).await
         }
     };
@@ -141,7 +141,7 @@ async fn a_limit_of_requests_with_retry_after_is_not_spent_on_small_batches() {
 #[ignore = "slow"]
 async fn batches_that_exceed_a_limit_with_retry_after_run_at_over_half_of_it() {
     let mut slow = Vec::new();
-    let database = Step::Database(Fault::Unknown);
+    let database = Step::Database(FaultKind::Unknown);
     for (step, limit) in sampled(3, [(Step::Process, 200), (database, 200), (Step::Process, 120), (Step::InOrder, 60)])
     {
         for shards in [1, 4] {
@@ -194,7 +194,7 @@ async fn an_outage_of_two_minutes_costs_no_dead_letter() {
 // A7, A8, Z6
 #[tokio::test(start_paused = true)]
 async fn a_rejection_is_halved_down_to_its_record_and_needs_no_max_attempts() {
-    for step in [Step::Process, Step::InOrder, Step::Database(Fault::Unknown)] {
+    for step in [Step::Process, Step::InOrder, Step::Database(FaultKind::Unknown)] {
         let harness = backlog(4, 2_400);
         let stored = Mutex::new(0);
         let insert = |rows: &[Item]| {

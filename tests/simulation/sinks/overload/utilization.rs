@@ -12,7 +12,7 @@ use tokio::time::{Duration, Instant, sleep};
 use super::{TOO_MANY, one_attempt};
 use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, TryChunkStreamExt,
-    database::blame::{Failed, Fault},
+    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{Harness, millis, seconds},
@@ -130,7 +130,7 @@ impl Scenario {
             Step::Process => records.batches(self.batch_size).unwrap().process(8, write).boxed(),
             Step::Chunks => records.try_chunks_timeout(self.batch_size, millis(50)).process_chunks(write).boxed(),
             Step::Database => {
-                let failed = |error: anyhow::Error| Failed { fault: Fault::Unknown, error: error.into() };
+                let failed = |error: anyhow::Error| DatabaseFailure { fault: FaultKind::Unknown, error: error.into() };
                 let insert = async move |_: &mut _, rows: &[Item]| sink.write(rows).await.map(drop).map_err(failed);
                 table.sink.write(records, insert).boxed()
             }

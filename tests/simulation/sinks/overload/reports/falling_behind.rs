@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::super::{Program, Refuses, Service, TOO_MANY, readme};
 use crate::{
     DeliveryStreamExt, HandlerError, HealthLimits, StatsHandle, TryChunkStreamExt,
-    database::blame::{Failed, Fault},
+    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, millis, seconds},
@@ -107,7 +107,7 @@ async fn a_refused_database_sink_that_loses_ground_is_reported() {
     let service = Service::new(Limit::WholeCalls { per_second: 10, burst: 10 });
     let insert = async |_: &mut _, rows: &[Item]| {
         let statuses = service.send(rows.iter().map(|row| row.payload().clone()).collect()).await;
-        let refusal = Failed { fault: Fault::Overloaded(seconds(0)), error: TOO_MANY.into() };
+        let refusal = DatabaseFailure { fault: FaultKind::Overloaded(seconds(0)), error: TOO_MANY.into() };
         if statuses[0] == 200 { Ok(()) } else { Err(refusal) }
     };
     assert_reported(&harness, &stats, table.sink.write(items(subscription), insert)).await;
