@@ -56,8 +56,8 @@ pub struct KinesisBroker {
     /// The configuration that the user brought. None means the SDK's standard chain.
     config: Option<Box<SdkConfig>>,
     settings: ConnectionSettings,
-    names: Names,
-    store: Store,
+    identity: BrokerIdentity,
+    store: BrokerLeaseStore,
     closes_on_signals: bool,
     connection: Arc<Connection>,
     #[cfg(feature = "cloudwatch-metrics")]
@@ -66,16 +66,16 @@ pub struct KinesisBroker {
 
 /// The lease store of a broker.
 #[derive(Clone)]
-enum Store {
+enum BrokerLeaseStore {
     /// The user named none. The first subscription warns, once, that progress ends with the process.
     Default(MemoryLeaseStore, Arc<Once>),
-    Named(Arc<dyn LeaseStore>),
+    Explicit(Arc<dyn LeaseStore>),
 }
 
-impl Store {
+impl BrokerLeaseStore {
     fn for_subscription(&self, settings: &Settings) -> Arc<dyn LeaseStore> {
         match self {
-            Self::Named(store) => Arc::clone(store),
+            Self::Explicit(store) => Arc::clone(store),
             // A sink of the library holds the whole progress (Z1).
             Self::Default(store, _) if settings.sink_takes_position_updates() => Arc::new(store.clone()),
             Self::Default(store, warning) => {
@@ -93,7 +93,7 @@ impl Store {
 
 /// The name of the consumer, and the id under which this instance owns leases.
 #[derive(Clone)]
-struct Names {
+struct BrokerIdentity {
     consumer: Arc<str>,
     owner: Arc<str>,
 }
@@ -108,7 +108,7 @@ impl KinesisBroker {
     /// A broker that takes its configuration from the SDK's standard chain: environment, profile, web identity,
     /// container, instance.
     pub fn new() -> Self {
-        Self::with(None)
+        Self::with_config(None)
     }
 
     /// A broker that uses this configuration. Its timeouts and retries apply, with one exception: the SDK never retries
@@ -135,15 +135,15 @@ impl KinesisBroker {
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials)
     /// take precedence over it.
     pub fn from_config(config: SdkConfig) -> Self {
-        Self::with(Some(Box::new(config)))
+        Self::with_config(Some(Box::new(config)))
     }
 
-    fn with(config: Option<Box<SdkConfig>>) -> Self {
+    fn with_config(config: Option<Box<SdkConfig>>) -> Self {
         Self {
             config,
             settings: ConnectionSettings::default(),
-            names: Names { consumer: "default".into(), owner: Uuid::new_v4().to_string().into() },
-            store: Store::Default(MemoryLeaseStore::new(), Arc::new(Once::new())),
+            identity: BrokerIdentity { consumer: "default".into(), owner: Uuid::new_v4().to_string().into() },
+            store: BrokerLeaseStore::Default(MemoryLeaseStore::new(), Arc::new(Once::new())),
             closes_on_signals: false,
             connection: Arc::default(),
             #[cfg(feature = "cloudwatch-metrics")]
@@ -155,21 +155,21 @@ impl KinesisBroker {
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
-        self.set(|access| access.endpoint = Some(url.into()))
+        self.update_access(|access| access.endpoint = Some(url.into()))
     }
 
     /// The region, for example `eu-central-1`. By default the one that the standard chain finds.
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn region(self, region: impl Into<String>) -> Self {
-        self.set(|access| access.region = Some(region.into()))
+        self.update_access(|access| access.region = Some(region.into()))
     }
 
     /// Fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless one is set.
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn test_credentials(self) -> Self {
-        self.set(|access| access.test_credentials = true)
+        self.update_access(|access| access.test_credentials = true)
     }
 
     /// The timeout of one attempt of a call on Kinesis: 1 ms to 1 h, 30 s by default. The SDK sets no such limit, and
@@ -201,7 +201,7 @@ impl KinesisBroker {
     /// For one instance that continues where it stopped, use `EmbeddedLeaseStore` (feature `embedded`). For several
     /// instances that share the shards, use `DynamoDbLeaseStore` (feature `dynamodb`).
     pub fn lease_store(mut self, store: impl LeaseStore) -> Self {
-        self.store = Store::Named(Arc::new(store));
+        self.store = BrokerLeaseStore::Explicit(Arc::new(store));
         self
     }
 
@@ -211,7 +211,7 @@ impl KinesisBroker {
     /// An instance that restarts under its old id takes its leases back at once instead of waiting until they expire.
     /// Two live instances with one id fence each other, and one of them stops with [`KinesisError::DuplicateOwner`].
     pub fn owner_id(mut self, id: impl Into<Arc<str>>) -> Self {
-        self.names.owner = id.into();
+        self.identity.owner = id.into();
         self
     }
 
@@ -219,7 +219,7 @@ impl KinesisBroker {
     /// records and has separate checkpoints; the instances of one consumer share the shards.
     /// [`KinesisStream::consumer`] names another one for a single subscription.
     pub fn consumer(mut self, name: impl Into<Arc<str>>) -> Self {
-        self.names.consumer = name.into();
+        self.identity.consumer = name.into();
         self
     }
 
@@ -296,8 +296,8 @@ impl KinesisBroker {
     ///
     /// Cancel safe: a dropped future does not change the connection.
     pub async fn connect(self) -> Result<ConnectedKinesisBroker, KinesisError> {
-        check_name("owner_id", &self.names.owner)?;
-        check_name("consumer", &self.names.consumer)?;
+        check_name("owner_id", &self.identity.owner)?;
+        check_name("consumer", &self.identity.consumer)?;
         if let Some(limit) = self.settings.call_timeout {
             config::check_call_timeout(limit)?;
         }
@@ -312,7 +312,7 @@ impl KinesisBroker {
                 None => select! {
                     biased;
                     loaded = config::load(&self.settings.access, config::KINESIS) => loaded?,
-                    Some(()) = OptionFuture::from(listener.map(ShutdownListener::wait_for_request)) => return Ok(self.interrupted()),
+                    Some(()) = OptionFuture::from(listener.map(ShutdownListener::wait_for_request)) => return Ok(self.into_interrupted()),
                 },
                 Some(config) => config::with_overrides((**config).clone(), &self.settings.access)?,
             };
@@ -321,8 +321,8 @@ impl KinesisBroker {
                 Some(limit) => config::with_call_timeout(config, limit),
                 None => config,
             };
-            let of_environment = || WireFormat::from_env(|name| env::var(name).ok());
-            let format = self.settings.wire_format.unwrap_or_else(of_environment);
+            let format_from_env = || WireFormat::from_env(|name| env::var(name).ok());
+            let format = self.settings.wire_format.unwrap_or_else(format_from_env);
             self.connection.opened_with.get_or_init(|| {
                 #[cfg(feature = "object-store-aws")]
                 lock(&self.connection.s3_config)
@@ -333,10 +333,10 @@ impl KinesisBroker {
         }
         self.warn_of_ignored_settings();
         let id = self.connection.join()?;
-        let Self { names, store, closes_on_signals, connection, .. } = self;
+        let Self { identity: names, store, closes_on_signals, connection, .. } = self;
         Ok(ConnectedKinesisBroker {
             membership: Membership::Joined(id),
-            names,
+            identity: names,
             store,
             closes_on_signals,
             connection,
@@ -346,14 +346,14 @@ impl KinesisBroker {
     }
 
     /// What `connect` returns after a signal. The connection of the clones stays as it is.
-    fn interrupted(self) -> ConnectedKinesisBroker {
+    fn into_interrupted(self) -> ConnectedKinesisBroker {
         let config = config::failing_config("a signal has ended `connect`");
         let connection = Connection::default();
         #[cfg(feature = "object-store-aws")]
         lock(&connection.s3_config).replace(config.clone());
         ConnectedKinesisBroker {
             membership: Membership::Interrupted(Arc::new(SdkService::new(&config, WireFormat::Json))),
-            names: self.names,
+            identity: self.identity,
             store: self.store,
             closes_on_signals: true,
             connection: Arc::new(connection),
@@ -368,8 +368,8 @@ impl KinesisBroker {
         }
     }
 
-    fn set(mut self, set: impl FnOnce(&mut AwsOverrides)) -> Self {
-        set(&mut self.settings.access);
+    fn update_access(mut self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
+        update(&mut self.settings.access);
         self
     }
 }
@@ -377,8 +377,8 @@ impl KinesisBroker {
 impl fmt::Debug for KinesisBroker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KinesisBroker")
-            .field("consumer", &self.names.consumer)
-            .field("owner", &self.names.owner)
+            .field("consumer", &self.identity.consumer)
+            .field("owner", &self.identity.owner)
             .finish_non_exhaustive()
     }
 }
@@ -388,8 +388,8 @@ impl fmt::Debug for KinesisBroker {
 /// Dropping it keeps the connection open for its subscriptions and publishers; [`shutdown`](Self::shutdown) closes it.
 pub struct ConnectedKinesisBroker {
     membership: Membership,
-    names: Names,
-    store: Store,
+    identity: BrokerIdentity,
+    store: BrokerLeaseStore,
     closes_on_signals: bool,
     connection: Arc<Connection>,
     #[cfg(feature = "cloudwatch-metrics")]
@@ -439,7 +439,7 @@ impl ConnectedKinesisBroker {
     /// Panics outside of a tokio runtime.
     pub async fn subscribe(&self, stream: impl Into<KinesisStream>) -> Result<Subscription, KinesisError> {
         let stream = stream.into();
-        let consumer = Arc::clone(stream.named_consumer().unwrap_or(&self.names.consumer));
+        let consumer = Arc::clone(stream.named_consumer().unwrap_or(&self.identity.consumer));
         let (name, settings) = stream.into_validated()?;
         let service = match &self.membership {
             Membership::Joined(_) => {
@@ -450,7 +450,7 @@ impl ConnectedKinesisBroker {
             }
             Membership::Interrupted(service) => Arc::clone(service),
         };
-        let identity = SubscriptionIdentity { consumer, stream: name.into(), owner: Arc::clone(&self.names.owner) };
+        let identity = SubscriptionIdentity { consumer, stream: name.into(), owner: Arc::clone(&self.identity.owner) };
         let store = self.store.for_subscription(&settings);
         let context = SubscriptionContext::new(identity, settings, service, store);
         if self.closes_on_signals {
@@ -598,8 +598,8 @@ impl ConnectedKinesisBroker {
 impl fmt::Debug for ConnectedKinesisBroker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConnectedKinesisBroker")
-            .field("consumer", &self.names.consumer)
-            .field("owner", &self.names.owner)
+            .field("consumer", &self.identity.consumer)
+            .field("owner", &self.identity.owner)
             .finish_non_exhaustive()
     }
 }

@@ -353,13 +353,13 @@ mod manual {
     struct Cookbook;
 
     #[doc = include_str!("../docs/failures.md")]
-    struct Failures;
+    struct FailuresPage;
 
     #[doc = include_str!("../docs/exactly-once.md")]
     struct ExactlyOnce;
 
     #[doc = include_str!("../docs/fan-out.md")]
-    struct FanOut;
+    struct FanOutPage;
 
     #[doc = include_str!("../docs/migrating-from-kcl.md")]
     struct MigratingFromKcl;

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use tokio::time::Instant;
 
 use super::{
-    kinesis::{ScriptedKinesis, places},
+    kinesis::{ScriptedKinesis, record_keys},
     record::TestRecord,
     verdicts::{VerdictHandle, Verdicts},
 };
@@ -47,7 +47,7 @@ impl TestRecord {
 ///
 /// Outside of a tokio runtime, or if two records have the same place.
 pub(super) fn deliver_all(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts) {
-    let places = places(&records);
+    let keys = record_keys(&records);
     let settings = Settings { max_in_flight: records.len().max(1), ..Settings::default() };
     let (kinesis, store) = (Arc::new(ScriptedKinesis::new(Vec::new()).0), MemoryLeaseStore::new());
     let context =
@@ -61,8 +61,8 @@ pub(super) fn deliver_all(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts)
         let generation = *generations.entry(record.shard.clone()).or_insert_with(|| take_lease(&shard, &store));
         deliveries.push(deliver(shard, generation, record, index));
     }
-    keep_leases(Arc::clone(&context), shards);
-    (deliveries, Verdicts::new(context, kinesis, places))
+    spawn_renewer(Arc::clone(&context), shards);
+    (deliveries, Verdicts::new(context, kinesis, keys))
 }
 
 /// Opens the shard, and returns its generation.
@@ -86,7 +86,7 @@ fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize)
 }
 
 /// Starts the renewer, which stores the checkpoints of commits. It works until the runtime ends.
-fn keep_leases(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
+fn spawn_renewer(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
     let lifecycle = Arc::clone(&context.lifecycle);
     let coordinator = tokio::spawn(async move { _ = lifecycle.wait_closing().await });
     tokio::spawn(async move {

@@ -37,7 +37,7 @@ use crate::{
 /// See the module.
 #[derive(Debug)]
 pub(super) struct ScriptedKinesis {
-    shards: BTreeMap<ShardId, Vec<Entry>>,
+    shards: BTreeMap<ShardId, Vec<ScriptEntry>>,
     /// The subscription that reads it.
     subscription: OnceLock<Weak<SubscriptionContext>>,
     /// The records that were put, with their streams.
@@ -48,7 +48,7 @@ pub(super) struct ScriptedKinesis {
 
 /// What stands in a shard.
 #[derive(Debug)]
-enum Entry {
+enum ScriptEntry {
     Record(RawRecord),
     Error(KinesisError),
 }
@@ -60,8 +60,8 @@ impl ScriptedKinesis {
     ///
     /// Two records have the same place, or a record has an attempt.
     pub(super) fn new(items: Vec<TestItem>) -> (Self, Vec<VerdictKey>) {
-        let places = places(items.iter().filter_map(|item| item.0.as_ref().ok()));
-        let mut shards: BTreeMap<ShardId, Vec<Entry>> = BTreeMap::new();
+        let keys = record_keys(items.iter().filter_map(|item| item.0.as_ref().ok()));
+        let mut shards: BTreeMap<ShardId, Vec<ScriptEntry>> = BTreeMap::new();
         let mut records = 0..;
         let mut current = TestRecord::new(Bytes::new()).shard;
         for item in items {
@@ -70,9 +70,9 @@ impl ScriptedKinesis {
                     let attempt = record.attempt;
                     assert_eq!(attempt, 1, "a subscription counts the attempts itself; attempt {attempt} was given");
                     current = record.shard.clone();
-                    Entry::Record(record.into_raw(records.next().unwrap_or_default()))
+                    ScriptEntry::Record(record.into_raw(records.next().unwrap_or_default()))
                 }
-                Err(error) => Entry::Error(error),
+                Err(error) => ScriptEntry::Error(error),
             };
             shards.entry(current.clone()).or_default().push(entry);
         }
@@ -81,7 +81,7 @@ impl ScriptedKinesis {
         }
         let (started_at, started_millis) = (Instant::now(), clock::unix_millis());
         let (subscription, written) = (OnceLock::new(), Mutex::default());
-        (Self { shards, subscription, written, started_at, started_millis }, places)
+        (Self { shards, subscription, written, started_at, started_millis }, keys)
     }
 
     /// Names the subscription that gets the errors.
@@ -102,13 +102,13 @@ impl ScriptedKinesis {
     }
 
     /// The index of the first entry to read.
-    fn find(&self, shard: &ShardId, origin: &Origin) -> Result<usize, ServiceFailure> {
+    fn start_index(&self, shard: &ShardId, origin: &Origin) -> Result<usize, ServiceFailure> {
         let failed = |kind| ServiceFailure::new(Action::GetShardIterator, kind, "the test has no such place");
         let entries = self.shards.get(shard).ok_or_else(|| failed(FailureKind::NotFound))?;
         let first = |matches: &dyn Fn(&RawRecord) -> bool| {
-            entries.iter().position(|entry| matches!(entry, Entry::Record(record) if matches(record)))
+            entries.iter().position(|entry| matches!(entry, ScriptEntry::Record(record) if matches(record)))
         };
-        let place = match origin {
+        let start = match origin {
             Origin::Horizon => Some(0),
             Origin::Latest => Some(entries.len()),
             Origin::Timestamp(millis) => {
@@ -117,16 +117,16 @@ impl ScriptedKinesis {
             Origin::At(number) => first(&|record| record.sequence_number == number.sequence_number().as_str()),
             Origin::After(number) => first(&|record| record.sequence_number == number.as_str()).map(|index| index + 1),
         };
-        place.ok_or_else(|| failed(FailureKind::InvalidPosition))
+        start.ok_or_else(|| failed(FailureKind::InvalidPosition))
     }
 
     /// Yields the errors that stand at this index, and returns the index behind them.
-    async fn pass_errors(&self, shard: &ShardId, entries: &[Entry], mut index: usize) -> usize {
-        while let Some(Entry::Error(error)) = entries.get(index) {
+    async fn emit_errors(&self, shard: &ShardId, entries: &[ScriptEntry], mut index: usize) -> usize {
+        while let Some(ScriptEntry::Error(error)) = entries.get(index) {
             let Some(context) = self.subscription.get().and_then(Weak::upgrade) else { return index };
-            if let Some(before) = entries[..index].iter().rev().find_map(Entry::record) {
-                let place = (shard.clone(), before.sequence_number.as_str().into());
-                context.verdicts.wait_for(&place).await;
+            if let Some(before) = entries[..index].iter().rev().find_map(ScriptEntry::record) {
+                let key = (shard.clone(), before.sequence_number.as_str().into());
+                context.verdicts.wait_for(&key).await;
             }
             if error.class() == ErrorClass::Fatal {
                 context.fail(error.clone());
@@ -140,15 +140,15 @@ impl ScriptedKinesis {
     }
 
     async fn fetch(&self, iterator: &str, limit: u32) -> Result<FetchedPage, ServiceFailure> {
-        let place = iterator.split_once(' ').and_then(|(index, shard)| Some((index.parse().ok()?, shard.into())));
+        let parsed = iterator.split_once(' ').and_then(|(index, shard)| Some((index.parse().ok()?, shard.into())));
         let found =
-            place.and_then(|(index, shard): (usize, ShardId)| Some((index, self.shards.get_key_value(&shard)?)));
+            parsed.and_then(|(index, shard): (usize, ShardId)| Some((index, self.shards.get_key_value(&shard)?)));
         let Some((index, (shard, entries))) = found else {
             return Err(ServiceFailure::new(Action::GetRecords, FailureKind::Rejected, "no iterator of this test"));
         };
-        let first = self.pass_errors(shard, entries, index).await;
+        let first = self.emit_errors(shard, entries, index).await;
         let rest = entries.get(first..).unwrap_or_default();
-        let records: Vec<_> = rest.iter().map_while(Entry::record).take(limit as usize).cloned().collect();
+        let records: Vec<_> = rest.iter().map_while(ScriptEntry::record).take(limit as usize).cloned().collect();
         let next = first + records.len();
         let is_last = next >= entries.len();
         Ok(FetchedPage {
@@ -168,7 +168,7 @@ impl ScriptedKinesis {
     }
 }
 
-impl Entry {
+impl ScriptEntry {
     fn record(&self) -> Option<&RawRecord> {
         match self {
             Self::Record(record) => Some(record),
@@ -182,14 +182,14 @@ impl Entry {
 /// # Panics
 ///
 /// Two of them have the same place.
-pub(super) fn places<'a>(records: impl IntoIterator<Item = &'a TestRecord>) -> Vec<VerdictKey> {
-    let place = |(index, record): (usize, &TestRecord)| (record.shard.clone(), record.number(index));
-    let places: Vec<_> = records.into_iter().enumerate().map(place).collect();
+pub(super) fn record_keys<'a>(records: impl IntoIterator<Item = &'a TestRecord>) -> Vec<VerdictKey> {
+    let key = |(index, record): (usize, &TestRecord)| (record.shard.clone(), record.sequence_number_at(index));
+    let keys: Vec<_> = records.into_iter().enumerate().map(key).collect();
     let mut seen = HashSet::new();
-    for place in &places {
-        assert!(seen.insert(place), "two records of shard {} have the sequence number {}", place.0, place.1);
+    for key in &keys {
+        assert!(seen.insert(key), "two records of shard {} have the sequence number {}", key.0, key.1);
     }
-    places
+    keys
 }
 
 fn iterator_at(index: usize, shard: &ShardId) -> String {
@@ -265,7 +265,7 @@ impl Service for ScriptedKinesis {
         shard: &'a ShardId,
         origin: &'a Origin,
     ) -> ServiceFuture<'a, ShardIteratorResponse> {
-        let placed = self.find(shard, origin);
+        let placed = self.start_index(shard, origin);
         let placed = placed
             .map(|index| ShardIteratorResponse { iterator: iterator_at(index, shard), service_time: Some(self.now()) });
         async { placed }.boxed()

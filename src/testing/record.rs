@@ -15,10 +15,10 @@ use crate::{
 };
 
 /// The shard of a record that names none.
-const SHARD: &str = "shardId-000000000000";
+const DEFAULT_SHARD: &str = "shardId-000000000000";
 
 /// The partition key of a record that names none.
-const PARTITION_KEY: &str = "key";
+const DEFAULT_PARTITION_KEY: &str = "key";
 
 /// A record that a test makes: see [`delivery`](super::delivery). What is not set has a plausible value.
 #[derive(Clone, Debug)]
@@ -38,9 +38,9 @@ impl TestRecord {
         Self {
             payload,
             headers: Vec::new(),
-            partition_key: PARTITION_KEY.to_owned(),
+            partition_key: DEFAULT_PARTITION_KEY.to_owned(),
             attempt: 1,
-            shard: SHARD.into(),
+            shard: DEFAULT_SHARD.into(),
             sequence_number: None,
             arrived_at: None,
         }
@@ -79,14 +79,14 @@ impl TestRecord {
     }
 
     /// Its sequence number, if it is the record at this index of a list.
-    pub(super) fn number(&self, index: usize) -> SequenceNumber {
+    pub(super) fn sequence_number_at(&self, index: usize) -> SequenceNumber {
         self.sequence_number.clone().unwrap_or_else(|| format!("49{index:054}").into())
     }
 
     /// The record as a delivery keeps it.
     pub(super) fn into_kept(self, index: usize) -> RetainedRecord {
         RetainedRecord {
-            sequence_number: self.number(index),
+            sequence_number: self.sequence_number_at(index),
             arrived_at: Some(self.unix_millis()),
             payload: self.payload,
             headers: Headers::new(self.headers),
@@ -101,7 +101,7 @@ impl TestRecord {
     ///
     /// The headers are over a limit.
     pub(super) fn into_raw(self, index: usize) -> RawRecord {
-        let (sequence_number, arrived_at) = (self.number(index).to_string(), Some(self.unix_millis()));
+        let (sequence_number, arrived_at) = (self.sequence_number_at(index).to_string(), Some(self.unix_millis()));
         let data = envelope::encode(&self.headers, self.payload);
         let data = data.unwrap_or_else(|refusal| panic!("the record at index {index}: {refusal}"));
         RawRecord { data, partition_key: Some(self.partition_key), sequence_number, arrived_at }

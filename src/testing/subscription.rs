@@ -45,23 +45,23 @@ impl TestSubscription {
     }
 
     async fn start(self) -> (Subscription, Verdicts) {
-        let refused =
+        let fail =
             |error: KinesisError| -> ! { panic!("the test subscription does not start: {}", ErrorChain(&error)) };
-        let (name, mut settings) = self.stream.into_validated().unwrap_or_else(|error| refused(error));
+        let (name, mut settings) = self.stream.into_validated().unwrap_or_else(|error| fail(error));
         (settings.start_at, settings.resume_from) = (None, None);
         settings.initial_position = Some(KinesisPosition::horizon());
         settings.stop_at = Some(KinesisPosition::latest());
         settings.fan_out = None;
         settings.is_scripted = true;
-        let (kinesis, places) = ScriptedKinesis::new(self.items);
+        let (kinesis, keys) = ScriptedKinesis::new(self.items);
         let (kinesis, store) = (Arc::new(kinesis), Arc::new(MemoryLeaseStore::new()));
         let context = SubscriptionContext::new(identity(&name), settings, Arc::clone(&kinesis) as _, store);
         context.verdicts.enable();
         kinesis.attach(&context);
-        let verdicts = Verdicts::new(Arc::clone(&context), kinesis, places);
+        let verdicts = Verdicts::new(Arc::clone(&context), kinesis, keys);
         match start::start(context).await {
             Ok(subscription) => (subscription, verdicts),
-            Err(error) => refused(error),
+            Err(error) => fail(error),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 #[derive(Clone)]
 pub struct VerdictHandle {
     context: Arc<SubscriptionContext>,
-    place: VerdictKey,
+    key: VerdictKey,
 }
 
 impl VerdictHandle {
@@ -23,7 +23,7 @@ impl VerdictHandle {
     /// yet.
     #[must_use]
     pub fn get(&self) -> Verdict {
-        self.context.verdicts.verdicts_for(&self.place).pop().unwrap_or(Verdict::Open)
+        self.context.verdicts.verdicts_for(&self.key).pop().unwrap_or(Verdict::Open)
     }
 }
 
@@ -39,22 +39,18 @@ impl fmt::Debug for VerdictHandle {
 pub struct Verdicts {
     context: Arc<SubscriptionContext>,
     kinesis: Arc<ScriptedKinesis>,
-    places: Vec<VerdictKey>,
+    keys: Vec<VerdictKey>,
 }
 
 impl Verdicts {
-    pub(super) fn new(
-        context: Arc<SubscriptionContext>,
-        kinesis: Arc<ScriptedKinesis>,
-        places: Vec<VerdictKey>,
-    ) -> Self {
-        Self { context, kinesis, places }
+    pub(super) fn new(context: Arc<SubscriptionContext>, kinesis: Arc<ScriptedKinesis>, keys: Vec<VerdictKey>) -> Self {
+        Self { context, kinesis, keys }
     }
 
     /// The last outcome of each record.
     #[must_use]
     pub fn all(&self) -> Vec<Verdict> {
-        (0..self.places.len()).map(|index| self.get(index)).collect()
+        (0..self.keys.len()).map(|index| self.get(index)).collect()
     }
 
     /// The last outcome of the record at this index. Errors in the list of a subscription do not count.
@@ -74,7 +70,7 @@ impl Verdicts {
     /// There is no such record.
     #[must_use]
     pub fn attempts(&self, index: usize) -> Vec<Verdict> {
-        self.context.verdicts.verdicts_for(&self.places[index])
+        self.context.verdicts.verdicts_for(&self.keys[index])
     }
 
     /// The dead letters that were written, in order. There are none unless the stream of a
@@ -85,7 +81,7 @@ impl Verdicts {
     }
 
     pub(super) fn into_handle(self, index: usize) -> VerdictHandle {
-        VerdictHandle { place: self.places[index].clone(), context: self.context }
+        VerdictHandle { key: self.keys[index].clone(), context: self.context }
     }
 }
 
