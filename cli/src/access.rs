@@ -12,12 +12,12 @@ use clap::{Args, parser::ValueSource};
 use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker};
 
 use crate::{
-    consumer::{Consumer, LeaseGroup, Table},
+    cli_error::CliError,
+    consumer::{Consumer, LeaseGroup, LeaseTable},
     credentials::{self, CredentialSource},
-    ending::Ending,
     output,
-    postgres::Connection,
-    stream::Stream,
+    postgres::ConnectionString,
+    stream_client::StreamClient,
 };
 
 /// The region for servers on this host, if none is set.
@@ -48,7 +48,7 @@ pub(crate) struct Access {
     /// server is verified: `?sslrootcert=FILE` names other roots than those of the system, as Amazon RDS needs, and
     /// `?sslmode=disable` turns TLS off
     #[arg(long, global = true, value_name = "URL", env = "KINESIS_STREAM_POSTGRES", hide_env_values = true)]
-    pub(crate) postgres: Option<Connection>,
+    pub(crate) postgres: Option<ConnectionString>,
     /// The keys of the table are shard ids alone, as the Kinesis Client Library (KCL) writes them. Such a table has
     /// one consumer, so leave out --consumer
     #[arg(long, global = true)]
@@ -72,8 +72,8 @@ pub(crate) struct Access {
 
 impl Access {
     /// The stream's name.
-    pub(crate) fn stream_name(&self) -> Result<&str, Ending> {
-        self.stream.as_deref().ok_or_else(|| missing("--stream NAME", "KINESIS_STREAM_NAME"))
+    pub(crate) fn stream_name(&self) -> Result<&str, CliError> {
+        self.stream.as_deref().ok_or_else(|| missing_option_error("--stream NAME", "KINESIS_STREAM_NAME"))
     }
 
     /// A client for calls on any stream.
@@ -82,41 +82,47 @@ impl Access {
     }
 
     /// The stream, for calls on Kinesis.
-    pub(crate) async fn stream(&self) -> Result<Stream> {
+    pub(crate) async fn stream(&self) -> Result<StreamClient> {
         let name = self.stream_name()?.to_owned();
         let config = self.config(self.endpoint.as_deref()).await?;
         // The SDK would look for the stream in the region of the client.
         if let (Some(wanted), Some(region)) = (region_of(&name), config.region())
             && wanted != region.as_ref()
         {
-            return Err(Ending::Usage(format!("{name} is not in {region}: use --region {wanted}")).into());
+            return Err(CliError::Usage(format!("{name} is not in {region}: use --region {wanted}")).into());
         }
-        Ok(Stream::new(Client::new(&config), name))
+        Ok(StreamClient::new(Client::new(&config), name))
     }
 
     /// The table of leases, if one is named.
-    pub(crate) async fn lease_table(&self) -> Result<Option<Table>> {
+    pub(crate) async fn lease_table(&self) -> Result<Option<LeaseTable>> {
         let Some(name) = self.table.clone() else { return Ok(None) };
         let Some(connection) = &self.postgres else {
             let endpoint = self.dynamodb_endpoint.as_ref().or(self.endpoint.as_ref());
-            return Ok(Some(Table::DynamoDb { name, config: self.config(endpoint.map(String::as_str)).await?.into() }));
+            return Ok(Some(LeaseTable::DynamoDb {
+                name,
+                config: self.config(endpoint.map(String::as_str)).await?.into(),
+            }));
         };
         if self.is_for_kcl() {
             let problem = "a table of the KCL is in DynamoDB: leave out --postgres, and KINESIS_STREAM_POSTGRES";
-            return Err(Ending::Usage(problem.to_owned()).into());
+            return Err(CliError::Usage(problem.to_owned()).into());
         }
-        Ok(Some(Table::Postgres { store: connection.store(&name)?, name }))
+        Ok(Some(LeaseTable::Postgres { store: connection.store(&name)?, name }))
     }
 
     /// The consumer, for its leases.
     pub(crate) async fn consumer(&self) -> Result<Consumer> {
         let stream = self.stream_name()?;
-        let table = self.lease_table().await?.ok_or_else(|| missing("--table NAME", "KINESIS_STREAM_TABLE"))?;
+        let table =
+            self.lease_table().await?.ok_or_else(|| missing_option_error("--table NAME", "KINESIS_STREAM_TABLE"))?;
         let mut leases = match &table {
-            Table::Postgres { store, .. } => {
+            LeaseTable::Postgres { store, .. } => {
                 return Ok(Consumer::new(store.clone(), Some(table), &self.consumer, stream));
             }
-            Table::DynamoDb { name, config } => DynamoDbLeaseStore::from_config(name.as_str(), (**config).clone())?,
+            LeaseTable::DynamoDb { name, config } => {
+                DynamoDbLeaseStore::from_config(name.as_str(), (**config).clone())?
+            }
         };
         if self.kcl {
             leases = leases.bare_shard_ids();
@@ -129,21 +135,24 @@ impl Access {
 
     /// Selects the only consumer that the table has for the stream, unless one was named. This is for commands that
     /// change nothing, and leaves all errors to them.
-    pub(crate) async fn with_only_consumer(mut self) -> Self {
+    pub(crate) async fn with_inferred_consumer(mut self) -> Self {
         if self.consumer_source.is_none()
             && !self.is_for_kcl()
             && let (Some(wanted), Ok(Some(table))) = (&self.stream, self.lease_table().await)
         {
-            let of_stream = |group| match group {
+            let consumer_name = |group| match group {
                 LeaseGroup::Named { consumer, stream } if stream == *wanted => Some(consumer),
                 _ => None,
             };
             let consumers: Vec<_> =
-                table.groups().await.unwrap_or_default().into_iter().filter_map(of_stream).collect();
+                table.groups().await.unwrap_or_default().into_iter().filter_map(consumer_name).collect();
             if let [only] = &consumers[..]
                 && *only != self.consumer
             {
-                output::note(&format!("note: showing {only}, the only consumer of {wanted} in {}", table.name()));
+                output::print_stderr(&format!(
+                    "note: showing {only}, the only consumer of {wanted} in {}",
+                    table.name()
+                ));
                 self.consumer.clone_from(only);
             }
         }
@@ -208,7 +217,7 @@ async fn check_profile(name: &str) -> Result<()> {
     let mut known: Vec<_> = profiles.profiles().collect();
     known.sort_unstable();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-    Err(Ending::Usage(format!("--profile: there is no AWS profile {name}; the AWS config files have {known}")).into())
+    Err(CliError::Usage(format!("--profile: there is no AWS profile {name}; the AWS config files have {known}")).into())
 }
 
 /// The region in the ARN of a stream.
@@ -216,6 +225,6 @@ fn region_of(stream: &str) -> Option<&str> {
     stream.strip_prefix("arn:")?.split(':').nth(2)
 }
 
-fn missing(option: &str, variable: &str) -> Ending {
-    Ending::Usage(format!("{option} is missing; the variable {variable} can set it, too"))
+fn missing_option_error(option: &str, variable: &str) -> CliError {
+    CliError::Usage(format!("{option} is missing; the variable {variable} can set it, too"))
 }

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 use crate::output;
 
 /// How long a stream may take to become active.
-const PATIENCE: Duration = Duration::from_mins(5);
+const ACTIVATION_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The pauses between two questions whether it is. An emulator is ready at once, and the service after some seconds.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The streams of an account in one region.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct Admin(Client);
 
 /// What the service says of a stream.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Summary {
+pub(crate) struct StreamSummary {
     pub(crate) stream: String,
     pub(crate) arn: String,
     /// `creating`, `active`, `updating` or `deleting`.
@@ -38,15 +38,15 @@ pub(crate) struct Summary {
     pub(crate) retention_hours: i32,
 }
 
-impl Summary {
+impl StreamSummary {
     /// For people: `24h`, `36h`, `7d`.
-    pub(crate) fn retention(&self) -> String {
+    pub(crate) fn format_retention(&self) -> String {
         let hours = self.retention_hours;
         if hours > 24 && hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") }
     }
 }
 
-impl From<StreamDescriptionSummary> for Summary {
+impl From<StreamDescriptionSummary> for StreamSummary {
     fn from(stream: StreamDescriptionSummary) -> Self {
         let mode = stream.stream_mode_details.map_or(StreamMode::Provisioned, |details| details.stream_mode);
         Self {
@@ -66,7 +66,7 @@ impl Admin {
     }
 
     /// The names of all streams, in order.
-    pub(crate) async fn names(&self) -> Result<Vec<String>> {
+    pub(crate) async fn list_streams(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         loop {
             // Not by token: emulators have none.
@@ -81,7 +81,7 @@ impl Admin {
     }
 
     /// The stream with this name or ARN.
-    pub(crate) async fn summary(&self, stream: &str) -> Result<Summary> {
+    pub(crate) async fn describe(&self, stream: &str) -> Result<StreamSummary> {
         let call = self.0.describe_stream_summary();
         let call = if stream.starts_with("arn:") { call.stream_arn(stream) } else { call.stream_name(stream) };
         let problem = || format!("cannot describe the stream {stream}");
@@ -99,19 +99,19 @@ impl Admin {
     }
 
     /// Waits until the stream is active.
-    pub(crate) async fn active(&self, name: &str) -> Result<Summary> {
-        let (began, mut pause) = (Instant::now(), FIRST_PAUSE);
+    pub(crate) async fn wait_until_active(&self, name: &str) -> Result<StreamSummary> {
+        let (started_at, mut poll_interval) = (Instant::now(), MIN_POLL_INTERVAL);
         loop {
-            let stream = self.summary(name).await?;
+            let stream = self.describe(name).await?;
             if stream.status == "active" {
                 return Ok(stream);
             }
-            if began.elapsed() > PATIENCE {
-                let (status, time) = (stream.status, output::duration(PATIENCE));
+            if started_at.elapsed() > ACTIVATION_TIMEOUT {
+                let (status, time) = (stream.status, output::format_duration(ACTIVATION_TIMEOUT));
                 bail!("the stream {name} is still {status} after {time}; `kinesis-stream streams` shows its status");
             }
-            sleep(pause).await;
-            pause = LONGEST_PAUSE.min(2 * pause);
+            sleep(poll_interval).await;
+            poll_interval = MAX_POLL_INTERVAL.min(2 * poll_interval);
         }
     }
 

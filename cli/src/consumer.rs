@@ -9,16 +9,16 @@ use kinesis_stream::{LeaseKey, LeaseStore, Leases, PostgresLeaseStore, ShardId};
 use crate::output;
 
 /// How many other consumers a note names.
-const MOST_NAMED: usize = 20;
+const MAX_LISTED_CONSUMERS: usize = 20;
 
 /// A table whose keys name consumer, stream and shard.
 #[derive(Debug)]
-pub(crate) enum Table {
+pub(crate) enum LeaseTable {
     DynamoDb { name: String, config: Box<SdkConfig> },
     Postgres { name: String, store: PostgresLeaseStore },
 }
 
-impl Table {
+impl LeaseTable {
     pub(crate) fn name(&self) -> &str {
         let (Self::DynamoDb { name, .. } | Self::Postgres { name, .. }) = self;
         name
@@ -42,7 +42,7 @@ async fn scan_groups(table: &str, config: &SdkConfig) -> Result<BTreeSet<LeaseGr
     let mut rows = scan.projection_expression("leaseKey").into_paginator().items().send();
     let mut groups = BTreeSet::new();
     while let Some(row) = rows.try_next().await? {
-        groups.extend(row.get("leaseKey").and_then(|key| LeaseGroup::of(key.as_s().ok()?)));
+        groups.extend(row.get("leaseKey").and_then(|key| LeaseGroup::from_key(key.as_s().ok()?)));
     }
     Ok(groups)
 }
@@ -62,7 +62,7 @@ pub(crate) enum LeaseGroup {
 
 impl LeaseGroup {
     /// The group of the row with this key.
-    fn of(key: &str) -> Option<Self> {
+    fn from_key(key: &str) -> Option<Self> {
         let Some((rest, _shard)) = key.rsplit_once('/') else {
             return match key.rsplit_once(':') {
                 Some((stream, _shard)) => Some(Self::KclStream(stream.to_owned())),
@@ -88,13 +88,13 @@ impl fmt::Display for LeaseGroup {
 pub(crate) struct Consumer {
     store: Box<dyn LeaseStore>,
     /// None for a table of the KCL, which has one consumer.
-    table: Option<Table>,
+    table: Option<LeaseTable>,
     name: String,
     stream: String,
 }
 
 impl Consumer {
-    pub(crate) fn new(store: impl LeaseStore, table: Option<Table>, name: &str, stream: &str) -> Self {
+    pub(crate) fn new(store: impl LeaseStore, table: Option<LeaseTable>, name: &str, stream: &str) -> Self {
         Self { store: Box::new(store), table, name: name.to_owned(), stream: stream.to_owned() }
     }
 
@@ -115,12 +115,14 @@ impl Consumer {
             let others = table.groups().await.unwrap_or_default();
             if !others.is_empty() {
                 let (table, Self { name, stream, .. }) = (table.name(), self);
-                output::note(&format!("note: {table} has no lease of the consumer {name} on {stream}. It has:"));
-                for other in others.iter().take(MOST_NAMED) {
-                    output::note(&format!("  {other}"));
+                output::print_stderr(&format!(
+                    "note: {table} has no lease of the consumer {name} on {stream}. It has:"
+                ));
+                for other in others.iter().take(MAX_LISTED_CONSUMERS) {
+                    output::print_stderr(&format!("  {other}"));
                 }
-                if others.len() > MOST_NAMED {
-                    output::note(&format!("  and {} more", others.len() - MOST_NAMED));
+                if others.len() > MAX_LISTED_CONSUMERS {
+                    output::print_stderr(&format!("  and {} more", others.len() - MAX_LISTED_CONSUMERS));
                 }
             }
         }
@@ -146,7 +148,7 @@ mod tests {
             ("Leader", None),
         ];
         for (key, expected) in table {
-            assert_eq!(LeaseGroup::of(key).map(|group| group.to_string()).as_deref(), expected);
+            assert_eq!(LeaseGroup::from_key(key).map(|group| group.to_string()).as_deref(), expected);
         }
     }
 }

@@ -6,10 +6,10 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::json;
 
-use crate::{access::Access, admin::Admin, ending::Ending, output};
+use crate::{access::Access, admin::Admin, cli_error::CliError, output};
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct CreateOptions {
     /// Provision this many shards; STREAM:N does the same
     #[arg(long, alias = "shard-count", value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     shards: Option<i32>,
@@ -17,7 +17,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "shards")]
     on_demand: bool,
     /// How long records are kept, from 24h to 365d [default: 24h]
-    #[arg(long, value_name = "TIME", value_parser = retention_hours)]
+    #[arg(long, value_name = "TIME", value_parser = parse_retention_hours)]
     retention: Option<i32>,
     /// Succeed if the stream exists, and leave it as it is
     #[arg(long, alias = "if-not-exists")]
@@ -47,39 +47,43 @@ impl FromStr for NewStream {
     }
 }
 
-fn retention_hours(text: &str) -> Result<i32, &'static str> {
+fn parse_retention_hours(text: &str) -> Result<i32, &'static str> {
     let time = output::parse_duration(text).ok().filter(|time| *time == Duration::from_hours(time.as_secs() / 3_600));
     let hours = time.and_then(|time| i32::try_from(time.as_secs() / 3_600).ok());
     hours.filter(|hours| (24..=8_760).contains(hours)).ok_or("expected whole hours from 24h to 365d, such as 48h or 7d")
 }
 
 /// Creates the stream, and waits until it takes records.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
+pub(crate) async fn run(options: &CreateOptions, access: &Access, json: bool) -> Result<()> {
     let given = access.stream_name()?;
     let NewStream { name, shards } =
-        given.parse().map_err(|problem| Ending::Usage(format!("cannot create {given}: {problem}")))?;
+        given.parse().map_err(|problem| CliError::Usage(format!("cannot create {given}: {problem}")))?;
     if shards.is_some() && (options.on_demand || options.shards.is_some_and(|other| Some(other) != shards)) {
-        return Err(Ending::Usage(format!("{given} names its shards: leave out --shards and --on-demand")).into());
+        return Err(CliError::Usage(format!("{given} names its shards: leave out --shards and --on-demand")).into());
     }
     let admin = Admin::new(access.client().await?);
     let is_new = admin.create(&name, shards.or(options.shards)).await?;
     if !is_new && !options.if_missing {
         let problem = format!("the stream {name} exists, and nothing was changed; --if-missing accepts that");
-        return Err(Ending::Refused(problem).into());
+        return Err(CliError::Refused(problem).into());
     }
-    let mut stream = admin.active(&name).await?;
+    let mut stream = admin.wait_until_active(&name).await?;
     if let Some(hours) = options.retention.filter(|hours| is_new && *hours > stream.retention_hours) {
         admin.raise_retention(&name, hours).await?;
-        stream = admin.active(&name).await?;
+        stream = admin.wait_until_active(&name).await?;
     }
     if json {
         let mut object = json!(stream);
         object["created"] = is_new.into();
-        return Ok(output::json(&object)?);
+        return Ok(output::print_json(&object)?);
     }
-    let what = if is_new { format!("created the stream {name}") } else { format!("the stream {name} exists") };
-    let shards = output::count(stream.shards.unsigned_abs().into(), "shard");
-    Ok(output::line(&format!("{what}: {}, {shards}, keeps records for {}", stream.mode, stream.retention()))?)
+    let outcome = if is_new { format!("created the stream {name}") } else { format!("the stream {name} exists") };
+    let shards = output::pluralize(stream.shards.unsigned_abs().into(), "shard");
+    Ok(output::print_line(&format!(
+        "{outcome}: {}, {shards}, keeps records for {}",
+        stream.mode,
+        stream.format_retention()
+    ))?)
 }
 
 #[cfg(test)]
@@ -90,7 +94,7 @@ mod tests {
     fn a_retention_is_whole_hours_that_the_service_allows() {
         let table = [("24h", Some(24)), ("7 days", Some(168)), ("365d", Some(8_760)), ("366d", None), ("23h", None)];
         for (text, expected) in table.into_iter().chain([("24h 30m", None), ("48", None)]) {
-            assert_eq!(retention_hours(text).ok(), expected, "{text}");
+            assert_eq!(parse_retention_hours(text).ok(), expected, "{text}");
         }
     }
 }

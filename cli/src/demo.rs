@@ -25,11 +25,11 @@ const INSTANCES: [(&str, Duration); 3] = [
 ];
 
 /// How many records arrive at the same time, and how often.
-const RECORDS: u32 = 12;
-const PAUSE: Duration = Duration::from_millis(200);
+const RECORDS_PER_TICK: u32 = 12;
+const TICK: Duration = Duration::from_millis(200);
 
 /// How often a shard is split.
-const SPLIT_EVERY: Duration = Duration::from_secs(40);
+const SPLIT_INTERVAL: Duration = Duration::from_secs(40);
 
 pub(crate) struct Demo {
     access: Access,
@@ -44,7 +44,7 @@ impl Demo {
         kinesis.create_stream(STREAM, SHARDS).await;
         let mut tasks = JoinSet::new();
         tasks.spawn(produce(kinesis.clone()));
-        for (owner, work) in INSTANCES {
+        for (owner, work_time) in INSTANCES {
             let leases = DynamoDbLeaseStore::new(TABLE)?.create_if_missing();
             let leases = leases.endpoint(dynamodb.endpoint()).test_credentials();
             let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials();
@@ -55,10 +55,10 @@ impl Demo {
             let records = broker.subscribe(stream).await?;
             tasks.spawn(async move {
                 let _broker = broker;
-                consume(records, work).await
+                consume(records, work_time).await
             });
         }
-        tasks.spawn(split(kinesis.clone()));
+        tasks.spawn(split_periodically(kinesis.clone()));
         let access = Access {
             stream: Some(STREAM.to_owned()),
             is_stream_typed: false,
@@ -73,7 +73,7 @@ impl Demo {
             endpoint: Some(kinesis.endpoint()),
             dynamodb_endpoint: Some(dynamodb.endpoint()),
         };
-        wait_for_shares(&access).await?;
+        wait_until_assigned(&access).await?;
         Ok(Self { access, tasks, _dynamodb: dynamodb })
     }
 
@@ -88,8 +88,8 @@ impl Demo {
 }
 
 /// Returns once each instance has a share of the shards, and each shard a checkpoint.
-async fn wait_for_shares(access: &Access) -> Result<()> {
-    output::note(&format!("starting a stream with {} consumers", INSTANCES.len()));
+async fn wait_until_assigned(access: &Access) -> Result<()> {
+    output::print_stderr(&format!("starting a stream with {} consumers", INSTANCES.len()));
     let consumer = access.consumer().await?;
     loop {
         let leases = consumer.leases().await?.rows;
@@ -97,14 +97,14 @@ async fn wait_for_shares(access: &Access) -> Result<()> {
         if owners.len() == INSTANCES.len() && leases.iter().all(|lease| lease.checkpoint.is_some()) {
             return Ok(());
         }
-        sleep(PAUSE).await;
+        sleep(TICK).await;
     }
 }
 
 /// One instance: it works on one record at a time.
-async fn consume(records: Subscription, work: Duration) -> Result<()> {
+async fn consume(records: Subscription, work_time: Duration) -> Result<()> {
     let handled = records.tolerant().try_for_each(async |delivery| {
-        sleep(work).await;
+        sleep(work_time).await;
         delivery.ack();
         Ok(())
     });
@@ -117,16 +117,16 @@ async fn produce(kinesis: Harness) -> Result<()> {
         let order = |item| {
             (format!("customer-{}", (number * 7 + item) % 1_000), format!(r#"{{"order":{number},"item":{item}}}"#))
         };
-        kinesis.put_all(STREAM, (0..RECORDS).map(order)).await;
-        sleep(PAUSE).await;
+        kinesis.put_all(STREAM, (0..RECORDS_PER_TICK).map(order)).await;
+        sleep(TICK).await;
     }
     Ok(())
 }
 
 /// Splits one open shard after the other.
-async fn split(kinesis: Harness) -> Result<()> {
+async fn split_periodically(kinesis: Harness) -> Result<()> {
     loop {
-        sleep(SPLIT_EVERY).await;
+        sleep(SPLIT_INTERVAL).await;
         if let Some(shard) = kinesis.shards(STREAM).await.into_iter().find(|shard| !shard.closed) {
             kinesis.split(STREAM, &shard.id).await;
         }

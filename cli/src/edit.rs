@@ -14,26 +14,26 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::{
+    cli_error::CliError,
     consumer::Consumer,
-    ending::Ending,
-    holders::{Holder, Holders},
+    liveness::{HolderLiveness, LivenessTracker},
 };
 
 /// How many rows are written at the same time.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_WRITES: usize = 32;
 
 /// How long a lease of this program lives: for all edits of a large table.
-const TTL: Duration = Duration::from_secs(30);
+const EDIT_LEASE_TTL: Duration = Duration::from_secs(30);
 
 /// How often a row that its holder writes to meanwhile is tried: often enough to win against steady commits.
-const TRIES: u32 = 50;
+const MAX_TAKE_ATTEMPTS: u32 = 50;
 
 /// How often the rows are read to see whether their holders live.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What becomes of one row.
 #[derive(Clone, Debug)]
-pub(crate) struct Edit {
+pub(crate) struct LeaseEdit {
     pub(crate) key: LeaseKey,
     /// The row as it was seen; none if there was no row.
     pub(crate) seen: Option<Seen>,
@@ -41,80 +41,81 @@ pub(crate) struct Edit {
     /// When the stream was created, in Unix milliseconds.
     pub(crate) stream_created: Option<i64>,
     /// The same as the row said it.
-    pub(crate) was_created: Option<i64>,
+    pub(crate) row_stream_created: Option<i64>,
     /// The new checkpoint; none keeps the one that is there.
     pub(crate) checkpoint: Option<Checkpoint>,
 }
 
-impl Edit {
+impl LeaseEdit {
     /// Whether the checkpoint of the row belongs to an older stream of the same name.
-    fn is_of_older_stream(&self) -> bool {
-        let row = Lease::new(self.key.clone(), Seen::new(0, 0)).with_stream_created(self.was_created);
+    fn is_for_older_stream(&self) -> bool {
+        let row = Lease::new(self.key.clone(), Seen::new(0, 0)).with_stream_created(self.row_stream_created);
         !row.is_of_stream(self.stream_created)
     }
 }
 
 /// Fails if a live instance holds one of these shards. Waits until it is clear who lives: for a time to live at most.
-pub(crate) async fn refuse_held(consumer: &Consumer, shards: &BTreeSet<&ShardId>) -> Result<()> {
-    let mut holders = Holders::default();
+pub(crate) async fn ensure_no_live_holder(consumer: &Consumer, shards: &BTreeSet<&ShardId>) -> Result<()> {
+    let mut holders = LivenessTracker::default();
     loop {
         let mut rows = consumer.leases().await?.rows;
         rows.retain(|row| shards.contains(&row.key.shard));
         let now = Instant::now();
         holders.observe(&rows, now);
-        let holder = |row: &Lease| holders.of(row, now);
-        if let Some(live) = rows.iter().find(|row| holder(row) == Holder::Live) {
+        let holder = |row: &Lease| holders.liveness(row, now);
+        if let Some(live) = rows.iter().find(|row| holder(row) == HolderLiveness::Live) {
             let (shard, owner) = (&live.key.shard, live.owner.as_deref().unwrap_or_default());
-            return Err(Ending::Refused(format!(
+            return Err(CliError::Refused(format!(
                 "{owner} holds {shard} and renews its lease; nothing was changed. Stop the consumer first, or use \
                  --force to take the leases from it: it then delivers its open records again"
             ))
             .into());
         }
-        if !rows.iter().any(|row| matches!(holder(row), Holder::Silent(_))) {
+        if !rows.iter().any(|row| matches!(holder(row), HolderLiveness::Silent(_))) {
             return Ok(());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(LIVENESS_POLL_INTERVAL).await;
     }
 }
 
 /// Applies the edits. With `force`, a holder that renews its lease meanwhile loses it all the same.
-pub(crate) async fn apply(store: &dyn LeaseStore, edits: &[Edit], force: bool) -> Result<()> {
+pub(crate) async fn apply(store: &dyn LeaseStore, edits: &[LeaseEdit], force: bool) -> Result<()> {
     let owner = format!("kinesis-stream-cli-{}", Uuid::new_v4());
-    let taking = stream::iter(edits).map(|edit| take(store, edit, &owner, force));
-    let taken: Vec<Result<Lease>> = taking.buffered(AT_ONCE).collect().await;
+    let taking = stream::iter(edits).map(|edit| take_lease(store, edit, &owner, force));
+    let taken: Vec<Result<Lease>> = taking.buffered(MAX_CONCURRENT_WRITES).collect().await;
     let held: Vec<_> = taken.iter().zip(edits).filter_map(|(lease, edit)| Some((lease.as_ref().ok()?, edit))).collect();
     let is_complete = held.len() == edits.len();
-    let written = if is_complete { write(store, &held).await } else { Ok(()) };
-    let leaves = stream::iter(&held).map(|(lease, edit)| leave(store, lease, edit.seen.is_none() && !is_complete));
-    let left: Vec<Result<()>> = leaves.buffer_unordered(AT_ONCE).collect().await;
+    let written = if is_complete { write_checkpoints(store, &held).await } else { Ok(()) };
+    let releases =
+        stream::iter(&held).map(|(lease, edit)| release_or_delete(store, lease, edit.seen.is_none() && !is_complete));
+    let release_results: Vec<Result<()>> = releases.buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
     taken.into_iter().collect::<Result<Vec<_>>>()?;
     written?;
-    left.into_iter().collect()
+    release_results.into_iter().collect()
 }
 
 /// Releases a lease of this program, or deletes a row that it made in vain: without a row, a shard may count as read.
-async fn leave(store: &dyn LeaseStore, lease: &Lease, was_in_vain: bool) -> Result<()> {
-    if was_in_vain {
+async fn release_or_delete(store: &dyn LeaseStore, lease: &Lease, should_delete: bool) -> Result<()> {
+    if should_delete {
         store.delete(&lease.key, lease.seen()).await?;
     } else {
-        store.release(&held(lease)).await?;
+        store.release(&as_held(lease)).await?;
     }
     Ok(())
 }
 
 /// The lease as its holder knows it.
-fn held(lease: &Lease) -> Held {
+fn as_held(lease: &Lease) -> Held {
     Held::new(lease.key.clone(), lease.owner.clone().unwrap_or_default(), lease.epoch)
 }
 
 /// Takes the lease of one row.
-async fn take(store: &dyn LeaseStore, edit: &Edit, owner: &str, force: bool) -> Result<Lease> {
+async fn take_lease(store: &dyn LeaseStore, edit: &LeaseEdit, owner: &str, force: bool) -> Result<Lease> {
     let mut seen = edit.seen;
-    for _ in 0..TRIES {
-        let take = Take::new(edit.key.clone(), owner).with_ttl(Some(TTL)).with_seen(seen);
+    for _ in 0..MAX_TAKE_ATTEMPTS {
+        let take = Take::new(edit.key.clone(), owner).with_ttl(Some(EDIT_LEASE_TTL)).with_seen(seen);
         let mut take = take.with_parents(edit.parents.clone()).with_stream_created(edit.stream_created);
-        if edit.is_of_older_stream() {
+        if edit.is_for_older_stream() {
             // From now on the row says that it is of the new stream, which is read from its oldest record.
             take = take.with_forget_checkpoint(true).with_since(Some(0));
         }
@@ -128,7 +129,7 @@ async fn take(store: &dyn LeaseStore, edit: &Edit, owner: &str, force: bool) -> 
         }
     }
     let shard = &edit.key.shard;
-    Err(Ending::Refused(format!(
+    Err(CliError::Refused(format!(
         "the row of {shard} has changed since it was read, so no checkpoint was changed; look again, and repeat the \
          command"
     ))
@@ -136,10 +137,10 @@ async fn take(store: &dyn LeaseStore, edit: &Edit, owner: &str, force: bool) -> 
 }
 
 /// Stores the checkpoints.
-async fn write(store: &dyn LeaseStore, taken: &[(&Lease, &Edit)]) -> Result<()> {
+async fn write_checkpoints(store: &dyn LeaseStore, taken: &[(&Lease, &LeaseEdit)]) -> Result<()> {
     let writes = taken.iter().filter_map(|(lease, edit)| Some((*lease, edit.checkpoint.as_ref()?)));
     let writes = stream::iter(writes).map(|(lease, checkpoint)| async move {
-        let held = held(lease);
+        let held = as_held(lease);
         match store.renew_with(&held, &Renewal::moving_to(&held, checkpoint.clone())).await {
             Ok(Write::Applied(())) => Ok(()),
             Ok(Write::Refused(_)) => Err(anyhow!("another instance took it")),
@@ -151,7 +152,7 @@ async fn write(store: &dyn LeaseStore, taken: &[(&Lease, &Edit)]) -> Result<()> 
                 .context(format!("{shard} has its old checkpoint, and others may have the new one: repeat the command"))
         })
     });
-    let written: Vec<Result<()>> = writes.buffer_unordered(AT_ONCE).collect().await;
+    let written: Vec<Result<()>> = writes.buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
     written.into_iter().collect()
 }
 
@@ -165,10 +166,10 @@ mod tests {
         LeaseKey::new("c", "s", shard)
     }
 
-    fn edit(shard: &str, seen: Option<Seen>) -> Edit {
+    fn edit(shard: &str, seen: Option<Seen>) -> LeaseEdit {
         let checkpoint = Some(Checkpoint::Since(7));
         let (parents, created) = (vec!["p".into()], Some(1));
-        Edit { key: key(shard), seen, parents, stream_created: created, was_created: created, checkpoint }
+        LeaseEdit { key: key(shard), seen, parents, stream_created: created, row_stream_created: created, checkpoint }
     }
 
     /// A store in which `i` holds the shard `a`.
@@ -198,7 +199,7 @@ mod tests {
         store.renew(&held).await.unwrap();
         let edits = [edit("b", None), edit("a", Some(lease.seen()))];
         let refused = apply(&store, &edits, false).await.unwrap_err();
-        assert!(matches!(refused.downcast_ref(), Some(Ending::Refused(_))), "{refused:#}");
+        assert!(matches!(refused.downcast_ref(), Some(CliError::Refused(_))), "{refused:#}");
         let rows = store.leases("c", "s").await.unwrap();
         let short: Vec<_> =
             rows.iter().map(|row| (row.key.shard.as_str(), row.owner.is_some(), &row.checkpoint)).collect();
@@ -214,7 +215,7 @@ mod tests {
         let (store, lease, held) = held_store().await;
         store.checkpoint(&held, &Checkpoint::ShardEnd).await.unwrap();
         let seen = store.leases("c", "s").await.unwrap()[0].seen();
-        let edits = [Edit { stream_created: Some(9_000), ..edit("a", Some(seen)) }, edit("b", Some(lease.seen()))];
+        let edits = [LeaseEdit { stream_created: Some(9_000), ..edit("a", Some(seen)) }, edit("b", Some(lease.seen()))];
         apply(&store, &edits, false).await.unwrap_err();
         let row = store.leases("c", "s").await.unwrap().remove(0);
         assert_eq!((row.checkpoint, row.stream_created), (Some(Checkpoint::Since(0)), Some(9_000)));

@@ -4,38 +4,38 @@ use std::fmt::Write;
 
 /// Whether a terminal would obey this character, reorder the line around it, or hide it. The joiners of scripts and
 /// emoji are text.
-fn is_harmful(letter: char) -> bool {
-    let is_bidi = matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}');
-    let is_hidden = matches!(letter, '\u{200b}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}');
-    letter.is_control() || is_bidi || is_hidden || matches!(letter, '\u{2028}' | '\u{2029}')
+fn needs_escape(ch: char) -> bool {
+    let is_bidi = matches!(ch, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}');
+    let is_hidden = matches!(ch, '\u{200b}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}');
+    ch.is_control() || is_bidi || is_hidden || matches!(ch, '\u{2028}' | '\u{2029}')
 }
 
-fn replace(text: &str, escape: impl Fn(&mut String, char)) -> String {
+fn escape_with(text: &str, escape: impl Fn(&mut String, char)) -> String {
     let mut escaped = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if is_harmful(letter) { escape(&mut escaped, letter) } else { escaped.push(letter) }
+    for ch in text.chars() {
+        if needs_escape(ch) { escape(&mut escaped, ch) } else { escaped.push(ch) }
     }
     escaped
 }
 
 /// The text on one line, with escapes such as `\n` and `\u{202e}`.
 pub(crate) fn line(text: &str) -> String {
-    replace(text, |escaped, letter| escaped.extend(letter.escape_default()))
+    escape_with(text, |escaped, ch| escaped.extend(ch.escape_default()))
 }
 
 /// Like [`line`], but line feeds and tabs stay.
 pub(crate) fn lines(text: &str) -> String {
-    replace(text, |escaped, letter| match letter {
-        '\n' | '\t' => escaped.push(letter),
-        _ => escaped.extend(letter.escape_default()),
+    escape_with(text, |escaped, ch| match ch {
+        '\n' | '\t' => escaped.push(ch),
+        _ => escaped.extend(ch.escape_default()),
     })
 }
 
 /// The same compact JSON, with escapes such as `\u202e`.
 pub(crate) fn json(json: &str) -> String {
-    replace(json, |escaped, letter| {
+    escape_with(json, |escaped, ch| {
         // A string takes every write.
-        let _ = write!(escaped, "\\u{:04x}", u32::from(letter));
+        let _ = write!(escaped, "\\u{:04x}", u32::from(ch));
     })
 }
 
@@ -59,9 +59,9 @@ mod tests {
 
     #[test]
     fn escaped_json_has_the_same_value() {
-        let all: String = ('\0'..=char::MAX).filter(|letter| is_harmful(*letter)).chain(['\\', '🌋']).collect();
+        let all: String = ('\0'..=char::MAX).filter(|letter| needs_escape(*letter)).chain(['\\', '🌋']).collect();
         let escaped = json(&serde_json::to_string(&all).unwrap());
-        assert!(!escaped.contains(is_harmful), "{escaped:?}");
+        assert!(!escaped.contains(needs_escape), "{escaped:?}");
         assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), all);
     }
 }

@@ -9,7 +9,7 @@ use std::{env, iter};
 use clap::{Arg, ArgMatches, Command, error::ErrorKind, parser::ValueSource};
 
 /// Whether a command, such as `lag` or `demo lag`, uses the option with this id.
-fn uses(command: &str, option: &str) -> bool {
+fn command_uses_option(command: &str, option: &str) -> bool {
     let has_leases = matches!(command, "leases" | "lag" | "top" | "reset" | "release");
     match (command, option) {
         ("completions", _) | ("top" | "demo top", "json") | ("streams", "stream") => false,
@@ -23,9 +23,9 @@ fn uses(command: &str, option: &str) -> bool {
 
 /// Hides in each command the global options that it does not use.
 pub(crate) fn hide_unused(root: Command) -> Command {
-    fn hide(command: Command, above: &str, globals: &[Arg]) -> Command {
-        let name = format!("{above} {}", command.get_name()).trim_start().to_owned();
-        let unused = globals.iter().filter(|option| !uses(&name, option.get_id().as_str()));
+    fn hide(command: Command, parent_path: &str, globals: &[Arg]) -> Command {
+        let name = format!("{parent_path} {}", command.get_name()).trim_start().to_owned();
+        let unused = globals.iter().filter(|option| !command_uses_option(&name, option.get_id().as_str()));
         let command = command.args(unused.map(|option| option.clone().hide(true)));
         command.mut_subcommands(|inner| hide(inner, &name, globals))
     }
@@ -41,18 +41,18 @@ pub(crate) fn without_empty_variable(option: Arg) -> Arg {
 }
 
 /// Why an option that a command uses has no effect beside the other options.
-struct Void {
+struct IneffectiveOption {
     reason: &'static str,
     /// Whether the option names other leases than those that the command works on.
-    means_other_leases: bool,
+    selects_other_leases: bool,
 }
 
 /// Finds out whether the other options make the one with this id void.
-fn void(command: &str, option: &str, matches: &ArgMatches) -> Option<Void> {
+fn check_ineffective(command: &str, option: &str, matches: &ArgMatches) -> Option<IneffectiveOption> {
     let source = |id: &str| matches.value_source(id).filter(|source| *source != ValueSource::DefaultValue);
     let has = |id: &str| source(id).is_some();
     let has_operands = || matches.subcommand().is_some_and(|(_, inner)| inner.contains_id("streams"));
-    let (reason, means_other_leases) = match (command, option) {
+    let (reason, selects_other_leases) = match (command, option) {
         ("serve", "stream") if has_operands() => ("its operands name the streams", false),
         ("streams", "postgres" | "dynamodb_endpoint") if !has("table") => ("no --table is given", false),
         (_, "consumer") if command != "redrive" && (has("kcl") || has("kcl_stream")) => {
@@ -64,30 +64,32 @@ fn void(command: &str, option: &str, matches: &ArgMatches) -> Option<Void> {
         },
         _ => return None,
     };
-    Some(Void { reason, means_other_leases })
+    Some(IneffectiveOption { reason, selects_other_leases })
 }
 
 /// Returns a line for each option that was typed and has no effect. Fails if the command would therefore change other
 /// leases than those that were meant.
-pub(crate) fn notes(root: &Command, matches: &ArgMatches) -> Result<Vec<String>, clap::Error> {
+pub(crate) fn ignored_option_warnings(root: &Command, matches: &ArgMatches) -> Result<Vec<String>, clap::Error> {
     let commands = iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
     let command = commands.map(|(name, _)| name).collect::<Vec<_>>().join(" ");
     let is_typed = |option: &&Arg| matches.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
-    let mut notes = Vec::new();
+    let mut warnings = Vec::new();
     for option in root.get_arguments().filter(|option| option.is_global_set()).filter(is_typed) {
         let (id, name) = (option.get_id().as_str(), option.get_long().unwrap_or_default());
-        if !uses(&command, id) {
-            notes.push(format!("note: `{command}` ignores --{name}"));
-        } else if let Some(Void { reason, means_other_leases }) = void(&command, id, matches) {
-            if means_other_leases && matches!(command.as_str(), "reset" | "release") {
+        if !command_uses_option(&command, id) {
+            warnings.push(format!("note: `{command}` ignores --{name}"));
+        } else if let Some(IneffectiveOption { reason, selects_other_leases }) =
+            check_ineffective(&command, id, matches)
+        {
+            if selects_other_leases && matches!(command.as_str(), "reset" | "release") {
                 let problem = format!(
                     "--{name} has no effect, because {reason}. Nothing was changed. If you mean that table, leave out \
                      --{name}"
                 );
                 return Err(clap::Error::raw(ErrorKind::ArgumentConflict, problem));
             }
-            notes.push(format!("note: `{command}` ignores --{name}, because {reason}"));
+            warnings.push(format!("note: `{command}` ignores --{name}, because {reason}"));
         }
     }
-    Ok(notes)
+    Ok(warnings)
 }

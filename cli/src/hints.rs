@@ -1,7 +1,7 @@
 //! The library advises its settings. The user of this program has options instead. Pure.
 
 /// What the library says, and what this program says in its place.
-const HINTS: [(&str, &str); 20] = [
+const REPLACEMENTS: [(&str, &str); 20] = [
     (
         "set `PublishTo::aggregate()` (feature `kpl`) or `PublishTo::order(PublishOrder::Relaxed)`",
         "add --aggregate or --unordered",
@@ -35,8 +35,10 @@ const HINTS: [(&str, &str); 20] = [
 ];
 
 /// A message of the library, with the options of this program.
-pub(crate) fn for_operator(message: &str) -> String {
-    let message = HINTS.iter().fold(message.to_owned(), |message, (theirs, ours)| message.replace(theirs, ours));
+pub(crate) fn rewrite_for_cli(message: &str) -> String {
+    let message = REPLACEMENTS
+        .iter()
+        .fold(message.to_owned(), |message, (library_text, cli_text)| message.replace(library_text, cli_text));
     match message.split_once("give the lease store region(\"") {
         Some((before, region)) => format!("{before}use --region {}", region.replacen("\")", "", 1)),
         None => message,
@@ -63,7 +65,7 @@ mod tests {
     #[test]
     fn the_library_still_says_what_is_replaced() {
         let library = source(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../src"));
-        for (theirs, _) in HINTS {
+        for (theirs, _) in REPLACEMENTS {
             // The library joins these parts when it runs.
             let theirs = theirs.trim_start_matches("invalid ").trim_end_matches("has ");
             assert!(library.contains(theirs), "the library no longer says {theirs:?}: adapt HINTS");

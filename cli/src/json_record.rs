@@ -15,7 +15,7 @@ pub(crate) fn write(record: &Record) -> Value {
     let headers: Map<_, _> =
         headers.map(|(name, value)| (name.to_owned(), String::from_utf8_lossy(value).into())).collect();
     let mut object = json!({
-        "arrived_at": record.arrived_at().and_then(output::system_time),
+        "arrived_at": record.arrived_at().and_then(output::format_system_time),
         "shard": record.shard(),
         "sequence_number": record.extended_sequence_number().to_string(),
         "partition_key": record.partition_key(),
@@ -70,15 +70,15 @@ struct Header {
 
 /// Reads a record. `key` supplies the partition key if it has none.
 pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing, String> {
-    let written: Written =
-        serde_json::from_str(text).map_err(|error| format!("not a record of `tail --json`: {}", cause(&error)))?;
-    let payload = bytes("payload", written.payload, written.payload_base64)?;
-    let mut record = Outgoing::new(written.partition_key.unwrap_or_else(key), payload);
+    let parsed: Written = serde_json::from_str(text)
+        .map_err(|error| format!("not a record of `tail --json`: {}", format_error(&error)))?;
+    let payload = decode_bytes("payload", parsed.payload, parsed.payload_base64)?;
+    let mut record = Outgoing::new(parsed.partition_key.unwrap_or_else(key), payload);
     let plain = |(name, value)| Header { name, value: Some(value), value_base64: None };
-    for header in written.header_list.unwrap_or_else(|| written.headers.into_iter().map(plain).collect()) {
-        record = record.header(header.name, bytes("value", header.value, header.value_base64)?);
+    for header in parsed.header_list.unwrap_or_else(|| parsed.headers.into_iter().map(plain).collect()) {
+        record = record.header(header.name, decode_bytes("value", header.value, header.value_base64)?);
     }
-    if let Some(hash) = written.explicit_hash_key {
+    if let Some(hash) = parsed.explicit_hash_key {
         match hash.parse() {
             Ok(hash) => record = record.explicit_hash_key(hash),
             // `tail` prints what an aggregate holds, and some producers write `undefined` there for no hash key.
@@ -89,7 +89,7 @@ pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing,
     Ok(record)
 }
 
-fn bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Vec<u8>, String> {
+fn decode_bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Vec<u8>, String> {
     match (text, encoded) {
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(encoded)) => base64::decode(encoded).map_err(|_| format!("{name}_base64 is not Base64")),
@@ -98,6 +98,6 @@ fn bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Ve
 }
 
 /// An error in one line of JSON, without its line number: that is always 1.
-pub(crate) fn cause(error: &serde_json::Error) -> String {
+pub(crate) fn format_error(error: &serde_json::Error) -> String {
     error.to_string().replace(" at line 1 column ", " at column ")
 }

@@ -10,20 +10,20 @@ use kinesis_stream::ShardId;
 use serde_json::json;
 use tokio::try_join;
 
-use self::{census::hash_key, load::Measure, scan::Scan};
+use self::{load::Measure, load_counter::hash_key, scan::ShardScanner};
 use crate::{
     access::Access,
-    ending::Ending,
+    cli_error::CliError,
     lineage::Shard,
     output::{self, Heading::Text},
-    position::Position,
+    position::PositionArg,
     shard_name,
-    stream::AT_ONCE,
+    stream_client::MAX_CONCURRENT_READS,
 };
 
-mod census;
-mod heavy;
+mod heavy_hitters;
 mod load;
+mod load_counter;
 mod scan;
 mod view;
 
@@ -37,18 +37,18 @@ be too low by at most 0.1 % of the shard's total; the output states the bound.
 This reads every record of the time, with up to three of the five reads a second of each shard, and shares the 2 MiB a
 second with the consumers. On a busy stream, narrow it with --from and --shard.";
 
-const IGNORES_KEYS: &str = "the stream places records without regard to their keys (its record distribution strategy \
+const IGNORES_KEYS_ERROR: &str = "the stream places records without regard to their keys (its record distribution strategy \
                             is AUTO), so no key has a shard or can fill one";
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct KeysOptions {
     /// Count from this time, such as 1h, horizon or 2026-02-01T12:00Z
     #[arg(long, aliases = ["since", "last"], value_name = "TIME", default_value = "5min", allow_hyphen_values = true)]
-    #[arg(value_parser = time)]
-    from: Position,
+    #[arg(value_parser = parse_time)]
+    from: PositionArg,
     /// Count up to this time
-    #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true, value_parser = time)]
-    until: Position,
+    #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true, value_parser = parse_time)]
+    until: PositionArg,
     /// Read only these shards, given by id or by number, as in 0,1
     #[arg(long, alias = "shards", value_name = "SHARD", value_parser = shard_name::parse, value_delimiter = ',')]
     shard: Vec<ShardId>,
@@ -56,51 +56,51 @@ pub(crate) struct Options {
     #[arg(short = 'n', long, alias = "limit", value_name = "N", default_value_t = 5)]
     top: usize,
     /// Name the shard of this partition key, and read no records; may be repeated
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true, value_parser = key)]
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true, value_parser = parse_key)]
     #[arg(conflicts_with_all = ["from", "until", "shard", "top"])]
     of: Vec<String>,
 }
 
-fn time(text: &str) -> Result<Position, String> {
-    Some(text.parse::<Position>()?)
-        .filter(|it| !it.names_record())
+fn parse_time(text: &str) -> Result<PositionArg, String> {
+    Some(text.parse::<PositionArg>()?)
+        .filter(|it| !it.is_record())
         .ok_or_else(|| "expected a time, not a record".into())
 }
 
-fn key(text: &str) -> Result<String, &'static str> {
+fn parse_key(text: &str) -> Result<String, &'static str> {
     (1..=256).contains(&text.chars().count()).then(|| text.to_owned()).ok_or("a partition key has 1 to 256 characters")
 }
 
 /// Reads the time that is asked for, and prints what each shard took.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
+pub(crate) async fn run(options: &KeysOptions, access: &Access, json: bool) -> Result<()> {
     let stream = access.stream().await?;
     let (description, mut shards) = try_join!(stream.describe(), stream.shards())?;
     if description.ignores_keys {
-        return Err(Ending::Refused(IGNORES_KEYS.to_owned()).into());
+        return Err(CliError::Refused(IGNORES_KEYS_ERROR.to_owned()).into());
     }
     if !options.of.is_empty() {
-        return print_shards_of(&options.of, &shards, json);
+        return print_key_shards(&options.of, &shards, json);
     }
     options.shard.iter().try_for_each(|id| shard_name::find(&shards, id).map(drop))?;
     shards.retain(|shard| options.shard.is_empty() || options.shard.contains(&shard.id));
     let clock = description.clock;
-    let (now, at_most) = (clock.now(), clock.at_most());
-    options.from.check_start("--from", at_most)?;
-    options.from.check_before(&options.until, at_most)?;
-    [&options.from, &options.until].into_iter().for_each(Position::note_zone);
+    let (now, now_upper_bound) = (clock.now(), clock.now_upper_bound());
+    options.from.check_not_in_future("--from", now_upper_bound)?;
+    options.from.check_before(&options.until, now_upper_bound)?;
+    [&options.from, &options.until].into_iter().for_each(PositionArg::warn_if_assumed_utc);
     let from = options.from.millis(now).unwrap_or_default().min(now);
-    let until = options.until.millis(at_most).unwrap_or(at_most).min(at_most);
+    let until = options.until.millis(now_upper_bound).unwrap_or(now_upper_bound).min(now_upper_bound);
 
     let bar = progress_bar()?;
-    let scan = Scan { stream: &stream, clock, from, until, bar: &bar };
+    let scan = ShardScanner { stream: &stream, clock, from, until, bar: &bar };
     let reports = stream::iter(&shards).map(async |shard| scan.count(shard).await.map(|it| it.report(options.top)));
-    let reports = reports.buffer_unordered(AT_ONCE).try_collect::<Vec<_>>().await;
+    let reports = reports.buffer_unordered(MAX_CONCURRENT_READS).try_collect::<Vec<_>>().await;
     bar.finish_and_clear();
     let mut reports = reports?;
     reports.retain(|it| !it.closed || it.total.records > 0 || !options.shard.is_empty());
     reports.sort_by(|one, other| other.usage.total_cmp(&one.usage).then_with(|| one.shard.cmp(&other.shard)));
     if json {
-        return Ok(reports.iter().try_for_each(output::json)?);
+        return Ok(reports.iter().try_for_each(output::print_json)?);
     }
     Ok(view::print(&reports, (from, until), !options.shard.is_empty())?)
 }
@@ -108,7 +108,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
 /// A spinner with the number of records read, on stderr if that is a terminal.
 fn progress_bar() -> Result<ProgressBar> {
     let records = |state: &ProgressState, text: &mut dyn fmt::Write| {
-        let _ = text.write_str(&view::words(state.pos(), Measure::Records));
+        let _ = text.write_str(&view::format_with_unit(state.pos(), Measure::Records));
     };
     let style = ProgressStyle::with_template("{spinner} {records} read")?.with_key("records", records);
     let bar = ProgressBar::no_length().with_style(style);
@@ -116,17 +116,17 @@ fn progress_bar() -> Result<ProgressBar> {
     Ok(bar)
 }
 
-fn print_shards_of(keys: &[String], shards: &[Shard], json: bool) -> Result<()> {
+fn print_key_shards(keys: &[String], shards: &[Shard], json: bool) -> Result<()> {
     let mut table = output::table(&[Text("SHARD"), Text("HASH KEY"), Text("KEY")]);
     for key in keys {
         let hash = hash_key(key);
-        let has_it = |shard: &&Shard| !shard.closed && (shard.hash_keys.0..=shard.hash_keys.1).contains(&hash);
+        let contains_hash = |shard: &&Shard| !shard.closed && (shard.hash_keys.0..=shard.hash_keys.1).contains(&hash);
         let problem = || anyhow::anyhow!("no open shard has the key {key}: the stream is changing, so try again");
-        let shard = &shards.iter().find(has_it).ok_or_else(problem)?.id;
+        let shard = &shards.iter().find(contains_hash).ok_or_else(problem)?.id;
         if json {
-            output::json(&json!({ "key": key, "shard": shard, "hash_key": hash.to_string() }))?;
+            output::print_json(&json!({ "key": key, "shard": shard, "hash_key": hash.to_string() }))?;
         }
-        table.add_row([shard.as_str(), &hash.to_string(), key].map(output::text));
+        table.add_row([shard.as_str(), &hash.to_string(), key].map(output::text_cell));
     }
-    Ok(if json { Ok(()) } else { output::print(table) }?)
+    Ok(if json { Ok(()) } else { output::print_table(table) }?)
 }

@@ -7,57 +7,57 @@ use clap::Args;
 
 use crate::{
     access::Access,
-    ending::Ending,
+    cli_error::CliError,
     leases,
     output::{
         self,
         Heading::{Number, Text},
     },
-    report::{Row, State},
+    report::{ShardRow, State},
 };
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct LagOptions {
     /// End with exit code 4 if a shard is further behind than this, such as 15min
     #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
     max: Option<Duration>,
     #[command(flatten)]
-    reads: leases::Reads,
+    reads: leases::ReadLimitOptions,
 }
 
 /// Prints the lag of each shard that is listed and not at its end.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
-    let mut rows = leases::look(access, Duration::ZERO, options.reads.reads).await?;
+pub(crate) async fn run(options: &LagOptions, access: &Access, json: bool) -> Result<()> {
+    let mut rows = leases::collect_rows(access, Duration::ZERO, options.reads.reads).await?;
     rows.retain(|row| row.state != State::Ended && row.closed.is_some());
     rows.sort_by_key(|row| Reverse(row.lag));
-    let printed = if json { rows.iter().try_for_each(output::json).map_err(Into::into) } else { print(&rows) };
+    let printed = if json { rows.iter().try_for_each(output::print_json).map_err(Into::into) } else { print(&rows) };
     // A reader that has seen enough, such as `head`, does not change the exit code.
-    options.max.map_or(Ok(()), |max| check(&rows, max))?;
+    options.max.map_or(Ok(()), |max| check_max_lag(&rows, max))?;
     printed
 }
 
-fn print(rows: &[Row]) -> Result<()> {
+fn print(rows: &[ShardRow]) -> Result<()> {
     let mut table = output::table(&[Number("LAG"), Text("SHARD"), Text("OWNER")]);
     for row in rows {
         let unknown = row.error.as_ref().map(|_| "unknown".to_owned());
         table.add_row([
-            output::number(row.lag_text().or(unknown)),
-            output::text(row.shard.as_str()),
-            output::text(output::or_nothing(row.owner.as_deref())),
+            output::number_cell(row.lag_text().or(unknown)),
+            output::text_cell(row.shard.as_str()),
+            output::text_cell(output::or_placeholder(row.owner.as_deref())),
         ]);
     }
-    Ok(output::print(table)?)
+    Ok(output::print_table(table)?)
 }
 
 /// Checks the shard that is furthest behind. The lag of a shard that cannot be read may be above any limit.
-fn check(rows: &[Row], max: Duration) -> Result<()> {
+fn check_max_lag(rows: &[ShardRow], max: Duration) -> Result<()> {
     if !rows.is_empty() && rows.iter().all(|row| row.lag.is_none() && row.error.is_none()) {
         bail!("no shard has a checkpoint, so the lag is not known: check --consumer, --table and --stream");
     }
     let above = || rows.iter().filter(|row| row.lag.is_some_and(|lag| lag > max));
     if let Some(row) = above().find(|row| !row.lag_is_upper_bound) {
-        let (lag, max) = (row.lag_text().unwrap_or_default(), output::duration(max));
-        return Err(Ending::TooFarBehind(format!("{} is {lag} behind, more than {max}", row.shard)).into());
+        let (lag, max) = (row.lag_text().unwrap_or_default(), output::format_duration(max));
+        return Err(CliError::TooFarBehind(format!("{} is {lag} behind, more than {max}", row.shard)).into());
     }
     if let Some((row, error)) = rows.iter().find_map(|row| Some((row, row.error.as_ref()?))) {
         bail!("the lag of {} is not known: {error}", row.shard);

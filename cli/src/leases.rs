@@ -13,18 +13,18 @@ use tokio::{
 
 use crate::{
     access::Access,
-    holders::Holders,
     lineage::{Shard, descendants},
+    liveness::LivenessTracker,
     output::{
         self,
         Heading::{Number, Text},
     },
-    report::{Moment, Row, State},
-    stream::Searches,
+    report::{ConsumerSnapshot, ShardRow, State},
+    stream_client::LagSearches,
 };
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct LeasesOptions {
     /// How long to watch the leases: a live holder renews its lease every 3 s by default
     #[arg(long, value_name = "TIME", value_parser = output::parse_duration, default_value = "4s")]
     watch: Duration,
@@ -32,11 +32,11 @@ pub(crate) struct Options {
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    reads: Reads,
+    reads: ReadLimitOptions,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Reads {
+pub(crate) struct ReadLimitOptions {
     /// The most reads of a quiet shard, three a second. If they find neither a record nor the tip, the lag is shown as
     /// an upper bound
     #[arg(long, value_name = "COUNT", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
@@ -44,42 +44,45 @@ pub(crate) struct Reads {
 }
 
 /// Prints the leases.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
-    let rows = look(access, options.watch, options.reads.reads).await?;
+pub(crate) async fn run(options: &LeasesOptions, access: &Access, json: bool) -> Result<()> {
+    let rows = collect_rows(access, options.watch, options.reads.reads).await?;
     if json {
-        return Ok(rows.iter().try_for_each(output::json)?);
+        return Ok(rows.iter().try_for_each(output::print_json)?);
     }
     let (shown, ended): (Vec<_>, Vec<_>) = rows.iter().partition(|row| options.all || row.state != State::Ended);
-    output::print(table(&shown))?;
+    output::print_table(table(&shown))?;
     for row in &shown {
         if let Some(error) = &row.error {
-            output::line(&format!("{}: {error}", row.shard))?;
+            output::print_line(&format!("{}: {error}", row.shard))?;
         }
     }
     match ended.len() {
         0 => {}
-        1 => output::line("1 more was read to its end (--all shows it)")?,
-        count => output::line(&format!("{count} more were read to their end (--all shows them)"))?,
+        1 => output::print_line("1 more was read to its end (--all shows it)")?,
+        count => output::print_line(&format!("{count} more were read to their end (--all shows them)"))?,
     }
     Ok(())
 }
 
 /// Looks at the leases twice, and then reads the lag. A `watch` of zero is one look.
-pub(crate) async fn look(access: &Access, watch: Duration, reads: u32) -> Result<Vec<Row>> {
+pub(crate) async fn collect_rows(access: &Access, watch: Duration, reads: u32) -> Result<Vec<ShardRow>> {
     let (stream, consumer) = (access.stream().await?, access.consumer().await?);
     let (description, shards, mut leases) = try_join!(stream.describe(), stream.shards(), consumer.leases_or_hint())?;
-    let mut holders = Holders::default();
-    holders.observe(&leases.rows, Instant::now());
+    let mut tracker = LivenessTracker::default();
+    tracker.observe(&leases.rows, Instant::now());
     if !watch.is_zero() {
         sleep(watch).await;
         leases = consumer.leases().await?;
-        holders.observe(&leases.rows, Instant::now());
+        tracker.observe(&leases.rows, Instant::now());
     }
     let now = Instant::now();
-    let progress = stream.progress(places(&shards, &leases), description.clock, reads, &mut Searches::new()).await;
+    let progress = stream
+        .measure_lags(shard_checkpoints(&shards, &leases), description.clock, reads, &mut LagSearches::new())
+        .await;
     let service_now = description.clock.now();
-    let moment = Moment { shards: &shards, leases: &leases, holders: &holders, progress: &progress, now, service_now };
-    let mut rows = moment.rows();
+    let snapshot =
+        ConsumerSnapshot { shards: &shards, leases: &leases, tracker: &tracker, lags: &progress, now, service_now };
+    let mut rows = snapshot.rows();
     for row in rows.iter_mut().filter(|row| watch.is_zero() && row.state == State::Silent) {
         row.state = State::Held;
     }
@@ -87,18 +90,18 @@ pub(crate) async fn look(access: &Access, watch: Duration, reads: u32) -> Result
 }
 
 /// From where each shard is still to be read, and until when its row says that no record came.
-pub(crate) fn places<'a>(
+pub(crate) fn shard_checkpoints<'a>(
     shards: &'a [Shard],
     leases: &'a Leases,
 ) -> impl Iterator<Item = (&'a ShardId, Checkpoint, Option<i64>)> {
-    let begun =
+    let started =
         leases.rows.iter().filter_map(|lease| Some((&lease.key.shard, lease.checkpoint.clone()?, lease.quiet_until())));
-    begun.chain(never_read(shards, leases).map(|shard| (shard, Checkpoint::Since(0), None)))
+    started.chain(unleased_ready_shards(shards, leases).map(|shard| (shard, Checkpoint::Since(0), None)))
 }
 
 /// The open shards that wait for nothing and have no lease, although others have one: nobody reads them. They are
 /// behind by the age of their oldest record.
-fn never_read<'a>(shards: &'a [Shard], leases: &'a Leases) -> impl Iterator<Item = &'a ShardId> {
+fn unleased_ready_shards<'a>(shards: &'a [Shard], leases: &'a Leases) -> impl Iterator<Item = &'a ShardId> {
     let unended = leases.rows.iter().filter(|lease| !lease.is_ended()).map(|lease| &lease.key.shard);
     let unended = unended.chain(leases.unreadable.iter().map(|row| &row.key.shard));
     let closed: BTreeSet<_> = shards.iter().filter(|shard| shard.closed).map(|shard| &shard.id).collect();
@@ -110,7 +113,7 @@ fn never_read<'a>(shards: &'a [Shard], leases: &'a Leases) -> impl Iterator<Item
     open.filter(move |shard| !known.is_empty() && !known.contains(shard) && !waiting.contains(shard))
 }
 
-fn table(rows: &[&Row]) -> Table {
+fn table(rows: &[&ShardRow]) -> Table {
     let mut table = output::table(&[
         Text("SHARD"),
         Text("STATE"),
@@ -123,14 +126,16 @@ fn table(rows: &[&Row]) -> Table {
     ]);
     for row in rows {
         table.add_row([
-            output::text(row.shard.as_str()),
-            output::colored(row.state.word(), row.state.color()),
-            output::text(output::or_nothing(row.owner.as_deref())),
-            output::number(row.epoch.map(|epoch| epoch.to_string())),
-            output::number(row.weight.map(output::throughput)),
-            output::number(row.lag_text()),
-            output::number(row.age_text()),
-            output::text(output::or_nothing(row.checkpoint.as_ref().map(output::checkpoint).as_deref())),
+            output::text_cell(row.shard.as_str()),
+            output::colored_cell(row.state.as_str(), row.state.color()),
+            output::text_cell(output::or_placeholder(row.owner.as_deref())),
+            output::number_cell(row.epoch.map(|epoch| epoch.to_string())),
+            output::number_cell(row.weight.map(output::format_throughput)),
+            output::number_cell(row.lag_text()),
+            output::number_cell(row.age_text()),
+            output::text_cell(output::or_placeholder(
+                row.checkpoint.as_ref().map(output::format_checkpoint).as_deref(),
+            )),
         ]);
     }
     table
@@ -160,7 +165,11 @@ mod tests {
         ];
         for (shards, rows, expected) in table {
             let (shards, leases) = (listing(shards), rows.split_whitespace().map(row).collect::<Leases>());
-            assert_eq!(never_read(&shards, &leases).map(ShardId::as_str).collect::<String>(), expected, "{rows}");
+            assert_eq!(
+                unleased_ready_shards(&shards, &leases).map(ShardId::as_str).collect::<String>(),
+                expected,
+                "{rows}"
+            );
         }
     }
 }

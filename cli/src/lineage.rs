@@ -16,12 +16,12 @@ pub(crate) struct Shard {
     /// The first and the last hash key.
     pub(crate) hash_keys: (u128, u128),
     /// No record of the shard has a lower sequence number.
-    pub(crate) starts_at: Option<String>,
+    pub(crate) starting_sequence_number: Option<String>,
 }
 
 impl Shard {
     /// The part of all hash keys that the shard has, in percent.
-    pub(crate) fn percent(&self) -> f64 {
+    pub(crate) fn hash_range_percent(&self) -> f64 {
         let (first, last) = self.hash_keys;
         let parts = last.saturating_sub(first) / (u128::MAX / 10_000);
         f64::from(u32::try_from(parts).unwrap_or(10_000)) / 100.0
@@ -36,7 +36,10 @@ impl From<types::Shard> for Shard {
         Self {
             id: shard.shard_id.into(),
             parents: parents.map(ShardId::from).collect(),
-            starts_at: shard.sequence_number_range.as_ref().map(|range| range.starting_sequence_number.clone()),
+            starting_sequence_number: shard
+                .sequence_number_range
+                .as_ref()
+                .map(|range| range.starting_sequence_number.clone()),
             closed: shard.sequence_number_range.is_some_and(|range| range.ending_sequence_number.is_some()),
             hash_keys: range.map(|(first, last)| (number(first), number(last))).unwrap_or_default(),
         }
@@ -45,14 +48,14 @@ impl From<types::Shard> for Shard {
 
 /// A line of the tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Branch<'a> {
+pub(crate) struct TreeLine<'a> {
     /// The lines that lead to the shard, as in `│  ├─ `.
-    pub(crate) lines: String,
+    pub(crate) prefix: String,
     pub(crate) shard: &'a Shard,
 }
 
 /// The shards, each below its parent. A shard with two parents stands below the one that is listed first.
-pub(crate) fn tree(shards: &[Shard]) -> Vec<Branch<'_>> {
+pub(crate) fn tree(shards: &[Shard]) -> Vec<TreeLine<'_>> {
     let listed: BTreeSet<_> = shards.iter().map(|shard| &shard.id).collect();
     let mut children: BTreeMap<Option<&ShardId>, Vec<&Shard>> = BTreeMap::new();
     for shard in shards {
@@ -61,15 +64,15 @@ pub(crate) fn tree(shards: &[Shard]) -> Vec<Branch<'_>> {
     }
     let mut branches = Vec::with_capacity(shards.len());
     // A stack, because a lineage can be long. Each entry has the lines of its shard and those of its children.
-    let mut open: Vec<_> = children.remove(&None).into_iter().flatten().rev().map(root).collect();
-    while let Some((lines, below, shard)) = open.pop() {
-        branches.push(Branch { lines, shard });
+    let mut stack: Vec<_> = children.remove(&None).into_iter().flatten().rev().map(root).collect();
+    while let Some((prefix, child_prefix, shard)) = stack.pop() {
+        branches.push(TreeLine { prefix, shard });
         let children = children.remove(&Some(&shard.id)).unwrap_or_default();
         let child = |(from_last, child)| {
             let (here, further) = if from_last == 0 { ("└─ ", "   ") } else { ("├─ ", "│  ") };
-            (format!("{below}{here}"), format!("{below}{further}"), child)
+            (format!("{child_prefix}{here}"), format!("{child_prefix}{further}"), child)
         };
-        open.extend(children.into_iter().rev().enumerate().map(child));
+        stack.extend(children.into_iter().rev().enumerate().map(child));
     }
     branches
 }
@@ -79,12 +82,12 @@ fn root(shard: &Shard) -> (String, String, &Shard) {
 }
 
 /// The shards that came from this one by splits and merges, and their children in turn.
-pub(crate) fn descendants<'a>(shards: &'a [Shard], of: &ShardId) -> BTreeSet<&'a ShardId> {
+pub(crate) fn descendants<'a>(shards: &'a [Shard], ancestor: &ShardId) -> BTreeSet<&'a ShardId> {
     let mut found: BTreeSet<&ShardId> = BTreeSet::new();
     loop {
         let before = found.len();
-        let is_below = |parent: &ShardId| parent == of || found.contains(parent);
-        let more: Vec<_> = shards.iter().filter(|shard| shard.parents.iter().any(is_below)).collect();
+        let is_in_lineage = |parent: &ShardId| parent == ancestor || found.contains(parent);
+        let more: Vec<_> = shards.iter().filter(|shard| shard.parents.iter().any(is_in_lineage)).collect();
         found.extend(more.into_iter().map(|shard| &shard.id));
         if found.len() == before {
             return found;
@@ -105,7 +108,7 @@ pub(crate) mod tests {
                 parents: parents.split_terminator(',').map(ShardId::from).collect(),
                 closed: name.ends_with('!'),
                 hash_keys: (0, u128::MAX),
-                starts_at: None,
+                starting_sequence_number: None,
             }
         };
         text.split_whitespace().map(shard).collect()
@@ -124,7 +127,7 @@ pub(crate) mod tests {
         for (shards, expected) in table {
             let shards = listing(shards);
             let lines: Vec<_> =
-                tree(&shards).iter().map(|branch| format!("{}{}", branch.lines, branch.shard.id)).collect();
+                tree(&shards).iter().map(|branch| format!("{}{}", branch.prefix, branch.shard.id)).collect();
             assert_eq!(lines, expected);
         }
     }
@@ -139,7 +142,7 @@ pub(crate) mod tests {
 
     #[test]
     fn the_share_of_the_hash_keys_is_a_percentage() {
-        let percent = |first, last| Shard { hash_keys: (first, last), ..listing("a").remove(0) }.percent();
+        let percent = |first, last| Shard { hash_keys: (first, last), ..listing("a").remove(0) }.hash_range_percent();
         assert!((percent(0, u128::MAX) - 100.0).abs() < 0.01);
         assert!((percent(0, u128::MAX / 8) - 12.5).abs() < 0.01);
         assert!(percent(0, 0).abs() < 0.01);

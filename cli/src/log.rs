@@ -9,30 +9,31 @@ use tracing_subscriber::EnvFilter;
 
 use crate::{hints, output};
 
-static ENDS_EARLY: AtomicBool = AtomicBool::new(false);
+static IS_STOPPING_EARLY: AtomicBool = AtomicBool::new(false);
 
 /// Logs what `RUST_LOG` selects, or else from this level on.
 pub(crate) fn start(level: &str) {
-    let asked = EnvFilter::try_from_default_env().ok();
-    let log = tracing_subscriber::fmt().with_ansi(false).with_target(asked.is_some()).with_writer(|| Log);
-    log.with_env_filter(asked.unwrap_or_else(|| EnvFilter::new(level))).init();
+    let env_filter = EnvFilter::try_from_default_env().ok();
+    let log =
+        tracing_subscriber::fmt().with_ansi(false).with_target(env_filter.is_some()).with_writer(|| StderrLogWriter);
+    log.with_env_filter(env_filter.unwrap_or_else(|| EnvFilter::new(level))).init();
 }
 
 /// The program stops reading on purpose, so the library's warnings of unread records do not apply.
-pub(crate) fn end_early() {
-    ENDS_EARLY.store(true, Ordering::Release);
+pub(crate) fn suppress_unread_warnings() {
+    IS_STOPPING_EARLY.store(true, Ordering::Release);
 }
 
 /// Each write is one event.
-struct Log;
+struct StderrLogWriter;
 
-impl Write for Log {
+impl Write for StderrLogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        let is_of_unread =
+        let is_unread_warning =
             text.contains("the bounded read is incomplete") || text.contains("the checkpoint has expired");
-        if !(ENDS_EARLY.load(Ordering::Acquire) && is_of_unread) {
-            output::note(&hints::for_operator(text.trim_end()));
+        if !(IS_STOPPING_EARLY.load(Ordering::Acquire) && is_unread_warning) {
+            output::print_stderr(&hints::rewrite_for_cli(text.trim_end()));
         }
         Ok(event.len())
     }

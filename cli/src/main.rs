@@ -22,28 +22,28 @@ use std::{io::Write, process::ExitCode};
 
 mod access;
 mod admin;
+mod cli_error;
 mod consumer;
 mod create;
 mod credentials;
 #[cfg(feature = "demo")]
 mod demo;
 mod edit;
-mod ending;
 mod escape;
 mod globals;
 mod hints;
-mod holders;
 mod json_record;
 mod keys;
 mod lag;
+mod lag_search;
 mod leases;
 mod lineage;
+mod liveness;
 mod log;
 mod options;
 mod output;
 mod position;
 mod postgres;
-mod progress;
 mod put;
 mod redrive;
 mod rejects;
@@ -54,43 +54,43 @@ mod reset;
 mod serve;
 mod shard_name;
 mod shards;
-mod stream;
+mod stream_client;
 mod streams;
 mod tail;
 mod top;
 
 use crate::{
     access::Access,
-    options::{Command, Options, View},
+    options::{CliOptions, Command, View},
 };
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let options = match Options::read(std::env::args_os()) {
+    let options = match CliOptions::parse_args(std::env::args_os()) {
         Ok(options) => options,
-        Err(error) => return ending::report_usage(&error),
+        Err(error) => return cli_error::report_usage(&error),
     };
-    options.notes.iter().for_each(|note| output::note(note));
+    options.notes.iter().for_each(|note| output::print_stderr(note));
     log::start(options.log_level());
     match Box::pin(run(options)).await {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => ending::report(&failure),
+        Err(failure) => cli_error::report(&failure),
     }
 }
 
-async fn run(Options { command, access, json, .. }: Options) -> anyhow::Result<()> {
+async fn run(CliOptions { command, access, json, .. }: CliOptions) -> anyhow::Result<()> {
     match command {
         Command::View(view @ (View::Leases(_) | View::Lag(_) | View::Top(_))) => {
-            show(view, &access.with_only_consumer().await, json).await
+            run_view(view, &access.with_inferred_consumer().await, json).await
         }
-        Command::View(view) => show(view, &access, json).await,
+        Command::View(view) => run_view(view, &access, json).await,
         Command::Put(options) => put::run(options, &access, json).await,
         Command::Create(options) => create::run(&options, &access, json).await,
-        Command::Redrive(options) => redrive::run(&options.of_consumer(&access), &access, json).await,
+        Command::Redrive(options) => redrive::run(&options.with_consumer_filter(&access), &access, json).await,
         Command::Completions { shell } => {
             // The generator panics if it cannot write.
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Options::grammar(), env!("CARGO_BIN_NAME"), &mut script);
+            clap_complete::generate(shell, &mut CliOptions::build_command(), env!("CARGO_BIN_NAME"), &mut script);
             Ok(std::io::stdout().write_all(&script)?)
         }
         #[cfg(feature = "demo")]
@@ -98,14 +98,14 @@ async fn run(Options { command, access, json, .. }: Options) -> anyhow::Result<(
         #[cfg(feature = "demo")]
         Command::Demo { view } => {
             let demo = demo::Demo::start().await?;
-            let shown = show(view, demo.access(), json).await;
+            let shown = run_view(view, demo.access(), json).await;
             demo.stop().await;
             shown
         }
     }
 }
 
-async fn show(view: View, access: &Access, json: bool) -> anyhow::Result<()> {
+async fn run_view(view: View, access: &Access, json: bool) -> anyhow::Result<()> {
     match view {
         View::Leases(options) => leases::run(&options, access, json).await,
         View::Lag(options) => lag::run(&options, access, json).await,

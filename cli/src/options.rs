@@ -9,16 +9,16 @@ use clap::{
 };
 
 use crate::{
-    access::Access, create, ending, globals, keys, lag, leases, put, redrive, release, reset, streams, tail, top,
+    access::Access, cli_error, create, globals, keys, lag, leases, put, redrive, release, reset, streams, tail, top,
 };
 
 /// The id of the operand that names the stream.
-const OPERAND: &str = "stream-operand";
+const STREAM_OPERAND_ID: &str = "stream-operand";
 
 /// Put and print the records of a Kinesis stream, and see and steer its consumers.
 #[derive(Debug, Parser)]
-#[command(name = "kinesis-stream", version, after_help = ending::EXIT_CODES)]
-pub(crate) struct Options {
+#[command(name = "kinesis-stream", version, after_help = cli_error::EXIT_CODES)]
+pub(crate) struct CliOptions {
     #[command(subcommand)]
     pub(crate) command: Command,
     #[command(flatten)]
@@ -31,28 +31,29 @@ pub(crate) struct Options {
     pub(crate) notes: Vec<String>,
 }
 
-impl Options {
+impl CliOptions {
     /// All commands and options. A command without operands of its own takes the stream as one.
-    pub(crate) fn grammar() -> clap::Command {
+    pub(crate) fn build_command() -> clap::Command {
         fn with_operand(command: clap::Command) -> clap::Command {
             if command.has_subcommands() || command.get_positionals().next().is_some() {
                 return command.mut_subcommands(with_operand);
             }
-            let operand = Arg::new(OPERAND).value_name("STREAM").help("The stream [default: that of --stream]");
+            let operand =
+                Arg::new(STREAM_OPERAND_ID).value_name("STREAM").help("The stream [default: that of --stream]");
             command.next_help_heading(None).arg(operand)
         }
         globals::hide_unused(with_operand(Self::command().mut_args(globals::without_empty_variable)))
     }
 
     /// Reads a command line.
-    pub(crate) fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
-        let matches = Self::grammar().try_get_matches_from(words).map_err(with_harmless_tip)?;
+    pub(crate) fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
+        let matches = Self::build_command().try_get_matches_from(args).map_err(with_safe_suggestion)?;
         let mut options = Self::from_arg_matches(&matches)?;
-        options.notes = globals::notes(&Self::command(), &matches)?;
+        options.notes = globals::ignored_option_warnings(&Self::command(), &matches)?;
         options.access.is_stream_typed = matches.value_source("stream") == Some(ValueSource::CommandLine);
         options.access.consumer_source = matches.value_source("consumer").filter(|it| *it != ValueSource::DefaultValue);
         let commands = iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
-        let operand = |matches: &ArgMatches| matches.try_get_one::<String>(OPERAND).ok().flatten().cloned();
+        let operand = |matches: &ArgMatches| matches.try_get_one::<String>(STREAM_OPERAND_ID).ok().flatten().cloned();
         if let Some(name) = commands.filter_map(operand).last() {
             let is_typed = options.access.is_stream_typed;
             if let Some(other) = options.access.stream.as_ref().filter(|other| is_typed && **other != name) {
@@ -80,22 +81,22 @@ impl Options {
 }
 
 /// Replaces the tip for an unknown command. Similar spelling alone would suggest `reset` for `delete`.
-fn with_harmless_tip(mut error: clap::Error) -> clap::Error {
+fn with_safe_suggestion(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand).cloned() else { return error };
     let similar = match error.remove(ContextKind::SuggestedSubcommand) {
         Some(ContextValue::Strings(names)) => names,
         Some(ContextValue::String(name)) => vec![name],
         _ => Vec::new(),
     };
-    let is_harmless = |name: &&str| !["put", "create", "redrive", "reset", "release"].contains(name);
-    let tip = match typed.as_str() {
+    let is_read_only = |name: &&str| !["put", "create", "redrive", "reset", "release"].contains(name);
+    let suggestion = match typed.as_str() {
         "ls" | "list" | "list-streams" => Some("streams"),
         "describe" | "describe-stream" | "list-shards" => Some("shards"),
         "cat" | "consume" | "get" | "read" => Some("tail"),
-        _ => similar.iter().map(String::as_str).filter(is_harmless).find(|name| name.get(..2) == typed.get(..2)),
+        _ => similar.iter().map(String::as_str).filter(is_read_only).find(|name| name.get(..2) == typed.get(..2)),
     };
-    if let Some(tip) = tip {
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(tip.to_owned()));
+    if let Some(suggestion) = suggestion {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(suggestion.to_owned()));
     }
     error
 }
@@ -106,15 +107,15 @@ pub(crate) enum Command {
     View(View),
     /// Publish lines, JSON, CSV or whole files
     #[command(after_help = put::ABOUT)]
-    Put(put::Options),
+    Put(put::PutOptions),
     /// Create a stream, and wait until it takes records
-    Create(create::Options),
+    Create(create::CreateOptions),
     /// Count dead letters by reason; publishes their records again if --apply is given
     #[command(after_help = redrive::ABOUT)]
-    Redrive(redrive::Options),
+    Redrive(redrive::RedriveOptions),
     /// Run emulators of Kinesis and DynamoDB on this host, with their data in memory
     #[cfg(feature = "demo")]
-    Serve(crate::serve::Options),
+    Serve(crate::serve::ServeOptions),
     /// Run a command on a stream with consumers in this process; needs no AWS
     #[cfg(feature = "demo")]
     Demo {
@@ -131,24 +132,24 @@ pub(crate) enum Command {
 #[derive(Debug, Subcommand)]
 pub(crate) enum View {
     /// List the streams with their shards, mode and retention, and with --table their consumers
-    Streams(streams::Options),
+    Streams(streams::StreamsOptions),
     /// Show the busiest second of each shard, its heaviest partition keys, and whether a split would help
     #[command(after_help = keys::ABOUT)]
-    Keys(keys::Options),
+    Keys(keys::KeysOptions),
     /// Show who reads each shard, its checkpoint, and how far behind it is
-    Leases(leases::Options),
+    Leases(leases::LeasesOptions),
     /// Show how far each shard is behind, the furthest first
-    Lag(lag::Options),
+    Lag(lag::LagOptions),
     /// Show the shards as a tree of splits and merges
     Shards,
     /// Print records as they arrive
-    Tail(tail::Options),
+    Tail(tail::TailOptions),
     /// Move a consumer to another position; shows what would change unless --apply is given
-    Reset(reset::Options),
+    Reset(reset::ResetOptions),
     /// Free leases, so that any instance can take the shards; shows what would change unless --apply is given
-    Release(release::Options),
+    Release(release::ReleaseOptions),
     /// Watch a consumer live: shards, owners, lag, rates
-    Top(top::Options),
+    Top(top::TopOptions),
 }
 
 #[cfg(test)]
@@ -157,6 +158,6 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Options::grammar().debug_assert();
+        CliOptions::build_command().debug_assert();
     }
 }

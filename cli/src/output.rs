@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::escape;
 
 /// What a cell without a value shows.
-const NOTHING: &str = "-";
+const PLACEHOLDER: &str = "-";
 
 /// The progress bar that shares stderr with the notes. A command shows at most one.
 static PROGRESS_BAR: OnceLock<WeakProgressBar> = OnceLock::new();
@@ -31,8 +31,8 @@ pub(crate) enum Heading {
 /// A table with these headings. It has no colour if the output is not a terminal.
 pub(crate) fn table(headings: &[Heading]) -> Table {
     let cell = |heading: &Heading| match heading {
-        Heading::Text(word) => text(word),
-        Heading::Number(word) => number(Some((*word).to_owned())),
+        Heading::Text(word) => text_cell(word),
+        Heading::Number(word) => number_cell(Some((*word).to_owned())),
     };
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(headings.iter().map(cell));
@@ -40,7 +40,7 @@ pub(crate) fn table(headings: &[Heading]) -> Table {
 }
 
 /// Prints the table.
-pub(crate) fn print(mut table: Table) -> io::Result<()> {
+pub(crate) fn print_table(mut table: Table) -> io::Result<()> {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
@@ -48,14 +48,14 @@ pub(crate) fn print(mut table: Table) -> io::Result<()> {
 }
 
 /// Prints a line, escaped. It fails if the reader of the output is gone.
-pub(crate) fn line(text: &str) -> io::Result<()> {
+pub(crate) fn print_line(text: &str) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{}", escape::line(text))
 }
 
 /// Prints a line on stderr, escaped, and above the progress bar if one is shown. The work goes on if nobody reads that.
 ///
 /// This locks the progress bar, so calling it inside [`ProgressBar::suspend`] deadlocks.
-pub(crate) fn note(text: &str) {
+pub(crate) fn print_stderr(text: &str) {
     let print = || drop(writeln!(io::stderr().lock(), "{}", escape::line(text)));
     match PROGRESS_BAR.get().and_then(WeakProgressBar::upgrade) {
         Some(bar) => bar.suspend(print),
@@ -71,32 +71,32 @@ pub(crate) fn register_progress_bar(bar: &ProgressBar) {
 }
 
 /// Prints one JSON object on one line.
-pub(crate) fn json(object: &impl Serialize) -> io::Result<()> {
+pub(crate) fn print_json(object: &impl Serialize) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{}", escape::json(&serde_json::to_string(object)?))
 }
 
 /// A cell with a text that may come from a table or a stream, so escaped.
-pub(crate) fn text(text: &str) -> Cell {
+pub(crate) fn text_cell(text: &str) -> Cell {
     Cell::new(escape::line(text))
 }
 
-pub(crate) fn colored(word: &str, color: Option<Color>) -> Cell {
-    let cell = text(word);
+pub(crate) fn colored_cell(word: &str, color: Option<Color>) -> Cell {
+    let cell = text_cell(word);
     if let Some(color) = color { cell.fg(color) } else { cell }
 }
 
 /// A cell with a number or a duration, if there is one.
-pub(crate) fn number(value: Option<String>) -> Cell {
-    Cell::new(value.unwrap_or_else(|| NOTHING.to_owned())).set_alignment(CellAlignment::Right)
+pub(crate) fn number_cell(value: Option<String>) -> Cell {
+    Cell::new(value.unwrap_or_else(|| PLACEHOLDER.to_owned())).set_alignment(CellAlignment::Right)
 }
 
 /// The text, or a mark that there is none.
-pub(crate) fn or_nothing(text: Option<&str>) -> &str {
-    text.unwrap_or(NOTHING)
+pub(crate) fn or_placeholder(text: Option<&str>) -> &str {
+    text.unwrap_or(PLACEHOLDER)
 }
 
 /// A duration for people: `0.4s`, `12s`, `3m 5s`, `2h 10m`.
-pub(crate) fn duration(duration: Duration) -> String {
+pub(crate) fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs_f64();
     if seconds < 9.95 {
         return format!("{}s", format!("{seconds:.1}").trim_end_matches(".0"));
@@ -107,7 +107,7 @@ pub(crate) fn duration(duration: Duration) -> String {
 }
 
 /// Bytes a second, for people: `950B/s`, `1.2kB/s`, `340kB/s`.
-pub(crate) fn throughput(bytes: u64) -> String {
+pub(crate) fn format_throughput(bytes: u64) -> String {
     let (unit, size): (_, u64) = match bytes {
         ..1_000 => return format!("{bytes}B/s"),
         1_000..1_000_000 => ("kB/s", 1_000),
@@ -120,25 +120,25 @@ pub(crate) fn throughput(bytes: u64) -> String {
 }
 
 /// A time in Unix milliseconds, for people.
-pub(crate) fn time(unix_millis: i64) -> String {
+pub(crate) fn format_time(unix_millis: i64) -> String {
     Timestamp::from_millisecond(unix_millis).map_or_else(|_| format!("{unix_millis} ms"), |time| format!("{time:.3}"))
 }
 
 /// The same for a time of the standard library.
-pub(crate) fn system_time(time: SystemTime) -> Option<String> {
+pub(crate) fn format_system_time(time: SystemTime) -> Option<String> {
     Timestamp::try_from(time).ok().map(|time| format!("{time:.3}"))
 }
 
 /// `1 record`, `2 records`.
-pub(crate) fn count(number: u64, noun: &str) -> String {
+pub(crate) fn pluralize(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// A checkpoint for people: with the time as a date.
-pub(crate) fn checkpoint(checkpoint: &Checkpoint) -> String {
+pub(crate) fn format_checkpoint(checkpoint: &Checkpoint) -> String {
     match checkpoint {
         Checkpoint::Since(..=0) => "horizon".to_owned(),
-        Checkpoint::Since(millis) => format!("since {}", time(*millis)),
+        Checkpoint::Since(millis) => format!("since {}", format_time(*millis)),
         checkpoint => checkpoint.to_string(),
     }
 }
@@ -169,7 +169,7 @@ mod tests {
             (180_000_000, "50h"),
         ];
         for (millis, expected) in table {
-            assert_eq!(duration(Duration::from_millis(millis)), expected);
+            assert_eq!(format_duration(Duration::from_millis(millis)), expected);
         }
         for (text, seconds) in
             [("90s", 90), ("15min", 900), ("1h 30m", 5_400), ("2.0s", 2), ("1 Day", 86_400), ("PT1M", 60)]
@@ -193,7 +193,7 @@ mod tests {
             (120_000_000, "120MB/s"),
         ];
         for (bytes, expected) in table {
-            assert_eq!(throughput(bytes), expected);
+            assert_eq!(format_throughput(bytes), expected);
         }
     }
 }

@@ -7,18 +7,18 @@ use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::TimeZone};
 use kinesis_stream::{Checkpoint, ExtendedSequenceNumber, KinesisPosition, SequenceNumber, ShardId};
 
 use crate::{
-    ending::Ending,
+    cli_error::CliError,
     lineage::Shard,
     output, shard_name,
-    stream::{Stream, arrived_at, is_refused},
+    stream_client::{StreamClient, arrived_at, is_position_rejected},
 };
 
-pub(crate) const FORMS: &str = "horizon, latest, a time such as 2026-02-01T12:00Z or in Unix seconds or milliseconds, \
+pub(crate) const POSITION_SYNTAX: &str = "horizon, latest, a time such as 2026-02-01T12:00Z or in Unix seconds or milliseconds, \
                                 1h or \"90min ago\", today, yesterday, SHARD:NUMBER for a record, or \
                                 \"after SHARD:NUMBER\"";
 
 /// What the tools of Kinesis and Kafka call the two ends of a stream.
-const HORIZON: [&str; 10] = [
+const HORIZON_ALIASES: [&str; 10] = [
     "horizon",
     "trim_horizon",
     "trim-horizon",
@@ -30,10 +30,10 @@ const HORIZON: [&str; 10] = [
     "smallest",
     "start",
 ];
-const LATEST: [&str; 6] = ["latest", "now", "end", "newest", "largest", "tip"];
+const LATEST_ALIASES: [&str; 6] = ["latest", "now", "end", "newest", "largest", "tip"];
 
 /// What they write before a time or a record, and what that is here.
-const PREFIXES: [(&str, &str); 7] = [
+const PREFIX_ALIASES: [(&str, &str); 7] = [
     ("at_timestamp", ""),
     ("at_sequence_number", "at "),
     ("after_sequence_number", "after "),
@@ -44,23 +44,23 @@ const PREFIXES: [(&str, &str); 7] = [
 ];
 
 /// December 2013, when Kinesis began.
-const KINESIS_BEGAN: Timestamp = Timestamp::constant(1_385_856_000, 0);
+const KINESIS_LAUNCH: Timestamp = Timestamp::constant(1_385_856_000, 0);
 
 /// A Unix time with more digits is in milliseconds: in seconds it would be after the year 5000.
-const DIGITS_OF_SECONDS: usize = 11;
+const MAX_SECONDS_DIGITS: usize = 11;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Position {
-    pub(crate) place: KinesisPosition,
-    anchor: Anchor,
+pub(crate) struct PositionArg {
+    pub(crate) position: KinesisPosition,
+    kind: PositionArgKind,
     /// The time, if it was given without a zone.
-    taken_as_utc: Option<Timestamp>,
+    assumed_utc: Option<Timestamp>,
     /// The text that was typed, if the position is a date or a Unix time.
-    typed: Option<String>,
+    input: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Anchor {
+enum PositionArgKind {
     /// In Unix milliseconds. The horizon is 0.
     Time(i64),
     Ago(Duration),
@@ -69,59 +69,61 @@ enum Anchor {
 
 /// The record that a position names.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct FoundRecord {
     pub(crate) shard: ShardId,
     pub(crate) arrived_at: Option<String>,
     pub(crate) partition_key: Option<String>,
 }
 
-impl Position {
+impl PositionArg {
     pub(crate) fn horizon() -> Self {
-        Self::new(KinesisPosition::horizon(), Anchor::Time(0))
+        Self::new(KinesisPosition::horizon(), PositionArgKind::Time(0))
     }
 
     pub(crate) fn latest() -> Self {
-        Self::new(KinesisPosition::latest(), Anchor::Ago(Duration::ZERO))
+        Self::new(KinesisPosition::latest(), PositionArgKind::Ago(Duration::ZERO))
     }
 
-    fn new(place: KinesisPosition, anchor: Anchor) -> Self {
-        Self { place, anchor, taken_as_utc: None, typed: None }
+    fn new(position: KinesisPosition, kind: PositionArgKind) -> Self {
+        Self { position, kind, assumed_utc: None, input: None }
     }
 
-    pub(crate) fn names_record(&self) -> bool {
-        matches!(self.anchor, Anchor::Record(..))
+    pub(crate) fn is_record(&self) -> bool {
+        matches!(self.kind, PositionArgKind::Record(..))
     }
 
     /// Its time when it is `now`, both in Unix milliseconds. None if it names a record.
     pub(crate) fn millis(&self, now: i64) -> Option<i64> {
-        match self.anchor {
-            Anchor::Time(millis) => Some(millis),
-            Anchor::Ago(time) => Some(now.saturating_sub(time.as_millis().try_into().unwrap_or(i64::MAX)).max(0)),
-            Anchor::Record(..) => None,
+        match self.kind {
+            PositionArgKind::Time(millis) => Some(millis),
+            PositionArgKind::Ago(time) => {
+                Some(now.saturating_sub(time.as_millis().try_into().unwrap_or(i64::MAX)).max(0))
+            }
+            PositionArgKind::Record(..) => None,
         }
     }
 
     /// Fails if this position, at which `option` starts to read, is later than `now` in Unix milliseconds.
-    pub(crate) fn check_start(&self, option: &str, now: i64) -> Result<(), Ending> {
-        let Some(typed) = self.typed.as_ref().filter(|_| self.millis(now) > Some(now)) else { return Ok(()) };
-        Err(Ending::Usage(format!("{option} {typed} is in the future: give a time that has passed")))
+    pub(crate) fn check_not_in_future(&self, option: &str, now: i64) -> Result<(), CliError> {
+        let Some(typed) = self.input.as_ref().filter(|_| self.millis(now) > Some(now)) else { return Ok(()) };
+        Err(CliError::Usage(format!("{option} {typed} is in the future: give a time that has passed")))
     }
 
     /// Fails if this is `--from`, and no time lies between it and `--until`.
-    pub(crate) fn check_before(&self, until: &Self, now: i64) -> Result<(), Ending> {
+    pub(crate) fn check_before(&self, until: &Self, now: i64) -> Result<(), CliError> {
         match self.millis(now).zip(until.millis(now)) {
-            Some((begin, end)) if begin >= end => Err(Ending::Usage(format!(
+            Some((begin, end)) if begin >= end => Err(CliError::Usage(format!(
                 "nothing lies between --from ({}) and --until ({}): --from must be the earlier one",
-                self.place, until.place
+                self.position, until.position
             ))),
             _ => Ok(()),
         }
     }
 
     /// Says which zone applies, if none was given.
-    pub(crate) fn note_zone(&self) {
-        if let Some(time) = self.taken_as_utc {
-            output::note(&format!(
+    pub(crate) fn warn_if_assumed_utc(&self) {
+        if let Some(time) = self.assumed_utc {
+            output::print_stderr(&format!(
                 "note: the time has no zone, so it is UTC: {time}. For another zone, add an offset such as +01:00"
             ));
         }
@@ -129,27 +131,27 @@ impl Position {
 
     /// The record that it names, if it names one. It must exist: with a number that is refused or too low, a consumer
     /// would replay the whole shard.
-    pub(crate) async fn find_record(&self, stream: &Stream, shards: &[Shard]) -> Result<Option<Found>> {
-        let Anchor::Record(shard, number) = &self.anchor else { return Ok(None) };
-        let starts_at = shard_name::find(shards, shard)?.starts_at.as_deref().unwrap_or_default();
+    pub(crate) async fn find_record(&self, stream: &StreamClient, shards: &[Shard]) -> Result<Option<FoundRecord>> {
+        let PositionArgKind::Record(shard, number) = &self.kind else { return Ok(None) };
+        let starts_at = shard_name::find(shards, shard)?.starting_sequence_number.as_deref().unwrap_or_default();
         let digits = number.as_str();
         let records = if (digits.len(), digits) < (starts_at.len(), starts_at) {
             Vec::new()
         } else {
             match stream.first_records(shard, &Checkpoint::At(number.clone()), 1).await {
-                Err(error) if is_refused(&error) => Vec::new(),
+                Err(error) if is_position_rejected(&error) => Vec::new(),
                 records => records?,
             }
         };
         match records.into_iter().find(|record| record.sequence_number == digits) {
-            Some(record) => Ok(Some(Found {
+            Some(record) => Ok(Some(FoundRecord {
                 shard: shard.clone(),
-                arrived_at: arrived_at(&record).map(output::time),
+                arrived_at: arrived_at(&record).map(output::format_time),
                 partition_key: record.partition_key,
             })),
             // No record has this number, but it is how to name the beginning of one shard.
             None if digits == starts_at => Ok(None),
-            None => Err(Ending::Refused(format!(
+            None => Err(CliError::Refused(format!(
                 "{shard} has no record {number}: the number is incomplete or of another shard, or the record has \
                  expired. `tail --json` shows the shard and the number of each record"
             ))
@@ -158,41 +160,42 @@ impl Position {
     }
 }
 
-impl FromStr for Position {
+impl FromStr for PositionArg {
     type Err = String;
 
-    fn from_str(typed: &str) -> Result<Self, String> {
-        let text = without_prefix(typed.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase());
-        if HORIZON.contains(&text.as_str()) {
+    fn from_str(input: &str) -> Result<Self, String> {
+        let text = normalize_prefix(input.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase());
+        if HORIZON_ALIASES.contains(&text.as_str()) {
             return Ok(Self::horizon());
         }
-        if LATEST.contains(&text.as_str()) {
+        if LATEST_ALIASES.contains(&text.as_str()) {
             return Ok(Self::latest());
         }
-        if let Some(position) = record(&text).or_else(|| ago(&text)) {
+        if let Some(position) = parse_record_position(&text).or_else(|| parse_ago(&text)) {
             return Ok(position);
         }
-        let text = with_date(text, Timestamp::now());
-        let with_zone = unix_time(&text).or_else(|| time_with_zone(&text));
-        let time =
-            with_zone.or_else(|| time_in_utc(&text)).ok_or_else(|| format!("invalid position: expected {FORMS}"))?;
-        if time < KINESIS_BEGAN {
+        let text = expand_relative_day(text, Timestamp::now());
+        let with_zone = parse_unix_time(&text).or_else(|| parse_zoned_time(&text));
+        let time = with_zone
+            .or_else(|| parse_utc_time(&text))
+            .ok_or_else(|| format!("invalid position: expected {POSITION_SYNTAX}"))?;
+        if time < KINESIS_LAUNCH {
             return Err(format!("this is {time}, before Kinesis began; the oldest record is at `horizon`"));
         }
-        let taken_as_utc = with_zone.is_none().then_some(time);
+        let assumed_utc = with_zone.is_none().then_some(time);
         let millis = time.as_millisecond();
-        let typed = Some(typed.to_owned());
-        Ok(Self { taken_as_utc, typed, ..Self::new(KinesisPosition::timestamp(millis), Anchor::Time(millis)) })
+        let input = Some(input.to_owned());
+        Ok(Self { assumed_utc, input, ..Self::new(KinesisPosition::timestamp(millis), PositionArgKind::Time(millis)) })
     }
 }
 
-fn without_prefix(text: String) -> String {
-    let rest = PREFIXES.iter().find_map(|(theirs, ours)| Some((ours, text.strip_prefix(theirs)?)));
-    rest.map(|(ours, rest)| format!("{ours}{}", rest.trim_start_matches([' ', ':', '=']))).unwrap_or(text)
+fn normalize_prefix(text: String) -> String {
+    let rest = PREFIX_ALIASES.iter().find_map(|(alias, replacement)| Some((replacement, text.strip_prefix(alias)?)));
+    rest.map(|(replacement, rest)| format!("{replacement}{}", rest.trim_start_matches([' ', ':', '=']))).unwrap_or(text)
 }
 
 /// Puts the date in UTC in place of `today` or `yesterday`. Alone, they are the beginning of that day.
-fn with_date(text: String, now: Timestamp) -> String {
+fn expand_relative_day(text: String, now: Timestamp) -> String {
     let today = TimeZone::UTC.to_datetime(now).date();
     let days = [("today", today), ("yesterday", today.yesterday().unwrap_or(today))];
     days.iter().find_map(|(word, date)| Some(format!("{date}{}", text.strip_prefix(word)?))).unwrap_or(text)
@@ -203,7 +206,7 @@ fn is_number(text: &str) -> bool {
 }
 
 /// `SHARD:NUMBER`, alone or after `at` or `after`. `:INDEX` may follow, for a record in an aggregate.
-fn record(text: &str) -> Option<Position> {
+fn parse_record_position(text: &str) -> Option<PositionArg> {
     let (word, record) = text.split_once(' ').unwrap_or(("at", text));
     let (shard, number) = record.split_once(':')?;
     let extended: ExtendedSequenceNumber = number.parse().ok()?;
@@ -218,30 +221,30 @@ fn record(text: &str) -> Option<Position> {
         "after" => KinesisPosition::after(shard.clone(), sequence.clone()),
         _ => return None,
     };
-    Some(Position::new(place, Anchor::Record(shard, sequence)))
+    Some(PositionArg::new(place, PositionArgKind::Record(shard, sequence)))
 }
 
 /// `1h ago`, `-1h` or `1h`.
-fn ago(text: &str) -> Option<Position> {
+fn parse_ago(text: &str) -> Option<PositionArg> {
     // `10:30:00` is a time of day, and `+1h` is ahead.
     let bare = || Some(text).filter(|text| !text.contains([':', '+']));
     let time =
         output::parse_duration(text.strip_suffix("ago").or_else(|| text.strip_prefix('-')).or_else(bare)?).ok()?;
-    Some(Position::new(KinesisPosition::ago(time), Anchor::Ago(time)))
+    Some(PositionArg::new(KinesisPosition::ago(time), PositionArgKind::Ago(time)))
 }
 
 /// Milliseconds, or seconds, which can have a fraction.
-fn unix_time(text: &str) -> Option<Timestamp> {
+fn parse_unix_time(text: &str) -> Option<Timestamp> {
     let whole = Some(text.split_once('.').map_or(text, |(whole, _)| whole)).filter(|whole| is_number(whole))?;
-    let unit = if whole.len() > DIGITS_OF_SECONDS { "ms" } else { "s" };
+    let unit = if whole.len() > MAX_SECONDS_DIGITS { "ms" } else { "s" };
     Timestamp::from_duration(format!("{text}{unit}").parse::<SignedDuration>().ok()?).ok()
 }
 
-fn time_with_zone(text: &str) -> Option<Timestamp> {
+fn parse_zoned_time(text: &str) -> Option<Timestamp> {
     text.replace(" utc", "z").replace(" +", "+").replace(" -", "-").parse().ok()
 }
 
-fn time_in_utc(text: &str) -> Option<Timestamp> {
+fn parse_utc_time(text: &str) -> Option<Timestamp> {
     // The parser would ignore a zone in brackets.
     let time: DateTime = text.parse().ok().filter(|_| !text.contains('['))?;
     TimeZone::UTC.to_timestamp(time).ok()
@@ -288,8 +291,8 @@ mod tests {
             ("after 3:4959:2", "at shardId-000000000003:4959:3", false),
         ];
         for (typed, meant, is_utc) in table {
-            let position: Position = typed.parse().unwrap_or_else(|error| panic!("{typed}: {error}"));
-            assert_eq!((position.place.to_string().as_str(), position.taken_as_utc.is_some()), (meant, is_utc));
+            let position: PositionArg = typed.parse().unwrap_or_else(|error| panic!("{typed}: {error}"));
+            assert_eq!((position.position.to_string().as_str(), position.assumed_utc.is_some()), (meant, is_utc));
         }
     }
 
@@ -297,7 +300,7 @@ mod tests {
     fn today_and_yesterday_are_dates_in_utc() {
         let now = "2026-03-01T00:30Z".parse().unwrap();
         for (typed, meant) in [("today", "2026-03-01"), ("yesterday 14:00 +01:00", "2026-02-28 14:00 +01:00")] {
-            assert_eq!(with_date(typed.to_owned(), now), meant);
+            assert_eq!(expand_relative_day(typed.to_owned(), now), meant);
         }
     }
 
@@ -308,8 +311,8 @@ mod tests {
             .iter()
             .chain(&zoned)
         {
-            assert!(typed.parse::<Position>().unwrap_err().starts_with("invalid position"), "{typed}");
+            assert!(typed.parse::<PositionArg>().unwrap_err().starts_with("invalid position"), "{typed}");
         }
-        assert!("20261225".parse::<Position>().unwrap_err().starts_with("this is 1970-08-23"));
+        assert!("20261225".parse::<PositionArg>().unwrap_err().starts_with("this is 1970-08-23"));
     }
 }

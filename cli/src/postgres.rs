@@ -5,28 +5,28 @@ use std::fmt;
 use anyhow::Result;
 use kinesis_stream::PostgresLeaseStore;
 
-use crate::ending::Ending;
+use crate::cli_error::CliError;
 
 /// A connection string. It may hold a password, so `Debug` hides it.
 #[derive(Clone)]
-pub(crate) struct Connection(String);
+pub(crate) struct ConnectionString(String);
 
-impl Connection {
+impl ConnectionString {
     /// The store of this table. If the server offers TLS, its certificate is verified in every mode, against
     /// `sslrootcert` or else the roots of the system.
     pub(crate) fn store(&self, table: &str) -> Result<PostgresLeaseStore> {
-        let store = PostgresLeaseStore::new(&self.0, table).map_err(|error| Ending::Usage(error.to_string()))?;
+        let store = PostgresLeaseStore::new(&self.0, table).map_err(|error| CliError::Usage(error.to_string()))?;
         Ok(store.always_verify())
     }
 }
 
-impl From<String> for Connection {
+impl From<String> for ConnectionString {
     fn from(text: String) -> Self {
         Self(text)
     }
 }
 
-impl fmt::Debug for Connection {
+impl fmt::Debug for ConnectionString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Connection").finish_non_exhaustive()
     }

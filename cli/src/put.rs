@@ -22,22 +22,22 @@ use tokio::{
 };
 
 use self::{
+    input_options::InputOptions,
     reader::{Item, Origin, Reader, is_stdin},
-    records::{Key, Records},
-    source::Source,
+    record_builder::{KeyOptions, RecordBuilder},
 };
-use crate::{access::Access, ending::Ending, output, rejects::Rejects};
+use crate::{access::Access, cli_error::CliError, output, rejects::Rejects};
 
 mod aggregate;
 mod aws;
 mod binary;
 mod entries;
 mod input;
+mod input_options;
 mod layout;
 mod reader;
-mod records;
-mod rows;
-mod source;
+mod record_builder;
+mod row_reader;
 mod table;
 mod typing;
 
@@ -54,19 +54,19 @@ value in quotes stays text, too. Name other ids and postal codes with --text-col
 Headers travel in an envelope before the payload, which only the library kinesis-stream and this program remove.";
 
 /// How much time the rate makes up for. Timers are coarse, but a pause of the input must not end in a burst.
-const CATCH_UP: Duration = Duration::from_millis(20);
+const MAX_CATCH_UP: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct PutOptions {
     /// Files of text in UTF-8 or UTF-16, plain or gzip; - is standard input
     #[arg(value_name = "FILE", default_value = "-")]
     files: Vec<PathBuf>,
     #[command(flatten)]
-    source: Source,
+    source: InputOptions,
     #[command(flatten)]
-    key: Key,
+    key: KeyOptions,
     /// Give each record this header; may be repeated
-    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = records::header)]
+    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = record_builder::parse_header)]
     headers: Vec<(String, String)>,
     /// Pack records of one key together, as the Kinesis Producer Library does; consumers must deaggregate them
     #[arg(long)]
@@ -84,22 +84,24 @@ pub(crate) struct Options {
     rejects: Rejects,
 }
 
-impl Options {
+impl PutOptions {
     /// The size of the input, if it is known. A misspelt file fails here, before anything is published.
-    fn size(&self, access: &Access) -> Result<Option<u64>, Ending> {
+    fn input_size(&self, access: &Access) -> Result<Option<u64>, CliError> {
         let size = |file: &PathBuf| match fs::metadata(file) {
             _ if is_stdin(file) => Ok(None),
             Ok(found) if found.is_dir() => Err(format!("{} is a directory: name its files", file.display())),
             Ok(found) => Ok(found.is_file().then_some(found.len())),
-            Err(error) => Err(format!("cannot open {}: {error}{}", file.display(), self.as_stream(file, access))),
+            Err(error) => {
+                Err(format!("cannot open {}: {error}{}", file.display(), self.stream_operand_hint(file, access)))
+            }
         };
         let sizes: Result<Vec<_>, _> = self.files.iter().map(size).collect();
-        Ok(sizes.map_err(Ending::Usage)?.into_iter().sum())
+        Ok(sizes.map_err(CliError::Usage)?.into_iter().sum())
     }
 
     /// The advice for a missing file that may be meant as the stream, as the operand of other commands is.
-    fn as_stream(&self, file: &Path, access: &Access) -> String {
-        let is_name = |name: &str| name.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
+    fn stream_operand_hint(&self, file: &Path, access: &Access) -> String {
+        let is_name = |name: &str| name.chars().all(|ch| ch.is_ascii_alphanumeric() || "_-".contains(ch));
         let is_stream = |name: &str| is_name(name) || name.starts_with("arn:");
         if access.is_stream_typed || self.files[0] != file || !file.to_str().is_some_and(is_stream) {
             return String::new();
@@ -107,11 +109,13 @@ impl Options {
         format!(". If that is the stream, put -s before {}", file.display())
     }
 
-    fn note_tables(&self) {
-        let is_table = |ending: &str| ["csv", "tsv"].iter().any(|it| ending.eq_ignore_ascii_case(it));
-        let mut names = self.files.iter().map(|file| file.to_string_lossy()).filter(|_| self.source.is_guessed());
+    fn warn_if_csv_file(&self) {
+        let is_table = |extension: &str| ["csv", "tsv"].iter().any(|it| extension.eq_ignore_ascii_case(it));
+        let mut names = self.files.iter().map(|file| file.to_string_lossy()).filter(|_| self.source.is_auto_detected());
         if let Some(name) = names.find(|name| name.split('.').skip(1).any(is_table)) {
-            output::note(&format!("note: {name} is read as lines; --format csv makes a JSON object of each row"));
+            output::print_stderr(&format!(
+                "note: {name} is read as lines; --format csv makes a JSON object of each row"
+            ));
         }
     }
 
@@ -124,7 +128,7 @@ impl Options {
 
 /// What became of the entries.
 #[derive(Debug)]
-struct Tally {
+struct PutSummary {
     published: u64,
     /// Of the payloads that were published.
     bytes: u64,
@@ -135,43 +139,44 @@ struct Tally {
 }
 
 /// Why a record was not published.
-enum Failure {
+enum PutFailure {
     Rejected(String),
     Failed(KinesisError),
 }
 
 /// Publishes the input, and prints a summary.
-pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result<()> {
+pub(crate) async fn run(options: PutOptions, access: &Access, json: bool) -> Result<()> {
     options.source.check(&options.key)?;
-    options.note_tables();
-    let (size, name) = (options.size(access)?, access.stream_name()?);
-    access.stream().await?.check().await?;
+    options.warn_if_csv_file();
+    let (size, name) = (options.input_size(access)?, access.stream_name()?);
+    access.stream().await?.check_reachable().await?;
     let broker = access.broker().await?.connect().await?;
     let sink = broker.publisher().sink(options.target(name))?;
-    let is_typed = options.files.iter().any(|file| is_stdin(file)) && io::stdin().is_terminal();
-    let bar = if is_typed {
-        output::note("Type one record a line, and end with Ctrl-D.");
+    let is_interactive = options.files.iter().any(|file| is_stdin(file)) && io::stdin().is_terminal();
+    let bar = if is_interactive {
+        output::print_stderr("Type one record a line, and end with Ctrl-D.");
         ProgressBar::hidden()
     } else {
         progress_bar(size)?
     };
 
-    let Options { files, source, key, headers, aggregate, rate, limit, rejects, .. } = options;
+    let PutOptions { files, source, key, headers, aggregate, rate, limit, rejects, .. } = options;
     let (items, received) = mpsc::unbounded_channel();
-    let (records, left) = (Records::new(key.clone(), headers, aggregate), limit.unwrap_or(u64::MAX));
-    let reader = Reader { source, key, left, records, bar: bar.clone(), items };
+    let (records, remaining) = (RecordBuilder::new(key.clone(), headers, aggregate), limit.unwrap_or(u64::MAX));
+    let reader = Reader { source, key, remaining, records, bar: bar.clone(), items };
     // Not a blocking task: the runtime would wait for standard input before it ends.
     let reader = thread::Builder::new().name("input".to_owned()).spawn(move || reader.run(&files))?;
-    let (began, mut tally) = (Instant::now(), Tally { published: 0, bytes: 0, rejected: rejects, failed: 0 });
-    let published = publish(paced(received, rate), &sink, &bar, &mut tally).await;
+    let (started_at, mut summary) =
+        (Instant::now(), PutSummary { published: 0, bytes: 0, rejected: rejects, failed: 0 });
+    let published = publish(rate_limited(received, rate), &sink, &bar, &mut summary).await;
     bar.finish_and_clear();
-    tally.rejected.finish();
-    let printed = tally.print(name, began.elapsed(), json);
+    summary.rejected.finish();
+    let printed = summary.print(name, started_at.elapsed(), json);
     published?;
     reader.join().map_err(|_| anyhow!("the input was not read to its end"))??;
-    if let rejected @ 1.. = tally.rejected.count {
-        let total = output::count(tally.published + rejected, "record");
-        return Err(Ending::BadInput(format!("{rejected} of {total} cannot be published")).into());
+    if let rejected @ 1.. = summary.rejected.count {
+        let total = output::pluralize(summary.published + rejected, "record");
+        return Err(CliError::BadInput(format!("{rejected} of {total} cannot be published")).into());
     }
     Ok(printed?)
 }
@@ -188,12 +193,12 @@ fn progress_bar(size: Option<u64>) -> Result<ProgressBar> {
 }
 
 /// The items, at most `rate` a second.
-fn paced(items: UnboundedReceiver<Item>, rate: Option<NonZeroU32>) -> impl Stream<Item = Item> {
+fn rate_limited(items: UnboundedReceiver<Item>, rate: Option<NonZeroU32>) -> impl Stream<Item = Item> {
     stream::unfold((items, Instant::now()), move |(mut items, mut due)| async move {
         let item = items.recv().await?;
         if let Some(rate) = rate {
             sleep_until(due).await;
-            let late = due.elapsed().saturating_sub(CATCH_UP);
+            let late = due.elapsed().saturating_sub(MAX_CATCH_UP);
             due += late + Duration::from_secs(1) / rate.get();
         }
         Some((item, (items, due)))
@@ -206,7 +211,7 @@ async fn publish(
     items: impl Stream<Item = Item>,
     sink: &PublishSink,
     bar: &ProgressBar,
-    tally: &mut Tally,
+    summary: &mut PutSummary,
 ) -> Result<()> {
     let (items, stop) = stream::abortable(items);
     // The reader bounds how many there are.
@@ -225,19 +230,19 @@ async fn publish(
                 ctrl_c.set(signal::ctrl_c());
                 stop.abort();
                 failure = Some(anyhow!("interrupted before the end of the input"));
-                output::note("waiting for the records in flight; Ctrl-C again ends at once");
+                output::print_stderr("waiting for the records in flight; Ctrl-C again ends at once");
                 continue;
             }
         };
         match result {
             Ok(bytes) => {
-                tally.published += 1;
-                tally.bytes += bytes;
-                bar.set_message(format!("{} published", tally.published));
+                summary.published += 1;
+                summary.bytes += bytes;
+                bar.set_message(format!("{} published", summary.published));
             }
-            Err(Failure::Rejected(problem)) => tally.rejected.add(&format!("{origin}: {problem}")),
-            Err(Failure::Failed(cause)) => {
-                tally.failed += 1;
+            Err(PutFailure::Rejected(problem)) => summary.rejected.add(&format!("{origin}: {problem}")),
+            Err(PutFailure::Failed(cause)) => {
+                summary.failed += 1;
                 stop.abort();
                 failure.get_or_insert_with(|| anyhow::Error::new(cause).context(format!("stopped at {origin}")));
             }
@@ -246,35 +251,35 @@ async fn publish(
 }
 
 /// Publishes one item. Returns the size of its payload.
-async fn send(Item { origin, record, room }: Item, sink: &PublishSink) -> (Origin, Result<u64, Failure>) {
+async fn send(Item { origin, record, permit }: Item, sink: &PublishSink) -> (Origin, Result<u64, PutFailure>) {
     let sent = async {
-        let record = record.map_err(Failure::Rejected)?;
+        let record = record.map_err(PutFailure::Rejected)?;
         let size = record.payload().len() as u64;
         sink.publish(record).await.map(|_| size).map_err(|error| match error.into_parts().1 {
             cause @ (KinesisError::Invalid { .. } | KinesisError::Refused { .. }) => {
-                Failure::Rejected(crate::ending::text(&cause.into()))
+                PutFailure::Rejected(crate::cli_error::format_chain(&cause.into()))
             }
-            cause => Failure::Failed(cause),
+            cause => PutFailure::Failed(cause),
         })
     };
     let sent = sent.await;
-    drop(room);
+    drop(permit);
     (origin, sent)
 }
 
-impl Tally {
+impl PutSummary {
     fn print(&self, stream: &str, time: Duration, json: bool) -> io::Result<()> {
         let Self { published, bytes, rejected: Rejects { count: rejected, .. }, failed } = *self;
         if json {
             let seconds = time.as_secs_f64();
-            return output::json(&json!({
+            return output::print_json(&json!({
                 "published": published, "bytes": bytes, "rejected": rejected, "failed": failed, "seconds": seconds,
             }));
         }
-        let (records, time) = (output::count(published, "record"), output::duration(time));
+        let (records, time) = (output::pluralize(published, "record"), output::format_duration(time));
         let mut parts = vec![format!("published {records} ({}) to {stream} in {time}", HumanBytes(bytes))];
         let others = [(rejected, "rejected"), (failed, "failed")].into_iter().filter(|(count, _)| *count > 0);
         parts.extend(others.map(|(count, word)| format!("{count} {word}")));
-        output::line(&parts.join("; "))
+        output::print_line(&parts.join("; "))
     }
 }

@@ -7,16 +7,17 @@ use clap::{Args, parser::ValueSource};
 use kinesis_stream::{Action, DeadLetter, ErrorClass, FailureKind, MemoryLeaseStore, prelude::*};
 use tokio::{select, signal};
 
-use self::{fetch::Fetcher, journal::Journal, outlet::Outlet, run::Run};
+use self::{fetch::Fetcher, publisher::RedrivePublisher, redrive_log::RedriveLog, run::RedriveRun};
 use crate::{
-    access::Access, ending::Ending, log, output, position::Position, rejects::Rejects, stream::is_listing_denied,
+    access::Access, cli_error::CliError, log, output, position::PositionArg, rejects::Rejects,
+    stream_client::is_listing_denied,
 };
 
 mod fetch;
-mod journal;
-mod outlet;
+mod publisher;
+mod redrive_log;
 mod run;
-mod tally;
+mod stats;
 
 pub(crate) const ABOUT: &str = "\
 STREAM is the stream of the dead letters, in any of their formats. Each record returns to the stream that it came from,
@@ -30,18 +31,18 @@ file: see --state. If a run is killed, the next one publishes the records that w
 many.";
 
 /// How many keys are published at once: as many as one request holds.
-const AT_ONCE: usize = 500;
+const MAX_CONCURRENT_KEYS: usize = 500;
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct RedriveOptions {
     #[command(flatten)]
     filter: Filter,
     /// Only letters that were written from this position on, such as 2h or yesterday
     #[arg(long, alias = "since", value_name = "POSITION", default_value = "horizon", allow_hyphen_values = true)]
-    from: Position,
+    from: PositionArg,
     /// Only letters that were written before this position
     #[arg(long, value_name = "POSITION", default_value = "now", allow_hyphen_values = true)]
-    until: Position,
+    until: PositionArg,
     /// Stop after N records that are not published yet
     #[arg(short = 'n', long, value_name = "N")]
     limit: Option<u64>,
@@ -75,14 +76,14 @@ struct Filter {
     key: Vec<String>,
 }
 
-impl Options {
+impl RedriveOptions {
     /// Makes `--consumer` a filter, as whoever gives it means. Its variable yields to `--given-up-by`.
-    pub(crate) fn of_consumer(mut self, access: &Access) -> Self {
+    pub(crate) fn with_consumer_filter(mut self, access: &Access) -> Self {
         let consumer = &access.consumer;
         match access.consumer_source {
             Some(ValueSource::CommandLine) => self.filter.given_up_by.push(consumer.clone()),
             Some(_) if self.filter.given_up_by.is_empty() => {
-                output::note(&format!(
+                output::print_stderr(&format!(
                     "note: KINESIS_STREAM_CONSUMER selects the letters of {consumer}; --given-up-by selects others"
                 ));
                 self.filter.given_up_by.push(consumer.clone());
@@ -94,68 +95,70 @@ impl Options {
 }
 
 impl Filter {
-    fn selects(&self, letter: &DeadLetter) -> bool {
+    fn matches(&self, letter: &DeadLetter) -> bool {
         let allows =
             |wanted: &[String], fits: &dyn Fn(&str) -> bool| wanted.is_empty() || wanted.iter().any(|it| fits(it));
         let record = letter.record();
         allows(&self.reason, &|text| letter.reason().contains(text))
-            && allows(&self.source, &|stream| name_of(stream) == name_of(record.stream()))
+            && allows(&self.source, &|stream| stream_name(stream) == stream_name(record.stream()))
             && allows(&self.given_up_by, &|consumer| consumer == letter.consumer())
             && allows(&self.key, &|key| Some(key) == record.partition_key())
     }
 }
 
 /// The name of a stream that may be given by its ARN.
-fn name_of(stream: &str) -> &str {
+fn stream_name(stream: &str) -> &str {
     stream.rsplit('/').next().unwrap_or(stream)
 }
 
 /// Counts the dead letters, and publishes their records on request.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
-    let (name, calls) = (access.stream_name()?, access.stream().await?);
-    if options.to.as_deref().map(name_of) == Some(name_of(name)) {
-        return Err(Ending::Usage("--to names the stream of the dead letters".to_owned()).into());
+pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -> Result<()> {
+    let (name, client) = (access.stream_name()?, access.stream().await?);
+    if options.to.as_deref().map(stream_name) == Some(stream_name(name)) {
+        return Err(CliError::Usage("--to names the stream of the dead letters".to_owned()).into());
     }
-    let description = calls.describe().await?;
-    options.from.check_start("--from", description.clock.at_most())?;
-    options.from.check_before(&options.until, description.clock.at_most())?;
+    let description = client.describe().await?;
+    options.from.check_not_in_future("--from", description.clock.now_upper_bound())?;
+    options.from.check_before(&options.until, description.clock.now_upper_bound())?;
     // `subscribe` would wait half a minute for a listing that is denied.
-    let shards = match calls.shards().await {
-        Err(error) if is_listing_denied(&error) => return Err(error.context(needs(Action::ListShards, name))),
+    let shards = match client.shards().await {
+        Err(error) if is_listing_denied(&error) => {
+            return Err(error.context(permission_message(Action::ListShards, name)));
+        }
         // The subscription retries any other failure.
-        Err(_) if !options.from.names_record() && !options.until.names_record() => Vec::new(),
+        Err(_) if !options.from.is_record() && !options.until.is_record() => Vec::new(),
         listed => listed?,
     };
-    if options.from.names_record() && shards.len() > 1 {
+    if options.from.is_record() && shards.len() > 1 {
         let problem = "--from names a record, which would leave out the letters of the other shards: give a time";
-        return Err(Ending::Usage(problem.to_owned()).into());
+        return Err(CliError::Usage(problem.to_owned()).into());
     }
     for end in [&options.from, &options.until] {
-        end.note_zone();
-        if end.names_record() {
-            end.find_record(&calls, &shards).await?;
+        end.warn_if_assumed_utc();
+        if end.is_record() {
+            end.find_record(&client, &shards).await?;
         }
     }
-    let path = options.state.clone().map_or_else(|| journal::default_path(name_of(name)), Ok)?;
-    let journal = if options.apply { Journal::open(&path)? } else { Journal::read(&path)? };
+    let path = options.state.clone().map_or_else(|| redrive_log::default_path(stream_name(name)), Ok)?;
+    let journal = if options.apply { RedriveLog::open(&path)? } else { RedriveLog::read(&path)? };
 
     let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
     let letters = KinesisStream::new(name).consumer("redrive").ack_on_drop().deaggregate();
-    let letters = letters.start_at(options.from.place.clone()).stop_at(options.until.place.clone());
-    let outlet = options.apply.then(|| Outlet::new(broker.publisher()));
-    let run = Run::new(options, description, journal, outlet, Fetcher::new(access));
-    let read = pass(broker.subscribe(letters).await?, &run).await;
-    let (tally, ended) = run.finish();
+    let letters = letters.start_at(options.from.position.clone()).stop_at(options.until.position.clone());
+    let publisher = options.apply.then(|| RedrivePublisher::new(broker.publisher()));
+    let run = RedriveRun::new(options, description, journal, publisher, Fetcher::new(access));
+    let read = process_letters(broker.subscribe(letters).await?, &run).await;
+    let (stats, ended) = run.finish();
     broker.shutdown().await;
-    tally.note_other_consumers(&options.filter.given_up_by);
+    stats.warn_if_no_consumer_matches(&options.filter.given_up_by);
     let ended = read.and(ended);
-    if ended.is_err() && tally.is_empty() {
+    if ended.is_err() && stats.is_empty() {
         // The summary would say that there is nothing to publish.
         return ended;
     }
-    let printed = tally.print(options.apply.then_some(&path), json);
+    let printed = stats.print(options.apply.then_some(&path), json);
     ended?;
-    tally.check(options.apply)?;
+    stats.check_no_rejects(options.apply)?;
     Ok(printed?)
 }
 
@@ -174,15 +177,15 @@ fn stop_signals() -> io::Result<impl Stream<Item = ()>> {
 }
 
 /// Passes each letter to the run. When that stops, this waits for the records in flight, so that the journal is exact.
-async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
+async fn process_letters(letters: Subscription, run: &RedriveRun<'_>) -> Result<()> {
     let mut has_letters = false;
     let mut letters = letters.filter(|item| {
         has_letters |= item.is_ok();
-        future::ready(item.as_ref().err().is_none_or(|error| ends_the_run(error, has_letters)))
+        future::ready(item.as_ref().err().is_none_or(|error| should_abort(error, has_letters)))
     });
     let wanted = letters.by_ref().take_until(run.stopped());
     // A dead letter has the key of its record.
-    let handled = wanted.buffer_by_key(AT_ONCE, async |letter| {
+    let handled = wanted.buffer_by_key(MAX_CONCURRENT_KEYS, async |letter| {
         run.handle(&letter).await;
         Ok(())
     });
@@ -190,27 +193,27 @@ async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
     let mut signals = pin!(stop_signals()?);
     loop {
         select! {
-            handled = &mut handled => return handled.map_err(explained),
+            handled = &mut handled => return handled.map_err(with_permission_hint),
             _ = signals.next() => {}
         }
-        log::end_early();
+        log::suppress_unread_warnings();
         if is_interrupted {
             return Err(anyhow!("interrupted; the records that were in flight may be in the stream"));
         }
         is_interrupted = true;
         run.fail(anyhow!("interrupted; the next run goes on from here"));
-        output::note("waiting for the records in flight; Ctrl-C again ends at once");
+        output::print_stderr("waiting for the records in flight; Ctrl-C again ends at once");
     }
 }
 
 /// The library retries a denied read for two minutes. That is worth waiting for only once reading has worked.
-fn ends_the_run(error: &KinesisError, has_letters: bool) -> bool {
+fn should_abort(error: &KinesisError, has_letters: bool) -> bool {
     let is_tolerated = matches!(error.class(), ErrorClass::Transient | ErrorClass::Loss);
-    !is_tolerated || !has_letters && denial(error).is_some()
+    !is_tolerated || !has_letters && denied_action(error).is_some()
 }
 
 /// The call that was denied, and its stream.
-fn denial(error: &KinesisError) -> Option<(Action, &str)> {
+fn denied_action(error: &KinesisError) -> Option<(Action, &str)> {
     match error {
         KinesisError::Read { stream, source, .. } if source.kind() == FailureKind::Denied => {
             Some((source.action(), stream))
@@ -219,12 +222,12 @@ fn denial(error: &KinesisError) -> Option<(Action, &str)> {
     }
 }
 
-fn explained(error: KinesisError) -> anyhow::Error {
-    let Some((action, stream)) = denial(&error) else { return error.into() };
+fn with_permission_hint(error: KinesisError) -> anyhow::Error {
+    let Some((action, stream)) = denied_action(&error) else { return error.into() };
     let cause = error.source().map(ToString::to_string).unwrap_or_default();
-    anyhow!("{}, and kms:Decrypt for a customer key: {cause}", needs(action, stream))
+    anyhow!("{}, and kms:Decrypt for a customer key: {cause}", permission_message(action, stream))
 }
 
-fn needs(action: Action, stream: &str) -> String {
+fn permission_message(action: Action, stream: &str) -> String {
     format!("redrive needs the permission {action} on {stream}")
 }

@@ -18,14 +18,18 @@ impl Rejects {
     pub(crate) fn add(&mut self, problem: &str) {
         self.count += 1;
         if self.count <= self.most {
-            output::note(problem);
+            output::print_stderr(problem);
         }
     }
 
     /// Says how many were not named.
     pub(crate) fn finish(self) {
         if self.count > self.most {
-            output::note(&format!("and {} more (--show-errors {} names all)", self.count - self.most, self.count));
+            output::print_stderr(&format!(
+                "and {} more (--show-errors {} names all)",
+                self.count - self.most,
+                self.count
+            ));
         }
     }
 }

@@ -9,14 +9,14 @@ use serde_json::json;
 
 use crate::{
     access::Access,
-    edit::{self, Edit},
-    ending::Ending,
+    cli_error::CliError,
+    edit::{self, LeaseEdit},
     output::{self, Heading::Text},
     shard_name,
 };
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct ReleaseOptions {
     /// The shards whose leases to free, by id or by number
     #[arg(value_name = "SHARD", required_unless_present = "owner", value_parser = shard_name::parse)]
     #[arg(value_delimiter = ',')]
@@ -32,11 +32,11 @@ pub(crate) struct Options {
     force: bool,
 }
 
-impl Options {
+impl ReleaseOptions {
     /// Adds advice to an error if the first operand may be meant as the stream, as the operand of other commands is.
-    fn with_advice(&self, error: Ending, access: &Access) -> Ending {
+    fn with_stream_hint(&self, error: CliError, access: &Access) -> CliError {
         match self.shards.first().filter(|first| !access.is_stream_typed && !first.as_str().starts_with("shardId-")) {
-            Some(name) => Ending::Usage(format!(
+            Some(name) => CliError::Usage(format!(
                 "{error}. {name} was read as a shard. If that is the stream, put -s before {name}"
             )),
             None => error,
@@ -52,9 +52,9 @@ impl Options {
 }
 
 /// Shows which leases would be free, and frees them on request.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
-    let with_advice = |error| options.with_advice(error, access);
-    access.stream_name().map_err(with_advice)?;
+pub(crate) async fn run(options: &ReleaseOptions, access: &Access, json: bool) -> Result<()> {
+    let with_hint = |error| options.with_stream_hint(error, access);
+    access.stream_name().map_err(with_hint)?;
     let consumer = access.consumer().await?;
     let mut leases = consumer.leases_or_hint().await?.rows;
     // A row can outlive its shard, so only a shard without a row must be listed.
@@ -62,29 +62,33 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     without_row.retain(|shard| leases.iter().all(|lease| lease.key.shard != *shard));
     if !without_row.is_empty() {
         let listed = access.stream().await?.shards().await?;
-        without_row.iter().try_for_each(|shard| shard_name::find(&listed, shard).map(drop)).map_err(with_advice)?;
+        without_row.iter().try_for_each(|shard| shard_name::find(&listed, shard).map(drop)).map_err(with_hint)?;
     }
     leases.retain(|lease| options.selects(lease));
     if leases.is_empty() {
-        return Err(Ending::Refused("nobody holds such a lease, so there is nothing to free".to_owned()).into());
+        return Err(CliError::Refused("nobody holds such a lease, so there is nothing to free".to_owned()).into());
     }
     if options.apply {
         if !options.force {
-            edit::refuse_held(&consumer, &leases.iter().map(|lease| &lease.key.shard).collect::<BTreeSet<_>>()).await?;
+            edit::ensure_no_live_holder(
+                &consumer,
+                &leases.iter().map(|lease| &lease.key.shard).collect::<BTreeSet<_>>(),
+            )
+            .await?;
         }
-        let edits: Vec<_> = leases.iter().map(edit).collect();
+        let edits: Vec<_> = leases.iter().map(release_edit).collect();
         edit::apply(consumer.store(), &edits, options.force).await?;
     }
     print(&leases, options.apply, json)
 }
 
-fn edit(lease: &Lease) -> Edit {
-    Edit {
+fn release_edit(lease: &Lease) -> LeaseEdit {
+    LeaseEdit {
         key: lease.key.clone(),
         seen: Some(lease.seen()),
         parents: lease.parents.clone(),
         stream_created: lease.stream_created,
-        was_created: lease.stream_created,
+        row_stream_created: lease.stream_created,
         checkpoint: None,
     }
 }
@@ -93,18 +97,18 @@ fn print(leases: &[Lease], applied: bool, json: bool) -> Result<()> {
     if json {
         for lease in leases {
             let owner = lease.owner.as_deref();
-            output::json(&json!({ "shard": lease.key.shard, "owner": owner, "applied": applied }))?;
+            output::print_json(&json!({ "shard": lease.key.shard, "owner": owner, "applied": applied }))?;
         }
         return Ok(());
     }
     let mut table = output::table(&[Text("SHARD"), Text("OWNER")]);
     for lease in leases {
-        let owner = output::or_nothing(lease.owner.as_deref());
-        table.add_row([output::text(lease.key.shard.as_str()), output::text(owner)]);
+        let owner = output::or_placeholder(lease.owner.as_deref());
+        table.add_row([output::text_cell(lease.key.shard.as_str()), output::text_cell(owner)]);
     }
-    output::print(table)?;
-    output::line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
-    Ok(output::line(&summary(leases.len(), applied))?)
+    output::print_table(table)?;
+    output::print_line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
+    Ok(output::print_line(&summary(leases.len(), applied))?)
 }
 
 fn summary(count: usize, applied: bool) -> String {

@@ -8,11 +8,11 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::{
-    holders::{Holder, Holders},
+    lag_search::{ShardLag, elapsed_between},
     lineage::Shard,
+    liveness::{HolderLiveness, LivenessTracker},
     output,
-    progress::{Progress, since},
-    stream::ProgressByShard,
+    stream_client::LagByShard,
 };
 
 /// What becomes of a shard.
@@ -38,7 +38,7 @@ pub(crate) enum State {
 }
 
 impl State {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Live => "live",
             Self::Held => "held",
@@ -64,7 +64,7 @@ impl State {
 
 /// One shard.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct ShardRow {
     pub(crate) shard: ShardId,
     pub(crate) state: State,
     /// The shard takes no more records. None if the stream does not list it any more.
@@ -100,7 +100,7 @@ fn text<S: serde::Serializer>(checkpoint: &Option<Checkpoint>, serializer: S) ->
     checkpoint.as_ref().map(ToString::to_string).serialize(serializer)
 }
 
-impl Row {
+impl ShardRow {
     fn new(shard: ShardId, state: State) -> Self {
         Self {
             shard,
@@ -118,13 +118,13 @@ impl Row {
         }
     }
 
-    fn of(lease: &Lease, holder: Holder) -> Self {
-        let state = match holder {
+    fn from_lease(lease: &Lease, liveness: HolderLiveness) -> Self {
+        let state = match liveness {
             _ if lease.is_ended() => State::Ended,
-            Holder::None => State::Free,
-            Holder::Live => State::Live,
-            Holder::Silent(_) => State::Silent,
-            Holder::Dead => State::Dead,
+            HolderLiveness::None => State::Free,
+            HolderLiveness::Live => State::Live,
+            HolderLiveness::Silent(_) => State::Silent,
+            HolderLiveness::Dead => State::Dead,
         };
         Self {
             owner: lease.owner.as_deref().map(str::to_owned),
@@ -135,67 +135,67 @@ impl Row {
         }
     }
 
-    fn with_progress(self, progress: Option<&Result<Progress, String>>, now: i64) -> Self {
-        match progress {
+    fn with_lag(self, measured: Option<&Result<ShardLag, String>>, now: i64) -> Self {
+        match measured {
             None => self,
             Some(Err(error)) => Self { error: Some(error.clone()), ..self },
-            Some(Ok(Progress { lag, is_upper_bound, arrived_at })) => Self {
+            Some(Ok(ShardLag { lag, is_upper_bound, arrived_at })) => Self {
                 lag_is_upper_bound: *is_upper_bound,
                 lag: Some(*lag),
                 checkpoint_arrived_at: *arrived_at,
-                age: arrived_at.map(|arrived_at| since(arrived_at, now)),
+                age: arrived_at.map(|arrived_at| elapsed_between(arrived_at, now)),
                 ..self
             },
         }
     }
 
     pub(crate) fn lag_text(&self) -> Option<String> {
-        let mark = if self.lag_is_upper_bound { "≤" } else { "" };
-        self.lag.map(|lag| format!("{mark}{}", output::duration(lag)))
+        let prefix = if self.lag_is_upper_bound { "≤" } else { "" };
+        self.lag.map(|lag| format!("{prefix}{}", output::format_duration(lag)))
     }
 
     /// The lag, unless only a bound of it is known.
-    pub(crate) fn known_lag(&self) -> Option<Duration> {
+    pub(crate) fn exact_lag(&self) -> Option<Duration> {
         self.lag.filter(|_| !self.lag_is_upper_bound)
     }
 
     pub(crate) fn age_text(&self) -> Option<String> {
-        self.age.map(output::duration)
+        self.age.map(output::format_duration)
     }
 }
 
 /// A consumer at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Moment<'a> {
+pub(crate) struct ConsumerSnapshot<'a> {
     pub(crate) shards: &'a [Shard],
     pub(crate) leases: &'a Leases,
-    pub(crate) holders: &'a Holders,
-    pub(crate) progress: &'a ProgressByShard,
+    pub(crate) tracker: &'a LivenessTracker,
+    pub(crate) lags: &'a LagByShard,
     /// For the holders.
     pub(crate) now: Instant,
     /// By the service's clock, in Unix milliseconds.
     pub(crate) service_now: i64,
 }
 
-impl Moment<'_> {
-    fn unread(&self, shard: &Shard) -> Row {
-        let row = Row::new(shard.id.clone(), State::Unread);
-        row.with_progress(self.progress.get(&shard.id), self.service_now)
+impl ConsumerSnapshot<'_> {
+    fn unread_row(&self, shard: &Shard) -> ShardRow {
+        let row = ShardRow::new(shard.id.clone(), State::Unread);
+        row.with_lag(self.lags.get(&shard.id), self.service_now)
     }
 
     /// A row for each shard that is listed or has a lease, in the order of their ids.
-    pub(crate) fn rows(&self) -> Vec<Row> {
-        let mut rows: BTreeMap<ShardId, Row> =
-            self.shards.iter().map(|shard| (shard.id.clone(), self.unread(shard))).collect();
+    pub(crate) fn rows(&self) -> Vec<ShardRow> {
+        let mut rows: BTreeMap<ShardId, ShardRow> =
+            self.shards.iter().map(|shard| (shard.id.clone(), self.unread_row(shard))).collect();
         for lease in &self.leases.rows {
-            let row = Row::of(lease, self.holders.of(lease, self.now));
-            let row = row.with_progress(self.progress.get(&lease.key.shard), self.service_now);
+            let row = ShardRow::from_lease(lease, self.tracker.liveness(lease, self.now));
+            let row = row.with_lag(self.lags.get(&lease.key.shard), self.service_now);
             rows.insert(lease.key.shard.clone(), row);
         }
         for unreadable in &self.leases.unreadable {
             let shard = unreadable.key.shard.clone();
             let error = Some(unreadable.error.to_string());
-            rows.insert(shard.clone(), Row { error, ..Row::new(shard, State::Unreadable) });
+            rows.insert(shard.clone(), ShardRow { error, ..ShardRow::new(shard, State::Unreadable) });
         }
         for shard in self.shards {
             if let Some(row) = rows.get_mut(&shard.id) {
@@ -225,14 +225,14 @@ mod tests {
             lease("gone"),
         ]);
         leases.push(LeaseKey::new("c", "s", "c"), Err(StoreError::new("a row makes no sense")));
-        let progress = Progress { lag: Duration::from_millis(1_500), is_upper_bound: false, arrived_at: Some(2_000) };
+        let progress = ShardLag { lag: Duration::from_millis(1_500), is_upper_bound: false, arrived_at: Some(2_000) };
         let progress = [("b".into(), Ok(progress))].into();
-        let (shards, holders, now) = (listing("a! b<a c<a d<a"), Holders::default(), Instant::now());
-        let moment = Moment {
+        let (shards, holders, now) = (listing("a! b<a c<a d<a"), LivenessTracker::default(), Instant::now());
+        let moment = ConsumerSnapshot {
             shards: &shards,
             leases: &leases,
-            holders: &holders,
-            progress: &progress,
+            tracker: &holders,
+            lags: &progress,
             now,
             service_now: 5_000,
         };

@@ -8,23 +8,23 @@ use kinesis_stream::{Checkpoint, Lease};
 use serde_json::json;
 use tokio::try_join;
 
-use self::plan::{Change, plan};
+use self::plan::{CheckpointChange, plan};
 use crate::{
     access::Access,
-    edit::{self, Edit},
-    ending::Ending,
+    cli_error::CliError,
+    edit::{self, LeaseEdit},
     output::{self, Heading::Text},
-    position::{FORMS, Found, Position},
-    stream::{Stream, is_refused},
+    position::{FoundRecord, POSITION_SYNTAX, PositionArg},
+    stream_client::{StreamClient, is_position_rejected},
 };
 
 mod kcl;
 mod plan;
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
-    #[arg(long, value_name = "POSITION", allow_hyphen_values = true, help = format!("Where to read from: {FORMS}"))]
-    to: Position,
+pub(crate) struct ResetOptions {
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true, help = format!("Where to read from: {POSITION_SYNTAX}"))]
+    to: PositionArg,
     /// Change the checkpoints; without it, this only shows what would change
     #[arg(long)]
     apply: bool,
@@ -33,43 +33,47 @@ pub(crate) struct Options {
     force: bool,
 }
 
-const NO_LEASES: &str = "the table has no lease of this consumer and stream, so perhaps nobody reads the new \
+const NO_LEASES_ERROR: &str = "the table has no lease of this consumer and stream, so perhaps nobody reads the new \
                          checkpoints; nothing was changed. Check --consumer, --table and --stream (a name and an ARN are \
                          different), or use --force for a consumer that has not started yet";
 
-const FOREIGN_CHECKPOINTS: &str = "the stream does not accept the checkpoints of the table, so they may be of another \
+const FOREIGN_CHECKPOINTS_ERROR: &str = "the stream does not accept the checkpoints of the table, so they may be of another \
                                    stream, or their records are no longer kept; nothing was changed. Check --stream \
                                    and --table, or use --force";
 
 /// Shows what a reset changes, and applies it on request.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
+pub(crate) async fn run(options: &ResetOptions, access: &Access, json: bool) -> Result<()> {
     let (stream, consumer) = (access.stream().await?, access.consumer().await?);
     let (description, shards, leases) = try_join!(stream.describe(), stream.shards(), consumer.leases_or_hint())?;
     let to = &options.to;
-    to.note_zone();
-    to.check_start("--to", description.clock.at_most())?;
+    to.warn_if_assumed_utc();
+    to.check_not_in_future("--to", description.clock.now_upper_bound())?;
     let record = to.find_record(&stream, &shards).await?;
     let rows = leases.into_rows()?;
     if options.apply && !options.force && rows.is_empty() {
-        return Err(Ending::Refused(NO_LEASES.to_owned()).into());
+        return Err(CliError::Refused(NO_LEASES_ERROR.to_owned()).into());
     }
     if access.kcl && !options.force {
-        refuse_other_stream(&stream, &rows).await?;
+        ensure_same_stream(&stream, &rows).await?;
     }
-    let mut changes = plan(&shards, rows, &to.place, description.clock.now())?;
+    let mut changes = plan(&shards, rows, &to.position, description.clock.now())?;
     if access.is_for_kcl() {
         changes = kcl::translate(&stream, changes).await?;
     }
     if options.apply {
         if !options.force {
-            edit::refuse_held(&consumer, &changes.iter().map(|change| &change.shard).collect::<BTreeSet<_>>()).await?;
+            edit::ensure_no_live_holder(
+                &consumer,
+                &changes.iter().map(|change| &change.shard).collect::<BTreeSet<_>>(),
+            )
+            .await?;
         }
-        let edit = |change: &Change| Edit {
+        let edit = |change: &CheckpointChange| LeaseEdit {
             key: consumer.key(&change.shard),
             seen: change.seen,
             parents: change.parents.clone(),
             stream_created: description.created,
-            was_created: change.created,
+            row_stream_created: change.row_stream_created,
             checkpoint: Some(change.to.clone()),
         };
         edit::apply(consumer.store(), &changes.iter().map(edit).collect::<Vec<_>>(), options.force).await?;
@@ -79,21 +83,21 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
 
 /// Fails if all checkpoints of a KCL table are of another stream. Such a table does not name its stream, and all
 /// streams have the same shard ids.
-async fn refuse_other_stream(stream: &Stream, rows: &[Lease]) -> Result<()> {
+async fn ensure_same_stream(stream: &StreamClient, rows: &[Lease]) -> Result<()> {
     let mut refused = None;
     for row in rows {
         if let Some(checkpoint @ Checkpoint::After(_)) = &row.checkpoint {
-            match stream.open(&row.key.shard, checkpoint).await {
+            match stream.shard_iterator(&row.key.shard, checkpoint).await {
                 Ok(_) => return Ok(()),
-                Err(error) if is_refused(&error) => refused = Some(error),
+                Err(error) if is_position_rejected(&error) => refused = Some(error),
                 Err(error) => return Err(error),
             }
         }
     }
-    refused.map_or(Ok(()), |error| Err(Ending::Refused(format!("{FOREIGN_CHECKPOINTS}: {error:#}")).into()))
+    refused.map_or(Ok(()), |error| Err(CliError::Refused(format!("{FOREIGN_CHECKPOINTS_ERROR}: {error:#}")).into()))
 }
 
-fn print(changes: &[Change], record: Option<&Found>, applied: bool, json: bool) -> Result<()> {
+fn print(changes: &[CheckpointChange], record: Option<&FoundRecord>, applied: bool, json: bool) -> Result<()> {
     if json {
         for change in changes {
             let (from, to) = (change.from.as_ref().map(ToString::to_string), change.to.to_string());
@@ -101,26 +105,26 @@ fn print(changes: &[Change], record: Option<&Found>, applied: bool, json: bool) 
             if let Some(record) = record.filter(|record| record.shard == change.shard) {
                 object["record"] = json!({ "arrived_at": record.arrived_at, "partition_key": record.partition_key });
             }
-            output::json(&object)?;
+            output::print_json(&object)?;
         }
         return Ok(());
     }
     let mut table = output::table(&[Text("SHARD"), Text("OWNER"), Text("FROM"), Text("TO")]);
     for change in changes {
         table.add_row([
-            output::text(change.shard.as_str()),
-            output::text(output::or_nothing(change.owner.as_deref())),
-            output::text(output::or_nothing(change.from.as_ref().map(output::checkpoint).as_deref())),
-            output::text(&output::checkpoint(&change.to)),
+            output::text_cell(change.shard.as_str()),
+            output::text_cell(output::or_placeholder(change.owner.as_deref())),
+            output::text_cell(output::or_placeholder(change.from.as_ref().map(output::format_checkpoint).as_deref())),
+            output::text_cell(&output::format_checkpoint(&change.to)),
         ]);
     }
-    output::print(table)?;
-    if let Some(Found { arrived_at, partition_key, .. }) = record {
-        let [time, key] = [arrived_at, partition_key].map(|text| output::or_nothing(text.as_deref()));
-        output::line(&format!("The record arrived at {time} and has the partition key {key}."))?;
+    output::print_table(table)?;
+    if let Some(FoundRecord { arrived_at, partition_key, .. }) = record {
+        let [time, key] = [arrived_at, partition_key].map(|text| output::or_placeholder(text.as_deref()));
+        output::print_line(&format!("The record arrived at {time} and has the partition key {key}."))?;
     }
-    output::line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
-    Ok(output::line(&summary(changes.len(), applied))?)
+    output::print_line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
+    Ok(output::print_line(&summary(changes.len(), applied))?)
 }
 
 fn summary(count: usize, applied: bool) -> String {

@@ -11,15 +11,15 @@ use tokio::signal;
 use crate::{
     access::{Access, LOCAL_REGION},
     admin::Admin,
+    cli_error::CliError,
     create::NewStream,
-    ending::Ending,
     output,
 };
 
-const SHARDS: i32 = 4;
+const DEFAULT_SHARDS: i32 = 4;
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct ServeOptions {
     /// The streams to create, each with 4 shards unless it says otherwise [default: that of --stream]
     #[arg(value_name = "STREAM[:SHARDS]")]
     streams: Vec<NewStream>,
@@ -29,7 +29,7 @@ pub(crate) struct Options {
 }
 
 /// Serves until Ctrl-C. The variables go to stdout once everything is ready, and all else goes to stderr.
-pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
+pub(crate) async fn run(options: &ServeOptions, access: &Access, json: bool) -> Result<()> {
     let (port, dynamodb) = (options.port, DynamoDb::start());
     let server = Emulator::builder().port(port).dynamodb(dynamodb.clone()).try_start();
     let server = server.with_context(|| format!("cannot listen on 127.0.0.1:{port} (--port selects another port)"))?;
@@ -39,21 +39,21 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let streams: Vec<_> = options.streams.iter().cloned().chain(named).collect();
     let admin = Admin::new(server.client());
     for NewStream { name, shards } in &streams {
-        let shards = shards.unwrap_or(SHARDS);
+        let shards = shards.unwrap_or(DEFAULT_SHARDS);
         ensure!(admin.create(name, Some(shards)).await?, "cannot create the stream {name} twice");
-        admin.active(name).await?;
-        output::note(&format!(
+        admin.wait_until_active(name).await?;
+        output::print_stderr(&format!(
             "created the stream {name} with {}",
-            output::count(shards.unsigned_abs().into(), "shard")
+            output::pluralize(shards.unsigned_abs().into(), "shard")
         ));
     }
     if let Some(table) = &access.table {
         // The emulator's helper panics on a name that this refuses.
-        drop(DynamoDbLeaseStore::new(table.as_str()).map_err(|error| Ending::Usage(error.to_string()))?);
+        drop(DynamoDbLeaseStore::new(table.as_str()).map_err(|error| CliError::Usage(error.to_string()))?);
         dynamodb.create_table(table, "leaseKey").await;
-        output::note(&format!("created the lease table {table}"));
+        output::print_stderr(&format!("created the lease table {table}"));
     }
-    output::note(&format!(
+    output::print_stderr(&format!(
         "Kinesis and DynamoDB listen on {endpoint}. Data is kept in memory, and is lost when Ctrl-C ends this."
     ));
     let mut variables = BTreeMap::from([
@@ -68,10 +68,10 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     variables.extend(streams.first().map(|stream| ("KINESIS_STREAM_NAME", stream.name.as_str())));
     variables.extend(access.table.as_deref().map(|table| ("KINESIS_STREAM_TABLE", table)));
     if json {
-        output::json(&variables)?;
+        output::print_json(&variables)?;
     } else {
-        output::note("Run this in the shells that use them:");
-        variables.iter().try_for_each(|(name, value)| output::line(&format!("export {name}={value}")))?;
+        output::print_stderr("Run this in the shells that use them:");
+        variables.iter().try_for_each(|(name, value)| output::print_line(&format!("export {name}={value}")))?;
     }
     Ok(signal::ctrl_c().await?)
 }

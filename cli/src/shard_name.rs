@@ -2,7 +2,7 @@
 
 use kinesis_stream::ShardId;
 
-use crate::{ending::Ending, lineage::Shard};
+use crate::{cli_error::CliError, lineage::Shard};
 
 /// Reads an id, or the number in it.
 pub(crate) fn parse(text: &str) -> Result<ShardId, String> {
@@ -22,13 +22,13 @@ pub(crate) fn number(id: &ShardId) -> &str {
 }
 
 /// The shard with this id, or an error that says which ones there are.
-pub(crate) fn find<'a>(shards: &'a [Shard], id: &ShardId) -> Result<&'a Shard, Ending> {
+pub(crate) fn find<'a>(shards: &'a [Shard], id: &ShardId) -> Result<&'a Shard, CliError> {
     shards.iter().find(|shard| shard.id == *id).ok_or_else(|| {
         let ids = || shards.iter().map(|shard| &shard.id);
         let known = match (ids().min(), ids().max()) {
             (Some(first), Some(last)) if first != last => format!("{first} to {last}"),
             (first, _) => first.map_or_else(|| "none".to_owned(), ToString::to_string),
         };
-        Ending::Usage(format!("the stream has no shard {id}; it has {known} (see `kinesis-stream shards`)"))
+        CliError::Usage(format!("the stream has no shard {id}; it has {known} (see `kinesis-stream shards`)"))
     })
 }

@@ -18,7 +18,7 @@ pub(crate) async fn run(access: &Access, json: bool) -> Result<()> {
     if json {
         for shard in &shards {
             let (first, last) = shard.hash_keys;
-            output::json(&json!({
+            output::print_json(&json!({
                 "shard": shard.id,
                 "parents": shard.parents,
                 "closed": shard.closed,
@@ -35,13 +35,13 @@ pub(crate) async fn run(access: &Access, json: bool) -> Result<()> {
         // The tree shows a single parent.
         let parents = (parents.len() > 1).then(|| parents.join(" + "));
         table.add_row([
-            output::text(&format!("{}{}", branch.lines, shard.id)),
-            output::text(if shard.closed { "closed" } else { "open" }),
-            output::number(Some(format!("{:.1} %", shard.percent()))),
-            output::text(parents.as_deref().unwrap_or_default()),
+            output::text_cell(&format!("{}{}", branch.prefix, shard.id)),
+            output::text_cell(if shard.closed { "closed" } else { "open" }),
+            output::number_cell(Some(format!("{:.1} %", shard.hash_range_percent()))),
+            output::text_cell(parents.as_deref().unwrap_or_default()),
         ]);
     }
-    output::print(table)?;
+    output::print_table(table)?;
     let open = shards.iter().filter(|shard| !shard.closed).count();
-    Ok(output::line(&format!("{open} open, {} closed", shards.len() - open))?)
+    Ok(output::print_line(&format!("{open} open, {} closed", shards.len() - open))?)
 }

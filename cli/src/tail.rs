@@ -11,31 +11,31 @@ use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, Tolerant,
 use serde_json::{Value, json};
 use tokio::signal;
 
-use self::content::Content;
+use self::decoded_payload::DecodedPayload;
 use crate::{
     access::Access,
-    ending::Ending,
+    cli_error::CliError,
     escape, json_record, log, output,
-    position::{FORMS, Position},
+    position::{POSITION_SYNTAX, PositionArg},
     shard_name,
 };
 
-mod content;
+mod decoded_payload;
 pub(crate) mod selection;
 
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
-pub(crate) struct Options {
+pub(crate) struct TailOptions {
     #[arg(long, aliases = ["since", "offset"], value_name = "POSITION", allow_hyphen_values = true)]
-    #[arg(help = format!("Where to start: {FORMS} [default: latest, or horizon if --until is not in the future]"))]
-    from: Option<Position>,
+    #[arg(help = format!("Where to start: {POSITION_SYNTAX} [default: latest, or horizon if --until is not in the future]"))]
+    from: Option<PositionArg>,
     /// The same as --from horizon
     #[arg(long, conflicts_with = "from")]
     from_beginning: bool,
     /// Stop before this position. If it is a record, shards that came from its shard are not read, and the others
     /// stop at their newest one
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
-    until: Option<Position>,
+    until: Option<PositionArg>,
     /// Read only these shards, given by id or by number, as in 0,1
     #[arg(long, alias = "shards", value_name = "SHARD", value_parser = shard_name::parse, value_delimiter = ',')]
     shard: Vec<ShardId>,
@@ -62,44 +62,44 @@ pub(crate) struct Options {
     no_decode: bool,
 }
 
-impl Options {
+impl TailOptions {
     /// Where to start, and where to stop, if anywhere, when it is `now` in Unix milliseconds.
-    fn range(&self, now: i64) -> Result<(Position, Option<Position>), Ending> {
+    fn range(&self, now: i64) -> Result<(PositionArg, Option<PositionArg>), CliError> {
         let ends_later = self.until.as_ref().is_none_or(|until| until.millis(now).is_some_and(|end| end > now));
-        let default = if ends_later && !self.from_beginning { Position::latest() } else { Position::horizon() };
+        let default = if ends_later && !self.from_beginning { PositionArg::latest() } else { PositionArg::horizon() };
         let from = self.from.clone().unwrap_or(default);
-        from.check_start("--from", now)?;
+        from.check_not_in_future("--from", now)?;
         self.until.iter().try_for_each(|until| from.check_before(until, now))?;
-        Ok((from, if self.no_follow && ends_later { Some(Position::latest()) } else { self.until.clone() }))
+        Ok((from, if self.no_follow && ends_later { Some(PositionArg::latest()) } else { self.until.clone() }))
     }
 
     /// The record with what to show of it, if the filters select it.
-    fn select(&self, record: Record, json: bool) -> Option<(Record, Content)> {
+    fn select(&self, record: Record, json: bool) -> Option<(Record, DecodedPayload)> {
         // Shards that are made while this runs are read, too.
         let is_selected = (self.shard.is_empty() || self.shard.contains(record.shard()))
             && (self.key.is_empty() || record.partition_key().is_some_and(|key| self.key.iter().any(|one| one == key)));
         let payload = Some(record.payload()).filter(|_| is_selected)?;
-        let content = if self.no_decode { Content::Stored } else { Content::of(payload) };
+        let content = if self.no_decode { DecodedPayload::Stored } else { DecodedPayload::decode(payload) };
         let content = match &self.contains {
-            Some(text) => content.containing(payload, text)?,
+            Some(text) => content.filter_by_text(payload, text)?,
             None => content,
         };
-        let is_control_message = matches!(&content, Content::Events(events) if events.is_empty());
+        let is_control_message = matches!(&content, DecodedPayload::Events(events) if events.is_empty());
         (json || !is_control_message).then_some((record, content))
     }
 
-    fn print(&self, record: &Record, content: &Content, json: bool) -> io::Result<()> {
+    fn print(&self, record: &Record, content: &DecodedPayload, json: bool) -> io::Result<()> {
         if json {
-            return output::json(&object(record, content));
+            return output::print_json(&record_json(record, content));
         }
         let content = match content {
             // The program that reads the output needs the header to find the schema.
-            Content::Glue(_) | Content::MalformedGlue(_) if self.raw => &Content::Stored,
+            DecodedPayload::Glue(_) | DecodedPayload::MalformedGlue(_) if self.raw => &DecodedPayload::Stored,
             other => other,
         };
-        if let Content::Malformed(error) | Content::MalformedGlue(error) = content {
+        if let DecodedPayload::Malformed(error) | DecodedPayload::MalformedGlue(error) = content {
             let (shard, number) = (record.shard(), record.extended_sequence_number());
-            output::note(&format!("note: {shard}:{number} is shown as it is stored: {error}"));
+            output::print_stderr(&format!("note: {shard}:{number} is shown as it is stored: {error}"));
         }
         if self.raw {
             let mut out = io::stdout().lock();
@@ -109,106 +109,109 @@ impl Options {
                 out.write_all(escaped.as_ref().map_or(text, String::as_bytes)).and_then(|()| out.write_all(b"\n"))
             });
         }
-        lines(record, content).iter().try_for_each(|line| output::line(line))
+        format_lines(record, content).iter().try_for_each(|line| output::print_line(line))
     }
 }
 
 /// Prints records until the limit, the tip or Ctrl-C. It keeps no checkpoint and touches no lease.
-pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result<()> {
+pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Result<()> {
     if options.raw && json {
-        return Err(Ending::Usage("--raw and --json are different outputs: use one".to_owned()).into());
+        return Err(CliError::Usage("--raw and --json are different outputs: use one".to_owned()).into());
     }
-    let (name, leases, calls) = (access.stream_name()?, MemoryLeaseStore::new(), access.stream().await?);
+    let (name, leases, client) = (access.stream_name()?, MemoryLeaseStore::new(), access.stream().await?);
     let needs_clock = options.from.is_some() || options.until.is_some();
-    let now = if needs_clock { calls.describe().await?.clock.at_most() } else { 0 };
+    let now = if needs_clock { client.describe().await?.clock.now_upper_bound() } else { 0 };
     let (from, until) = options.range(now)?;
     let ends = || iter::once(&from).chain(&until);
-    ends().for_each(Position::note_zone);
-    if ends().any(Position::names_record) || !options.shard.is_empty() {
-        let shards = calls.shards().await?;
+    ends().for_each(PositionArg::warn_if_assumed_utc);
+    if ends().any(PositionArg::is_record) || !options.shard.is_empty() {
+        let shards = client.shards().await?;
         for end in ends() {
-            end.find_record(&calls, &shards).await?;
+            end.find_record(&client, &shards).await?;
         }
-        if from.names_record() && shards.len() > 1 && io::stderr().is_terminal() {
-            output::note(
+        if from.is_record() && shards.len() > 1 && io::stderr().is_terminal() {
+            output::print_stderr(
                 "note: --from names a record, so shards that do not come from its shard start at their newest one",
             );
         }
         if !options.shard.is_empty() {
-            let rows = selection::rows(name, &shards, &options.shard, &from.place, calls.describe().await?)?;
+            let rows = selection::lease_edits(name, &shards, &options.shard, &from.position, client.describe().await?)?;
             crate::edit::apply(&leases, &rows, false).await?;
         }
     }
     let mut stream = KinesisStream::new(name).consumer(selection::CONSUMER).ack_on_drop().deaggregate();
     if options.shard.is_empty() {
-        stream = stream.start_at(from.place.clone());
+        stream = stream.start_at(from.position.clone());
     }
     if let Some(until) = until {
-        stream = stream.stop_at(until.place);
+        stream = stream.stop_at(until.position);
     }
     let broker = access.broker().await?.lease_store(leases).connect().await?;
     let records = broker.subscribe(stream).await?.close_on(signal::ctrl_c().map(drop)).tolerant();
-    if from.place == Position::latest().place && (options.no_follow || io::stderr().is_terminal()) {
-        let what = match options.limit {
+    if from.position == PositionArg::latest().position && (options.no_follow || io::stderr().is_terminal()) {
+        let status = match options.limit {
             _ if options.no_follow => "this starts and stops at the newest record".to_owned(),
             Some(1) => "waiting for the next record".to_owned(),
             Some(limit) => format!("waiting for the next {limit} records"),
             None => "waiting for records".to_owned(),
         };
-        output::note(&format!("note: {what}; for those that are stored, add --from horizon or --from 1h"));
+        output::print_stderr(&format!("note: {status}; for those that are stored, add --from horizon or --from 1h"));
     }
     let printed = print_all(records, &options, json).await;
     broker.shutdown().await;
     printed
 }
 
-async fn print_all(mut records: Tolerant, options: &Options, json: bool) -> Result<()> {
-    let mut left = options.limit.unwrap_or(usize::MAX);
-    while left > 0 {
+async fn print_all(mut records: Tolerant, options: &TailOptions, json: bool) -> Result<()> {
+    let mut remaining = options.limit.unwrap_or(usize::MAX);
+    while remaining > 0 {
         let Some(delivery) = records.try_next().await? else { return Ok(()) };
         // This drops the rest of the delivery, which acknowledges it.
         if let Some((record, content)) = options.select(delivery.into_parts().0, json) {
-            options.print(&record, &content, json).inspect_err(|_| log::end_early())?;
-            left -= 1;
+            options.print(&record, &content, json).inspect_err(|_| log::suppress_unread_warnings())?;
+            remaining -= 1;
         }
     }
-    log::end_early();
+    log::suppress_unread_warnings();
     Ok(())
 }
 
 /// A record on one line: time, shard, partition key, headers, payload. Or a line for each log event: time, group,
 /// stream, message.
-fn lines(record: &Record, content: &Content) -> Vec<String> {
-    let time = |time: Option<_>| output::or_nothing(time.and_then(output::system_time).as_deref()).to_owned();
-    if let Content::Events(events) = content {
+fn format_lines(record: &Record, content: &DecodedPayload) -> Vec<String> {
+    let time =
+        |time: Option<_>| output::or_placeholder(time.and_then(output::format_system_time).as_deref()).to_owned();
+    if let DecodedPayload::Events(events) = content {
         let line = |event: &kinesis_stream::payload::LogEvent| {
             let message = event.message.trim_end();
             format!("{}  {}  {}  {message}", time(Some(event.timestamp)), event.log_group, event.log_stream)
         };
         return events.iter().map(line).collect();
     }
-    let key = output::or_nothing(record.partition_key());
-    let mut words = vec![time(record.arrived_at()), record.shard().to_string(), key.to_owned()];
-    words.extend(record.headers().iter().map(|(name, value)| format!("{name}={}", String::from_utf8_lossy(value))));
-    if let Content::Glue(glue) = content {
-        words.push(format!("schema_version_id={}", glue.schema_version_id));
+    let key = output::or_placeholder(record.partition_key());
+    let mut columns = vec![time(record.arrived_at()), record.shard().to_string(), key.to_owned()];
+    columns.extend(record.headers().iter().map(|(name, value)| format!("{name}={}", String::from_utf8_lossy(value))));
+    if let DecodedPayload::Glue(glue) = content {
+        columns.push(format!("schema_version_id={}", glue.schema_version_id));
     }
-    words.extend(content.texts(record.payload()).into_iter().map(|text| String::from_utf8_lossy(text).into_owned()));
-    vec![words.join("  ")]
+    columns.extend(content.texts(record.payload()).into_iter().map(|text| String::from_utf8_lossy(text).into_owned()));
+    vec![columns.join("  ")]
 }
 
 /// The record as it is stored, and what it decodes to.
-fn object(record: &Record, content: &Content) -> Value {
+fn record_json(record: &Record, content: &DecodedPayload) -> Value {
     let mut object = json_record::write(record);
     match content {
-        Content::Stored => {}
-        Content::Decompressed(bytes) => return json_record::with_bytes(object, "decoded", bytes),
-        Content::Events(events) => object["log_events"] = json!(events),
-        Content::Glue(glue) => {
+        DecodedPayload::Stored => {}
+        DecodedPayload::Decompressed(bytes) => return json_record::with_bytes(object, "decoded", bytes),
+        DecodedPayload::Events(events) => object["log_events"] = json!(events),
+        DecodedPayload::Glue(glue) => {
             object["schema_version_id"] = glue.schema_version_id.to_string().into();
             return json_record::with_bytes(object, "decoded", &glue.body);
         }
-        Content::Malformed(error) | Content::MalformedGlue(error) => object["decode_error"] = error.as_str().into(),
+        DecodedPayload::Malformed(error) | DecodedPayload::MalformedGlue(error) => {
+            object["decode_error"] = error.as_str().into()
+        }
     }
     object
 }

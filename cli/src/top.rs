@@ -21,7 +21,7 @@ mod traffic;
 mod watcher;
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub(crate) struct TopOptions {
     /// How often to read the leases
     #[arg(long, value_name = "TIME", value_parser = output::parse_duration, default_value = "2s")]
     every: Duration,
@@ -32,18 +32,18 @@ pub(crate) struct Options {
 
 /// What a key does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
+enum KeyAction {
     Quit,
     /// Scroll by this many lines.
     Scroll(i32),
     /// Sort by the next column.
-    Sort,
+    CycleSort,
     /// Show or hide the shards that were read to their end.
-    Ended,
+    ToggleEnded,
 }
 
-impl Action {
-    fn of(key: KeyEvent) -> Option<Self> {
+impl KeyAction {
+    fn from_key(key: KeyEvent) -> Option<Self> {
         if key.kind == KeyEventKind::Release {
             return None;
         }
@@ -54,22 +54,22 @@ impl Action {
             KeyCode::Up | KeyCode::Char('k') => Some(Self::Scroll(-1)),
             KeyCode::PageDown | KeyCode::Char(' ') => Some(Self::Scroll(20)),
             KeyCode::PageUp => Some(Self::Scroll(-20)),
-            KeyCode::Char('s') => Some(Self::Sort),
-            KeyCode::Char('e') => Some(Self::Ended),
+            KeyCode::Char('s') => Some(Self::CycleSort),
+            KeyCode::Char('e') => Some(Self::ToggleEnded),
             _ => None,
         }
     }
 }
 
 /// Shows the screen until the user quits.
-pub(crate) async fn run(options: &Options, access: &Access) -> Result<()> {
+pub(crate) async fn run(options: &TopOptions, access: &Access) -> Result<()> {
     if !std::io::stdout().is_terminal() {
         bail!("`top` needs a terminal; use `leases` or `lag`, with --json for programs");
     }
     let watcher = Watcher::new(access, options.lag_every).await?;
     let mut screen = Screen::new(access.stream_name()?, access.consumer_label());
-    let (looks, mut looked) = mpsc::channel(1);
-    let mut watching = pin!(watcher.run(options.every, looks));
+    let (update_sender, mut updates) = mpsc::channel(1);
+    let mut watching = pin!(watcher.run(options.every, update_sender));
     // It restores the terminal also after a panic.
     let mut terminal = ratatui::try_init().context("cannot use the terminal")?;
     let mut keys = EventStream::new();
@@ -78,12 +78,12 @@ pub(crate) async fn run(options: &Options, access: &Access) -> Result<()> {
             break Err(error.into());
         }
         select! {
-            Some(look) = looked.recv() => screen.update(look),
+            Some(update) = updates.recv() => screen.update(update),
             // It ends only after this loop.
             () = &mut watching => {}
             key = keys.next() => match key {
-                Some(Ok(Event::Key(key))) => match Action::of(key) {
-                    Some(Action::Quit) => break Ok(()),
+                Some(Ok(Event::Key(key))) => match KeyAction::from_key(key) {
+                    Some(KeyAction::Quit) => break Ok(()),
                     Some(action) => screen.apply(action),
                     None => {}
                 },

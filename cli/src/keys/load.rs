@@ -5,11 +5,11 @@ use std::ops::AddAssign;
 use serde::Serialize;
 
 /// What a shard takes in a second.
-pub(super) const LIMITS: Load = Load { records: 1_000, bytes: 1 << 20 };
+pub(super) const SHARD_LIMITS: Load = Load { records: 1_000, bytes: 1 << 20 };
 
 /// From this part of a limit on, a shard counts as full: throttled writes do not show, and a burst can straddle two
 /// seconds.
-pub(super) const FULL: f64 = 0.8;
+pub(super) const FULL_THRESHOLD: f64 = 0.8;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Load {
@@ -26,7 +26,7 @@ pub(super) enum Measure {
 }
 
 impl Load {
-    pub(super) fn of(self, measure: Measure) -> u64 {
+    pub(super) fn get(self, measure: Measure) -> u64 {
         match measure {
             Measure::Records => self.records,
             Measure::Bytes => self.bytes,
@@ -34,14 +34,14 @@ impl Load {
     }
 
     /// The limit that this load of one second is nearest to.
-    pub(super) fn tightest(self) -> Measure {
-        let is_bytes = part(self.bytes, LIMITS.bytes) > part(self.records, LIMITS.records);
+    pub(super) fn limiting_measure(self) -> Measure {
+        let is_bytes = ratio(self.bytes, SHARD_LIMITS.bytes) > ratio(self.records, SHARD_LIMITS.records);
         if is_bytes { Measure::Bytes } else { Measure::Records }
     }
 
     /// Its part of that limit.
     pub(super) fn usage(self) -> f64 {
-        part(self.of(self.tightest()), LIMITS.of(self.tightest()))
+        ratio(self.get(self.limiting_measure()), SHARD_LIMITS.get(self.limiting_measure()))
     }
 }
 
@@ -54,6 +54,6 @@ impl AddAssign for Load {
 
 /// 0 of nothing.
 #[expect(clippy::cast_precision_loss, reason = "a share needs few digits")]
-pub(super) fn part(some: u64, all: u64) -> f64 {
-    some as f64 / all.max(1) as f64
+pub(super) fn ratio(amount: u64, total: u64) -> f64 {
+    amount as f64 / total.max(1) as f64
 }

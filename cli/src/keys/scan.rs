@@ -5,17 +5,17 @@ use indicatif::ProgressBar;
 use kinesis_stream::Checkpoint;
 use tokio::time::{Instant, sleep_until};
 
-use super::census::Census;
+use super::load_counter::LoadCounter;
 use crate::{
     lineage::Shard,
-    stream::{READ_PAUSE, ServiceClock, Stream, arrived_at},
+    stream_client::{READ_INTERVAL, ServiceClock, StreamClient, arrived_at},
 };
 
 /// The most records of a read that the service allows.
-const PAGE: i32 = 10_000;
+const MAX_READ_LIMIT: i32 = 10_000;
 
-pub(super) struct Scan<'a> {
-    pub(super) stream: &'a Stream,
+pub(super) struct ShardScanner<'a> {
+    pub(super) stream: &'a StreamClient,
     pub(super) clock: ServiceClock,
     /// Both in Unix milliseconds.
     pub(super) from: i64,
@@ -23,13 +23,13 @@ pub(super) struct Scan<'a> {
     pub(super) bar: &'a ProgressBar,
 }
 
-impl Scan<'_> {
-    pub(super) async fn count<'a>(&self, shard: &'a Shard) -> Result<Census<'a>> {
-        let mut census = Census::new(shard);
-        let mut place = self.stream.open(&shard.id, &Checkpoint::Since(self.from)).await?;
-        while let Some(at) = place {
-            let next_read = Instant::now() + READ_PAUSE;
-            let page = self.stream.read_despite_throttling(&shard.id, &at, PAGE).await?;
+impl ShardScanner<'_> {
+    pub(super) async fn count<'a>(&self, shard: &'a Shard) -> Result<LoadCounter<'a>> {
+        let mut census = LoadCounter::new(shard);
+        let mut next_iterator = self.stream.shard_iterator(&shard.id, &Checkpoint::Since(self.from)).await?;
+        while let Some(iterator) = next_iterator {
+            let next_read = Instant::now() + READ_INTERVAL;
+            let page = self.stream.read_with_backoff(&shard.id, &iterator, MAX_READ_LIMIT).await?;
             self.bar.inc(page.records.len() as u64);
             for record in page.records {
                 let time = arrived_at(&record).unwrap_or(self.from);
@@ -40,9 +40,10 @@ impl Scan<'_> {
             }
             // The clock may be a second early, and a slow answer makes the page look later than it is.
             let behind = page.millis_behind_latest.unwrap_or_default();
-            let waited = i64::try_from((next_read - READ_PAUSE).elapsed().as_millis()).unwrap_or_default();
-            place = page.next_shard_iterator.filter(|_| behind > 0 && self.clock.now() - waited - behind < self.until);
-            if place.is_some() {
+            let waited = i64::try_from((next_read - READ_INTERVAL).elapsed().as_millis()).unwrap_or_default();
+            next_iterator =
+                page.next_shard_iterator.filter(|_| behind > 0 && self.clock.now() - waited - behind < self.until);
+            if next_iterator.is_some() {
                 sleep_until(next_read).await;
             }
         }

@@ -40,12 +40,12 @@ impl Aggregate {
     pub(super) fn user_records(&self) -> impl Iterator<Item = (Option<&str>, Option<u128>, &[u8])> {
         self.records.iter().map(|record| {
             // Some producers write a placeholder such as `undefined` for no hash key.
-            let hash_key = record.hash_key_index.and_then(|index| entry(&self.hash_keys, index)?.parse().ok());
-            (entry(&self.keys, record.key_index), hash_key, &record.data[..])
+            let hash_key = record.hash_key_index.and_then(|index| table_entry(&self.hash_keys, index)?.parse().ok());
+            (table_entry(&self.keys, record.key_index), hash_key, &record.data[..])
         })
     }
 }
 
-fn entry(table: &[String], index: u64) -> Option<&str> {
+fn table_entry(table: &[String], index: u64) -> Option<&str> {
     table.get(usize::try_from(index).ok()?).map(String::as_str)
 }

@@ -10,20 +10,20 @@ use kinesis_stream::{Headers, Outgoing};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{aggregate::Aggregate, entries::Place};
+use super::{aggregate::Aggregate, entries::InputLocation};
 use crate::json_record;
 
 /// A record as Kinesis stores it, or a user record of an aggregate.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct AwsRecord {
     key: Option<String>,
     hash_key: Option<u128>,
     data: Vec<u8>,
 }
 
-impl Stored {
+impl AwsRecord {
     /// `key` supplies the partition key if the record has none.
-    pub(super) fn outgoing(self, key: impl FnOnce() -> String) -> Outgoing {
+    pub(super) fn into_outgoing(self, key: impl FnOnce() -> String) -> Outgoing {
         let (headers, payload) = Headers::parse(&self.data).unwrap_or_else(|| (Headers::default(), &self.data));
         let mut record = Outgoing::new(self.key.unwrap_or_else(key), payload.to_vec());
         if let Some(hash_key) = self.hash_key {
@@ -41,7 +41,7 @@ struct List<'a> {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", expecting = "an object with Data and PartitionKey")]
-struct Written {
+struct AwsJsonRecord {
     #[serde(alias = "Data")]
     data: Option<String>,
     #[serde(alias = "PartitionKey")]
@@ -66,49 +66,49 @@ struct RequestEntry {
 
 /// Whether this JSON value is such a record with a key, or a list that begins with one.
 pub(super) fn has_records(json: &str) -> bool {
-    let first = list(json).and_then(|records| records.first().copied()).map_or(json, RawValue::get);
+    let first = parse_list(json).and_then(|records| records.first().copied()).map_or(json, RawValue::get);
     parse(first).is_ok_and(|record| record.key.is_some())
 }
 
 /// Whether the JSON value at `place` is input of `put-records` with plain text in `Data`, as version 1 of the AWS CLI
 /// takes it. Without Base64 to go by, the entries must be in a list and have exactly the fields of a request.
-pub(super) fn has_plain_text_records(json: &str, place: Place) -> bool {
-    let entries: Vec<&str> = match list(json) {
+pub(super) fn has_plain_text_records(json: &str, location: InputLocation) -> bool {
+    let entries: Vec<&str> = match parse_list(json) {
         Some(entries) => entries.into_iter().map(RawValue::get).collect(),
-        None if matches!(place, Place::Element(_)) => vec![json],
+        None if matches!(location, InputLocation::Element(_)) => vec![json],
         None => return false,
     };
     // Serde also reads a struct from an array of its fields.
     let parse_entry = |json: &str| serde_json::from_str::<RequestEntry>(json).ok().filter(|_| json.starts_with('{'));
-    entries.into_iter().map_while(parse_entry).any(|entry| decode(&entry.data).is_none())
+    entries.into_iter().map_while(parse_entry).any(|entry| decode_base64(&entry.data).is_none())
 }
 
 /// Whether this JSON value is a list without records, as `get-records` often returns first.
 pub(super) fn is_empty_page(json: &str) -> bool {
-    list(json).is_some_and(|records| records.is_empty())
+    parse_list(json).is_some_and(|records| records.is_empty())
 }
 
 /// Emits the records of the JSON value at `place`. `listed` counts the elements of the input's lists, which name them.
 pub(super) fn split(
     json: &str,
-    place: Place,
-    listed: &mut u64,
-    emit: &mut dyn FnMut(Place, Result<Stored, String>) -> ControlFlow<()>,
+    location: InputLocation,
+    record_count: &mut u64,
+    emit: &mut dyn FnMut(InputLocation, Result<AwsRecord, String>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
-    let Some(records) = list(json) else { return unpack(json, |record| emit(place, record)) };
+    let Some(records) = parse_list(json) else { return unpack(json, |record| emit(location, record)) };
     records.into_iter().try_for_each(|json| {
-        *listed += 1;
-        unpack(json.get(), |record| emit(Place::Record(*listed), record))
+        *record_count += 1;
+        unpack(json.get(), |record| emit(InputLocation::Record(*record_count), record))
     })
 }
 
 /// The elements of an array, or of an object's `Records`.
-fn list(json: &str) -> Option<Vec<&RawValue>> {
+fn parse_list(json: &str) -> Option<Vec<&RawValue>> {
     serde_json::from_str(json).or_else(|_| serde_json::from_str(json).map(|List { records }| records)).ok()
 }
 
 /// Emits one record, or its user records.
-fn unpack(json: &str, mut emit: impl FnMut(Result<Stored, String>) -> ControlFlow<()>) -> ControlFlow<()> {
+fn unpack(json: &str, mut emit: impl FnMut(Result<AwsRecord, String>) -> ControlFlow<()>) -> ControlFlow<()> {
     let record = match parse(json) {
         Ok(record) => record,
         Err(problem) => return emit(Err(problem)),
@@ -116,27 +116,27 @@ fn unpack(json: &str, mut emit: impl FnMut(Result<Stored, String>) -> ControlFlo
     let Some(aggregate) = Aggregate::parse(&record.data) else { return emit(Ok(record)) };
     aggregate.user_records().try_for_each(|(key, hash_key, data)| {
         let key = key.or(record.key.as_deref()).map(str::to_owned);
-        emit(Ok(Stored { key, hash_key, data: data.to_vec() }))
+        emit(Ok(AwsRecord { key, hash_key, data: data.to_vec() }))
     })
 }
 
-fn parse(json: &str) -> Result<Stored, String> {
-    let mut written: Written = serde_json::from_str(json).map_err(|error| {
-        format!("not a record in the JSON of the AWS CLI or Lambda: {}", json_record::cause(&error))
+fn parse(json: &str) -> Result<AwsRecord, String> {
+    let mut parsed: AwsJsonRecord = serde_json::from_str(json).map_err(|error| {
+        format!("not a record in the JSON of the AWS CLI or Lambda: {}", json_record::format_error(&error))
     })?;
-    if let Some(inner) = written.kinesis {
-        written.data = inner.data.or(written.data);
-        written.partition_key = inner.partition_key.or(written.partition_key);
+    if let Some(inner) = parsed.kinesis {
+        parsed.data = inner.data.or(parsed.data);
+        parsed.partition_key = inner.partition_key.or(parsed.partition_key);
     }
-    let data = written.data.ok_or("it has no Data, no kinesis.data and no list of Records; is --format aws right?")?;
-    let data = decode(&data).ok_or("Data is not Base64: encode it, for example with @base64 of jq")?;
+    let data = parsed.data.ok_or("it has no Data, no kinesis.data and no list of Records; is --format aws right?")?;
+    let data = decode_base64(&data).ok_or("Data is not Base64: encode it, for example with @base64 of jq")?;
     // The AWS CLI's skeleton of a request has an empty hash key.
-    let hash_key = written.explicit_hash_key.filter(|text| !text.is_empty()).map(|text| text.parse());
+    let hash_key = parsed.explicit_hash_key.filter(|text| !text.is_empty()).map(|text| text.parse());
     let hash_key = hash_key.transpose().map_err(|_| "ExplicitHashKey is not a 128-bit number")?;
-    Ok(Stored { key: written.partition_key, hash_key, data })
+    Ok(AwsRecord { key: parsed.partition_key, hash_key, data })
 }
 
 /// Decodes Base64, ignoring the line breaks that the program `base64` inserts.
-fn decode(data: &str) -> Option<Vec<u8>> {
+fn decode_base64(data: &str) -> Option<Vec<u8>> {
     base64::decode(data.replace(['\r', '\n'], "")).ok()
 }

@@ -1,10 +1,10 @@
 //! Recognizes input that is no text. Pure.
 
-const AS_TEXT: &str = "export it as JSON lines or CSV";
-const AS_ONE: &str = "it has no lines to publish";
+const EXPORT_REMEDY: &str = "export it as JSON lines or CSV";
+const NO_LINES_REMEDY: &str = "it has no lines to publish";
 
 /// How a file begins, what it is, and the remedy.
-const FORMATS: [(&[u8], &str, &str); 16] = [
+const SIGNATURES: [(&[u8], &str, &str); 16] = [
     (b"\xff\xfe\0\0", "UTF-32", "convert it to UTF-8"),
     (b"\0\0\xfe\xff", "UTF-32", "convert it to UTF-8"),
     (b"\x1f\x8b", "compressed with gzip too many times", "pipe it through `gzip -dc`"),
@@ -13,40 +13,43 @@ const FORMATS: [(&[u8], &str, &str); 16] = [
     (b"\x04\x22\x4d\x18", "compressed with LZ4", "pipe it through `lz4 -dc`"),
     (b"PK\x03\x04", "a ZIP archive", "pipe it through `unzip -p`, or save a spreadsheet as CSV"),
     (b"\xd0\xcf\x11\xe0", "an Office document", "save a spreadsheet as CSV"),
-    (b"PAR1\x15", "a Parquet file", AS_TEXT),
-    (b"PAR1\0", "a Parquet file", AS_TEXT),
-    (b"Obj\x01", "an Avro file", AS_TEXT),
-    (b"ARROW1\0", "an Arrow file", AS_TEXT),
-    (b"SQLite format 3\0", "an SQLite database", AS_TEXT),
-    (b"%PDF-", "a PDF document", AS_ONE),
-    (b"\x89PNG", "an image", AS_ONE),
-    (b"\xff\xd8\xff", "an image", AS_ONE),
+    (b"PAR1\x15", "a Parquet file", EXPORT_REMEDY),
+    (b"PAR1\0", "a Parquet file", EXPORT_REMEDY),
+    (b"Obj\x01", "an Avro file", EXPORT_REMEDY),
+    (b"ARROW1\0", "an Arrow file", EXPORT_REMEDY),
+    (b"SQLite format 3\0", "an SQLite database", EXPORT_REMEDY),
+    (b"%PDF-", "a PDF document", NO_LINES_REMEDY),
+    (b"\x89PNG", "an image", NO_LINES_REMEDY),
+    (b"\xff\xd8\xff", "an image", NO_LINES_REMEDY),
 ];
 
 /// What the input is and what to do, if it has the signature of a binary format.
-pub(super) fn by_signature(head: &[u8]) -> Option<String> {
-    let (what, remedy) = match head {
+pub(super) fn detect_by_signature(head: &[u8]) -> Option<String> {
+    let (description, remedy) = match head {
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => ("compressed with bzip2", "pipe it through `bzip2 -dc`"),
         _ if head.get(257..262) == Some(b"ustar") && head.contains(&0) => {
             ("a tar archive", "pipe it through `tar -xO`")
         }
-        _ => FORMATS.iter().find(|(start, ..)| head.starts_with(start)).map(|(_, what, remedy)| (*what, *remedy))?,
+        _ => SIGNATURES
+            .iter()
+            .find(|(start, ..)| head.starts_with(start))
+            .map(|(_, description, remedy)| (*description, *remedy))?,
     };
-    Some(advice(what, remedy))
+    Some(advice(description, remedy))
 }
 
 /// The same for input that has too many bytes that no text has. One damaged line does not make a text binary, nor do
 /// colours, an old encoding, or the separators of Hive, FIX and ASCII.
-pub(super) fn by_content(head: &[u8]) -> Option<String> {
-    let odd = head.iter().filter(|byte| matches!(byte, 0 | 4..=6 | 0x0e..=0x19 | 0x7f)).count();
+pub(super) fn detect_by_content(head: &[u8]) -> Option<String> {
+    let control_bytes = head.iter().filter(|byte| matches!(byte, 0 | 4..=6 | 0x0e..=0x19 | 0x7f)).count();
     let is_utf8 = str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none());
     let one_in = if is_utf8 { 100 } else { 1_000 };
-    (odd >= 2 && odd * one_in > head.len())
+    (control_bytes >= 2 && control_bytes * one_in > head.len())
         .then(|| advice("binary, or text with NUL bytes", "convert it to UTF-8 text"))
 }
 
-fn advice(what: &str, remedy: &str) -> String {
-    format!("it is {what}: {remedy}. --whole-file publishes a file as one record")
+fn advice(description: &str, remedy: &str) -> String {
+    format!("it is {description}: {remedy}. --whole-file publishes a file as one record")
 }
 
 #[cfg(test)]
@@ -68,7 +71,7 @@ mod tests {
             (b"", false),
         ];
         for (head, is_binary) in table {
-            assert_eq!(by_signature(head).or_else(|| by_content(head)).is_some(), is_binary, "{head:?}");
+            assert_eq!(detect_by_signature(head).or_else(|| detect_by_content(head)).is_some(), is_binary, "{head:?}");
         }
     }
 }

@@ -19,16 +19,16 @@ use super::{
 };
 
 /// The longest entry. A record has at most 10 MiB, and `tail --json` adds Base64 or escapes, and the decoded payload.
-pub(super) const LONGEST: u64 = 64 << 20;
+pub(super) const MAX_ENTRY_BYTES: u64 = 64 << 20;
 
 pub(super) const TOO_LARGE: &str = "too large: a record has at most 10 MiB";
 
 /// How much of a text decides its layout.
-const HEAD: usize = 1 << 20;
+const MAX_HEAD_BYTES: usize = 1 << 20;
 
 /// Where an entry is, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum InputLocation {
     Line(u64),
     /// Among JSON values that follow each other.
     Value(u64),
@@ -38,7 +38,7 @@ pub(super) enum Place {
     Record(u64),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for InputLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Line(number) => write!(f, "line {number}"),
@@ -49,39 +49,41 @@ impl fmt::Display for Place {
 }
 
 /// Takes an entry, or the reason why it is bad.
-pub(super) type Emit<'a> = dyn FnMut(Place, Result<String, String>) -> ControlFlow<()> + 'a;
+pub(super) type Emit<'a> = dyn FnMut(InputLocation, Result<String, String>) -> ControlFlow<()> + 'a;
 
 /// Emits each entry of the text. Without a layout, the beginning of the text decides.
 pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
     let has_line = |head: &[u8]| head.trim_ascii_start().contains(&b'\n');
-    let head = head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::is_decided(head) })?;
+    let head = read_head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::can_detect(head) })?;
     let guess = if layout.is_none() { ". By its beginning, the input was taken for --format json" } else { "" };
-    let layout = layout.map_or_else(|| layout::of(&head), Ok);
+    let layout = layout.map_or_else(|| layout::detect(&head), Ok);
     let layout = layout.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, problem))?;
     let is_array = head.trim_ascii_start().starts_with(b"[");
-    let end = if !head.contains(&b'\n') && head.trim_ascii_end().contains(&b'\r') { b'\r' } else { b'\n' };
+    let terminator = if !head.contains(&b'\n') && head.trim_ascii_end().contains(&b'\r') { b'\r' } else { b'\n' };
     let text = Cursor::new(head).chain(text);
     match layout {
-        Layout::Lines => lines(text, end, emit),
-        Layout::CommentedLines => lines(text, end, &mut |place, line| match line {
+        Layout::Lines => split_lines(text, terminator, emit),
+        Layout::CommentedLines => split_lines(text, terminator, &mut |location, line| match line {
             Ok(line) if layout::is_comment(line.as_bytes()) => {
-                emit(place, Err("it is a comment among lines of JSON; --format lines publishes it".to_owned()))
+                emit(location, Err("it is a comment among lines of JSON; --format lines publishes it".to_owned()))
             }
-            line => emit(place, line),
+            line => emit(location, line),
         }),
-        Layout::Json => values(text, is_array, &format!("{guess}; if each line is a record, use --format lines"), emit),
+        Layout::Json => {
+            split_json(text, is_array, &format!("{guess}; if each line is a record, use --format lines"), emit)
+        }
     }
 }
 
 /// Emits each JSON value of the text, and an array as one value.
-pub(super) fn whole_values(text: impl Read, emit: &mut Emit<'_>) -> io::Result<()> {
-    values(text, false, "; correct it there", emit)
+pub(super) fn split_top_level_values(text: impl Read, emit: &mut Emit<'_>) -> io::Result<()> {
+    split_json(text, false, "; correct it there", emit)
 }
 
 /// The beginning of the text, until it is enough. It fails if that is binary.
-pub(super) fn head(text: &mut impl BufRead, is_enough: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
+pub(super) fn read_head(text: &mut impl BufRead, is_enough: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
-    while head.len() < HEAD && !is_enough(&head) {
+    while head.len() < MAX_HEAD_BYTES && !is_enough(&head) {
         let more = text.fill_buf()?;
         let length = more.len();
         if length == 0 {
@@ -90,24 +92,24 @@ pub(super) fn head(text: &mut impl BufRead, is_enough: impl Fn(&[u8]) -> bool) -
         head.extend_from_slice(more);
         text.consume(length);
     }
-    input::refuse(binary::by_content(&head))?;
+    input::fail_if_some(binary::detect_by_content(&head))?;
     Ok(head)
 }
 
-fn lines(mut text: impl BufRead, end: u8, emit: &mut Emit<'_>) -> io::Result<()> {
+fn split_lines(mut text: impl BufRead, terminator: u8, emit: &mut Emit<'_>) -> io::Result<()> {
     for number in 1.. {
         let mut line = Vec::new();
-        let read = text.by_ref().take(LONGEST).read_until(end, &mut line);
+        let read = text.by_ref().take(MAX_ENTRY_BYTES).read_until(terminator, &mut line);
         let length = read.map_err(|error| io::Error::new(error.kind(), format!("line {number}: {error}")))?;
         let entry = match length as u64 {
             0 => break,
-            LONGEST if line.last() != Some(&end) => {
-                text.skip_until(end)?;
+            MAX_ENTRY_BYTES if line.last() != Some(&terminator) => {
+                text.skip_until(terminator)?;
                 Some(Err(TOO_LARGE.to_owned()))
             }
-            _ => clean(&line).transpose(),
+            _ => decode_line(&line).transpose(),
         };
-        if entry.is_some_and(|entry| emit(Place::Line(number), entry).is_break()) {
+        if entry.is_some_and(|entry| emit(InputLocation::Line(number), entry).is_break()) {
             break;
         }
     }
@@ -115,7 +117,7 @@ fn lines(mut text: impl BufRead, end: u8, emit: &mut Emit<'_>) -> io::Result<()>
 }
 
 /// A line without its end. None if it is blank.
-fn clean(line: &[u8]) -> Result<Option<String>, String> {
+fn decode_line(line: &[u8]) -> Result<Option<String>, String> {
     let line = str::from_utf8(line).map_err(|error| {
         format!("byte {} is not UTF-8: convert the file, for example with iconv", error.valid_up_to() + 1)
     })?;
@@ -128,14 +130,15 @@ fn clean(line: &[u8]) -> Result<Option<String>, String> {
 }
 
 /// `advice` goes into the error for malformed JSON.
-fn values(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>) -> io::Result<()> {
-    let room = Cell::new(LONGEST);
-    let mut json = Deserializer::from_reader(Limited { text, room: &room });
-    let mut values = Values { emit, room: &room, is_array, count: 0, is_stopped: false };
+fn split_json(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>) -> io::Result<()> {
+    let remaining_bytes = Cell::new(MAX_ENTRY_BYTES);
+    let mut json = Deserializer::from_reader(LimitedReader { text, remaining_bytes: &remaining_bytes });
+    let mut values = ValueEmitter { emit, remaining_bytes: &remaining_bytes, is_array, count: 0, is_stopped: false };
     let read = if is_array {
         json.deserialize_seq(&mut values).and_then(|()| json.end())
     } else {
-        json.into_iter::<Box<RawValue>>().try_for_each(|value| values.pass(&value?).map_err(serde_json::Error::custom))
+        json.into_iter::<Box<RawValue>>()
+            .try_for_each(|value| values.emit_value(&value?).map_err(serde_json::Error::custom))
     };
     match read {
         Err(error) if error.is_io() => Err(error.into()),
@@ -148,40 +151,41 @@ fn values(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>) ->
 }
 
 /// Fails once the room of the present value is used up.
-struct Limited<'a, R> {
+struct LimitedReader<'a, R> {
     text: R,
-    room: &'a Cell<u64>,
+    remaining_bytes: &'a Cell<u64>,
 }
 
-impl<R: Read> Read for Limited<'_, R> {
+impl<R: Read> Read for LimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.text.read(buffer)?;
         let too_large =
             || io::Error::new(io::ErrorKind::InvalidData, "a value is too large: a record has at most 10 MiB");
-        self.room.set(self.room.get().checked_sub(length as u64).ok_or_else(too_large)?);
+        self.remaining_bytes.set(self.remaining_bytes.get().checked_sub(length as u64).ok_or_else(too_large)?);
         Ok(length)
     }
 }
 
-struct Values<'a, 'b> {
+struct ValueEmitter<'a, 'b> {
     emit: &'a mut Emit<'b>,
-    room: &'a Cell<u64>,
+    remaining_bytes: &'a Cell<u64>,
     is_array: bool,
     count: u64,
     is_stopped: bool,
 }
 
-impl Values<'_, '_> {
-    fn pass(&mut self, value: &RawValue) -> Result<(), &'static str> {
+impl ValueEmitter<'_, '_> {
+    fn emit_value(&mut self, value: &RawValue) -> Result<(), &'static str> {
         self.count += 1;
-        self.room.set(LONGEST);
-        let place = if self.is_array { Place::Element(self.count) } else { Place::Value(self.count) };
-        self.is_stopped = (self.emit)(place, Ok(on_one_line(value.get()))).is_break();
+        self.remaining_bytes.set(MAX_ENTRY_BYTES);
+        let location =
+            if self.is_array { InputLocation::Element(self.count) } else { InputLocation::Value(self.count) };
+        self.is_stopped = (self.emit)(location, Ok(compact_json(value.get()))).is_break();
         if self.is_stopped { Err("stopped") } else { Ok(()) }
     }
 }
 
-impl<'de> Visitor<'de> for &mut Values<'_, '_> {
+impl<'de> Visitor<'de> for &mut ValueEmitter<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -190,21 +194,21 @@ impl<'de> Visitor<'de> for &mut Values<'_, '_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<(), A::Error> {
         while let Some(value) = elements.next_element::<Box<RawValue>>()? {
-            self.pass(&value).map_err(A::Error::custom)?;
+            self.emit_value(&value).map_err(A::Error::custom)?;
         }
         Ok(())
     }
 }
 
 /// A value that spans lines loses the white space between its tokens. Numbers and the order of fields stay as written.
-fn on_one_line(json: &str) -> String {
+fn compact_json(json: &str) -> String {
     let mut line = json.to_owned();
     if json.contains(['\n', '\r']) {
         let (mut in_string, mut is_escaped) = (false, false);
-        line.retain(|letter| {
-            in_string ^= letter == '"' && !is_escaped;
-            is_escaped = letter == '\\' && !is_escaped;
-            in_string || !letter.is_ascii_whitespace()
+        line.retain(|ch| {
+            in_string ^= ch == '"' && !is_escaped;
+            is_escaped = ch == '\\' && !is_escaped;
+            in_string || !ch.is_ascii_whitespace()
         });
     }
     line
@@ -220,7 +224,7 @@ mod tests {
 
     fn read(bytes: impl Read) -> io::Result<Vec<String>> {
         let mut entries = Vec::new();
-        split(input::text(bytes)?, None, &mut |place, entry| {
+        split(input::decode_text(bytes)?, None, &mut |place, entry| {
             entries.push(entry.unwrap_or_else(|problem| format!("{place}: {problem}")));
             ControlFlow::Continue(())
         })?;
@@ -279,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_bad_line_is_named_and_the_next_one_is_read() {
-        let long = io::repeat(b'x').take(LONGEST + 5);
+        let long = io::repeat(b'x').take(MAX_ENTRY_BYTES + 5);
         let entries = read(b"ok\n\ncaf\xe9\na\0b\n".chain(long).chain(&b"\nlast"[..])).unwrap();
         let starts = ["ok", "line 3: byte 4 is not UTF-8", "line 4: it has a NUL", "line 5: too large", "last"];
         assert_eq!(entries.len(), starts.len());

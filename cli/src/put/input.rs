@@ -7,21 +7,21 @@ use flate2::read::MultiGzDecoder;
 
 use super::binary;
 
-const BUFFER: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Firehose can compress what CloudWatch Logs has compressed, and someone may compress that file again.
-const MOST_GZIP_LAYERS: usize = 3;
+const MAX_GZIP_LAYERS: usize = 3;
 
 /// The text of an input. Bytes that are not UTF-16 pass unchecked.
-pub(super) fn text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
+pub(super) fn decode_text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
     let (mut head, mut bytes) = peek(Box::new(bytes))?;
-    for _ in 0..MOST_GZIP_LAYERS {
+    for _ in 0..MAX_GZIP_LAYERS {
         if !head.starts_with(&[0x1f, 0x8b]) {
             break;
         }
         (head, bytes) = peek(Box::new(MultiGzDecoder::new(bytes)))?;
     }
-    refuse(binary::by_signature(&head))?;
+    fail_if_some(binary::detect_by_signature(&head))?;
     let encoding = match head[..] {
         [0xff, 0xfe, ..] | [1..0x80, 0, 1..0x80, 0, ..] => UTF_16LE,
         [0xfe, 0xff, ..] | [0, 1..0x80, 0, 1..0x80, ..] => UTF_16BE,
@@ -29,20 +29,20 @@ pub(super) fn text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
             if head.starts_with("\u{feff}".as_bytes()) {
                 bytes.read_exact(&mut [0; 3])?;
             }
-            return Ok(BufReader::with_capacity(BUFFER, bytes));
+            return Ok(BufReader::with_capacity(BUFFER_BYTES, bytes));
         }
     };
-    let decoded = Utf16::Decoding(BufReader::new(bytes), encoding.new_decoder_with_bom_removal());
-    Ok(BufReader::with_capacity(BUFFER, Box::new(decoded) as Box<dyn Read>))
+    let decoded = Utf16Reader::Decoding(BufReader::new(bytes), encoding.new_decoder_with_bom_removal());
+    Ok(BufReader::with_capacity(BUFFER_BYTES, Box::new(decoded) as Box<dyn Read>))
 }
 
 /// Fails with this problem, if there is one.
-pub(super) fn refuse(problem: Option<String>) -> io::Result<()> {
+pub(super) fn fail_if_some(problem: Option<String>) -> io::Result<()> {
     problem.map_or(Ok(()), |problem| Err(io::Error::new(io::ErrorKind::InvalidData, problem)))
 }
 
 /// The text with its first lines blank, so that the others keep their numbers.
-pub(super) fn blank_lines(mut text: impl BufRead, mut lines: u32) -> io::Result<impl BufRead> {
+pub(super) fn blank_first_lines(mut text: impl BufRead, mut lines: u32) -> io::Result<impl BufRead> {
     let (mut ends, mut previous) = (Vec::new(), 0);
     while lines > 0 {
         let Some(&byte) = text.fill_buf()?.first() else { break };
@@ -56,13 +56,13 @@ pub(super) fn blank_lines(mut text: impl BufRead, mut lines: u32) -> io::Result<
 
 /// Decodes UTF-16, and fails where it is malformed: a replacement character would change the record. It needs a buffer
 /// with room for a character.
-enum Utf16<R> {
+enum Utf16Reader<R> {
     Decoding(R, Decoder),
     Malformed,
     Ended,
 }
 
-impl<R: BufRead> Read for Utf16<R> {
+impl<R: BufRead> Read for Utf16Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let (bytes, decoder) = match self {
@@ -93,7 +93,7 @@ impl<R: BufRead> Read for Utf16<R> {
 fn peek<'a>(mut bytes: Box<dyn Read + 'a>) -> io::Result<(Vec<u8>, Box<dyn Read + 'a>)> {
     let mut head = Vec::new();
     while head.len() < 4 && !matches!(head[..], [1..=0xff, b'\n'] | [1..=0xff, 1..0x80, b'\n']) {
-        let mut more = vec![0; BUFFER];
+        let mut more = vec![0; BUFFER_BYTES];
         match bytes.read(&mut more) {
             Ok(0) => break,
             Ok(length) => head.extend_from_slice(&more[..length]),

@@ -4,10 +4,10 @@ use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
 /// How a comment, or the fence of a code block, begins.
-const COMMENTS: [&[u8]; 7] = [b"//", b"#", b"/*", b"--", b"```", b"<!--", b")]}'"];
+const COMMENT_PREFIXES: [&[u8]; 7] = [b"//", b"#", b"/*", b"--", b"```", b"<!--", b")]}'"];
 
 /// How many lines of another kind may precede JSON, such as a warning or the headers of a response.
-const PREAMBLE: usize = 40;
+const MAX_PREAMBLE_LINES: usize = 40;
 
 /// How a text is divided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) enum Layout {
 }
 
 /// The layout of a text that begins so. JSON behind other text has none: its lines would be fragments.
-pub(super) fn of(head: &[u8]) -> Result<Layout, String> {
+pub(super) fn detect(head: &[u8]) -> Result<Layout, String> {
     if is_json(head) || has_joined_objects(head) {
         return Ok(Layout::Json);
     }
@@ -39,9 +39,9 @@ pub(super) fn of(head: &[u8]) -> Result<Layout, String> {
 }
 
 /// Whether more text would not change the layout, as far as a slow input is worth waiting for.
-pub(super) fn is_decided(head: &[u8]) -> bool {
+pub(super) fn can_detect(head: &[u8]) -> bool {
     let start = after_comments(head);
-    let may_be_json = || start.starts_with(b"[") && is_json(start) || is_unfinished(start);
+    let may_be_json = || start.starts_with(b"[") && is_json(start) || is_incomplete_json(start);
     let line_feeds = start.trim_ascii_end().split(|byte| *byte == b'\n').count() - 1;
     line_feeds >= 2 || start.contains(&b'\n') && !may_be_json()
 }
@@ -56,7 +56,7 @@ fn is_json(head: &[u8]) -> bool {
     let is_open = rest_of_line.is_empty() || rest_of_line.starts_with(b"// ") || rest_of_line.starts_with(b"/* ");
     let is_array = head[0] == b'[' && matches!(inside.trim_ascii_start(), [b'{' | b']', ..]);
     let mut values = Deserializer::from_slice(head).into_iter::<IgnoredAny>();
-    let spans_lines = |is_valid: bool| is_valid && is_unfinished(first_line);
+    let spans_lines = |is_valid: bool| is_valid && is_incomplete_json(first_line);
     match values.next() {
         Some(Ok(_)) => is_open || spans_lines(true) || is_array && values.next().is_none(),
         // A line that was cut off can look valid together with the next one, but hardly with two.
@@ -77,12 +77,12 @@ fn has_joined_objects(head: &[u8]) -> bool {
         Some([b' ', rest @ ..]) => after_object(rest).is_some_and(|rest| matches!(rest.trim_ascii(), [] | [b'{', ..])),
         _ => false,
     };
-    begins_joined && !goes_on_as_text(line)
+    begins_joined && !has_trailing_text(line)
 }
 
 /// Whether a line only begins with JSON, as that of a log may. Something malformed amid joined objects is no such text:
 /// an error has to name it, where a line would hide it.
-fn goes_on_as_text(line: &[u8]) -> bool {
+fn has_trailing_text(line: &[u8]) -> bool {
     let mut values = Deserializer::from_slice(line).into_iter::<IgnoredAny>();
     if values.find_map(Result::err).is_none_or(|error| error.is_eof()) {
         return false;
@@ -94,8 +94,9 @@ fn goes_on_as_text(line: &[u8]) -> bool {
         compact.starts_with(b"{\"") || compact.windows(3).any(|bytes| matches!(bytes, b"}{\"" | b"}{}"));
     let after_two = after_object(json).map(<[u8]>::trim_ascii_start).and_then(after_object);
     let follows_three_objects = after_two.map(<[u8]>::trim_ascii_start).and_then(after_object).is_some();
-    let is_debris = after_two.is_some() && json.ends_with(b"}") && (rest.ends_with(b"}") || !rest.contains(&b' '));
-    !has_more_json && !follows_three_objects && !is_debris
+    let is_json_fragment =
+        after_two.is_some() && json.ends_with(b"}") && (rest.ends_with(b"}") || !rest.contains(&b' '));
+    !has_more_json && !follows_three_objects && !is_json_fragment
 }
 
 /// What follows the object with which the text begins.
@@ -105,24 +106,24 @@ fn after_object(text: &[u8]) -> Option<&[u8]> {
 }
 
 /// Whether this is the beginning of an array or an object.
-fn is_unfinished(text: &[u8]) -> bool {
+fn is_incomplete_json(text: &[u8]) -> bool {
     matches!(text, [b'[' | b'{', ..]) && serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof())
 }
 
 /// Whether the text begins with a comment.
 pub(super) fn is_comment(text: &[u8]) -> bool {
-    COMMENTS.iter().any(|mark| text.trim_ascii_start().starts_with(mark))
+    COMMENT_PREFIXES.iter().any(|prefix| text.trim_ascii_start().starts_with(prefix))
 }
 
 fn after_comments(head: &[u8]) -> &[u8] {
     let mut rest = head.trim_ascii_start();
     while is_comment(rest) {
         let end: &[u8] = if rest.starts_with(b"/*") { b"*/" } else { b"\n" };
-        let Some(at) = rest.windows(end.len()).position(|part| part == end) else {
+        let Some(index) = rest.windows(end.len()).position(|part| part == end) else {
             // A path such as `/*.txt` is no comment, and need not be waited for.
             return if end == b"\n" { &rest[rest.len()..] } else { rest };
         };
-        rest = rest[at + end.len()..].trim_ascii_start();
+        rest = rest[index + end.len()..].trim_ascii_start();
     }
     rest
 }
@@ -130,7 +131,7 @@ fn after_comments(head: &[u8]) -> &[u8] {
 /// The JSON document that fills the text after some lines that are no JSON.
 fn after_preamble(head: &[u8]) -> Option<&[u8]> {
     let mut rest = head.trim_ascii_start();
-    for _ in 0..PREAMBLE {
+    for _ in 0..MAX_PREAMBLE_LINES {
         let (line, after) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')?);
         if serde_json::from_slice::<IgnoredAny>(line).is_ok() {
             return None;
@@ -186,7 +187,7 @@ mod tests {
             ("INFO got\n{\n\"a\": 1\n}\nINFO done\n", Ok(Layout::Lines)),
         ];
         for (text, expected) in table {
-            match (of(text.as_bytes()), expected) {
+            match (detect(text.as_bytes()), expected) {
                 (Err(problem), Err(remedy)) => assert!(problem.contains(remedy), "{text:?}: {problem}"),
                 (layout, expected) => assert_eq!(layout.ok(), expected.ok(), "{text:?}"),
             }

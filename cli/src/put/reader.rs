@@ -16,27 +16,27 @@ use kinesis_stream::Outgoing;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc::UnboundedSender};
 
 use super::{
-    entries::Place,
-    records::{Key, Records},
-    source::Source,
+    entries::InputLocation,
+    input_options::InputOptions,
+    record_builder::{KeyOptions, RecordBuilder},
 };
-use crate::ending::Ending;
+use crate::cli_error::CliError;
 
 /// The bytes of the records that are read and not yet settled. One key has more room than this in the sink, so no
 /// record waits there, and none can overtake another.
-const AHEAD: u32 = 16 << 20;
+const MAX_READ_AHEAD_BYTES: u32 = 16 << 20;
 
 /// What a record counts in addition to its payload and headers: more than the sink adds.
-const OVERHEAD: usize = 2 << 10;
+const RECORD_OVERHEAD_BYTES: usize = 2 << 10;
 
 /// Where a record comes from.
 #[derive(Debug)]
-pub(super) struct Origin(Arc<str>, Option<Place>);
+pub(super) struct Origin(Arc<str>, Option<InputLocation>);
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)?;
-        self.1.iter().try_for_each(|place| write!(f, ", {place}"))
+        self.1.iter().try_for_each(|location| write!(f, ", {location}"))
     }
 }
 
@@ -45,17 +45,17 @@ impl fmt::Display for Origin {
 pub(super) struct Item {
     pub(super) origin: Origin,
     pub(super) record: Result<Outgoing, String>,
-    /// Its part of [`AHEAD`].
-    pub(super) room: OwnedSemaphorePermit,
+    /// Its part of [`MAX_READ_AHEAD_BYTES`].
+    pub(super) permit: OwnedSemaphorePermit,
 }
 
 #[derive(Debug)]
 pub(super) struct Reader {
-    pub(super) source: Source,
-    pub(super) key: Key,
+    pub(super) source: InputOptions,
+    pub(super) key: KeyOptions,
     /// How many more entries are wanted.
-    pub(super) left: u64,
-    pub(super) records: Records,
+    pub(super) remaining: u64,
+    pub(super) records: RecordBuilder,
     pub(super) bar: ProgressBar,
     pub(super) items: UnboundedSender<Item>,
 }
@@ -71,29 +71,33 @@ impl Reader {
         for file in files.iter().skip(1).filter(|file| !is_stdin(file) && file.is_file()) {
             with_input(file, |bytes, _| self.source.split(bytes, &self.key, &mut |_, _| ControlFlow::Break(())))?;
         }
-        let room = Arc::new(Semaphore::new(AHEAD as usize));
+        let read_ahead = Arc::new(Semaphore::new(MAX_READ_AHEAD_BYTES as usize));
         for file in files {
-            if self.left > 0 {
-                with_input(file, |bytes, name| self.read(bytes, &name.into(), &room))?;
+            if self.remaining > 0 {
+                with_input(file, |bytes, name| self.read(bytes, &name.into(), &read_ahead))?;
             }
         }
         Ok(())
     }
 
-    fn read(&mut self, bytes: impl Read, name: &Arc<str>, room: &Arc<Semaphore>) -> io::Result<()> {
-        self.source.split(self.bar.wrap_read(bytes), &self.key, &mut |place, entry| {
-            let record = entry.and_then(|entry| self.records.record(entry));
-            let size = u32::try_from(record.as_ref().map_or(0, size) + OVERHEAD).unwrap_or(AHEAD).min(AHEAD);
-            let Ok(room) = block_on(Arc::clone(room).acquire_many_owned(size)) else { return ControlFlow::Break(()) };
-            let is_taken = self.items.send(Item { origin: Origin(Arc::clone(name), place), record, room }).is_ok();
-            self.left = if is_taken { self.left - 1 } else { 0 };
-            if self.left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    fn read(&mut self, bytes: impl Read, name: &Arc<str>, permit: &Arc<Semaphore>) -> io::Result<()> {
+        self.source.split(self.bar.wrap_read(bytes), &self.key, &mut |location, entry| {
+            let record = entry.and_then(|entry| self.records.build(entry));
+            let size = u32::try_from(record.as_ref().map_or(0, record_size) + RECORD_OVERHEAD_BYTES)
+                .unwrap_or(MAX_READ_AHEAD_BYTES)
+                .min(MAX_READ_AHEAD_BYTES);
+            let Ok(permit) = block_on(Arc::clone(permit).acquire_many_owned(size)) else {
+                return ControlFlow::Break(());
+            };
+            let is_sent = self.items.send(Item { origin: Origin(Arc::clone(name), location), record, permit }).is_ok();
+            self.remaining = if is_sent { self.remaining - 1 } else { 0 };
+            if self.remaining > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })
     }
 }
 
 /// The bytes of payload and headers.
-fn size(record: &Outgoing) -> usize {
+fn record_size(record: &Outgoing) -> usize {
     record.payload().len() + record.headers().map(|(name, value)| 8 + name.len() + value.len()).sum::<usize>()
 }
 
@@ -107,7 +111,7 @@ fn with_input(file: &Path, read: impl FnOnce(&mut dyn Read, &str) -> io::Result<
     };
     match read {
         Err(error) if error.raw_os_error().is_some() => Err(error).context(format!("cannot read {name}")),
-        Err(error) => Err(Ending::BadInput(format!("stopped reading {name}: {error}")).into()),
+        Err(error) => Err(CliError::BadInput(format!("stopped reading {name}: {error}")).into()),
         Ok(()) => Ok(()),
     }
 }

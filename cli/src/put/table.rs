@@ -10,10 +10,10 @@ use csv::{ByteRecord, Reader, ReaderBuilder};
 use serde::{Serializer, ser::SerializeMap};
 
 use super::{
-    entries::{self, Place},
-    records::Entry,
-    rows::{Dialect, Rows},
-    typing::{ColumnKinds, Typing, literal},
+    entries::{self, InputLocation},
+    record_builder::Entry,
+    row_reader::{CsvRowReader, Dialect},
+    typing::{ColumnKinds, TypingOptions, json_literal},
 };
 use crate::output;
 
@@ -21,10 +21,10 @@ use crate::output;
 const SEPARATORS: [u8; 4] = [b'|', b',', b';', b'\t'];
 
 /// How many rows decide the separator, and whether the first one is the header.
-const SAMPLE: usize = 100;
+const SAMPLE_ROWS: usize = 100;
 
 /// How many columns an error names.
-const MOST_NAMED: usize = 30;
+const MAX_LISTED_COLUMNS: usize = 30;
 
 pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
     match text.as_bytes() {
@@ -39,10 +39,10 @@ pub(super) fn split(
     mut text: impl BufRead,
     separator: Option<u8>,
     has_quotes: bool,
-    (key_field, typing): (Option<&str>, &Typing),
-    emit: &mut dyn FnMut(Place, Result<Entry, String>) -> ControlFlow<()>,
+    (key_field, typing): (Option<&str>, &TypingOptions),
+    emit: &mut dyn FnMut(InputLocation, Result<Entry, String>) -> ControlFlow<()>,
 ) -> io::Result<()> {
-    let mut head = entries::head(&mut text, |head| head.trim_ascii().contains(&b'\n'))?;
+    let mut head = entries::read_head(&mut text, |head| head.trim_ascii().contains(&b'\n'))?;
     // Excel's first line. What remains of it is a blank line.
     let declared = match head[..] {
         [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => head.drain(..5).next_back().and(Some(separator)),
@@ -50,7 +50,7 @@ pub(super) fn split(
     };
     let separator = separator.or(declared).unwrap_or_else(|| guess_separator(&head));
     let dialect = Dialect { separator, has_quotes };
-    let sample = widths(&head, dialect);
+    let sample = sample_row_widths(&head, dialect);
     let (mut reader, mut row) = (parser(Cursor::new(head).chain(text), dialect), ByteRecord::new());
     if !next_row(&mut reader, &mut row)? {
         return Ok(());
@@ -60,17 +60,19 @@ pub(super) fn split(
     let mut header =
         header.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {problem}")))?;
     while next_row(&mut reader, &mut row)? {
-        if emit(Place::Line(reader.get_ref().line()), header.entry(&row, reader.get_ref().quoted())).is_break() {
+        if emit(InputLocation::Line(reader.get_ref().line()), header.row_entry(&row, reader.get_ref().quoted()))
+            .is_break()
+        {
             break;
         }
     }
     Ok(())
 }
 
-fn parser<R: BufRead>(text: R, dialect: Dialect) -> Reader<Rows<R>> {
+fn parser<R: BufRead>(text: R, dialect: Dialect) -> Reader<CsvRowReader<R>> {
     let mut builder = ReaderBuilder::new();
     builder.delimiter(dialect.separator).quoting(dialect.has_quotes).has_headers(false).flexible(true);
-    builder.from_reader(Rows::new(text, dialect))
+    builder.from_reader(CsvRowReader::new(text, dialect))
 }
 
 /// Reads the next row that has a value. False at the end.
@@ -88,15 +90,15 @@ fn next_row(reader: &mut Reader<impl Read>, row: &mut ByteRecord) -> io::Result<
 }
 
 /// How many fields the row has up to its last value.
-fn width(row: &ByteRecord) -> usize {
+fn used_width(row: &ByteRecord) -> usize {
     row.len() - row.iter().rev().take_while(|field| field.is_empty()).count()
 }
 
 /// The line, the number of fields and the width of each of the first rows.
-fn widths(head: &[u8], dialect: Dialect) -> Vec<(u64, usize, usize)> {
+fn sample_row_widths(head: &[u8], dialect: Dialect) -> Vec<(u64, usize, usize)> {
     let (mut reader, mut row, mut widths) = (parser(head, dialect), ByteRecord::new(), Vec::new());
-    while widths.len() < SAMPLE && next_row(&mut reader, &mut row).unwrap_or(false) {
-        widths.push((reader.get_ref().line(), row.len(), width(&row)));
+    while widths.len() < SAMPLE_ROWS && next_row(&mut reader, &mut row).unwrap_or(false) {
+        widths.push((reader.get_ref().line(), row.len(), used_width(&row)));
     }
     widths
 }
@@ -104,7 +106,7 @@ fn widths(head: &[u8], dialect: Dialect) -> Vec<(u64, usize, usize)> {
 /// The separator that gives the most rows the same number of fields.
 fn guess_separator(head: &[u8]) -> u8 {
     let score = |separator: &u8| {
-        let fields: Vec<_> = widths(head, Dialect { separator: *separator, has_quotes: true })
+        let fields: Vec<_> = sample_row_widths(head, Dialect { separator: *separator, has_quotes: true })
             .into_iter()
             .map(|(_, fields, _)| fields)
             .collect();
@@ -117,11 +119,11 @@ fn guess_separator(head: &[u8]) -> u8 {
 struct Columns {
     names: Vec<String>,
     /// The column of the partition key.
-    key: Option<usize>,
+    key_column: Option<usize>,
     /// None for a column whose values stay text.
     kinds: Vec<Option<ColumnKinds>>,
     /// Whether the note about a row with all values in quotes was printed.
-    has_noted_quotes: bool,
+    has_warned_of_quotes: bool,
 }
 
 impl Columns {
@@ -129,9 +131,9 @@ impl Columns {
         row: &ByteRecord,
         sample: &[(u64, usize, usize)],
         key_field: Option<&str>,
-        typing: &Typing,
+        typing: &TypingOptions,
     ) -> Result<Self, String> {
-        let mut names: Vec<_> = texts(row)?.into_iter().take(width(row)).map(str::to_owned).collect();
+        let mut names: Vec<_> = decode_fields(row)?.into_iter().take(used_width(row)).map(str::to_owned).collect();
         let rows = sample.get(1..).unwrap_or_default();
         let wider: Vec<_> = rows.iter().filter(|(.., width)| *width > names.len()).collect();
         let is_table_below = |line| wider.len() >= 2 && wider.len() == rows.iter().filter(|it| it.0 >= line).count();
@@ -158,18 +160,18 @@ impl Columns {
         if let Some(name) = names.iter().find(|name| !seen.insert(*name)) {
             return Err(format!("two columns have the name {name:?}: rename one; the first row must be the header"));
         }
-        let key = key_field.map(|field| column(&names, field, "--key-field")).transpose()?;
+        let key_column = key_field.map(|field| find_column(&names, field, "--key-field")).transpose()?;
         let mut kinds = vec![typing.typed.then(ColumnKinds::default); names.len()];
         for name in &typing.text_column {
-            kinds[column(&names, name, "--text-column")?] = None;
+            kinds[find_column(&names, name, "--text-column")?] = None;
         }
-        Ok(Self { names, key, kinds, has_noted_quotes: false })
+        Ok(Self { names, key_column, kinds, has_warned_of_quotes: false })
     }
 
-    fn entry(&mut self, row: &ByteRecord, quoted: &[bool]) -> Result<Entry, String> {
-        let (values, columns) = (texts(row)?, self.names.len());
-        if values.len() < columns || width(row) > columns {
-            let fields = output::count(columns as u64, "field");
+    fn row_entry(&mut self, row: &ByteRecord, quoted: &[bool]) -> Result<Entry, String> {
+        let (values, columns) = (decode_fields(row)?, self.names.len());
+        if values.len() < columns || used_width(row) > columns {
+            let fields = output::pluralize(columns as u64, "field");
             return Err(format!("the header has {fields}, and this row {}", values.len()));
         }
         if columns > 1
@@ -177,34 +179,37 @@ impl Columns {
         {
             return Err("it repeats the header".to_owned());
         }
-        self.note_quotes(&values, quoted);
-        let json = self.object(&values, quoted).map_err(|error| error.to_string())?;
-        Ok(Entry::Row { key: self.key.map(|column| values[column].to_owned()), json })
+        self.warn_if_all_quoted(&values, quoted);
+        let json = self.encode_row(&values, quoted).map_err(|error| error.to_string())?;
+        Ok(Entry::Row { key: self.key_column.map(|column| values[column].to_owned()), json })
     }
 
     /// Says once that `--typed` gives a row no types. Some programs put every value in quotes.
-    fn note_quotes(&mut self, values: &[&str], quoted: &[bool]) {
+    fn warn_if_all_quoted(&mut self, values: &[&str], quoted: &[bool]) {
         let mut typed = self.kinds.iter().zip(values).filter(|(kinds, value)| kinds.is_some() && !value.is_empty());
-        if !self.has_noted_quotes && !quoted.contains(&false) && typed.any(|(_, value)| literal(value).is_some()) {
-            self.has_noted_quotes = true;
-            output::note(
+        if !self.has_warned_of_quotes
+            && !quoted.contains(&false)
+            && typed.any(|(_, value)| json_literal(value).is_some())
+        {
+            self.has_warned_of_quotes = true;
+            output::print_stderr(
                 "note: a row has all its values in quotes, so --typed leaves them as text: export bare numbers",
             );
         }
     }
 
-    fn object(&mut self, values: &[&str], quoted: &[bool]) -> serde_json::Result<Vec<u8>> {
+    fn encode_row(&mut self, values: &[&str], quoted: &[bool]) -> serde_json::Result<Vec<u8>> {
         let mut json = serde_json::Serializer::new(Vec::new());
         let mut object = json.serialize_map(None)?;
         for (index, ((name, kinds), value)) in self.names.iter().zip(&mut self.kinds).zip(values).enumerate() {
             let is_quoted = quoted.get(index) == Some(&true);
-            if kinds.as_mut().is_some_and(|kinds| kinds.is_surprise(value, is_quoted)) {
-                output::note(&format!(
+            if kinds.as_mut().is_some_and(|kinds| kinds.should_warn(value, is_quoted)) {
+                output::print_stderr(&format!(
                     "note: --typed leaves some values of the column {name:?} as text: write numbers as in -1234.5 and \
                      without quotes, or keep all as text with --text-column"
                 ));
             }
-            match kinds.filter(|_| !is_quoted).and_then(|_| literal(value)) {
+            match kinds.filter(|_| !is_quoted).and_then(|_| json_literal(value)) {
                 Some(literal) => object.serialize_entry(name, literal)?,
                 None => object.serialize_entry(name, value)?,
             }
@@ -214,17 +219,17 @@ impl Columns {
     }
 }
 
-fn texts(row: &ByteRecord) -> Result<Vec<&str>, String> {
+fn decode_fields(row: &ByteRecord) -> Result<Vec<&str>, String> {
     let problem = |index: usize| format!("field {} is not UTF-8: convert the file, for example with iconv", index + 1);
     row.iter().enumerate().map(|(index, field)| str::from_utf8(field).map_err(|_| problem(index))).collect()
 }
 
 /// The column with this name, or else the only one that differs in case alone.
-fn column(names: &[String], field: &str, option: &str) -> Result<usize, String> {
+fn find_column(names: &[String], field: &str, option: &str) -> Result<usize, String> {
     let alike: Vec<_> = (0..names.len()).filter(|index| names[*index].to_lowercase() == field.to_lowercase()).collect();
     let found = names.iter().position(|name| name == field).or_else(|| (alike.len() == 1).then(|| alike[0]));
     found.ok_or_else(|| {
-        let names = &names[..names.len().min(MOST_NAMED)];
+        let names = &names[..names.len().min(MAX_LISTED_COLUMNS)];
         format!("the header has no column {field:?} for {option}; it has {names:?}")
     })
 }
@@ -236,7 +241,7 @@ mod tests {
     /// The payloads and the problems, and why the reading stopped.
     fn read(text: &[u8]) -> Vec<String> {
         let mut entries = Vec::new();
-        let read = split(text, None, true, (Some("id"), &Typing::default()), &mut |place, entry| {
+        let read = split(text, None, true, (Some("id"), &TypingOptions::default()), &mut |place, entry| {
             entries.push(match entry {
                 Ok(Entry::Row { key, json }) => format!("{} {}", key.unwrap(), String::from_utf8(json).unwrap()),
                 Ok(other) => panic!("{other:?}"),
@@ -271,7 +276,7 @@ mod tests {
     fn without_quoting_a_quote_is_text() {
         let mut rows = Vec::new();
         let text = b"id\ttitle\n1\t\"open\n2\t\"a\" b, c\n3\t5\"\n";
-        split(&text[..], Some(b'\t'), false, (None, &Typing::default()), &mut |_, entry| {
+        split(&text[..], Some(b'\t'), false, (None, &TypingOptions::default()), &mut |_, entry| {
             let Ok(Entry::Row { json, .. }) = entry else { panic!("{entry:?}") };
             rows.push(serde_json::from_slice::<serde_json::Value>(&json).unwrap()["title"].take());
             ControlFlow::Continue(())

@@ -10,58 +10,58 @@ use kinesis_stream::{DeadLetter, Delivery, KinesisError, Outgoing};
 use tokio::sync::watch;
 
 use super::{
-    Options,
-    fetch::{Fetched, Fetcher},
-    journal::{Id, Journal, Mark},
-    outlet::Outlet,
-    tally::LetterTally,
+    RedriveOptions,
+    fetch::{FetchOutcome, Fetcher},
+    publisher::RedrivePublisher,
+    redrive_log::{RedriveId, RedriveLog, RedriveStatus},
+    stats::RedriveStats,
 };
-use crate::{ending, log, stream::Description};
+use crate::{cli_error, log, stream_client::StreamInfo};
 
 /// The text that dead letters of every format have.
-const SIGN: &str = "kinesis-dead-letter";
+const DEAD_LETTER_MARKER: &str = "kinesis-dead-letter";
 
-pub(super) struct Run<'a> {
-    options: &'a Options,
+pub(super) struct RedriveRun<'a> {
+    options: &'a RedriveOptions,
     /// When the stream of the letters was created, in Unix milliseconds.
-    created: Option<i64>,
+    stream_created: Option<i64>,
     /// Later letters are left to the next run: they may be of records that this one has published.
-    began: i64,
+    started_at: i64,
     /// None in a dry run.
-    outlet: Option<Outlet>,
+    publisher: Option<RedrivePublisher>,
     fetcher: Fetcher<'a>,
     state: Mutex<RunState>,
     is_stopped: watch::Sender<bool>,
 }
 
 struct RunState {
-    journal: Journal,
-    tally: LetterTally,
+    log: RedriveLog,
+    stats: RedriveStats,
     /// How many more records are wanted.
-    left: u64,
+    remaining: u64,
     failure: Option<Error>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> RedriveRun<'a> {
     pub(super) fn new(
-        options: &'a Options,
-        stream: Description,
-        journal: Journal,
-        outlet: Option<Outlet>,
+        options: &'a RedriveOptions,
+        stream: StreamInfo,
+        log: RedriveLog,
+        publisher: Option<RedrivePublisher>,
         fetcher: Fetcher<'a>,
     ) -> Self {
-        let left = options.limit.unwrap_or(u64::MAX);
-        let state = Mutex::new(RunState { journal, tally: LetterTally::new(options.rejects), left, failure: None });
+        let remaining = options.limit.unwrap_or(u64::MAX);
+        let state = Mutex::new(RunState { log, stats: RedriveStats::new(options.rejects), remaining, failure: None });
         let run = Self {
             options,
-            created: stream.created,
-            began: stream.clock.at_most(),
-            outlet,
+            stream_created: stream.created,
+            started_at: stream.clock.now_upper_bound(),
+            publisher,
             fetcher,
             state,
             is_stopped: watch::Sender::new(false),
         };
-        if left == 0 {
+        if remaining == 0 {
             run.stop();
         }
         run
@@ -79,55 +79,58 @@ impl<'a> Run<'a> {
     }
 
     fn stop(&self) {
-        log::end_early();
+        log::suppress_unread_warnings();
         self.is_stopped.send_replace(true);
     }
 
     /// The counts, and why the run failed, if it did.
-    pub(super) fn finish(self) -> (LetterTally, Result<()>) {
-        let RunState { journal, tally, failure, .. } = self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
-        (tally, failure.map_or(Ok(()), Err).and(journal.close()))
+    pub(super) fn finish(self) -> (RedriveStats, Result<()>) {
+        let RunState { log, stats, failure, .. } = self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
+        (stats, failure.map_or(Ok(()), Err).and(log.close()))
     }
 
     pub(super) async fn handle(&self, delivery: &Delivery) {
         let arrived_at = delivery.arrived_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         if *self.is_stopped.borrow()
-            || arrived_at.is_some_and(|time| time.as_millis() > self.began.unsigned_abs().into())
+            || arrived_at.is_some_and(|time| time.as_millis() > self.started_at.unsigned_abs().into())
         {
             return;
         }
-        let place = format!("{}:{}", delivery.shard(), delivery.sequence_number());
-        match DeadLetter::try_from(delivery).inspect(|letter| self.state().tally.add_consumer(letter)) {
-            Ok(letter) if self.options.filter.selects(&letter) => {
-                if let Err(failure) = self.redrive(&letter, &place).await {
-                    self.fail(failure.context(format!("stopped at the dead letter {place}")));
+        let location = format!("{}:{}", delivery.shard(), delivery.sequence_number());
+        match DeadLetter::try_from(delivery).inspect(|letter| self.state().stats.add_consumer(letter)) {
+            Ok(letter) if self.options.filter.matches(&letter) => {
+                if let Err(failure) = self.redrive(&letter, &location).await {
+                    self.fail(failure.context(format!("stopped at the dead letter {location}")));
                 }
             }
-            Ok(_) => self.state().tally.not_selected += 1,
-            Err(error) if looks_like_letter(delivery) => self.state().tally.rejects.add(&format!("{place}: {error}")),
-            Err(_) => self.state().tally.other_records += 1,
+            Ok(_) => self.state().stats.not_selected += 1,
+            Err(error) if looks_like_letter(delivery) => {
+                self.state().stats.rejects.add(&format!("{location}: {error}"))
+            }
+            Err(_) => self.state().stats.other_records += 1,
         }
     }
 
-    async fn redrive(&self, letter: &DeadLetter, place: &str) -> Result<()> {
+    async fn redrive(&self, letter: &DeadLetter, location: &str) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
-        let id = Id::of(letter.record(), target, self.created);
-        let (true, Some(outlet)) = (self.claim(letter, id)?, &self.outlet) else { return Ok(()) };
-        let record = if letter.has_payload() { Some(letter.original()) } else { self.fetch(letter, id, place).await? };
+        let id = RedriveId::new(letter.record(), target, self.stream_created);
+        let (true, Some(publisher)) = (self.claim(letter, id)?, &self.publisher) else { return Ok(()) };
+        let record =
+            if letter.has_payload() { Some(letter.original()) } else { self.fetch(letter, id, location).await? };
         let Some(record) = record else { return Ok(()) };
-        let sent = outlet.publish(target, record).await;
+        let sent = publisher.publish(target, record).await;
         let state = &mut *self.state();
         match sent {
             Ok(()) => {
-                state.tally.of(letter).note_published();
-                state.journal.mark(id, Mark::Published)
+                state.stats.counts_mut(letter).record_published();
+                state.log.append(id, RedriveStatus::Published)
             }
             Err(cause @ (KinesisError::Invalid { .. } | KinesisError::Refused { .. })) => {
-                state.tally.rejects.add(&format!("{place}: {}", ending::text(&cause.into())));
-                state.journal.mark(id, Mark::Refused)
+                state.stats.rejects.add(&format!("{location}: {}", cli_error::format_chain(&cause.into())));
+                state.log.append(id, RedriveStatus::Refused)
             }
             Err(cause @ (KinesisError::Stream { .. } | KinesisError::Denied { .. })) => {
-                state.journal.mark(id, Mark::Refused).and(Err(cause.into()))
+                state.log.append(id, RedriveStatus::Refused).and(Err(cause.into()))
             }
             // The service may have stored it.
             Err(cause) => Err(cause.into()),
@@ -135,36 +138,40 @@ impl<'a> Run<'a> {
     }
 
     /// The record of a letter that lacks its payload. Without it, the journal notes that nothing was sent.
-    async fn fetch(&self, letter: &DeadLetter, id: Id, place: &str) -> Result<Option<Outgoing>> {
-        let named = letter.record();
-        let fetched = self.fetcher.fetch(named).await;
+    async fn fetch(&self, letter: &DeadLetter, id: RedriveId, location: &str) -> Result<Option<Outgoing>> {
+        let original = letter.record();
+        let fetched = self.fetcher.fetch(original).await;
         let state = &mut *self.state();
-        if !matches!(fetched, Ok(Fetched::Record(_))) {
-            state.journal.mark(id, Mark::Refused)?;
+        if !matches!(fetched, Ok(FetchOutcome::Record(_))) {
+            state.log.append(id, RedriveStatus::Refused)?;
         }
-        let (stream, shard, number) = (named.stream(), named.shard(), named.extended_sequence_number());
+        let (stream, shard, number) = (original.stream(), original.shard(), original.extended_sequence_number());
         let cause = match fetched? {
-            Fetched::Record(record) => return Ok(Some(record)),
-            Fetched::Expired => format!("has expired from {stream}"),
-            Fetched::NoStream => format!("is in the stream {stream}, which does not exist in this account and region"),
-            Fetched::NewerStream => format!("is older than the stream {stream}, so it was in another one of that name"),
+            FetchOutcome::Record(record) => return Ok(Some(record)),
+            FetchOutcome::Expired => format!("has expired from {stream}"),
+            FetchOutcome::NoStream => {
+                format!("is in the stream {stream}, which does not exist in this account and region")
+            }
+            FetchOutcome::NewerStream => {
+                format!("is older than the stream {stream}, so it was in another one of that name")
+            }
         };
-        let problem = format!("{place}: the letter has no payload, and its record {shard}:{number} {cause}");
-        state.tally.rejects.add(&problem);
+        let problem = format!("{location}: the letter has no payload, and its record {shard}:{number} {cause}");
+        state.stats.rejects.add(&problem);
         Ok(None)
     }
 
     /// Counts the letter. Returns whether its record is to be published.
-    fn claim(&self, letter: &DeadLetter, id: Id) -> Result<bool> {
+    fn claim(&self, letter: &DeadLetter, id: RedriveId) -> Result<bool> {
         let state = &mut *self.state();
-        let (is_new, was_in_flight) = (state.journal.is_due(id), state.journal.was_in_flight(id));
-        state.tally.of(letter).note_letter(is_new);
+        let (is_new, was_in_flight) = (state.log.needs_publish(id), state.log.was_in_flight(id));
+        state.stats.counts_mut(letter).record_letter(is_new);
         if is_new {
-            state.journal.mark(id, Mark::Sending)?;
-            state.tally.without_payload += u64::from(!letter.has_payload() && self.outlet.is_none());
-            state.tally.in_doubt += u64::from(was_in_flight);
-            state.left -= 1;
-            if state.left == 0 {
+            state.log.append(id, RedriveStatus::Sending)?;
+            state.stats.without_payload += u64::from(!letter.has_payload() && self.publisher.is_none());
+            state.stats.in_doubt += u64::from(was_in_flight);
+            state.remaining -= 1;
+            if state.remaining == 0 {
                 self.stop();
             }
         }
@@ -177,6 +184,6 @@ impl<'a> Run<'a> {
 }
 
 fn looks_like_letter(delivery: &Delivery) -> bool {
-    delivery.headers().iter().any(|(name, _)| name.starts_with(SIGN))
-        || String::from_utf8_lossy(delivery.payload()).contains(SIGN)
+    delivery.headers().iter().any(|(name, _)| name.starts_with(DEAD_LETTER_MARKER))
+        || String::from_utf8_lossy(delivery.payload()).contains(DEAD_LETTER_MARKER)
 }

@@ -7,53 +7,54 @@ use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use kinesis_stream::{Checkpoint, ExtendedSequenceNumber, ShardId};
 
-use super::plan::Change;
-use crate::stream::{Stream, arrived_at};
+use super::plan::CheckpointChange;
+use crate::stream_client::{StreamClient, arrived_at};
 
 /// How many shards are searched at the same time.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_SEARCHES: usize = 32;
 
 /// The first step of the search, and the longest time that a stream keeps records, in milliseconds.
-const FIRST_STEP: i64 = 1_000;
-const LONGEST_RETENTION: i64 = 366 * 86_400_000;
+const INITIAL_STEP_MILLIS: i64 = 1_000;
+const MAX_RETENTION_MILLIS: i64 = 366 * 86_400_000;
 
 /// An index that no user record of an aggregated record reaches: the whole record is settled.
-const WHOLE_RECORD: u64 = u32::MAX as u64;
+const WHOLE_RECORD_SUB_SEQUENCE: u64 = u32::MAX as u64;
 
 /// The most records of one read.
-const PAGE: i32 = 1_000;
+const READ_LIMIT: i32 = 1_000;
 
 /// Replaces the checkpoints that the KCL does not know.
-pub(super) async fn translate(stream: &Stream, changes: Vec<Change>) -> Result<Vec<Change>> {
+pub(super) async fn translate(stream: &StreamClient, changes: Vec<CheckpointChange>) -> Result<Vec<CheckpointChange>> {
     let changes = stream::iter(changes).map(|change| async move {
-        let to = checkpoint(stream, &change.shard, change.to.clone()).await?;
-        Ok(Change { to, ..change })
+        let to = to_kcl_checkpoint(stream, &change.shard, change.to.clone()).await?;
+        Ok(CheckpointChange { to, ..change })
     });
-    changes.buffered(AT_ONCE).try_collect().await
+    changes.buffered(MAX_CONCURRENT_SEARCHES).try_collect().await
 }
 
-async fn checkpoint(stream: &Stream, shard: &ShardId, checkpoint: Checkpoint) -> Result<Checkpoint> {
+async fn to_kcl_checkpoint(stream: &StreamClient, shard: &ShardId, checkpoint: Checkpoint) -> Result<Checkpoint> {
     let time = match &checkpoint {
         Checkpoint::Since(time @ 1..) => *time,
         Checkpoint::At(number) => {
-            let time = first_time(stream, shard, &checkpoint).await?;
+            let time = first_arrival_time(stream, shard, &checkpoint).await?;
             time.with_context(|| format!("{shard} has no record {number}"))?
         }
         _ => return Ok(checkpoint),
     };
-    let mut search = Search::new(time);
-    while let Some(since) = search.next() {
-        search.enter(since, first_time(stream, shard, &Checkpoint::Since(since)).await?);
+    let mut search = LastRecordSearch::new(time);
+    while let Some(since) = search.next_query() {
+        search.on_result(since, first_arrival_time(stream, shard, &Checkpoint::Since(since)).await?);
     }
     let Some((since, _)) = search.last else { return Ok(Checkpoint::Since(0)) };
-    let records = stream.first_records(shard, &Checkpoint::Since(since), PAGE).await?;
+    let records = stream.first_records(shard, &Checkpoint::Since(since), READ_LIMIT).await?;
     let before = records.iter().take_while(|record| arrived_at(record).is_some_and(|arrived| arrived < time)).last();
-    let number = before.map(|record| ExtendedSequenceNumber::new(record.sequence_number.as_str(), WHOLE_RECORD));
+    let number =
+        before.map(|record| ExtendedSequenceNumber::new(record.sequence_number.as_str(), WHOLE_RECORD_SUB_SEQUENCE));
     Ok(number.map_or(Checkpoint::Since(0), Checkpoint::After))
 }
 
 /// When the first record from this checkpoint on arrived. None if there is none.
-async fn first_time(stream: &Stream, shard: &ShardId, from: &Checkpoint) -> Result<Option<i64>> {
+async fn first_arrival_time(stream: &StreamClient, shard: &ShardId, from: &Checkpoint) -> Result<Option<i64>> {
     let records = stream.first_records(shard, from, 1).await?;
     let Some(record) = records.first() else { return Ok(None) };
     arrived_at(record).map(Some).with_context(|| format!("a record of {shard} has no arrival time"))
@@ -62,7 +63,7 @@ async fn first_time(stream: &Stream, shard: &ShardId, from: &Checkpoint) -> Resu
 /// Finds when the last record before a time arrived, from answers to the question when the first record since some
 /// time arrived. All times are Unix milliseconds.
 #[derive(Debug)]
-struct Search {
+struct LastRecordSearch {
     end: i64,
     /// The latest record before the end that is known: the time that was asked for, and when it arrived.
     last: Option<(i64, i64)>,
@@ -72,21 +73,21 @@ struct Search {
     step: i64,
 }
 
-impl Search {
+impl LastRecordSearch {
     fn new(end: i64) -> Self {
-        Self { end, last: None, empty_since: end, step: FIRST_STEP }
+        Self { end, last: None, empty_since: end, step: INITIAL_STEP_MILLIS }
     }
 
     /// The time to ask for next. None if `last` is the answer.
-    fn next(&self) -> Option<i64> {
+    fn next_query(&self) -> Option<i64> {
         match self.last {
             Some((_, last)) => (last + 1 < self.empty_since).then(|| last + (self.empty_since - last) / 2),
-            None => (self.step <= 2 * LONGEST_RETENTION).then(|| self.end.saturating_sub(self.step)),
+            None => (self.step <= 2 * MAX_RETENTION_MILLIS).then(|| self.end.saturating_sub(self.step)),
         }
     }
 
     /// Enters when the first record since this time arrived.
-    fn enter(&mut self, since: i64, first: Option<i64>) {
+    fn on_result(&mut self, since: i64, first: Option<i64>) {
         if let Some(time) = first.filter(|time| *time < self.end) {
             // The service finds records by a time that can differ from the one that it shows.
             self.last = Some((since, time.max(since)));
@@ -116,10 +117,10 @@ mod tests {
         // By how much the time of a record is shown too early.
         for early in [0, 3] {
             for (records, expected) in table {
-                let (mut search, mut questions) = (Search::new(NOW), 0);
-                while let Some(since) = search.next() {
+                let (mut search, mut questions) = (LastRecordSearch::new(NOW), 0);
+                while let Some(since) = search.next_query() {
                     let first = records.iter().copied().find(|time| *time >= since);
-                    search.enter(since, first.map(|time| if time < NOW { time - early } else { time }));
+                    search.on_result(since, first.map(|time| if time < NOW { time - early } else { time }));
                     questions += 1;
                 }
                 let found = search.last.and_then(|(since, _)| records.iter().copied().find(|time| *time >= since));

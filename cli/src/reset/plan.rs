@@ -8,38 +8,43 @@ use std::{collections::BTreeMap, sync::Arc};
 use anyhow::Result;
 use kinesis_stream::{Checkpoint, KinesisPosition, Lease, Seen, ShardId, StreamShard};
 
-use crate::{ending::Ending, lineage::Shard};
+use crate::{cli_error::CliError, lineage::Shard};
 
 /// The change of one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct CheckpointChange {
     pub(super) shard: ShardId,
     pub(super) parents: Vec<ShardId>,
     pub(super) owner: Option<Arc<str>>,
     /// The row as it is; none if there is no row.
     pub(super) seen: Option<Seen>,
     /// When the stream was created, according to the row.
-    pub(super) created: Option<i64>,
+    pub(super) row_stream_created: Option<i64>,
     pub(super) from: Option<Checkpoint>,
     pub(super) to: Checkpoint,
 }
 
 /// The changes that move a consumer to this position. `now` is the present in Unix milliseconds.
-pub(super) fn plan(shards: &[Shard], rows: Vec<Lease>, to: &KinesisPosition, now: i64) -> Result<Vec<Change>> {
+pub(super) fn plan(
+    shards: &[Shard],
+    rows: Vec<Lease>,
+    to: &KinesisPosition,
+    now: i64,
+) -> Result<Vec<CheckpointChange>> {
     let listed: Vec<_> = shards.iter().map(|shard| StreamShard::new(&shard.id, &shard.parents, shard.closed)).collect();
     let mut checkpoints: BTreeMap<_, _> = to.checkpoints(&listed, now)?.into_iter().collect();
     if checkpoints.is_empty() {
-        return Err(Ending::Usage(format!("the stream lists no shard for the position {to}")).into());
+        return Err(CliError::Usage(format!("the stream lists no shard for the position {to}")).into());
     }
     let mut rows: BTreeMap<_, _> = rows.into_iter().map(|row| (row.key.shard.clone(), row)).collect();
     let change = |shard: &Shard| {
         let (row, to) = (rows.remove(&shard.id), checkpoints.remove(&shard.id)?);
-        let change = Change {
+        let change = CheckpointChange {
             shard: shard.id.clone(),
             parents: shard.parents.clone(),
             owner: row.as_ref().and_then(|row| row.owner.clone()),
             seen: row.as_ref().map(Lease::seen),
-            created: row.as_ref().and_then(|row| row.stream_created),
+            row_stream_created: row.as_ref().and_then(|row| row.stream_created),
             from: row.and_then(|row| row.checkpoint),
             to,
         };

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use kinesis_stream::{Checkpoint, KinesisPosition, LeaseKey, ShardId, StreamShard};
 
-use crate::{edit::Edit, lineage::Shard, shard_name, stream::Description};
+use crate::{edit::LeaseEdit, lineage::Shard, shard_name, stream_client::StreamInfo};
 
 pub(crate) const CONSUMER: &str = "tail";
 
 /// The rows with which a subscription reads the `selected` shards from a position.
-pub(crate) fn rows(
+pub(crate) fn lease_edits(
     stream: &str,
     shards: &[Shard],
     selected: &[ShardId],
     from: &KinesisPosition,
-    Description { created, clock, .. }: Description,
-) -> Result<Vec<Edit>> {
+    StreamInfo { created, clock, .. }: StreamInfo,
+) -> Result<Vec<LeaseEdit>> {
     selected.iter().try_for_each(|shard| shard_name::find(shards, shard).map(drop))?;
     let listed: Vec<_> = shards.iter().map(|shard| StreamShard::new(&shard.id, &shard.parents, shard.closed)).collect();
     // A position at a record says nothing about unrelated shards.
@@ -24,12 +24,12 @@ pub(crate) fn rows(
         KinesisPosition::latest().checkpoints(&listed, clock.now())?.into_iter().collect();
     checkpoints.extend(from.checkpoints(&listed, clock.now())?);
     checkpoints.retain(|shard, _| selected.contains(shard));
-    let row = |shard: &Shard| Edit {
+    let row = |shard: &Shard| LeaseEdit {
         key: LeaseKey::new(CONSUMER, stream, shard.id.clone()),
         seen: None,
         parents: shard.parents.clone(),
         stream_created: created,
-        was_created: created,
+        row_stream_created: created,
         checkpoint: Some(checkpoints.remove(&shard.id).unwrap_or(Checkpoint::ShardEnd)),
     };
     Ok(shards.iter().map(row).collect())

@@ -20,7 +20,7 @@ pub(super) enum Column {
 
 /// The widest text of the columns that have no fixed width.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Contents {
+pub(super) struct ContentWidths {
     pub(super) id: u16,
     pub(super) number: u16,
     pub(super) state: u16,
@@ -28,10 +28,10 @@ pub(super) struct Contents {
 }
 
 /// How much of an owner is enough to show the column. It gets all room that is left.
-const OWNER: u16 = 12;
+const OWNER_BASE_WIDTH: u16 = 12;
 
 /// The columns in the order in which they give way. The number takes the place of the id.
-const GIVE_WAY: [Column; 10] = [Id, Trend, Weight, Age, DoneIn, Speed, Owner, State, Records, Lag];
+const DROP_ORDER: [Column; 10] = [Id, Trend, Weight, Age, DoneIn, Speed, Owner, State, Records, Lag];
 
 impl Column {
     pub(super) fn heading(self) -> &'static str {
@@ -49,12 +49,12 @@ impl Column {
         }
     }
 
-    fn width(self, contents: Contents) -> u16 {
+    fn width(self, contents: ContentWidths) -> u16 {
         match self {
             Id => contents.id.max(5),
             Number => contents.number.max(5),
             State => contents.state.max(6),
-            Owner => contents.owner.clamp(5, OWNER),
+            Owner => contents.owner.clamp(5, OWNER_BASE_WIDTH),
             Records | Speed => 6,
             Weight => 7,
             Lag | DoneIn | Age => 8,
@@ -64,19 +64,19 @@ impl Column {
 }
 
 /// The columns for a table of this width, each with its width. One space is between them.
-pub(super) fn fit(room: u16, contents: Contents) -> Vec<(Column, u16)> {
+pub(super) fn fit(available: u16, contents: ContentWidths) -> Vec<(Column, u16)> {
     let mut columns = vec![Id, State, Owner, Weight, Lag, Trend, Speed, DoneIn, Age, Records];
-    let needs =
+    let total_width =
         |columns: &[Column]| columns.iter().fold(0_u16, |sum, it| sum.saturating_add(it.width(contents) + 1)) - 1;
-    for column in GIVE_WAY {
-        if needs(&columns) <= room {
+    for column in DROP_ORDER {
+        if total_width(&columns) <= available {
             break;
         }
         columns[0] = Number;
         columns.retain(|other| *other != column);
     }
-    let left = room.saturating_sub(needs(&columns));
-    columns.into_iter().map(|it| (it, it.width(contents) + if it == Owner { left } else { 0 })).collect()
+    let spare = available.saturating_sub(total_width(&columns));
+    columns.into_iter().map(|it| (it, it.width(contents) + if it == Owner { spare } else { 0 })).collect()
 }
 
 #[cfg(test)]
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn the_least_telling_columns_give_way() {
-        let contents = Contents { id: 20, number: 2, state: 4, owner: 36 };
+        let contents = ContentWidths { id: 20, number: 2, state: 4, owner: 36 };
         let table: [(u16, &[Column]); 5] = [
             (118, &[Id, State, Owner, Weight, Lag, Trend, Speed, DoneIn, Age, Records]),
             (78, &[Number, State, Owner, Weight, Lag, Speed, DoneIn, Age, Records]),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kinesis_stream::ShardId;
 use tokio::time::Instant;
 
-use crate::{progress::Progress, stream::ProgressByShard};
+use crate::{lag_search::ShardLag, stream_client::LagByShard};
 
 /// How a shard moves.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -19,45 +19,45 @@ pub(super) struct Rates {
 }
 
 /// How many measurements are kept: a minute and a half by default.
-const KEPT: usize = 18;
+const MAX_MEASUREMENTS: usize = 18;
 
 /// How many of them the speed covers.
-const SPEED_OVER: usize = 6;
+const SPEED_WINDOW: usize = 6;
 
 /// The last measurements of each shard.
 #[derive(Debug, Default)]
-pub(super) struct History(BTreeMap<ShardId, VecDeque<(Instant, Progress)>>);
+pub(super) struct LagHistory(BTreeMap<ShardId, VecDeque<(Instant, ShardLag)>>);
 
-impl History {
+impl LagHistory {
     /// Enters a measurement of all shards. Others are forgotten.
-    pub(super) fn enter(&mut self, progress: &ProgressByShard, now: Instant) {
+    pub(super) fn record(&mut self, progress: &LagByShard, now: Instant) {
         self.0.retain(|shard, _| progress.contains_key(shard));
         for (shard, progress) in progress {
-            let kept = self.0.entry(shard.clone()).or_default();
-            if let Ok(progress @ Progress { is_upper_bound: false, .. }) = progress {
-                kept.push_back((now, *progress));
+            let measurements = self.0.entry(shard.clone()).or_default();
+            if let Ok(progress @ ShardLag { is_upper_bound: false, .. }) = progress {
+                measurements.push_back((now, *progress));
             }
-            if kept.len() > KEPT {
-                kept.pop_front();
+            if measurements.len() > MAX_MEASUREMENTS {
+                measurements.pop_front();
             }
         }
     }
 
     pub(super) fn rates(&self, shard: &ShardId) -> Rates {
-        let Some(kept) = self.0.get(shard) else { return Rates::default() };
-        let lags = kept.iter().map(|(_, progress)| u64::try_from(progress.lag.as_millis()).unwrap_or(u64::MAX));
-        let recent = kept.iter().rev().take(SPEED_OVER);
+        let Some(measurements) = self.0.get(shard) else { return Rates::default() };
+        let lags = measurements.iter().map(|(_, progress)| u64::try_from(progress.lag.as_millis()).unwrap_or(u64::MAX));
+        let recent = measurements.iter().rev().take(SPEED_WINDOW);
         Rates { speed: speed(recent.clone().next_back(), recent.clone().next()), lags: lags.collect(), records: None }
     }
 }
 
 /// How much faster than the stream the checkpoint moved between two measurements: a lag that grows by a second in a
 /// second is a speed of 0, a constant lag is a speed of 1.
-fn speed(first: Option<&(Instant, Progress)>, last: Option<&(Instant, Progress)>) -> Option<f64> {
-    let ((began, first), (ended, last)) = first.zip(last)?;
-    let passed = ended.saturating_duration_since(*began).as_secs_f64();
+fn speed(first: Option<&(Instant, ShardLag)>, last: Option<&(Instant, ShardLag)>) -> Option<f64> {
+    let ((first_at, first), (last_at, last)) = first.zip(last)?;
+    let elapsed = last_at.saturating_duration_since(*first_at).as_secs_f64();
     let caught_up = first.lag.as_secs_f64() - last.lag.as_secs_f64();
-    (passed > 0.0).then(|| (1.0 + caught_up / passed).max(0.0))
+    (elapsed > 0.0).then(|| (1.0 + caught_up / elapsed).max(0.0))
 }
 
 #[cfg(test)]
@@ -79,10 +79,10 @@ mod tests {
             (&[900, 10, 10, 10, 10, 10, 10], Some(1.0)),
         ];
         for (lags, expected) in table {
-            let (mut history, start, shard) = (History::default(), Instant::now(), ShardId::from("a"));
+            let (mut history, start, shard) = (LagHistory::default(), Instant::now(), ShardId::from("a"));
             for (seconds, lag) in (0..).step_by(5).zip(lags) {
-                let progress = Progress { lag: Duration::from_secs(*lag), ..Progress::default() };
-                history.enter(&[(shard.clone(), Ok(progress))].into(), start + Duration::from_secs(seconds));
+                let progress = ShardLag { lag: Duration::from_secs(*lag), ..ShardLag::default() };
+                history.record(&[(shard.clone(), Ok(progress))].into(), start + Duration::from_secs(seconds));
             }
             let rates = history.rates(&shard);
             assert_eq!(rates.speed, expected, "{lags:?}");

@@ -11,30 +11,30 @@ use ratatui::{
 };
 
 use super::{
-    Action,
-    columns::{self, Column, Contents},
+    KeyAction,
+    columns::{self, Column, ContentWidths},
     history::Rates,
-    watcher::Look,
+    watcher::ScreenUpdate,
 };
 use crate::{
     escape,
-    output::{count, duration, or_nothing, throughput},
-    report::{Row, State},
+    output::{format_duration, format_throughput, or_placeholder, pluralize},
+    report::{ShardRow, State},
     shard_name,
 };
 
 /// From these lags on, a shard is behind and far behind, as `health()` and the alerts of the library say.
-const BEHIND: Duration = Duration::from_mins(5);
-const FAR_BEHIND: Duration = Duration::from_mins(15);
+const WARNING_LAG: Duration = Duration::from_mins(5);
+const CRITICAL_LAG: Duration = Duration::from_mins(15);
 
 /// The most instances on the screen.
-const INSTANCES: usize = 8;
+const MAX_SHOWN_INSTANCES: usize = 8;
 
 const HELP: &str = " q quit   s sort   e ended shards   ↑↓ scroll ";
 
 /// The order of the shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum SortOrder {
     Lag,
     Shard,
     Owner,
@@ -44,12 +44,12 @@ enum Order {
 pub(super) struct Screen {
     stream: String,
     consumer: String,
-    rows: Vec<(Row, Rates)>,
+    rows: Vec<(ShardRow, Rates)>,
     /// Whether any look has succeeded. Until then the empty rows say nothing about the stream.
-    has_looked: bool,
+    has_data: bool,
     /// Why the last look failed.
     error: Option<String>,
-    order: Order,
+    order: SortOrder,
     shows_ended: bool,
     offset: usize,
 }
@@ -60,55 +60,55 @@ impl Screen {
             stream: escape::line(stream),
             consumer: escape::line(consumer),
             rows: Vec::new(),
-            has_looked: false,
+            has_data: false,
             error: None,
-            order: Order::Lag,
+            order: SortOrder::Lag,
             shows_ended: false,
             offset: 0,
         }
     }
 
     /// Shows this look. After a failed one, the last shards stay.
-    pub(super) fn update(&mut self, look: Look) {
-        match look {
-            Ok(rows) => (self.rows, self.has_looked, self.error) = (rows, true, None),
+    pub(super) fn update(&mut self, update: ScreenUpdate) {
+        match update {
+            Ok(rows) => (self.rows, self.has_data, self.error) = (rows, true, None),
             Err(error) => self.error = Some(escape::line(&error)),
         }
     }
 
-    pub(super) fn apply(&mut self, action: Action) {
+    pub(super) fn apply(&mut self, action: KeyAction) {
         match action {
-            Action::Quit => {}
-            Action::Scroll(lines) => {
-                let most = self.shown().len().saturating_sub(1);
-                self.offset = self.offset.saturating_add_signed(lines as isize).min(most);
+            KeyAction::Quit => {}
+            KeyAction::Scroll(lines) => {
+                let max_offset = self.visible_rows().len().saturating_sub(1);
+                self.offset = self.offset.saturating_add_signed(lines as isize).min(max_offset);
             }
-            Action::Sort => {
+            KeyAction::CycleSort => {
                 self.order = match self.order {
-                    Order::Lag => Order::Shard,
-                    Order::Shard => Order::Owner,
-                    Order::Owner => Order::Lag,
+                    SortOrder::Lag => SortOrder::Shard,
+                    SortOrder::Shard => SortOrder::Owner,
+                    SortOrder::Owner => SortOrder::Lag,
                 }
             }
-            Action::Ended => (self.shows_ended, self.offset) = (!self.shows_ended, 0),
+            KeyAction::ToggleEnded => (self.shows_ended, self.offset) = (!self.shows_ended, 0),
         }
     }
 
     /// The shards on the screen, in order.
-    fn shown(&self) -> Vec<&(Row, Rates)> {
+    fn visible_rows(&self) -> Vec<&(ShardRow, Rates)> {
         let mut rows: Vec<_> =
             self.rows.iter().filter(|(row, _)| self.shows_ended || row.state != State::Ended).collect();
         match self.order {
-            Order::Lag => rows.sort_by_key(|(row, _)| Reverse(row.lag)),
-            Order::Shard => {}
-            Order::Owner => rows.sort_by(|(one, _), (other, _)| one.owner.cmp(&other.owner)),
+            SortOrder::Lag => rows.sort_by_key(|(row, _)| Reverse(row.lag)),
+            SortOrder::Shard => {}
+            SortOrder::Owner => rows.sort_by(|(one, _), (other, _)| one.owner.cmp(&other.owner)),
         }
         rows
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
         let instances = self.instances();
-        let height = u16::try_from(instances.len().clamp(1, INSTANCES)).unwrap_or(1) + 2;
+        let height = u16::try_from(instances.len().clamp(1, MAX_SHOWN_INSTANCES)).unwrap_or(1) + 2;
         let [title, top, shards, foot] = Layout::vertical([
             Constraint::Length(1),
             Constraint::Length(height),
@@ -117,7 +117,7 @@ impl Screen {
         ])
         .areas(frame.area());
         frame.render_widget(self.title(title.width), title);
-        if self.has_looked {
+        if self.has_data {
             draw_instances(frame, top, instances);
         } else {
             let block = Block::bordered().title(" Instances ");
@@ -133,19 +133,19 @@ impl Screen {
 
     fn title(&self, width: u16) -> Line<'_> {
         let stream = Span::from(format!(" {} ", self.stream)).bold().reversed();
-        if !self.has_looked {
+        if !self.has_data {
             return Line::from(vec![stream, Span::from(format!(" consumer {}", self.consumer))]);
         }
         let open = self.rows.iter().filter(|(row, _)| row.state != State::Ended);
-        let furthest = self.rows.iter().filter_map(|(row, _)| row.known_lag()).max();
+        let furthest = self.rows.iter().filter_map(|(row, _)| row.exact_lag()).max();
         let mut title = Line::from(vec![
             stream,
             Span::from(format!(
                 " consumer {}   {}   furthest behind ",
                 self.consumer,
-                count(open.count() as u64, "shard")
+                pluralize(open.count() as u64, "shard")
             )),
-            Span::styled(furthest.map_or_else(|| "-".to_owned(), duration), lag_style(furthest)),
+            Span::styled(furthest.map_or_else(|| "-".to_owned(), format_duration), lag_style(furthest)),
         ]);
         // A figure that is cut off would be wrong.
         if title.width() > usize::from(width) {
@@ -160,33 +160,34 @@ impl Screen {
         for (row, _) in self.rows.iter().filter(|(row, _)| row.state != State::Ended) {
             if let Some(owner) = &row.owner {
                 let (shards, lag) = instances.entry(owner.as_str()).or_insert((0, None));
-                (*shards, *lag) = (*shards + 1, (*lag).max(row.known_lag()));
+                (*shards, *lag) = (*shards + 1, (*lag).max(row.exact_lag()));
             }
         }
         instances
     }
 
     fn draw_shards(&self, frame: &mut Frame<'_>, area: Rect) {
-        let shown = self.shown();
-        let longest = |text: fn(&Row) -> String| {
+        let shown = self.visible_rows();
+        let max_width = |text: fn(&ShardRow) -> String| {
             let width = shown.iter().map(|(row, _)| Span::from(text(row)).width()).max().unwrap_or(0);
             u16::try_from(width).unwrap_or(u16::MAX)
         };
-        let contents = Contents {
-            id: longest(|row| escape::line(row.shard.as_str())),
-            number: longest(|row| escape::line(shard_name::number(&row.shard))),
-            state: longest(|row| row.state.word().to_owned()),
-            owner: longest(|row| escape::line(or_nothing(row.owner.as_deref()))),
+        let contents = ContentWidths {
+            id: max_width(|row| escape::line(row.shard.as_str())),
+            number: max_width(|row| escape::line(shard_name::number(&row.shard))),
+            state: max_width(|row| row.state.as_str().to_owned()),
+            owner: max_width(|row| escape::line(or_placeholder(row.owner.as_deref()))),
         };
         let columns = columns::fit(area.width.saturating_sub(2), contents);
-        let line = |(row, rates): &&(Row, Rates)| TableRow::new(columns.iter().map(|(it, _)| cell(*it, row, rates)));
+        let line =
+            |(row, rates): &&(ShardRow, Rates)| TableRow::new(columns.iter().map(|(it, _)| cell(*it, row, rates)));
         let rows = shown.iter().skip(self.offset).map(line);
         let widths = columns.iter().map(|(_, width)| Constraint::Length(*width));
         let heading = TableRow::new(columns.iter().map(|(column, _)| column.heading())).bold();
         let order = match self.order {
-            Order::Lag => " Shards, the furthest behind first ",
-            Order::Shard => " Shards ",
-            Order::Owner => " Shards by owner ",
+            SortOrder::Lag => " Shards, the furthest behind first ",
+            SortOrder::Shard => " Shards ",
+            SortOrder::Owner => " Shards by owner ",
         };
         frame.render_widget(Table::new(rows, widths).header(heading).block(Block::bordered().title(order)), area);
     }
@@ -199,34 +200,34 @@ fn draw_instances(frame: &mut Frame<'_>, area: Rect, instances: BTreeMap<&str, (
         return;
     }
     let row = |(owner, (shards, lag)): (&str, (usize, Option<Duration>))| {
-        let behind = lag.map_or_else(|| "-".to_owned(), |lag| format!("{} behind", duration(lag)));
-        let cells = [Cell::from(escape::line(owner)), Cell::from(count(shards as u64, "shard"))];
+        let behind = lag.map_or_else(|| "-".to_owned(), |lag| format!("{} behind", format_duration(lag)));
+        let cells = [Cell::from(escape::line(owner)), Cell::from(pluralize(shards as u64, "shard"))];
         TableRow::new(cells.into_iter().chain([Cell::from(behind).style(lag_style(lag))]))
     };
     let widths = [Constraint::Fill(1), Constraint::Length(10), Constraint::Length(14)];
     frame.render_widget(Table::new(instances.into_iter().map(row), widths).block(block), area);
 }
 
-fn cell(column: Column, row: &Row, rates: &Rates) -> Cell<'static> {
+fn cell(column: Column, row: &ShardRow, rates: &Rates) -> Cell<'static> {
     let text = |text: Option<String>| Cell::from(text.unwrap_or_else(|| "-".to_owned()));
     match column {
         Column::Id => Cell::from(escape::line(row.shard.as_str())),
         Column::Number => Cell::from(escape::line(shard_name::number(&row.shard))),
-        Column::State => Cell::from(row.state.word()).fg(match row.state {
+        Column::State => Cell::from(row.state.as_str()).fg(match row.state {
             State::Live => Color::Green,
             State::Dead | State::Unreadable => Color::Red,
             State::Silent | State::Free => Color::Yellow,
             State::Held | State::Unread | State::Ended => Color::Reset,
         }),
         Column::Owner => text(row.owner.as_deref().map(escape::line)),
-        Column::Weight => text(row.weight.map(throughput)),
+        Column::Weight => text(row.weight.map(format_throughput)),
         Column::Lag => {
             let lag = row.error.as_ref().map_or_else(|| row.lag_text(), |_| Some("error".to_owned()));
-            text(lag).style(lag_style(row.known_lag()))
+            text(lag).style(lag_style(row.exact_lag()))
         }
-        Column::Trend => Cell::from(sparkline(&rates.lags)).style(lag_style(row.known_lag())),
+        Column::Trend => Cell::from(sparkline(&rates.lags)).style(lag_style(row.exact_lag())),
         Column::Speed => text(rates.speed.map(|speed| format!("{speed:.1}x"))),
-        Column::DoneIn => text(done_in(row.known_lag(), rates.speed).map(duration)),
+        Column::DoneIn => text(catch_up_time(row.exact_lag(), rates.speed).map(format_duration)),
         Column::Age => text(row.age_text()),
         Column::Records => text(rates.records.map(|records| records.to_string())),
     }
@@ -235,14 +236,14 @@ fn cell(column: Column, row: &Row, rates: &Rates) -> Cell<'static> {
 fn lag_style(lag: Option<Duration>) -> Style {
     match lag {
         None => Style::new(),
-        Some(lag) if lag >= FAR_BEHIND => Style::new().fg(Color::Red).add_modifier(Modifier::BOLD),
-        Some(lag) if lag >= BEHIND => Style::new().fg(Color::Yellow),
+        Some(lag) if lag >= CRITICAL_LAG => Style::new().fg(Color::Red).add_modifier(Modifier::BOLD),
+        Some(lag) if lag >= WARNING_LAG => Style::new().fg(Color::Yellow),
         Some(_) => Style::new().fg(Color::Green),
     }
 }
 
 /// When a shard has caught up at this speed. None if it is at its tip or does not catch up.
-fn done_in(lag: Option<Duration>, speed: Option<f64>) -> Option<Duration> {
+fn catch_up_time(lag: Option<Duration>, speed: Option<f64>) -> Option<Duration> {
     let (lag, speed) = lag.zip(speed)?;
     // A small lag comes and goes with each checkpoint.
     let catches_up = speed > 1.05 && lag > Duration::from_secs(10);
@@ -253,9 +254,10 @@ fn done_in(lag: Option<Duration>, speed: Option<f64>) -> Option<Duration> {
 fn sparkline(values: &[u64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     // Below a second all is well, so small differences do not matter.
-    let most = values.iter().copied().max().unwrap_or(0).max(1_000);
-    let bar =
-        |value: &u64| usize::try_from(u128::from(*value) * 7 / u128::from(most)).map_or('█', |height| BARS[height]);
+    let max_value = values.iter().copied().max().unwrap_or(0).max(1_000);
+    let bar = |value: &u64| {
+        usize::try_from(u128::from(*value) * 7 / u128::from(max_value)).map_or('█', |height| BARS[height])
+    };
     values.iter().map(bar).collect()
 }
 
@@ -266,10 +268,10 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::{holders::Holders, lineage::tests::listing, progress::Progress, report::Moment};
+    use crate::{lag_search::ShardLag, lineage::tests::listing, liveness::LivenessTracker, report::ConsumerSnapshot};
 
     /// Three shards: one ended, one behind, one at its tip.
-    fn look() -> Vec<(Row, Rates)> {
+    fn look() -> Vec<(ShardRow, Rates)> {
         let lease = |shard: &str, owner: Option<&str>, checkpoint| {
             let lease = Lease::new(LeaseKey::new("archive", "quakes", shard), Seen::new(3, 9));
             lease.with_owner(owner.map(Into::into)).with_checkpoint(Some(checkpoint))
@@ -280,19 +282,19 @@ mod tests {
             lease("shardId-2", Some("worker-b"), Checkpoint::Since(1)).with_weight(Some(340_000)),
         ]);
         let progress =
-            |seconds| Progress { lag: Duration::from_secs(seconds), is_upper_bound: false, arrived_at: Some(0) };
+            |seconds| ShardLag { lag: Duration::from_secs(seconds), is_upper_bound: false, arrived_at: Some(0) };
         let progress = [("shardId-1".into(), Ok(progress(0))), ("shardId-2".into(), Ok(progress(600)))].into();
         let shards = listing("shardId-0! shardId-1<shardId-0 shardId-2<shardId-0");
-        let (now, holders) = (Instant::now(), Holders::default());
-        let moment = Moment {
+        let (now, holders) = (Instant::now(), LivenessTracker::default());
+        let moment = ConsumerSnapshot {
             shards: &shards,
             leases: &leases,
-            holders: &holders,
-            progress: &progress,
+            tracker: &holders,
+            lags: &progress,
             now,
             service_now: 9_000,
         };
-        let rates = |row: &Row| match row.lag {
+        let rates = |row: &ShardRow| match row.lag {
             Some(Duration::ZERO) => Rates { speed: Some(1.0), lags: vec![0, 0], records: None },
             _ => Rates { speed: Some(3.0), lags: vec![700_000, 350_000, 600_000], records: Some(250) },
         };
@@ -342,14 +344,15 @@ mod tests {
     fn keys_sort_scroll_and_show_more_and_an_error_keeps_the_shards() {
         let mut screen = Screen::new("quakes", "archive");
         screen.update(Ok(look()));
-        let shards = |screen: &Screen| screen.shown().iter().map(|(row, _)| row.shard.to_string()).collect::<Vec<_>>();
-        screen.apply(Action::Sort);
+        let shards =
+            |screen: &Screen| screen.visible_rows().iter().map(|(row, _)| row.shard.to_string()).collect::<Vec<_>>();
+        screen.apply(KeyAction::CycleSort);
         assert_eq!(shards(&screen), ["shardId-1", "shardId-2"]);
-        screen.apply(Action::Ended);
+        screen.apply(KeyAction::ToggleEnded);
         assert_eq!(shards(&screen), ["shardId-0", "shardId-1", "shardId-2"]);
-        screen.apply(Action::Scroll(20));
+        screen.apply(KeyAction::Scroll(20));
         assert_eq!(screen.offset, 2);
-        screen.apply(Action::Scroll(-1));
+        screen.apply(KeyAction::Scroll(-1));
         screen.update(Err("the table is missing".to_owned()));
         let lines = drawn(&screen);
         assert!(lines[7].starts_with("│shardId-1"), "{lines:#?}");

@@ -11,27 +11,27 @@ use futures::{StreamExt, stream};
 use kinesis_stream::{Checkpoint, ShardId};
 
 use crate::{
+    lag_search::Page,
     lineage::Shard,
-    progress::Page,
-    stream::{AT_ONCE, Stream},
+    stream_client::{MAX_CONCURRENT_READS, StreamClient},
 };
 
 /// How many samples a rate covers.
-const KEPT: usize = 3;
+const MAX_SAMPLES: usize = 3;
 
 /// About the most bytes of one read: the consumers of a shard share 2 MiB a second.
-const BYTES: usize = 1 << 20;
+const TARGET_READ_BYTES: usize = 1 << 20;
 
 /// The most records of a read while their size is not known.
-const FIRST_LIMIT: i32 = 1_000;
+const INITIAL_READ_LIMIT: i32 = 1_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Traffic(BTreeMap<ShardId, Meter>);
+pub(super) struct Traffic(BTreeMap<ShardId, ArrivalRateMeter>);
 
 #[derive(Debug, Default)]
-struct Meter {
+struct ArrivalRateMeter {
     samples: VecDeque<Sample>,
-    /// How many records of the last size make [`BYTES`].
+    /// How many records of the last size make [`TARGET_READ_BYTES`].
     limit: Option<i32>,
 }
 
@@ -43,14 +43,14 @@ struct Sample {
 
 impl Traffic {
     /// Takes a sample of the time before `now`, in Unix milliseconds. A shard that cannot be read has no rate.
-    pub(super) async fn measure(&mut self, stream: &Stream, shards: &[Shard], now: i64, time: Duration) {
+    pub(super) async fn measure(&mut self, stream: &StreamClient, shards: &[Shard], now: i64, time: Duration) {
         let since = now - i64::try_from(time.as_millis()).unwrap_or(i64::MAX).clamp(1_000, 10_000);
         let mut earlier = mem::take(&mut self.0);
         let measured = stream::iter(shards.iter().filter(|shard| !shard.closed)).map(|shard| {
             let meter = earlier.remove(&shard.id).unwrap_or_default();
             async move { Some((shard.id.clone(), meter.measure(stream, &shard.id, since, now).await.ok()?)) }
         });
-        self.0 = measured.buffer_unordered(AT_ONCE).filter_map(async |meter| meter).collect().await;
+        self.0 = measured.buffer_unordered(MAX_CONCURRENT_READS).filter_map(async |meter| meter).collect().await;
     }
 
     /// In records a second. A trickle is 1, so that 0 means none.
@@ -62,16 +62,16 @@ impl Traffic {
     }
 }
 
-impl Meter {
-    async fn measure(mut self, stream: &Stream, shard: &ShardId, since: i64, until: i64) -> Result<Self> {
-        let place = stream.open(shard, &Checkpoint::Since(since)).await?;
-        let read = stream.read(shard, place, self.limit.unwrap_or(FIRST_LIMIT)).await?;
+impl ArrivalRateMeter {
+    async fn measure(mut self, stream: &StreamClient, shard: &ShardId, since: i64, until: i64) -> Result<Self> {
+        let iterator = stream.shard_iterator(shard, &Checkpoint::Since(since)).await?;
+        let read = stream.read(shard, iterator, self.limit.unwrap_or(INITIAL_READ_LIMIT)).await?;
         let bytes: usize = read.records.iter().map(|record| record.data.as_ref().len()).sum();
-        if let Some(limit) = (BYTES * read.records.len()).checked_div(bytes) {
+        if let Some(limit) = (TARGET_READ_BYTES * read.records.len()).checked_div(bytes) {
             self.limit = i32::try_from(limit.clamp(10, 10_000)).ok();
         }
-        self.samples.extend(Sample::of(&read.into(), since, until));
-        if self.samples.len() > KEPT {
+        self.samples.extend(Sample::from_page(&read.into(), since, until));
+        if self.samples.len() > MAX_SAMPLES {
             self.samples.pop_front();
         }
         Ok(self)
@@ -81,9 +81,9 @@ impl Meter {
 impl Sample {
     /// Of a page that begins at `since`. One that ends before `until` covers the time up to its last record, but at
     /// least a second: producers send in bursts, and a shard limits each second.
-    fn of(page: &Page, since: i64, until: i64) -> Option<Self> {
+    fn from_page(page: &Page, since: i64, until: i64) -> Option<Self> {
         let times = || page.records.iter().filter_map(|(_, arrived_at)| *arrived_at);
-        let is_whole = page.behind.is_zero() || page.next.is_none();
+        let is_whole = page.behind.is_zero() || page.next_iterator.is_none();
         let end = if is_whole { until } else { times().max()?.max(since + 1_000).min(until) };
         let records = times().filter(|time| *time < until).count() as u64;
         Some(Self { records, millis: end.abs_diff(since) })
@@ -107,8 +107,8 @@ mod tests {
         ];
         for (times, behind, expected) in table {
             let records = times.iter().map(|time| (String::new(), Some(*time))).collect();
-            let page = Page { behind: Duration::from_secs(behind), records, next: Some(String::new()) };
-            assert_eq!(Sample::of(&page, 0, 5_000).map(|it| (it.records, it.millis)), expected, "{times:?}");
+            let page = Page { behind: Duration::from_secs(behind), records, next_iterator: Some(String::new()) };
+            assert_eq!(Sample::from_page(&page, 0, 5_000).map(|it| (it.records, it.millis)), expected, "{times:?}");
         }
     }
 }

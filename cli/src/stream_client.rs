@@ -27,26 +27,26 @@ use kinesis_stream::{Checkpoint, ShardId};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    lag_search::{LagSearch, Page, ShardLag},
     lineage::Shard,
-    progress::{Page, Progress, Search},
 };
 
 /// How many shards are read at the same time.
-pub(crate) const AT_ONCE: usize = 32;
+pub(crate) const MAX_CONCURRENT_READS: usize = 32;
 
 /// The pause between two reads of a shard. It leaves two of the five reads a second to the consumers.
-pub(crate) const READ_PAUSE: Duration = Duration::from_millis(334);
+pub(crate) const READ_INTERVAL: Duration = Duration::from_millis(334);
 
 /// The pause before a read of a search for records: all consumers of a shard share five reads a second.
-const SEARCH_PAUSE: Duration = Duration::from_millis(200);
+const SEARCH_READ_DELAY: Duration = Duration::from_millis(200);
 
 /// A shard throttles for 5 s after a read of 10 MiB, and longer if it is busy. The pauses leave it to its consumers.
-const THROTTLED_PAUSE: Duration = Duration::from_secs(2);
-const THROTTLED_TRIES: u32 = 30;
+const THROTTLE_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_THROTTLED_ATTEMPTS: u32 = 30;
 
 /// One stream.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct StreamClient {
     client: Client,
     /// Its name, or its ARN.
     name: String,
@@ -54,7 +54,7 @@ pub(crate) struct Stream {
 
 /// When the stream was created, and what time it is.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Description {
+pub(crate) struct StreamInfo {
     /// In Unix milliseconds.
     pub(crate) created: Option<i64>,
     pub(crate) clock: ServiceClock,
@@ -65,29 +65,29 @@ pub(crate) struct Description {
 /// The clock of the service, by which records have their times.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceClock {
-    told: i64,
-    noted_at: Instant,
+    reported_millis: i64,
+    received_at: Instant,
 }
 
 impl ServiceClock {
     /// A time that is not before the present: the service tells whole seconds.
-    pub(crate) fn at_most(self) -> i64 {
+    pub(crate) fn now_upper_bound(self) -> i64 {
         self.now().saturating_add(1_000)
     }
 
     /// The present, in Unix milliseconds.
     pub(crate) fn now(self) -> i64 {
-        self.told.saturating_add(i64::try_from(self.noted_at.elapsed().as_millis()).unwrap_or(i64::MAX))
+        self.reported_millis.saturating_add(i64::try_from(self.received_at.elapsed().as_millis()).unwrap_or(i64::MAX))
     }
 }
 
 /// How far the checkpoints of some shards are behind; an error is a text to show.
-pub(crate) type ProgressByShard = BTreeMap<ShardId, Result<Progress, String>>;
+pub(crate) type LagByShard = BTreeMap<ShardId, Result<ShardLag, String>>;
 
 /// Where the measurement of each shard has ended. Its iterator lives for five minutes.
-pub(crate) type Searches = BTreeMap<ShardId, Search>;
+pub(crate) type LagSearches = BTreeMap<ShardId, LagSearch>;
 
-impl Stream {
+impl StreamClient {
     pub(crate) fn new(client: Client, name: String) -> Self {
         Self { client, name }
     }
@@ -98,22 +98,22 @@ impl Stream {
         if self.name.starts_with("arn:") { (None, name) } else { (name, None) }
     }
 
-    pub(crate) async fn describe(&self) -> Result<Description> {
+    pub(crate) async fn describe(&self) -> Result<StreamInfo> {
         let date = ResponseDate::default();
         let (name, arn) = self.name_or_arn();
         let call = self.client.describe_stream_summary().set_stream_name(name).set_stream_arn(arn);
-        let answer = call.customize().interceptor(date.clone()).send().await;
-        let answer = answer.with_context(|| format!("cannot describe the stream {}", self.name))?;
-        let summary = answer.stream_description_summary;
-        let created = summary.as_ref().and_then(|it| millis(it.stream_creation_timestamp));
+        let response = call.customize().interceptor(date.clone()).send().await;
+        let response = response.with_context(|| format!("cannot describe the stream {}", self.name))?;
+        let summary = response.stream_description_summary;
+        let created = summary.as_ref().and_then(|it| to_unix_millis(it.stream_creation_timestamp));
         let strategy = summary.and_then(|it| it.record_distribution_strategy);
         let ignores_keys = strategy.is_some_and(|it| it != RecordDistributionStrategy::UserPartitionKey);
-        let told = date.get().unwrap_or_else(|| Timestamp::now().as_millisecond());
-        Ok(Description { created, clock: ServiceClock { told, noted_at: Instant::now() }, ignores_keys })
+        let reported_millis = date.get().unwrap_or_else(|| Timestamp::now().as_millisecond());
+        Ok(StreamInfo { created, clock: ServiceClock { reported_millis, received_at: Instant::now() }, ignores_keys })
     }
 
     /// Fails if the stream does not exist or cannot be reached. A producer need not be allowed to describe it.
-    pub(crate) async fn check(&self) -> Result<()> {
+    pub(crate) async fn check_reachable(&self) -> Result<()> {
         let is_denied = |error: &anyhow::Error| {
             let failed = error.downcast_ref::<SdkError<DescribeStreamSummaryError>>();
             failed.and_then(ProvideErrorMetadata::code) == Some("AccessDeniedException")
@@ -140,13 +140,13 @@ impl Stream {
 
     /// How far the checkpoints of these shards are behind, with at most this many reads of each shard. A search goes on
     /// where it ended the last time, if its checkpoint is the same.
-    pub(crate) async fn progress<'a>(
+    pub(crate) async fn measure_lags<'a>(
         &self,
         checkpoints: impl Iterator<Item = (&'a ShardId, Checkpoint, Option<i64>)>,
         clock: ServiceClock,
-        reads: u32,
-        searches: &mut Searches,
-    ) -> ProgressByShard {
+        max_reads: u32,
+        searches: &mut LagSearches,
+    ) -> LagByShard {
         let mut earlier = mem::take(searches);
         let unended = checkpoints.filter(|(_, checkpoint, _)| *checkpoint != Checkpoint::ShardEnd);
         let results = stream::iter(unended).map(|(shard, checkpoint, quiet_until)| {
@@ -154,66 +154,73 @@ impl Stream {
             async move {
                 let mut search = match earlier {
                     Some(search) => search,
-                    None => self.begin(shard, checkpoint).await?,
+                    None => self.start_search(shard, checkpoint).await?,
                 };
                 search.quiet_until = quiet_until;
-                self.search(shard, search, clock, reads).await
+                self.advance_search(shard, search, clock, max_reads).await
             }
             .map(|search| (shard.clone(), search))
         });
-        let (mut results, mut progress) = (results.buffer_unordered(AT_ONCE), ProgressByShard::new());
+        let (mut results, mut lags) = (results.buffer_unordered(MAX_CONCURRENT_READS), LagByShard::new());
         while let Some((shard, search)) = results.next().await {
-            let found = search.as_ref().map(|search| search.progress(clock.now()));
-            progress.insert(shard.clone(), found.map_err(|error| format!("{error:#}")));
+            let found = search.as_ref().map(|search| search.lag(clock.now()));
+            lags.insert(shard.clone(), found.map_err(|error| format!("{error:#}")));
             searches.extend(search.map(|search| (shard, search)));
         }
-        progress
+        lags
     }
 
     /// A search from a checkpoint. The service may refuse one whose record it no longer keeps, as of a shard that was
     /// idle for longer than the retention. Then nothing that it keeps was read.
-    async fn begin(&self, shard: &ShardId, checkpoint: Checkpoint) -> Result<Search> {
-        let place = match self.open(shard, &checkpoint).await {
-            Err(error) if is_refused(&error) => self.open(shard, &Checkpoint::Since(0)).await?,
-            place => place?,
+    async fn start_search(&self, shard: &ShardId, checkpoint: Checkpoint) -> Result<LagSearch> {
+        let iterator = match self.shard_iterator(shard, &checkpoint).await {
+            Err(error) if is_position_rejected(&error) => self.shard_iterator(shard, &Checkpoint::Since(0)).await?,
+            iterator => iterator?,
         };
-        Ok(Search::new(checkpoint, place))
+        Ok(LagSearch::new(checkpoint, iterator))
     }
 
-    async fn search(&self, shard: &ShardId, mut search: Search, clock: ServiceClock, reads: u32) -> Result<Search> {
-        for left in (0..reads).rev() {
-            if let Some(time) = search.shortcut(clock.now()) {
-                search.jump(self.open(shard, &Checkpoint::Since(time)).await?);
+    async fn advance_search(
+        &self,
+        shard: &ShardId,
+        mut search: LagSearch,
+        clock: ServiceClock,
+        max_reads: u32,
+    ) -> Result<LagSearch> {
+        for reads_left in (0..max_reads).rev() {
+            if let Some(time) = search.skip_target(clock.now()) {
+                search.skip_to(self.shard_iterator(shard, &Checkpoint::Since(time)).await?);
             }
-            let Some((place, limit)) = search.next_read() else { break };
-            search.read(self.read(shard, Some(place), limit).await?.into(), clock.now());
-            if left == 0 || !search.progress(clock.now()).is_upper_bound {
+            let Some((iterator, limit)) = search.next_read() else { break };
+            search.on_page(self.read(shard, Some(iterator), limit).await?.into(), clock.now());
+            if reads_left == 0 || !search.lag(clock.now()).is_upper_bound {
                 break;
             }
-            sleep(READ_PAUSE).await;
+            sleep(READ_INTERVAL).await;
         }
         Ok(search)
     }
 
     /// The iterator that begins at the record of a checkpoint, or at its time.
-    pub(crate) async fn open(&self, shard: &ShardId, checkpoint: &Checkpoint) -> Result<Option<String>> {
+    pub(crate) async fn shard_iterator(&self, shard: &ShardId, checkpoint: &Checkpoint) -> Result<Option<String>> {
         let (name, arn) = self.name_or_arn();
-        let place = self.client.get_shard_iterator().set_stream_name(name).set_stream_arn(arn).shard_id(shard.as_str());
-        let at = |number: &str| {
-            let place = place.clone().shard_iterator_type(ShardIteratorType::AtSequenceNumber);
-            place.starting_sequence_number(number)
+        let request =
+            self.client.get_shard_iterator().set_stream_name(name).set_stream_arn(arn).shard_id(shard.as_str());
+        let at_sequence_number = |number: &str| {
+            let request = request.clone().shard_iterator_type(ShardIteratorType::AtSequenceNumber);
+            request.starting_sequence_number(number)
         };
-        let place = match checkpoint {
-            Checkpoint::After(number) => at(number.sequence_number().as_str()),
-            Checkpoint::At(number) => at(number.as_str()),
+        let request = match checkpoint {
+            Checkpoint::After(number) => at_sequence_number(number.sequence_number().as_str()),
+            Checkpoint::At(number) => at_sequence_number(number.as_str()),
             Checkpoint::Since(millis @ 1..) => {
-                let place = place.shard_iterator_type(ShardIteratorType::AtTimestamp);
-                place.timestamp(DateTime::from_millis(*millis))
+                let request = request.shard_iterator_type(ShardIteratorType::AtTimestamp);
+                request.timestamp(DateTime::from_millis(*millis))
             }
-            _ => place.shard_iterator_type(ShardIteratorType::TrimHorizon),
+            _ => request.shard_iterator_type(ShardIteratorType::TrimHorizon),
         };
-        let placed = place.send().await.with_context(|| format!("cannot open {shard} at {checkpoint}"))?;
-        Ok(placed.shard_iterator)
+        let response = request.send().await.with_context(|| format!("cannot open {shard} at {checkpoint}"))?;
+        Ok(response.shard_iterator)
     }
 
     /// The first records from this checkpoint on, at most this many. Empty if there is none.
@@ -221,40 +228,41 @@ impl Stream {
         &self,
         shard: &ShardId,
         from: &Checkpoint,
-        most: i32,
+        limit: i32,
     ) -> Result<Vec<types::Record>> {
-        let mut place = self.open(shard, from).await?;
-        while let Some(at) = place {
-            sleep(SEARCH_PAUSE).await;
-            let page = self.read_despite_throttling(shard, &at, most).await?;
+        let mut next_iterator = self.shard_iterator(shard, from).await?;
+        while let Some(iterator) = next_iterator {
+            sleep(SEARCH_READ_DELAY).await;
+            let page = self.read_with_backoff(shard, &iterator, limit).await?;
             if !page.records.is_empty() {
                 return Ok(page.records);
             }
             // A page can be empty although records follow.
-            place = page.next_shard_iterator.filter(|_| page.millis_behind_latest.is_some_and(|behind| behind > 0));
+            next_iterator =
+                page.next_shard_iterator.filter(|_| page.millis_behind_latest.is_some_and(|behind| behind > 0));
         }
         Ok(Vec::new())
     }
 
     /// The next records, at most this many.
-    pub(crate) async fn read(&self, shard: &ShardId, place: Option<String>, limit: i32) -> Result<GetRecordsOutput> {
+    pub(crate) async fn read(&self, shard: &ShardId, iterator: Option<String>, limit: i32) -> Result<GetRecordsOutput> {
         // Only the ARN leads to a stream of another account.
         let (_, arn) = self.name_or_arn();
-        let read = self.client.get_records().set_stream_arn(arn).set_shard_iterator(place).limit(limit).send().await;
+        let read = self.client.get_records().set_stream_arn(arn).set_shard_iterator(iterator).limit(limit).send().await;
         read.with_context(|| format!("cannot read {shard}"))
     }
 
     /// Like [`read`](Self::read), but retries for about a minute while the shard is throttled.
-    pub(crate) async fn read_despite_throttling(
+    pub(crate) async fn read_with_backoff(
         &self,
         shard: &ShardId,
-        place: &str,
+        iterator: &str,
         limit: i32,
     ) -> Result<GetRecordsOutput> {
-        let read = || self.read(shard, Some(place.to_owned()), limit);
-        for _ in 1..THROTTLED_TRIES {
+        let read = || self.read(shard, Some(iterator.to_owned()), limit);
+        for _ in 1..MAX_THROTTLED_ATTEMPTS {
             match read().await {
-                Err(error) if is_throttled(&error) => sleep(THROTTLED_PAUSE).await,
+                Err(error) if is_throttled(&error) => sleep(THROTTLE_BACKOFF).await,
                 page => return page,
             }
         }
@@ -268,7 +276,7 @@ fn is_throttled(error: &anyhow::Error) -> bool {
 }
 
 /// Whether [`Stream::describe`] has failed because the stream does not exist.
-pub(crate) fn is_missing(error: &anyhow::Error) -> bool {
+pub(crate) fn is_stream_not_found(error: &anyhow::Error) -> bool {
     let failed = error.downcast_ref::<SdkError<DescribeStreamSummaryError>>();
     failed.and_then(ProvideErrorMetadata::code) == Some("ResourceNotFoundException")
 }
@@ -279,7 +287,7 @@ pub(crate) fn is_listing_denied(error: &anyhow::Error) -> bool {
 }
 
 /// Whether the service refuses the place of an iterator, or does not know its shard.
-pub(crate) fn is_refused(error: &anyhow::Error) -> bool {
+pub(crate) fn is_position_rejected(error: &anyhow::Error) -> bool {
     let failed = error.downcast_ref::<SdkError<GetShardIteratorError>>();
     failed
         .and_then(SdkError::as_service_error)
@@ -290,17 +298,17 @@ impl From<GetRecordsOutput> for Page {
     fn from(read: GetRecordsOutput) -> Self {
         let behind = u64::try_from(read.millis_behind_latest.unwrap_or_default()).unwrap_or_default();
         let records = read.records.iter().map(|record| (record.sequence_number.clone(), arrived_at(record))).collect();
-        Self { behind: Duration::from_millis(behind), records, next: read.next_shard_iterator }
+        Self { behind: Duration::from_millis(behind), records, next_iterator: read.next_shard_iterator }
     }
 }
 
 /// When a record arrived, in Unix milliseconds.
 pub(crate) fn arrived_at(record: &types::Record) -> Option<i64> {
-    record.approximate_arrival_timestamp.and_then(millis)
+    record.approximate_arrival_timestamp.and_then(to_unix_millis)
 }
 
 /// Rounds, because the SDK reads `1700000000.123` as the floating-point number just below it.
-fn millis(time: DateTime) -> Option<i64> {
+fn to_unix_millis(time: DateTime) -> Option<i64> {
     let millis = (i64::from(time.subsec_nanos()) + 500_000) / 1_000_000;
     time.secs().checked_mul(1_000)?.checked_add(millis)
 }

@@ -9,11 +9,11 @@ use std::{cmp::Reverse, collections::HashMap};
 use serde::Serialize;
 
 #[derive(Debug)]
-pub(super) struct HeavyKeys {
+pub(super) struct HeavyHitters {
     capacity: usize,
     counters: HashMap<Box<str>, Counter>,
     /// No key that is not in the table weighs more.
-    forgotten: u64,
+    max_evicted_weight: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +21,7 @@ struct Counter {
     /// Since the key entered the table.
     counted: u64,
     /// The most that it had before.
-    missed: u64,
+    max_missed: u64,
 }
 
 /// The weight of a key is between `count` and `at_most`.
@@ -32,9 +32,9 @@ pub(super) struct HeavyKey {
     pub(super) at_most: u64,
 }
 
-impl HeavyKeys {
+impl HeavyHitters {
     pub(super) fn new(capacity: usize) -> Self {
-        Self { capacity, counters: HashMap::new(), forgotten: 0 }
+        Self { capacity, counters: HashMap::new(), max_evicted_weight: 0 }
     }
 
     pub(super) fn add(&mut self, key: &str, weight: u64) {
@@ -43,41 +43,41 @@ impl HeavyKeys {
             return;
         }
         if self.counters.len() >= self.capacity {
-            let mut weights: Vec<_> = self.counters.values().map(|it| it.counted + it.missed).collect();
+            let mut weights: Vec<_> = self.counters.values().map(|it| it.counted + it.max_missed).collect();
             let median = *weights.select_nth_unstable(self.capacity / 2).1;
-            self.counters.retain(|_, it| it.counted + it.missed > median);
-            self.forgotten = median;
+            self.counters.retain(|_, it| it.counted + it.max_missed > median);
+            self.max_evicted_weight = median;
         }
-        self.counters.insert(key.into(), Counter { counted: weight, missed: self.forgotten });
+        self.counters.insert(key.into(), Counter { counted: weight, max_missed: self.max_evicted_weight });
     }
 
     /// By how much a count can be too low.
-    pub(super) fn error(&self) -> u64 {
-        self.forgotten
+    pub(super) fn error_bound(&self) -> u64 {
+        self.max_evicted_weight
     }
 
     /// The heaviest keys, without those that may be lighter than a forgotten one.
-    pub(super) fn heaviest(&self, most: usize) -> Vec<HeavyKey> {
-        let mut keys: Vec<_> = self.counters.iter().filter(|(_, it)| it.counted > self.forgotten).collect();
+    pub(super) fn heaviest(&self, max_keys: usize) -> Vec<HeavyKey> {
+        let mut keys: Vec<_> = self.counters.iter().filter(|(_, it)| it.counted > self.max_evicted_weight).collect();
         keys.sort_unstable_by_key(|(key, it)| (Reverse(it.counted), *key));
         let heavy = |(key, it): (&str, &Counter)| HeavyKey {
             key: key.to_owned(),
             count: it.counted,
-            at_most: it.counted + it.missed,
+            at_most: it.counted + it.max_missed,
         };
-        keys.into_iter().take(most).map(|(key, it)| heavy((key, it))).collect()
+        keys.into_iter().take(max_keys).map(|(key, it)| heavy((key, it))).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::census::hash_key;
+    use crate::keys::load_counter::hash_key;
 
     #[test]
     fn the_bounds_hold_against_exact_counts() {
         for seed in 0..40_u64 {
-            let (mut heavy, mut exact, mut total) = (HeavyKeys::new(32), HashMap::<String, u64>::new(), 0);
+            let (mut heavy, mut exact, mut total) = (HeavyHitters::new(32), HashMap::<String, u64>::new(), 0);
             for step in 0..2_000 {
                 let random = hash_key(&format!("{seed} {step}"));
                 // Few keys or many, some far more frequent than others, and some only late.
@@ -88,14 +88,19 @@ mod tests {
                 total += weight;
                 assert!(heavy.counters.len() <= 32);
             }
-            assert!(heavy.error() <= 2 * total / 32 && (exact.len() > 32 || heavy.error() == 0), "seed {seed}");
+            assert!(
+                heavy.error_bound() <= 2 * total / 32 && (exact.len() > 32 || heavy.error_bound() == 0),
+                "seed {seed}"
+            );
             let shown = heavy.heaviest(32);
             for (key, weight) in exact {
-                let bounds =
-                    shown.iter().find(|it| it.key == key).map_or(0..=2 * heavy.error(), |it| it.count..=it.at_most);
+                let bounds = shown
+                    .iter()
+                    .find(|it| it.key == key)
+                    .map_or(0..=2 * heavy.error_bound(), |it| it.count..=it.at_most);
                 assert!(bounds.contains(&weight), "seed {seed}: {key} has {weight}, not {bounds:?}");
             }
-            assert!(shown.iter().all(|it| it.at_most - it.count <= heavy.error()), "seed {seed}");
+            assert!(shown.iter().all(|it| it.at_most - it.count <= heavy.error_bound()), "seed {seed}");
         }
     }
 }

@@ -15,26 +15,26 @@ use anyhow::{Context, Result, bail};
 use kinesis_stream::Record;
 use md5::{Digest, Md5};
 
-use crate::ending::Ending;
+use crate::cli_error::CliError;
 
-const FORMAT: &str = "kinesis-stream-redrive/1";
+const FORMAT_HEADER: &str = "kinesis-stream-redrive/1";
 
 /// Identifies a record and where it is published. It is part of the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Id(u128);
+pub(super) struct RedriveId(u128);
 
-impl Id {
+impl RedriveId {
     /// `created` is when the stream of the letters was created: streams of other regions and accounts, and earlier
     /// ones, can have its name.
-    pub(super) fn of(record: &Record, target: &str, created: Option<i64>) -> Self {
+    pub(super) fn new(record: &Record, target: &str, created: Option<i64>) -> Self {
         let (created, index) =
             (created.unwrap_or_default().to_string(), record.sub_sequence_number().unwrap_or_default());
         let (number, index) = (record.sequence_number().as_str(), index.to_string());
         let key = record.partition_key().unwrap_or_default();
         let texts = [
             &created,
-            super::name_of(target),
-            super::name_of(record.stream()),
+            super::stream_name(target),
+            super::stream_name(record.stream()),
             record.shard().as_str(),
             number,
             &index,
@@ -50,7 +50,7 @@ impl Id {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mark {
+pub(super) enum RedriveStatus {
     /// Written before the call. If it is the last mark, the record may or may not be in its stream.
     Sending,
     Published,
@@ -58,8 +58,8 @@ pub(super) enum Mark {
     Refused,
 }
 
-impl Mark {
-    fn word(self) -> &'static str {
+impl RedriveStatus {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Sending => "sending",
             Self::Published => "published",
@@ -69,33 +69,37 @@ impl Mark {
 }
 
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(super) struct RedriveLog {
     path: PathBuf,
     /// None in a dry run. It holds the lock.
     file: Option<File>,
     /// Of earlier runs.
-    marks: HashMap<Id, Mark>,
+    earlier_runs: HashMap<RedriveId, RedriveStatus>,
     /// Of this run.
-    new_marks: HashMap<Id, Mark>,
+    this_run: HashMap<RedriveId, RedriveStatus>,
 }
 
-pub(super) fn default_path(stream: &str) -> Result<PathBuf, Ending> {
+pub(super) fn default_path(stream: &str) -> Result<PathBuf, CliError> {
     let named = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|folder| folder.is_absolute());
     let folder = named.or_else(|| Some(env::home_dir()?.join(".local").join("state")));
-    let folder = folder.ok_or_else(|| Ending::Usage("no home directory is known: name a file with --state".into()))?;
+    let folder =
+        folder.ok_or_else(|| CliError::Usage("no home directory is known: name a file with --state".into()))?;
     Ok(folder.join("kinesis-stream").join(format!("redrive-{stream}.log")))
 }
 
-impl Journal {
+impl RedriveLog {
     /// For a dry run, which changes no file.
     pub(super) fn read(path: &Path) -> Result<Self> {
-        let marks = match File::open(path) {
+        let statuses = match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => HashMap::new(),
             file => {
-                file.map_err(Into::into).and_then(|it| parse(BufReader::new(it))).with_context(|| unusable(path))?.0
+                file.map_err(Into::into)
+                    .and_then(|it| parse(BufReader::new(it)))
+                    .with_context(|| error_context(path))?
+                    .0
             }
         };
-        Ok(Self { path: path.to_owned(), file: None, marks, new_marks: HashMap::new() })
+        Ok(Self { path: path.to_owned(), file: None, earlier_runs: statuses, this_run: HashMap::new() })
     }
 
     /// Opens or creates the file, for one run at a time.
@@ -104,70 +108,76 @@ impl Journal {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
             let mut file = File::options().read(true).append(true).create(true).open(path)?;
             match file.try_lock() {
-                Err(TryLockError::WouldBlock) => bail!(Ending::Refused("another redrive has it open".to_owned())),
+                Err(TryLockError::WouldBlock) => bail!(CliError::Refused("another redrive has it open".to_owned())),
                 locked => locked?,
             }
-            let (marks, length) = parse(BufReader::new(&file))?;
+            let (statuses, length) = parse(BufReader::new(&file))?;
             if length < file.metadata()?.len() {
                 File::options().write(true).open(path)?.set_len(length)?;
             }
             if length == 0 {
-                file.write_all(format!("{FORMAT}\n").as_bytes())?;
+                file.write_all(format!("{FORMAT_HEADER}\n").as_bytes())?;
             }
-            Ok(Self { path: path.to_owned(), file: Some(file), marks, new_marks: HashMap::new() })
+            Ok(Self { path: path.to_owned(), file: Some(file), earlier_runs: statuses, this_run: HashMap::new() })
         };
-        open().with_context(|| unusable(path))
+        open().with_context(|| error_context(path))
     }
 
     /// Whether no run has published the record, and this one has not tried to.
-    pub(super) fn is_due(&self, id: Id) -> bool {
-        self.marks.get(&id) != Some(&Mark::Published) && !self.new_marks.contains_key(&id)
+    pub(super) fn needs_publish(&self, id: RedriveId) -> bool {
+        self.earlier_runs.get(&id) != Some(&RedriveStatus::Published) && !self.this_run.contains_key(&id)
     }
 
     /// Whether an earlier run ended without an answer for the record.
-    pub(super) fn was_in_flight(&self, id: Id) -> bool {
-        self.marks.get(&id) == Some(&Mark::Sending)
+    pub(super) fn was_in_flight(&self, id: RedriveId) -> bool {
+        self.earlier_runs.get(&id) == Some(&RedriveStatus::Sending)
     }
 
-    pub(super) fn mark(&mut self, id: Id, mark: Mark) -> Result<()> {
-        self.new_marks.insert(id, mark);
+    pub(super) fn append(&mut self, id: RedriveId, status: RedriveStatus) -> Result<()> {
+        self.this_run.insert(id, status);
         let Some(file) = &mut self.file else { return Ok(()) };
-        file.write_all(format!("{} {:032x}\n", mark.word(), id.0).as_bytes()).with_context(|| unusable(&self.path))
+        file.write_all(format!("{} {:032x}\n", status.as_str(), id.0).as_bytes())
+            .with_context(|| error_context(&self.path))
     }
 
     /// Returns once the marks are on the disk.
     pub(super) fn close(self) -> Result<()> {
-        self.file.as_ref().map_or(Ok(()), File::sync_all).with_context(|| unusable(&self.path))
+        self.file.as_ref().map_or(Ok(()), File::sync_all).with_context(|| error_context(&self.path))
     }
 }
 
-fn unusable(path: &Path) -> String {
+fn error_context(path: &Path) -> String {
     format!("cannot use {} (--state)", path.display())
 }
 
 /// The marks, and the length of the whole lines. A full disk or a crash can leave part of a line at the end.
-fn parse(mut file: impl BufRead) -> Result<(HashMap<Id, Mark>, u64)> {
-    let (mut marks, mut length, mut line) = (HashMap::new(), 0, Vec::new());
+fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u64)> {
+    let (mut statuses, mut length, mut line) = (HashMap::new(), 0, Vec::new());
     for number in 1_u64.. {
         line.clear();
         io::Read::take(&mut file, 64).read_until(b'\n', &mut line)?;
         let text = String::from_utf8_lossy(&line);
-        let is_cut_off = !text.ends_with('\n') && line.len() < 64 && (number > 1 || FORMAT.starts_with(&*text));
+        let is_truncated =
+            !text.ends_with('\n') && line.len() < 64 && (number > 1 || FORMAT_HEADER.starts_with(&*text));
         match text.trim_end() {
-            _ if is_cut_off => break,
-            FORMAT if number == 1 => {}
-            _ if number == 1 => bail!("its format is not {FORMAT}: another program or a newer version wrote it"),
-            text => marks.extend([entry(text).with_context(|| format!("line {number} is damaged: remove it"))?]),
+            _ if is_truncated => break,
+            FORMAT_HEADER if number == 1 => {}
+            _ if number == 1 => bail!("its format is not {FORMAT_HEADER}: another program or a newer version wrote it"),
+            text => {
+                statuses.extend([parse_line(text).with_context(|| format!("line {number} is damaged: remove it"))?])
+            }
         }
         length += line.len() as u64;
     }
-    Ok((marks, length))
+    Ok((statuses, length))
 }
 
-fn entry(line: &str) -> Option<(Id, Mark)> {
+fn parse_line(line: &str) -> Option<(RedriveId, RedriveStatus)> {
     let (word, id) = line.split_once(' ').filter(|(_, id)| id.len() == 32)?;
-    let mark = [Mark::Sending, Mark::Published, Mark::Refused].into_iter().find(|mark| mark.word() == word)?;
-    Some((Id(u128::from_str_radix(id, 16).ok()?), mark))
+    let status = [RedriveStatus::Sending, RedriveStatus::Published, RedriveStatus::Refused]
+        .into_iter()
+        .find(|status| status.as_str() == word)?;
+    Some((RedriveId(u128::from_str_radix(id, 16).ok()?), status))
 }
 
 #[cfg(test)]
@@ -177,7 +187,8 @@ mod tests {
     /// Never write that file again: add one for a new format.
     #[test]
     fn a_file_of_the_first_format_keeps_its_meaning() {
-        let journal = Journal::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/redrive-1.log")).unwrap();
+        let journal =
+            RedriveLog::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/redrive-1.log")).unwrap();
         for (number, is_due, was_in_flight) in [("1", false, false), ("2", true, true), ("3", true, false)] {
             let letter = serde_json::json!({
                 "format": "kinesis-dead-letter/1", "stream": "orders", "shard": "shardId-000000000000",
@@ -185,8 +196,8 @@ mod tests {
                 "reason": "r", "payload": "text",
             });
             let letter = kinesis_stream::DeadLetter::parse("k", letter.to_string()).unwrap();
-            let id = Id::of(letter.record(), "orders", Some(1_767_225_600_000));
-            assert_eq!((journal.is_due(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{number}");
+            let id = RedriveId::new(letter.record(), "orders", Some(1_767_225_600_000));
+            assert_eq!((journal.needs_publish(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{number}");
         }
     }
 
@@ -194,7 +205,7 @@ mod tests {
     #[test]
     fn the_file_of_a_release_says_which_of_its_letters_are_due() {
         let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/releases/61715a1");
-        let journal = Journal::read(&release.join("redrive-dead.log")).unwrap();
+        let journal = RedriveLog::read(&release.join("redrive-dead.log")).unwrap();
         let letters: HashMap<String, String> =
             serde_json::from_slice(&fs::read(release.join("letters-json.json")).unwrap()).unwrap();
         let table = [
@@ -206,27 +217,30 @@ mod tests {
         for (key, is_due, was_in_flight) in table {
             let data = aws_smithy_types::base64::decode(&letters[key]).unwrap();
             let letter = kinesis_stream::DeadLetter::parse(key, data).unwrap();
-            let id = Id::of(letter.record(), "stream", Some(1_767_225_600_250));
-            assert_eq!((journal.is_due(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{key}");
-            assert_eq!(journal.marks.get(&id).map_or("untouched", |mark| mark.word()), key);
+            let id = RedriveId::new(letter.record(), "stream", Some(1_767_225_600_250));
+            assert_eq!((journal.needs_publish(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{key}");
+            assert_eq!(journal.earlier_runs.get(&id).map_or("untouched", |mark| mark.as_str()), key);
         }
     }
 
     #[test]
     fn a_file_that_is_cut_off_anywhere_keeps_its_whole_lines() {
         let id = format!("{:032x}", 7);
-        let text = format!("{FORMAT}\nsending {id}\npublished {id}\n");
+        let text = format!("{FORMAT_HEADER}\nsending {id}\npublished {id}\n");
         for end in 0..=text.len() {
             let (marks, length) = parse(&text.as_bytes()[..end]).unwrap();
-            let expected =
-                [None, None, Some(&Mark::Sending), Some(&Mark::Published)][text[..end].matches('\n').count()];
-            assert_eq!((marks.get(&Id(7)), length), (expected, text[..end].rfind('\n').map_or(0, |at| at as u64 + 1)));
+            let expected = [None, None, Some(&RedriveStatus::Sending), Some(&RedriveStatus::Published)]
+                [text[..end].matches('\n').count()];
+            assert_eq!(
+                (marks.get(&RedriveId(7)), length),
+                (expected, text[..end].rfind('\n').map_or(0, |at| at as u64 + 1))
+            );
         }
     }
 
     #[test]
     fn a_file_that_is_not_understood_is_refused() {
-        let damaged = format!("{FORMAT}\npublished 12\n");
+        let damaged = format!("{FORMAT_HEADER}\npublished 12\n");
         for (text, cause) in
             [("notes", "its format"), ("kinesis-stream-redrive/2\n", "its format"), (&damaged, "line 2")]
         {

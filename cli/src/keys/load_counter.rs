@@ -7,23 +7,23 @@ use md5::{Digest, Md5};
 use serde::Serialize;
 
 use super::{
-    heavy::{HeavyKey, HeavyKeys},
-    load::{FULL, LIMITS, Load, Measure, part},
+    heavy_hitters::{HeavyHitters, HeavyKey},
+    load::{FULL_THRESHOLD, Load, Measure, SHARD_LIMITS, ratio},
 };
 use crate::{lineage::Shard, output};
 
 /// How many keys are counted at a time: of all records, and of those of one second.
-const KEYS: usize = 2_048;
-const KEYS_OF_A_SECOND: usize = 256;
+const MAX_TRACKED_KEYS: usize = 2_048;
+const MAX_KEYS_PER_SECOND: usize = 256;
 
 /// How many seconds stay open: the times of records are only roughly in order.
-const OPEN_SECONDS: usize = 8;
+const MAX_OPEN_SECONDS: usize = 8;
 
 /// Into how many equal ranges the hash keys of a shard are divided.
-const RANGES: usize = 4_096;
+const HASH_BUCKETS: usize = 4_096;
 
 /// The partition key of an aggregate of the Kinesis Producer Library, which an explicit hash key places.
-const KPL_KEY: &str = "a";
+const KPL_PLACEHOLDER_KEY: &str = "a";
 
 pub(super) fn hash_key(partition_key: &str) -> u128 {
     u128::from_be_bytes(Md5::digest(partition_key).into())
@@ -36,7 +36,7 @@ fn is_aggregate(data: &[u8]) -> bool {
 
 /// What a shard took.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct ShardLoadReport {
     pub(super) shard: ShardId,
     pub(super) closed: bool,
     #[serde(flatten)]
@@ -46,17 +46,17 @@ pub(super) struct Report {
     pub(super) peak_per_second: Load,
     /// The part of a limit that the busiest second took.
     pub(super) usage: f64,
-    pub(super) busiest_second: Option<Second>,
+    pub(super) busiest_second: Option<BusiestSecond>,
     pub(super) keys_by_records: Vec<HeavyKey>,
     pub(super) keys_by_bytes: Vec<HeavyKey>,
     /// By how much the count of a key can be too low.
     pub(super) error_bound: Load,
     /// None if the shard is closed or took nothing.
-    pub(super) split: Option<Split>,
+    pub(super) split: Option<SplitAdvice>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Second {
+pub(super) struct BusiestSecond {
     pub(super) at: String,
     #[serde(flatten)]
     pub(super) load: Load,
@@ -67,7 +67,7 @@ pub(super) struct Second {
 
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(tag = "verdict", rename_all = "snake_case")]
-pub(super) enum Split {
+pub(super) enum SplitAdvice {
     /// A split at this hash key leaves this share of the load below it: of the busiest second if the shard was full
     /// then. The hash key is text, since JSON numbers lose digits.
     Helps { hash_key: String, lower_share: f64 },
@@ -80,26 +80,26 @@ pub(super) enum Split {
 #[derive(Debug)]
 struct KeyCounts {
     load: Load,
-    by_records: HeavyKeys,
-    by_bytes: HeavyKeys,
+    by_records: HeavyHitters,
+    by_bytes: HeavyHitters,
     /// The load of the records that their partition keys placed, by range of hash keys.
-    ranges: BTreeMap<usize, Load>,
+    hash_buckets: BTreeMap<usize, Load>,
 }
 
 impl KeyCounts {
-    fn new(keys: usize) -> Self {
+    fn new(max_keys: usize) -> Self {
         Self {
             load: Load::default(),
-            by_records: HeavyKeys::new(keys),
-            by_bytes: HeavyKeys::new(keys),
-            ranges: BTreeMap::new(),
+            by_records: HeavyHitters::new(max_keys),
+            by_bytes: HeavyHitters::new(max_keys),
+            hash_buckets: BTreeMap::new(),
         }
     }
 
-    fn add(&mut self, key: Option<&str>, range: Option<usize>, load: Load) {
+    fn add(&mut self, key: Option<&str>, bucket: Option<usize>, load: Load) {
         self.load += load;
-        if let Some(range) = range {
-            *self.ranges.entry(range).or_default() += load;
+        if let Some(bucket) = bucket {
+            *self.hash_buckets.entry(bucket).or_default() += load;
         }
         if let Some(key) = key {
             self.by_records.add(key, load.records);
@@ -113,21 +113,21 @@ impl KeyCounts {
 }
 
 #[derive(Debug)]
-pub(super) struct Census<'a> {
+pub(super) struct LoadCounter<'a> {
     shard: &'a Shard,
-    all: KeyCounts,
+    total: KeyCounts,
     aggregates: u64,
     /// By Unix second.
-    open: BTreeMap<i64, KeyCounts>,
+    open_seconds: BTreeMap<i64, KeyCounts>,
     peak: Load,
     /// With its Unix second.
     busiest: Option<(i64, KeyCounts)>,
 }
 
-impl<'a> Census<'a> {
+impl<'a> LoadCounter<'a> {
     pub(super) fn new(shard: &'a Shard) -> Self {
-        let all = KeyCounts::new(KEYS);
-        Self { shard, all, aggregates: 0, open: BTreeMap::new(), peak: Load::default(), busiest: None }
+        let total = KeyCounts::new(MAX_TRACKED_KEYS);
+        Self { shard, total, aggregates: 0, open_seconds: BTreeMap::new(), peak: Load::default(), busiest: None }
     }
 
     /// Counts a record that arrived at this time, in Unix milliseconds.
@@ -135,26 +135,26 @@ impl<'a> Census<'a> {
         let load = Load { records: 1, bytes: (data.len() + key.map_or(0, str::len)) as u64 };
         let is_aggregate = is_aggregate(data);
         self.aggregates += u64::from(is_aggregate);
-        let key = key.filter(|key| !(is_aggregate && *key == KPL_KEY));
+        let key = key.filter(|key| !(is_aggregate && *key == KPL_PLACEHOLDER_KEY));
         let (first, last) = self.shard.hash_keys;
         let hash = key.map(hash_key).filter(|hash| (first..=last).contains(hash));
-        let range = hash.map(|hash| usize::try_from((hash - first) / self.range_width()).unwrap_or(RANGES - 1));
-        self.all.add(key, range, load);
-        self.open
+        let bucket = hash.map(|hash| usize::try_from((hash - first) / self.bucket_width()).unwrap_or(HASH_BUCKETS - 1));
+        self.total.add(key, bucket, load);
+        self.open_seconds
             .entry(arrived_at.div_euclid(1_000))
-            .or_insert_with(|| KeyCounts::new(KEYS_OF_A_SECOND))
-            .add(key, range, load);
-        self.close_seconds(OPEN_SECONDS);
+            .or_insert_with(|| KeyCounts::new(MAX_KEYS_PER_SECOND))
+            .add(key, bucket, load);
+        self.close_seconds(MAX_OPEN_SECONDS);
     }
 
-    fn range_width(&self) -> u128 {
-        self.shard.hash_keys.1.saturating_sub(self.shard.hash_keys.0) / RANGES as u128 + 1
+    fn bucket_width(&self) -> u128 {
+        self.shard.hash_keys.1.saturating_sub(self.shard.hash_keys.0) / HASH_BUCKETS as u128 + 1
     }
 
     /// Closes the oldest seconds, until this many are open.
-    fn close_seconds(&mut self, open: usize) {
-        while self.open.len() > open
-            && let Some((second, counts)) = self.open.pop_first()
+    fn close_seconds(&mut self, max_open: usize) {
+        while self.open_seconds.len() > max_open
+            && let Some((second, counts)) = self.open_seconds.pop_first()
         {
             let load = counts.load;
             self.peak = Load { records: self.peak.records.max(load.records), bytes: self.peak.bytes.max(load.bytes) };
@@ -165,15 +165,15 @@ impl<'a> Census<'a> {
     }
 
     /// The result, with at most this many keys by each measure.
-    pub(super) fn report(mut self, keys: usize) -> Report {
+    pub(super) fn report(mut self, max_keys: usize) -> ShardLoadReport {
         self.close_seconds(0);
-        let split = self.busiest.as_ref().filter(|_| !self.shard.closed).map(|(_, busiest)| self.split(busiest));
+        let split = self.busiest.as_ref().filter(|_| !self.shard.closed).map(|(_, busiest)| self.split_advice(busiest));
         let busiest_second = self.busiest.map(|(second, counts)| {
-            let (load, limit) = (counts.load, counts.load.tightest());
-            Second { at: output::time(second * 1_000), load, limit, heaviest_key: counts.heaviest(limit) }
+            let (load, limit) = (counts.load, counts.load.limiting_measure());
+            BusiestSecond { at: output::format_time(second * 1_000), load, limit, heaviest_key: counts.heaviest(limit) }
         });
-        let KeyCounts { load, by_records, by_bytes, .. } = self.all;
-        Report {
+        let KeyCounts { load, by_records, by_bytes, .. } = self.total;
+        ShardLoadReport {
             shard: self.shard.id.clone(),
             closed: self.shard.closed,
             total: load,
@@ -181,41 +181,41 @@ impl<'a> Census<'a> {
             peak_per_second: self.peak,
             usage: self.peak.usage(),
             busiest_second,
-            keys_by_records: by_records.heaviest(keys),
-            keys_by_bytes: by_bytes.heaviest(keys),
-            error_bound: Load { records: by_records.error(), bytes: by_bytes.error() },
+            keys_by_records: by_records.heaviest(max_keys),
+            keys_by_bytes: by_bytes.heaviest(max_keys),
+            error_bound: Load { records: by_records.error_bound(), bytes: by_bytes.error_bound() },
             split,
         }
     }
 
     /// A shard that was full is judged by its busiest second, which a split has to relieve. Any other by all its load.
-    fn split(&self, busiest: &KeyCounts) -> Split {
-        let (measure, is_full) = (busiest.load.tightest(), busiest.load.usage() >= FULL);
-        let counts = if is_full { busiest } else { &self.all };
-        let total = counts.load.of(measure);
-        let placed: u64 = counts.ranges.values().map(|load| load.of(measure)).sum();
-        if part(placed, total) < 0.9 {
-            return Split::Unknown;
+    fn split_advice(&self, busiest: &KeyCounts) -> SplitAdvice {
+        let (measure, is_full) = (busiest.load.limiting_measure(), busiest.load.usage() >= FULL_THRESHOLD);
+        let counts = if is_full { busiest } else { &self.total };
+        let total = counts.load.get(measure);
+        let bucketed_load: u64 = counts.hash_buckets.values().map(|load| load.get(measure)).sum();
+        if ratio(bucketed_load, total) < 0.9 {
+            return SplitAdvice::Unknown;
         }
         // What lies below each boundary. Of the boundaries that are best, the middle one is furthest from any key.
-        let below = (0..RANGES - 1).scan(0, |below, range| {
-            *below += counts.ranges.get(&range).map_or(0, |load| load.of(measure));
+        let below = (0..HASH_BUCKETS - 1).scan(0, |below, bucket| {
+            *below += counts.hash_buckets.get(&bucket).map_or(0, |load| load.get(measure));
             Some(*below)
         });
         let below: Vec<u64> = below.collect();
-        let best = below.iter().copied().min_by_key(|below| (2 * below).abs_diff(placed)).unwrap_or_default();
-        let heavier_child = best.max(placed - best);
-        let stays_full = part(heavier_child, LIMITS.of(measure)) >= FULL;
+        let best = below.iter().copied().min_by_key(|below| (2 * below).abs_diff(bucketed_load)).unwrap_or_default();
+        let heavier_child = best.max(bucketed_load - best);
+        let stays_full = ratio(heavier_child, SHARD_LIMITS.get(measure)) >= FULL_THRESHOLD;
         let is_the_cause =
             |key: &HeavyKey| if is_full { stays_full && 2 * key.count > heavier_child } else { 2 * key.count > total };
         if let Some(HeavyKey { key, .. }) = counts.heaviest(measure).filter(is_the_cause) {
-            return Split::OneKey { key };
+            return SplitAdvice::OneKey { key };
         }
         let middle =
             usize::midpoint(below.partition_point(|it| *it < best), below.partition_point(|it| *it <= best) - 1);
         let (first, last) = self.shard.hash_keys;
-        let hash_key = first.saturating_add((middle as u128 + 1) * self.range_width()).min(last);
-        Split::Helps { hash_key: hash_key.to_string(), lower_share: part(best, placed) }
+        let hash_key = first.saturating_add((middle as u128 + 1) * self.bucket_width()).min(last);
+        SplitAdvice::Helps { hash_key: hash_key.to_string(), lower_share: ratio(best, bucketed_load) }
     }
 }
 
@@ -224,12 +224,18 @@ mod tests {
     use super::*;
 
     fn shard(first: u128, last: u128) -> Shard {
-        Shard { id: "s".into(), parents: Vec::new(), closed: false, hash_keys: (first, last), starts_at: None }
+        Shard {
+            id: "s".into(),
+            parents: Vec::new(),
+            closed: false,
+            hash_keys: (first, last),
+            starting_sequence_number: None,
+        }
     }
 
     /// Each group: its second, its key (`*` for a new one each), its records, and the size of their data.
-    fn count(shard: &Shard, groups: &[(i64, &str, u32, usize)]) -> Report {
-        let mut census = Census::new(shard);
+    fn count(shard: &Shard, groups: &[(i64, &str, u32, usize)]) -> ShardLoadReport {
+        let mut census = LoadCounter::new(shard);
         for (second, key, records, size) in groups {
             for number in 0..*records {
                 let key = key.replace('*', &format!("{second}-{number}"));
@@ -267,12 +273,12 @@ mod tests {
         ];
         for (groups, expected) in table {
             match count(&shard(0, u128::MAX), groups).split.unwrap() {
-                Split::OneKey { key } => assert_eq!(Some(key.as_str()), expected),
-                split => assert!(expected.is_none() && split != Split::Unknown, "{groups:?}: {split:?}"),
+                SplitAdvice::OneKey { key } => assert_eq!(Some(key.as_str()), expected),
+                split => assert!(expected.is_none() && split != SplitAdvice::Unknown, "{groups:?}: {split:?}"),
             }
         }
         // Half of these keys belong elsewhere, so explicit hash keys placed them.
-        assert_eq!(count(&shard(0, u128::MAX / 2), &[(1, "*", 100, 1)]).split, Some(Split::Unknown));
+        assert_eq!(count(&shard(0, u128::MAX / 2), &[(1, "*", 100, 1)]).split, Some(SplitAdvice::Unknown));
         assert_eq!(count(&Shard { closed: true, ..shard(0, u128::MAX) }, &[(1, "*", 100, 1)]).split, None);
     }
 
@@ -280,19 +286,21 @@ mod tests {
     fn the_hash_of_a_split_halves_the_load_and_not_the_range() {
         let shard = shard(u128::MAX / 2, u128::MAX);
         let keys = (0..20_000).map(|number| number.to_string()).filter(|key| hash_key(key) > u128::MAX / 8 * 7);
-        let (keys, mut census): (Vec<_>, _) = (keys.collect(), Census::new(&shard));
+        let (keys, mut census): (Vec<_>, _) = (keys.collect(), LoadCounter::new(&shard));
         for key in &keys {
             census.add(0, Some(key), b"");
         }
-        let Some(Split::Helps { hash_key: at, lower_share }) = census.report(1).split else { panic!("no split") };
+        let Some(SplitAdvice::Helps { hash_key: at, lower_share }) = census.report(1).split else { panic!("no split") };
         let below = keys.iter().filter(|key| hash_key(key) < at.parse().unwrap()).count();
-        assert!((lower_share - part(below as u64, keys.len() as u64)).abs() < 1e-9 && (lower_share - 0.5).abs() < 0.01);
+        assert!(
+            (lower_share - ratio(below as u64, keys.len() as u64)).abs() < 1e-9 && (lower_share - 0.5).abs() < 0.01
+        );
     }
 
     #[test]
     fn a_full_shard_is_split_between_the_keys_of_its_busiest_second() {
         let groups = [(1, "*", 500, 1), (2, "*", 500, 1), (3, "*", 500, 1), (4, "b4", 500, 1), (4, "b5", 500, 1)];
-        let Some(Split::Helps { hash_key: at, .. }) = count(&shard(0, u128::MAX), &groups).split else {
+        let Some(SplitAdvice::Helps { hash_key: at, .. }) = count(&shard(0, u128::MAX), &groups).split else {
             panic!("no split")
         };
         let at: u128 = at.parse().unwrap();
@@ -302,16 +310,19 @@ mod tests {
     #[test]
     fn the_key_of_an_aggregate_of_the_kpl_is_not_blamed() {
         let (shard, data) = (shard(0, u128::MAX), [b"\xf3\x89\x9a\xc2x", Md5::digest("x").as_slice()].concat());
-        let mut census = Census::new(&shard);
+        let mut census = LoadCounter::new(&shard);
         census.add(0, Some("a"), &data);
         let report = census.report(1);
-        assert_eq!((report.aggregates, report.keys_by_records, report.split), (1, Vec::new(), Some(Split::Unknown)));
+        assert_eq!(
+            (report.aggregates, report.keys_by_records, report.split),
+            (1, Vec::new(), Some(SplitAdvice::Unknown))
+        );
     }
 
     #[test]
     fn a_hot_key_is_found_among_a_million_others() {
         let (shard, mut planted) = (shard(0, u128::MAX), 0);
-        let mut census = Census::new(&shard);
+        let mut census = LoadCounter::new(&shard);
         for number in 0..1_000_000 {
             census.add(number, Some(&number.to_string()), b"");
             if number > 500_000 && number % 100 == 0 {

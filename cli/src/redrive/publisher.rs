@@ -17,50 +17,50 @@ const LINGER: Duration = Duration::from_millis(2);
 
 /// Up to this many records in flight do not linger. Each key has only one in flight, so a few keys would wait for each
 /// of their records and still fill no request.
-const FEW: usize = 4;
+const MAX_EAGER_FLUSH_RECORDS: usize = 4;
 
-pub(super) struct Outlet {
+pub(super) struct RedrivePublisher {
     publisher: Publisher,
     sinks: Mutex<HashMap<String, PublishSink>>,
     linger: Duration,
     in_flight: AtomicUsize,
     /// `PutRecords` was denied. Earlier releases needed only `PutRecord`.
-    is_one_by_one: AtomicBool,
+    is_batching_denied: AtomicBool,
 }
 
-impl Outlet {
+impl RedrivePublisher {
     pub(super) fn new(publisher: Publisher) -> Self {
         Self {
             publisher,
             sinks: Mutex::default(),
             linger: LINGER,
             in_flight: AtomicUsize::new(0),
-            is_one_by_one: AtomicBool::new(false),
+            is_batching_denied: AtomicBool::new(false),
         }
     }
 
     /// Returns once the record is stored or has failed.
     pub(super) async fn publish(&self, stream: &str, mut record: Outgoing) -> Result<(), KinesisError> {
-        if !self.is_one_by_one.load(Relaxed) {
+        if !self.is_batching_denied.load(Relaxed) {
             match self.send(&self.sink(stream)?, record).await.map_err(PublishError::into_parts) {
                 Ok(()) => return Ok(()),
                 Err((denied, KinesisError::Denied { .. })) => record = denied,
                 Err((_, cause)) => return Err(cause),
             }
-            self.is_one_by_one.store(true, Relaxed);
+            self.is_batching_denied.store(true, Relaxed);
         }
         self.publisher.publish(stream, record).await.map(drop)
     }
 
     async fn send(&self, sink: &PublishSink, record: Outgoing) -> Result<(), PublishError> {
-        let is_among_few = self.in_flight.fetch_add(1, Relaxed) < FEW;
+        let should_flush = self.in_flight.fetch_add(1, Relaxed) < MAX_EAGER_FLUSH_RECORDS;
         // The first poll of a flush ends the linger. The rest of it would wait for the records of other keys.
-        let hurry = async {
-            if is_among_few {
+        let eager_flush = async {
+            if should_flush {
                 drop(sink.clone().flush().now_or_never());
             }
         };
-        let (sent, ()) = join(sink.publish(record), hurry).await;
+        let (sent, ()) = join(sink.publish(record), eager_flush).await;
         self.in_flight.fetch_sub(1, Relaxed);
         sent.map(drop)
     }
@@ -90,8 +90,8 @@ mod tests {
         kinesis.create_stream("orders", 1).await;
         let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
         let broker = broker.connect().await.unwrap();
-        let outlet = Outlet { linger: Duration::from_mins(1), ..Outlet::new(broker.publisher()) };
-        for _ in 0..2 * FEW {
+        let outlet = RedrivePublisher { linger: Duration::from_mins(1), ..RedrivePublisher::new(broker.publisher()) };
+        for _ in 0..2 * MAX_EAGER_FLUSH_RECORDS {
             let published = outlet.publish("orders", Outgoing::new("key", "text"));
             timeout(Duration::from_secs(10), published).await.expect("the record does not linger").unwrap();
         }

@@ -3,11 +3,11 @@
 
 use std::io::{self, BufRead, Cursor, Read};
 
-use super::entries::LONGEST;
+use super::entries::MAX_ENTRY_BYTES;
 
 /// Passes CSV on one row a read, so that the line of a row is known. It fails at a misplaced quote, and leaves out
 /// blank lines and the spaces around a field.
-pub(super) struct Rows<R> {
+pub(super) struct CsvRowReader<R> {
     text: R,
     scanner: Scanner,
     row: Cursor<Vec<u8>>,
@@ -41,7 +41,7 @@ enum ScanState {
     AfterField,
 }
 
-impl<R: BufRead> Rows<R> {
+impl<R: BufRead> CsvRowReader<R> {
     pub(super) fn new(text: R, dialect: Dialect) -> Self {
         let scanner = Scanner { dialect, state: ScanState::BeforeField, line: 1, previous: 0, quoted: Vec::new() };
         Self { text, scanner, row: Cursor::default(), line: 1 }
@@ -68,7 +68,7 @@ impl<R: BufRead> Rows<R> {
             self.text.consume(byte.iter().len());
             let is_complete = match byte {
                 None if self.scanner.state == ScanState::Quoted => Err("a quote is not closed"),
-                _ if row.len() as u64 > LONGEST => Err("the row is too large, or a quote is not closed"),
+                _ if row.len() as u64 > MAX_ENTRY_BYTES => Err("the row is too large, or a quote is not closed"),
                 _ => self.scanner.scan(byte.unwrap_or(b'\n'), &mut row),
             };
             let malformed =
@@ -115,7 +115,7 @@ impl Scanner {
     }
 }
 
-impl<R: BufRead> Read for Rows<R> {
+impl<R: BufRead> Read for CsvRowReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.row.fill_buf()?.is_empty() {
             self.row = Cursor::new(self.next_row()?);

@@ -18,7 +18,7 @@ Exit codes:
 
 /// An end without success that is no failure of a call.
 #[derive(Debug, Error)]
-pub(crate) enum Ending {
+pub(crate) enum CliError {
     /// An option is missing or makes no sense.
     #[error("{0}")]
     Usage(String),
@@ -33,8 +33,8 @@ pub(crate) enum Ending {
     BadInput(String),
 }
 
-impl Ending {
-    fn code(&self) -> u8 {
+impl CliError {
+    fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) => 2,
             Self::Refused(_) => 3,
@@ -45,7 +45,7 @@ impl Ending {
 }
 
 /// The error and its causes. The SDK says some things twice.
-pub(crate) fn text(failure: &anyhow::Error) -> String {
+pub(crate) fn format_chain(failure: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in failure.chain().map(ToString::to_string) {
         if !text.contains(&cause) && cause != "service error" {
@@ -53,7 +53,7 @@ pub(crate) fn text(failure: &anyhow::Error) -> String {
             text.extend([separator, &cause]);
         }
     }
-    hints::for_operator(&text)
+    hints::rewrite_for_cli(&text)
 }
 
 /// Says why the program ends, and returns the exit code.
@@ -63,12 +63,12 @@ pub(crate) fn report(failure: &anyhow::Error) -> ExitCode {
         // The reader of the output has enough, as in `tail | head`.
         return ExitCode::SUCCESS;
     }
-    let text = text(failure);
-    output::note(&format!("error: {text}"));
+    let text = format_chain(failure);
+    output::print_stderr(&format!("error: {text}"));
     if text.contains("ResourceNotFoundException") && text.contains(": Stream ") {
-        output::note("note: `kinesis-stream streams` lists the streams of the region, and `create` makes one");
+        output::print_stderr("note: `kinesis-stream streams` lists the streams of the region, and `create` makes one");
     }
-    ExitCode::from(failure.downcast_ref().map_or(1, Ending::code))
+    ExitCode::from(failure.downcast_ref().map_or(1, CliError::exit_code))
 }
 
 /// Prints the help or the version, or what is wrong with the command line, and returns the exit code.
@@ -77,7 +77,7 @@ pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
         return error.print().map_or_else(|error| report(&error.into()), |()| ExitCode::SUCCESS);
     }
     // It quotes what was typed.
-    error.render().to_string().lines().for_each(output::note);
+    error.render().to_string().lines().for_each(output::print_stderr);
     ExitCode::from(2)
 }
 
@@ -90,6 +90,9 @@ mod tests {
     #[test]
     fn an_error_says_nothing_twice() {
         let denied = anyhow!("denied").context("AccessDenied: denied").context("service error");
-        assert_eq!(text(&denied.context("cannot list the shards")), "cannot list the shards: AccessDenied: denied");
+        assert_eq!(
+            format_chain(&denied.context("cannot list the shards")),
+            "cannot list the shards: AccessDenied: denied"
+        );
     }
 }

@@ -10,17 +10,17 @@ use clap::{Args, ValueEnum};
 
 use super::{
     aws,
-    entries::{self, Place},
+    entries::{self, InputLocation},
     input,
     layout::Layout,
-    records::{Entry, Key},
+    record_builder::{Entry, KeyOptions},
     table,
-    typing::Typing,
+    typing::TypingOptions,
 };
-use crate::{ending::Ending, json_record, output};
+use crate::{cli_error::CliError, json_record, output};
 
 /// The largest record of any stream.
-const LARGEST: u64 = 10 << 20;
+const MAX_RECORD_BYTES: u64 = 10 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -44,7 +44,7 @@ enum Format {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Source {
+pub(super) struct InputOptions {
     /// What the input holds
     #[arg(long, value_enum, ignore_case = true, default_value_t = Format::Auto)]
     format: Format,
@@ -52,7 +52,7 @@ pub(super) struct Source {
     #[arg(long, alias = "delimiter", value_name = "CHARACTER", value_parser = table::parse_separator)]
     separator: Option<u8>,
     #[command(flatten)]
-    typing: Typing,
+    typing: TypingOptions,
     /// Pass over the first N lines of each input, such as a title or a comment
     #[arg(long, value_name = "N", default_value_t = 0)]
     skip_lines: u32,
@@ -63,9 +63,9 @@ pub(super) struct Source {
     has_noted_aws: Cell<bool>,
 }
 
-impl Source {
+impl InputOptions {
     /// Fails if the options do not fit together.
-    pub(super) fn check(&self, key: &Key) -> Result<(), Ending> {
+    pub(super) fn check(&self, key: &KeyOptions) -> Result<(), CliError> {
         let problem = match self.format {
             Format::Records if key.is_given() => "--format records has its own keys: leave out the key option",
             Format::Aws if key.is_given() => "--format aws has its own keys: leave out the key option",
@@ -75,24 +75,24 @@ impl Source {
             _ if self.separator.is_some() => "--separator is for --format csv",
             _ => return Ok(()),
         };
-        Err(Ending::Usage(problem.to_owned()))
+        Err(CliError::Usage(problem.to_owned()))
     }
 
     /// Whether a file of CSV would be published as lines without anybody having asked for that.
-    pub(super) fn is_guessed(&self) -> bool {
+    pub(super) fn is_auto_detected(&self) -> bool {
         self.format == Format::Auto && !self.whole_file
     }
 
     /// Names `--format aws`, once, if the first entry of an input has that format and no other was asked for.
-    fn note_aws(&self, entry: &str, place: Place) {
-        if !self.is_guessed() || self.has_noted_aws.get() {
+    fn warn_if_aws_format(&self, entry: &str, location: InputLocation) {
+        if !self.is_auto_detected() || self.has_noted_aws.get() {
             return;
         }
-        let is_plain_text = aws::has_plain_text_records(entry, place);
+        let is_plain_text = aws::has_plain_text_records(entry, location);
         if is_plain_text || aws::has_records(entry) {
             self.has_noted_aws.set(true);
             let condition = if is_plain_text { ", once you have encoded each Data in Base64" } else { "" };
-            output::note(&format!(
+            output::print_stderr(&format!(
                 "note: the input looks like JSON of the AWS CLI or Lambda, and is published as it is; --format aws \
                  publishes the records in it, with their keys{condition}"
             ));
@@ -103,17 +103,17 @@ impl Source {
     pub(super) fn split(
         &self,
         bytes: impl Read,
-        key: &Key,
-        emit: &mut dyn FnMut(Option<Place>, Result<Entry, String>) -> ControlFlow<()>,
+        key: &KeyOptions,
+        emit: &mut dyn FnMut(Option<InputLocation>, Result<Entry, String>) -> ControlFlow<()>,
     ) -> io::Result<()> {
         if self.whole_file {
             let mut file = Vec::new();
-            let fits = bytes.take(LARGEST + 1).read_to_end(&mut file)? as u64 <= LARGEST;
+            let fits = bytes.take(MAX_RECORD_BYTES + 1).read_to_end(&mut file)? as u64 <= MAX_RECORD_BYTES;
             let _ = emit(None, if fits { Ok(Entry::File(file)) } else { Err(entries::TOO_LARGE.to_owned()) });
             return Ok(());
         }
-        let text = input::blank_lines(input::text(bytes)?, self.skip_lines)?;
-        let (layout, mut copies) = match self.format {
+        let text = input::blank_first_lines(input::decode_text(bytes)?, self.skip_lines)?;
+        let (layout, mut has_tail_records) = match self.format {
             // A key and its payload may both be JSON objects.
             Format::Auto if key.has_delimiter() => (Some(Layout::Lines), Some(false)),
             Format::Auto => (None, key.is_given().then_some(false)),
@@ -121,32 +121,36 @@ impl Source {
             Format::Json => (Some(Layout::Json), Some(false)),
             Format::Records => (None, Some(true)),
             Format::Aws => {
-                let mut listed = 0;
-                let mut emit = |place, record: Result<_, _>| emit(Some(place), record.map(Entry::Aws));
-                return entries::whole_values(text, &mut |place, json| match json {
-                    Ok(json) => aws::split(&json, place, &mut listed, &mut emit),
-                    Err(problem) => emit(place, Err(problem)),
+                let mut record_count = 0;
+                let mut emit = |location, record: Result<_, _>| emit(Some(location), record.map(Entry::Aws));
+                return entries::split_top_level_values(text, &mut |location, json| match json {
+                    Ok(json) => aws::split(&json, location, &mut record_count, &mut emit),
+                    Err(problem) => emit(location, Err(problem)),
                 });
             }
             Format::Csv | Format::Tsv => {
                 let has_quotes = self.format == Format::Csv;
                 let separator = self.separator.or((!has_quotes).then_some(b'\t'));
-                return table::split(text, separator, has_quotes, (key.field(), &self.typing), &mut |place, row| {
-                    emit(Some(place), row)
+                return table::split(text, separator, has_quotes, (key.field(), &self.typing), &mut |location, row| {
+                    emit(Some(location), row)
                 });
             }
         };
         let mut is_first = true;
-        entries::split(text, layout, &mut |place, text| {
+        entries::split(text, layout, &mut |location, text| {
             let entry = |text: String| {
                 if is_first && !aws::is_empty_page(&text) {
-                    self.note_aws(&text, place);
+                    self.warn_if_aws_format(&text, location);
                     is_first = false;
                 }
-                let is_copy = *copies.get_or_insert_with(|| json_record::is_record(&text));
-                if is_copy { Entry::Copy { text, is_guessed: self.format == Format::Auto } } else { Entry::Text(text) }
+                let is_tail_record = *has_tail_records.get_or_insert_with(|| json_record::is_record(&text));
+                if is_tail_record {
+                    Entry::TailRecord { text, is_guessed: self.format == Format::Auto }
+                } else {
+                    Entry::Text(text)
+                }
             };
-            emit(Some(place), text.map(entry))
+            emit(Some(location), text.map(entry))
         })
     }
 }

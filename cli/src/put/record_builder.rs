@@ -7,15 +7,15 @@ use kinesis_stream::Outgoing;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::aws::Stored;
+use super::aws::AwsRecord;
 use crate::json_record;
 
 /// How many records share a random key if they are aggregated: only records of one key share an aggregate.
-const AGGREGATED_RUN: u32 = 500;
+const AGGREGATED_RECORDS_PER_KEY: u32 = 500;
 
 #[derive(Clone, Debug, Default, Args)]
 #[group(multiple = false)]
-pub(super) struct Key {
+pub(super) struct KeyOptions {
     /// Take the partition key from this JSON field or CSV column, such as id or customer.id [default: random keys]
     #[arg(long = "key-field", value_name = "FIELD")]
     field: Option<String>,
@@ -32,7 +32,7 @@ fn delimiter(text: &str) -> Result<String, &'static str> {
 }
 
 /// `NAME=VALUE`, or as HTTP writes it.
-pub(super) fn header(text: &str) -> Result<(String, String), &'static str> {
+pub(super) fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     let as_in_http = text.split_once(": ").filter(|(name, _)| !name.contains('='));
     let parts = as_in_http.or_else(|| text.split_once('=')).or_else(|| text.split_once(':'));
     let (name, value) = parts.filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
@@ -45,13 +45,13 @@ pub(super) enum Entry {
     /// A line or a JSON value.
     Text(String),
     /// A record as `tail --json` printed it.
-    Copy {
+    TailRecord {
         text: String,
         /// No option has said that the input has such records.
         is_guessed: bool,
     },
     /// A record from the JSON of the AWS CLI or Lambda.
-    Aws(Stored),
+    Aws(AwsRecord),
     /// A row of CSV, with the value of its key column.
     Row {
         key: Option<String>,
@@ -60,7 +60,7 @@ pub(super) enum Entry {
     File(Vec<u8>),
 }
 
-impl Key {
+impl KeyOptions {
     pub(super) fn field(&self) -> Option<&str> {
         self.field.as_deref()
     }
@@ -75,22 +75,27 @@ impl Key {
 }
 
 #[derive(Debug)]
-pub(super) struct Records {
-    key: Key,
+pub(super) struct RecordBuilder {
+    key: KeyOptions,
     /// Each record gets these after its own.
     headers: Vec<(String, String)>,
     /// How many records share a random key.
-    run: u32,
+    records_per_key: u32,
     /// The present random key, and how many more records get it.
-    random: (Uuid, u32),
+    current_key: (Uuid, u32),
 }
 
-impl Records {
-    pub(super) fn new(key: Key, headers: Vec<(String, String)>, is_aggregated: bool) -> Self {
-        Self { key, headers, run: if is_aggregated { AGGREGATED_RUN } else { 1 }, random: (Uuid::nil(), 0) }
+impl RecordBuilder {
+    pub(super) fn new(key: KeyOptions, headers: Vec<(String, String)>, is_aggregated: bool) -> Self {
+        Self {
+            key,
+            headers,
+            records_per_key: if is_aggregated { AGGREGATED_RECORDS_PER_KEY } else { 1 },
+            current_key: (Uuid::nil(), 0),
+        }
     }
 
-    pub(super) fn record(&mut self, entry: Entry) -> Result<Outgoing, String> {
+    pub(super) fn build(&mut self, entry: Entry) -> Result<Outgoing, String> {
         let record = match entry {
             Entry::Text(text) => match &self.key.delimiter {
                 Some(delimiter) => {
@@ -98,22 +103,22 @@ impl Records {
                         text.split_once(delimiter).ok_or_else(|| format!("it has no delimiter {delimiter:?}"))?;
                     Outgoing::new(key, payload.to_owned())
                 }
-                None => self.plain(text.into_bytes())?,
+                None => self.build_from_payload(text.into_bytes())?,
             },
-            Entry::Copy { text, is_guessed } => json_record::read(&text, || self.random_key()).map_err(|problem| {
+            Entry::TailRecord { text, is_guessed } => json_record::read(&text, || self.random_key()).map_err(|problem| {
                 let guess = "; by its first line, the input was taken for --format records. To publish each line as \
                              it is, use --format lines";
                 problem + if is_guessed { guess } else { "" }
             })?,
-            Entry::Aws(stored) => stored.outgoing(|| self.random_key()),
+            Entry::Aws(stored) => stored.into_outgoing(|| self.random_key()),
             Entry::Row { key: Some(key), json } => Outgoing::new(key, json),
-            Entry::Row { key: None, json: payload } | Entry::File(payload) => self.plain(payload)?,
+            Entry::Row { key: None, json: payload } | Entry::File(payload) => self.build_from_payload(payload)?,
         };
         Ok(self.headers.iter().fold(record, |record, (name, value)| record.header(name, value.clone())))
     }
 
     /// The record with this payload.
-    fn plain(&mut self, payload: Vec<u8>) -> Result<Outgoing, String> {
+    fn build_from_payload(&mut self, payload: Vec<u8>) -> Result<Outgoing, String> {
         let key = match (&self.key.field, &self.key.fixed) {
             (Some(name), _) => {
                 let json = str::from_utf8(&payload).map_err(|_| "not a JSON object: it is not UTF-8")?;
@@ -126,8 +131,9 @@ impl Records {
     }
 
     fn random_key(&mut self) -> String {
-        let (key, left) = if self.random.1 == 0 { (Uuid::new_v4(), self.run) } else { self.random };
-        self.random = (key, left - 1);
+        let (key, remaining) =
+            if self.current_key.1 == 0 { (Uuid::new_v4(), self.records_per_key) } else { self.current_key };
+        self.current_key = (key, remaining - 1);
         key.simple().to_string()
     }
 }
@@ -135,7 +141,8 @@ impl Records {
 /// The string in a field, or its number as it is written. A dot leads into an object, unless a name has that dot.
 fn field(json: &str, path: &str) -> Result<String, String> {
     let fields = serde_json::from_str::<BTreeMap<String, &RawValue>>;
-    let mut object = fields(json).map_err(|error| format!("not a JSON object: {}", json_record::cause(&error)))?;
+    let mut object =
+        fields(json).map_err(|error| format!("not a JSON object: {}", json_record::format_error(&error)))?;
     let mut rest = path;
     let value = loop {
         if let Some(value) = object.get(rest) {
@@ -145,7 +152,9 @@ fn field(json: &str, path: &str) -> Result<String, String> {
         (object, rest) = inner.ok_or_else(|| format!("it has no field {path:?}"))?;
     };
     match value.as_bytes() {
-        [b'"', ..] => serde_json::from_str(value).map_err(|error| format!("{path:?}: {}", json_record::cause(&error))),
+        [b'"', ..] => {
+            serde_json::from_str(value).map_err(|error| format!("{path:?}: {}", json_record::format_error(&error)))
+        }
         [b'{' | b'[' | b'n', ..] => Err(format!("the field {path:?} is not a string or a number")),
         _ => Ok(value.to_owned()),
     }

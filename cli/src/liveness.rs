@@ -7,14 +7,14 @@ use kinesis_stream::{Lease, Seen, ShardId};
 use tokio::time::{Duration, Instant};
 
 /// The time to live of a lease whose row does not name it: the default of this library and of the KCL.
-const TTL: Duration = Duration::from_secs(10);
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
 /// The same for a row of the KCL, which does not name its failover time: that is often raised.
-const FOREIGN_TTL: Duration = Duration::from_mins(1);
+const KCL_TTL: Duration = Duration::from_mins(1);
 
 /// The holder of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Holder {
+pub(crate) enum HolderLiveness {
     /// There is none.
     None,
     /// It renews its lease.
@@ -27,40 +27,40 @@ pub(crate) enum Holder {
 
 /// What was seen of the rows.
 #[derive(Debug, Default)]
-pub(crate) struct Holders(BTreeMap<ShardId, Sighting>);
+pub(crate) struct LivenessTracker(BTreeMap<ShardId, RowObservation>);
 
 #[derive(Clone, Copy, Debug)]
-struct Sighting {
+struct RowObservation {
     row: Seen,
     unchanged_since: Instant,
     has_changed: bool,
 }
 
-impl Holders {
+impl LivenessTracker {
     /// Enters the rows as they are now.
     pub(crate) fn observe(&mut self, rows: &[Lease], now: Instant) {
         for lease in rows {
             let row = lease.seen();
             let before = self.0.get(&lease.key.shard);
             if before.is_none_or(|before| before.row != row) {
-                let sighting = Sighting { row, unchanged_since: now, has_changed: before.is_some() };
-                self.0.insert(lease.key.shard.clone(), sighting);
+                let observation = RowObservation { row, unchanged_since: now, has_changed: before.is_some() };
+                self.0.insert(lease.key.shard.clone(), observation);
             }
         }
     }
 
     /// The holder of this lease.
-    pub(crate) fn of(&self, lease: &Lease, now: Instant) -> Holder {
+    pub(crate) fn liveness(&self, lease: &Lease, now: Instant) -> HolderLiveness {
         if lease.owner.is_none() {
-            return Holder::None;
+            return HolderLiveness::None;
         }
-        let Some(seen) = self.0.get(&lease.key.shard) else { return Holder::Silent(Duration::ZERO) };
-        let silent = now.saturating_duration_since(seen.unchanged_since);
-        let ttl = if lease.is_foreign { FOREIGN_TTL } else { lease.ttl.unwrap_or(TTL) };
-        match silent {
-            _ if silent >= ttl => Holder::Dead,
-            _ if seen.has_changed => Holder::Live,
-            _ => Holder::Silent(silent),
+        let Some(seen) = self.0.get(&lease.key.shard) else { return HolderLiveness::Silent(Duration::ZERO) };
+        let unchanged_for = now.saturating_duration_since(seen.unchanged_since);
+        let ttl = if lease.is_foreign { KCL_TTL } else { lease.ttl.unwrap_or(DEFAULT_TTL) };
+        match unchanged_for {
+            _ if unchanged_for >= ttl => HolderLiveness::Dead,
+            _ if seen.has_changed => HolderLiveness::Live,
+            _ => HolderLiveness::Silent(unchanged_for),
         }
     }
 }
@@ -79,43 +79,46 @@ mod tests {
     // E3
     #[test]
     fn a_holder_is_alive_while_its_counter_moves() {
-        let (start, mut holders) = (Instant::now(), Holders::default());
+        let (start, mut holders) = (Instant::now(), LivenessTracker::default());
         let held = |counter| row(Some("i"), 1, counter);
         // The seconds, the row, and what is known then.
         let table = [
-            (0, held(5), Holder::Silent(Duration::ZERO)),
-            (4, held(5), Holder::Silent(Duration::from_secs(4))),
-            (5, held(6), Holder::Live),
-            (14, held(6), Holder::Live),
-            (15, held(6), Holder::Dead),
-            (16, row(Some("j"), 2, 7), Holder::Live),
-            (17, row(None, 2, 8), Holder::None),
+            (0, held(5), HolderLiveness::Silent(Duration::ZERO)),
+            (4, held(5), HolderLiveness::Silent(Duration::from_secs(4))),
+            (5, held(6), HolderLiveness::Live),
+            (14, held(6), HolderLiveness::Live),
+            (15, held(6), HolderLiveness::Dead),
+            (16, row(Some("j"), 2, 7), HolderLiveness::Live),
+            (17, row(None, 2, 8), HolderLiveness::None),
         ];
         for (seconds, row, expected) in table {
             let now = start + Duration::from_secs(seconds);
             holders.observe(std::slice::from_ref(&row), now);
-            assert_eq!(holders.of(&row, now), expected, "{seconds} s");
+            assert_eq!(holders.liveness(&row, now), expected, "{seconds} s");
         }
     }
 
     // E1
     #[test]
     fn a_worker_of_the_kcl_that_renews_every_twenty_seconds_is_alive() {
-        let (start, mut holders) = (Instant::now(), Holders::default());
+        let (start, mut holders) = (Instant::now(), LivenessTracker::default());
         for (seconds, counter) in [(0, 1), (19, 1), (20, 2), (39, 2), (40, 3), (59, 3)] {
             let (row, now) = (row(Some("i"), 1, counter).with_is_foreign(true), start + Duration::from_secs(seconds));
             holders.observe(std::slice::from_ref(&row), now);
-            assert_ne!(holders.of(&row, now), Holder::Dead, "{seconds} s");
+            assert_ne!(holders.liveness(&row, now), HolderLiveness::Dead, "{seconds} s");
         }
     }
 
     // E1
     #[test]
     fn the_row_says_how_long_a_lease_lives() {
-        let (start, mut holders) = (Instant::now(), Holders::default());
+        let (start, mut holders) = (Instant::now(), LivenessTracker::default());
         let row = row(Some("i"), 1, 1).with_ttl(Some(Duration::from_secs(45)));
         holders.observe(std::slice::from_ref(&row), start);
-        assert_eq!(holders.of(&row, start + Duration::from_secs(44)), Holder::Silent(Duration::from_secs(44)));
-        assert_eq!(holders.of(&row, start + Duration::from_secs(45)), Holder::Dead);
+        assert_eq!(
+            holders.liveness(&row, start + Duration::from_secs(44)),
+            HolderLiveness::Silent(Duration::from_secs(44))
+        );
+        assert_eq!(holders.liveness(&row, start + Duration::from_secs(45)), HolderLiveness::Dead);
     }
 }

@@ -8,7 +8,7 @@ use kinesis_stream::{
 use crate::hints;
 
 #[derive(Debug)]
-pub(super) enum Content {
+pub(super) enum DecodedPayload {
     /// The payload itself.
     Stored,
     Decompressed(Bytes),
@@ -22,17 +22,17 @@ pub(super) enum Content {
     MalformedGlue(String),
 }
 
-impl Content {
-    pub(super) fn of(stored: &Bytes) -> Self {
+impl DecodedPayload {
+    pub(super) fn decode(stored: &Bytes) -> Self {
         // Much binary data begins with 3 and 0, so the id must also have the variant bits of a UUID.
         if matches!(stored.first_chunk::<18>(), Some(header @ [3, 0 | 5, ..]) if header[10] >> 6 == 0b10) {
             return match payload::glue(stored) {
                 Ok(record) => Self::Glue(record),
-                Err(error) => Self::MalformedGlue(hints::for_operator(&error.to_string())),
+                Err(error) => Self::MalformedGlue(hints::rewrite_for_cli(&error.to_string())),
             };
         }
         match payload::decompress(stored) {
-            Err(error) => Self::Malformed(hints::for_operator(&error.to_string())),
+            Err(error) => Self::Malformed(hints::rewrite_for_cli(&error.to_string())),
             // CloudWatch Logs always compresses.
             Ok(plain) if plain == stored => Self::Stored,
             Ok(plain) => payload::cloudwatch_logs(&plain).map_or(Self::Decompressed(plain), Self::Events),
@@ -52,7 +52,7 @@ impl Content {
     }
 
     /// Itself if it contains the text. Of events, those remain that have it in their message, group or stream.
-    pub(super) fn containing(mut self, stored: &[u8], text: &str) -> Option<Self> {
+    pub(super) fn filter_by_text(mut self, stored: &[u8], text: &str) -> Option<Self> {
         let is_found = if let Self::Events(events) = &mut self {
             events.retain(|it| [&*it.message, &it.log_group, &it.log_stream].iter().any(|part| part.contains(text)));
             !events.is_empty()
