@@ -210,7 +210,7 @@ fn record_json(record: &Record, content: &DecodedPayload) -> Value {
             return json_record::with_bytes(object, "decoded", &glue.body);
         }
         DecodedPayload::Malformed(error) | DecodedPayload::MalformedGlue(error) => {
-            object["decode_error"] = error.as_str().into()
+            object["decode_error"] = error.as_str().into();
         }
     }
     object

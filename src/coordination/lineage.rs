@@ -181,7 +181,7 @@ impl ParentProgress {
                 Some(ShardReadiness::Skipped) => {}
                 None => {
                     progress.is_any_read |=
-                        !parents.contains_key(parent) && (has_unlisted_rows || row_progress.contains_key(parent))
+                        !parents.contains_key(parent) && (has_unlisted_rows || row_progress.contains_key(parent));
                 }
             }
         }

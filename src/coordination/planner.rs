@@ -240,7 +240,7 @@ impl Planner {
         match mem::replace(&mut self.pass, PassState::Reading(Consistency::Strong)) {
             PassState::Due(at) => self.start_pass_if_due(at, is_pass_requested, now),
             PassState::AwaitsListing(leases, until) if is_listing || now >= until => {
-                self.apply_rows(leases, local, now)
+                self.apply_rows(leases, local, now);
             }
             // Rows that are about to come are younger than the event.
             pass => self.pass = pass,
@@ -320,7 +320,7 @@ impl Planner {
             }
             StartupPhase::Running if is_pass_requested && self.has_new_shards => due_at = now,
             StartupPhase::Running if is_pass_requested => {
-                due_at = self.pass_limiter.try_acquire(now).map_or_else(|to| to.min(due_at), |()| now)
+                due_at = self.pass_limiter.try_acquire(now).map_or_else(|to| to.min(due_at), |()| now);
             }
             _ => {}
         }
@@ -364,7 +364,7 @@ impl Planner {
         let is_stale = || shards.takeable().any(|shard| !shards.was_seen_recently(&shard.id, now));
         match rows {
             Ok(leases) if matches!(self.pass, PassState::Reading(Consistency::Eventual)) => {
-                self.on_eventual_read(leases, local, now)
+                self.on_eventual_read(leases, local, now);
             }
             Ok(leases) if now >= self.pass_info.rows_requested_at + interval && is_stale() => {
                 self.pass = PassState::AwaitsListing(leases, now + interval);

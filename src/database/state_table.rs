@@ -158,7 +158,7 @@ impl<D: SinkDatabase> SinkStateTable<D> {
             };
             match transaction_once.await {
                 Err(DatabaseFailure { fault: FaultKind::Conflict, .. }) if attempts < MAX_CONFLICT_ATTEMPTS => {
-                    attempts += 1
+                    attempts += 1;
                 }
                 outcome => return outcome,
             }

@@ -239,7 +239,7 @@ impl Drop for Acker {
             }
             (true, DropContext::None | DropContext::Cancelling) => self.nack_dropped(true),
             (false, DropContext::Cancelling) => {
-                _ = self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryLocation::Stream)
+                _ = self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryLocation::Stream);
             }
             (false, _) if self.delivered.handle.state.context.acks_on_drop() => self.delivered.settle(true),
             (false, _) => self.nack_dropped(false),

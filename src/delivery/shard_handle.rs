@@ -215,7 +215,7 @@ impl ShardHandle {
             StepEvent::SlotWithheld(n) => context.warn_of_reserved_slot(&shard.id, n),
             StepEvent::DroppedParts(parts) => context.warn_of_dropped_parts(parts),
             StepEvent::FoldWait(folds) => {
-                context.watchdog.register_intended_waits(IntendedWaits { folds, ..IntendedWaits::default() })
+                context.watchdog.register_intended_waits(IntendedWaits { folds, ..IntendedWaits::default() });
             }
         }
     }

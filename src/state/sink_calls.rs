@@ -55,7 +55,7 @@ impl SinkCalls {
             match decide(responses) {
                 Ok(decided) => return Ok(decided),
                 Err(NeedsSinkRead(shard)) => {
-                    drop(responses.shards.insert(shard.clone(), self.query_shard(family, &shard).await?))
+                    drop(responses.shards.insert(shard.clone(), self.query_shard(family, &shard).await?));
                 }
             }
         }

@@ -117,7 +117,7 @@ fn holders_of_records_know_nothing_of_the_engine() {
 }
 
 /// What a step would need in order to find its subscriptions or to hold them back by itself.
-const BEHIND_THE_INPUT: &[&str] = &["Sources", "source::Source", "HoldBack", "Introduction", "thread_local"];
+const BEHIND_THE_INPUT: &[&str] = &["SourceSubscription", "HoldBack", "StepRegistration", "thread_local"];
 
 #[test]
 fn steps_reach_their_subscriptions_only_through_their_input() {

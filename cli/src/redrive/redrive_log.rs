@@ -164,7 +164,7 @@ fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u
             FORMAT_HEADER if number == 1 => {}
             _ if number == 1 => bail!("its format is not {FORMAT_HEADER}: another program or a newer version wrote it"),
             text => {
-                statuses.extend([parse_line(text).with_context(|| format!("line {number} is damaged: remove it"))?])
+                statuses.extend([parse_line(text).with_context(|| format!("line {number} is damaged: remove it"))?]);
             }
         }
         length += line.len() as u64;

@@ -105,7 +105,7 @@ impl<'a> RedriveRun<'a> {
             }
             Ok(_) => self.state().stats.not_selected += 1,
             Err(error) if looks_like_letter(delivery) => {
-                self.state().stats.rejects.add(&format!("{location}: {error}"))
+                self.state().stats.rejects.add(&format!("{location}: {error}"));
             }
             Err(_) => self.state().stats.other_records += 1,
         }

@@ -145,7 +145,7 @@ impl<T> KeyOrder<T> {
                 self.needs_failed_parts_scan = true;
             }
             KeyWorkOutcome::Completed | KeyWorkOutcome::Lost(_) => {
-                _ = self.awaited_outcomes.remove(&settlement.queue_id)
+                _ = self.awaited_outcomes.remove(&settlement.queue_id);
             }
         }
         let nacked = self.queues.on_work_finished(settlement.queue_id, work_outcome).len();

@@ -85,7 +85,7 @@ where
             match (this.sub_batches.as_mut(), result) {
                 // This drops the answer, which may hold the batch.
                 (Some(sub_batches), Ok(Ok(result))) => {
-                    *this.has_succeeded = sub_batches.on_handler_result(result.map(Into::into))
+                    *this.has_succeeded = sub_batches.on_handler_result(result.map(Into::into));
                 }
                 (Some(sub_batches), Ok(Err(limit))) => sub_batches.on_timeout(limit),
                 (Some(sub_batches), Err(panic)) => sub_batches.on_panic(panic),

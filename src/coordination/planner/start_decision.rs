@@ -32,7 +32,7 @@ pub(super) fn decide(
             (SubscriptionWork::ReadLeases, Recovery::Automatic | Recovery::Uncertain)
                 if is_slow && waited >= SLOW_READ_TIMEOUT => {}
             (SubscriptionWork::ReadLeases, _) if !is_slow && waited >= FAILING_READ_TIMEOUT => {
-                decision = StartDecision::Failed
+                decision = StartDecision::Failed;
             }
             (SubscriptionWork::ReadLeases, _) => decision = StartDecision::Retry,
             // A take that failed is repeated by the next pass, and the other shards are read meanwhile.

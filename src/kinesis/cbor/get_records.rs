@@ -107,7 +107,7 @@ impl<'b> PageReader<'b> {
             match name {
                 b"SequenceNumber" => sequence_number = self.read_text_span(d)?,
                 b"PartitionKey" => {
-                    partition_key = self.read_text_span(d).or_else(|_| self.read_malformed_key(d, start))?
+                    partition_key = self.read_text_span(d).or_else(|_| self.read_malformed_key(d, start))?;
                 }
                 b"Data" => data = self.read_data_span(d).or_else(|_| self.read_malformed_data(d, start))?,
                 b"ApproximateArrivalTimestamp" if !skip_null(d) => match CborTimestamp::read(d) {

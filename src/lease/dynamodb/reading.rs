@@ -75,7 +75,7 @@ impl DynamoDbLeaseStore {
         loop {
             match timeout_at(deadline, self.scan_page(prefix, start_key.clone(), consistency)).await {
                 Ok(Err(_)) if page_number > 1 && Instant::now() + PAGE_RETRY_DELAY < deadline => {
-                    sleep(PAGE_RETRY_DELAY).await
+                    sleep(PAGE_RETRY_DELAY).await;
                 }
                 Ok(page) => return page,
                 Err(_) => {

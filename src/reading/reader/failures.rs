@@ -315,7 +315,7 @@ impl ShardReader {
         let context = Arc::clone(&self.context);
         match context.retention.read(&*context.service, &context.stream).await {
             Ok(retention) if self.stuck_iterator.is_stuck(retention, Instant::now()) => {
-                self.recover_from_invalid_position(None)
+                self.recover_from_invalid_position(None);
             }
             Ok(_) => {}
             Err(RetentionUnavailable) => self.stuck_iterator.postpone_check(Instant::now()),

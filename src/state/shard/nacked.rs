@@ -94,7 +94,7 @@ impl Shard {
         let (context, generation) = (&self.context, record.record_id.generation());
         match disposition {
             Disposition::Redeliver(delay) => {
-                context.events.schedule_redelivery(Redelivery::Retry(record), Instant::now() + delay)
+                context.events.schedule_redelivery(Redelivery::Retry(record), Instant::now() + delay);
             }
             Disposition::DeadLetter => context.dead_letter_queue.push(record),
             Disposition::Error => context.events.schedule_redelivery(Redelivery::Exhausted(record), Instant::now()),

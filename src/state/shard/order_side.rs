@@ -77,7 +77,7 @@ impl Shard {
     /// Notes that the sink has answered with success for all up to this record, and settles it later.
     pub(crate) fn mark_kept_by_sink(&self, record_id: RecordId) {
         self.with_lock(|inner| {
-            inner.position_usage.kept_by_sink = inner.position_usage.kept_by_sink.max(Some(record_id))
+            inner.position_usage.kept_by_sink = inner.position_usage.kept_by_sink.max(Some(record_id));
         });
     }
 
@@ -138,7 +138,7 @@ impl Shard {
     /// Notes that the user took the position of a batch before which nothing was missing.
     pub(crate) fn on_exact_position_taken(&self, record_id: RecordId) {
         self.with_lock(|inner| {
-            inner.position_usage.last_exact_position = inner.position_usage.last_exact_position.max(Some(record_id))
+            inner.position_usage.last_exact_position = inner.position_usage.last_exact_position.max(Some(record_id));
         });
     }
 

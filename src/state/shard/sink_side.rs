@@ -176,7 +176,7 @@ impl Shard {
                 self.rewind(generation, None);
             }
             (Err(source), Some(failures), _) if update.is_end => {
-                self.report_resume_failure(update.epoch, failures, source)
+                self.report_resume_failure(update.epoch, failures, source);
             }
             (Err(source), Some(failures), _) => {
                 let error = self.resume_error(update.epoch, failures, source);
