@@ -13,7 +13,7 @@ use super::{
 use crate::{
     database::recovery::{DatabaseFailure, FaultKind},
     position::{resume::SinkKey, sink::progress::PositionUpdate},
-    types::sink_position::SinkPosition,
+    types::{extended_sequence_number::ExtendedSequenceNumber, sink_position::SinkPosition},
 };
 
 /// How long a claim gets to overtake a transaction that should hold its row.
@@ -109,7 +109,7 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         // This makes the state about as long as it can be.
         let key = &SinkKey { arn: Some("a".repeat(3_500).into()), ..self.key("stale") };
         let position_update = |delivery| {
-            let record = crate::ExtendedSequenceNumber::new("9".repeat(129), 0);
+            let record = ExtendedSequenceNumber::new("9".repeat(129), 0);
             let settled_position = Some(SinkPosition::for_delivery(key.shard.clone(), 2, delivery, record));
             PositionUpdate {
                 epoch: 2,
@@ -241,7 +241,7 @@ mod tests {
     use tokio::sync::OwnedMutexGuard;
 
     use super::*;
-    use crate::{DatabaseFault, util::mutex::lock};
+    use crate::{database::fault::DatabaseFault, util::mutex::lock};
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Flaw {

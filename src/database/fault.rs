@@ -156,6 +156,7 @@ fn classify_sqlstate(code: &str, routine: &str) -> FaultKind {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::adapters::calls::handler_error::HandlerError;
 
     // Z6
     #[test]
@@ -227,7 +228,7 @@ mod tests {
             (DatabaseFault::TOO_LARGE, FaultKind::TooLarge),
         ];
         for (reported, expected) in table {
-            assert_eq!(reported.refine_by_handler_error(&crate::HandlerError::reject("empty")).fault, expected);
+            assert_eq!(reported.refine_by_handler_error(&HandlerError::reject("empty")).fault, expected);
             assert_eq!(reported.refine_by_handler_error(&std::io::Error::other("rejected")).fault, reported.fault);
         }
         assert_eq!(fault_after_failed_rollback(FaultKind::Rejected), FaultKind::Outage);

@@ -318,3 +318,38 @@ fn origin(uri: &str) -> &str {
     let host = uri.find("//").map_or(0, |index| index + 2);
     uri[host..].find(['/', '?']).map_or(uri, |end| &uri[..host + end])
 }
+
+#[cfg(all(test, feature = "default-https-client"))]
+mod tests {
+    use aws_sdk_kinesis::{Client, primitives::Blob};
+    use tokio::{io::AsyncReadExt, net::TcpListener, select};
+
+    use super::ClientPool;
+    use crate::aws::{canned::Canned, http_clients::CALL_SILENCE_THRESHOLD};
+
+    // P4
+    #[tokio::test]
+    async fn an_upload_keeps_its_length_and_ends_with_its_call() {
+        // More than the buffers of the sockets hold.
+        const BYTES: usize = 10 << 20;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let pool = ClientPool::new(|| aws_smithy_http_client::Builder::new().build_http(), CALL_SILENCE_THRESHOLD);
+        let config = Canned::new([]).config().endpoint_url(format!("http://{}", listener.local_addr().unwrap()));
+        let client = Client::new(&config.http_client(pool).build());
+        let put = client.put_record().stream_name("orders").partition_key("key").data(Blob::new(vec![7; BYTES]));
+        let mut head = [0; 2_048];
+        let begun = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.read_exact(&mut head).await.unwrap();
+            socket
+        };
+        let socket = select! {
+            answer = Box::pin(put.send()) => panic!("{answer:?}"),
+            socket = begun => socket,
+        };
+        let head = String::from_utf8_lossy(&head);
+        assert!(head.contains("content-length: 1398") && !head.contains("chunked"), "{head}");
+        let received = socket.take(BYTES as u64).read_to_end(&mut Vec::new()).await.unwrap();
+        assert!(received < BYTES);
+    }
+}
