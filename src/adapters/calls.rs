@@ -1,12 +1,15 @@
-//! Calls a function of the user's for each delivery, and retries the calls that fail (A14). [`RetryingCalls`] runs them in a
-//! [`KeyedExecutor`], asks [`handler_error`] what a failure means, and keeps the delivery in its [`retry_queue`].
-//! [`map_retrying`] yields what has succeeded, and [`handle`] acknowledges it. Parallel calls run in [`call_tasks`].
+//! Calls a user function for each delivery, and retries the calls that fail (A14).
+//!
+//! [`RetryingCalls`] runs the calls in a [`KeyedExecutor`], classifies their errors with [`handler_error`], and keeps
+//! failed deliveries in a [`retry_queue`]. [`map_retrying`] yields the deliveries whose call succeeded, and [`handle`]
+//! acknowledges them. [`call_tasks`] spawns the calls of a parallel step.
 //!
 //! **The function is cloned for each call, and called as `AsyncFnOnce`.** The future of an `AsyncFn` borrows the
-//! function, and the compiler then cannot prove that a pipeline with a borrowing closure is `Send`.
+//! function, which keeps the compiler from proving that a pipeline with a borrowing closure is `Send`.
 //!
-//! **A delivery that waits for its retry takes none of the `n` slots,** or `n` poison records would stop all others. It
-//! keeps its key busy. Only the [`refused_items`] of an overloaded sink keep their slots, which slows the step down.
+//! **A delivery that waits for a retry occupies none of the `n` slots.** Otherwise `n` poison records would block all
+//! other records. The delivery does keep its key busy. Only the [`refused_items`] of an overloaded sink keep their
+//! slots, in order to slow the step down.
 
 mod call_tasks;
 pub(super) mod call_timeout;
@@ -48,12 +51,13 @@ use crate::{
     },
 };
 
-/// A delivery on its way through a call. Dropping it nacks the delivery, whatever `on_drop` says.
+/// Owns a delivery for the duration of a call. Dropping the guard nacks the delivery, regardless of `on_drop`.
 ///
-/// The future of a call is moved several times for each record. So what only a failure needs is boxed.
+/// A call's future is moved several times per record, so state that only a failure needs is boxed to keep the future
+/// small.
 struct AttemptGuard<T> {
     delivery: Option<Delivery<T>>,
-    /// None in the first call.
+    /// The state from earlier calls for this delivery. `None` in the first call.
     retry_state: Option<Box<StepRetryState>>,
     timeout: Option<Box<CallTimeout>>,
 }
@@ -67,24 +71,30 @@ impl<T> Drop for AttemptGuard<T> {
     }
 }
 
-/// What follows from a failed call, and why.
+/// The class of a failed call, and the reason to report.
 type CallFailure = Box<(FailureClass, NackReason)>;
 
-/// The end of one call.
+/// The output of one call: the delivery and the result of the user's function.
 #[expect(missing_debug_implementations, reason = "no user gets one")]
 pub struct Called<T, U> {
     attempt: AttemptGuard<T>,
-    /// None if the call was left out.
+    /// `None` if the call was skipped or cancelled.
     result: Option<Result<(U, StepCall), CallFailure>>,
 }
 
 impl<T, U> Called<T, U> {
-    /// The end of a call that was dropped, which has nacked its delivery.
+    /// Returns the output for a cancelled call. It holds no delivery, because dropping the call has already nacked the
+    /// delivery.
     fn cancelled() -> Self {
         Self { attempt: AttemptGuard { delivery: None, retry_state: None, timeout: None }, result: None }
     }
 }
 
+/// Returns a future that calls the user's function `f` once for `delivery`, and turns an error, a panic or a timeout
+/// into a [`CallFailure`].
+///
+/// The future skips the call if the work is not wanted by the time of its first poll, for example because the
+/// subscription is closing.
 fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     delivery: Delivery<T>,
@@ -96,14 +106,15 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     let mut attempt = AttemptGuard { delivery: Some(delivery), retry_state, timeout };
     async move {
         let Some(delivery) = &attempt.delivery else { return Called { attempt, result: None } };
-        // The parts of a record may have waited in `split_each` for long.
+        // Check a part again, because it may have waited in `split_each` for a long time.
         if !admit_start(delivery.handle(), StartPhase::FirstPoll { was_running })
             || delivery.is_part() && should_skip_call(delivery)
         {
             return Called { attempt, result: None };
         }
         let call = delivery.handle().start_call(step);
-        // No reference to the delivery is kept across the await: the future would be `Send` only if `T` is `Sync`.
+        // Do not hold a reference to the delivery across the await, or the future would be `Send` only if `T` is
+        // `Sync`.
         let call_result = 'called: {
             let future = match catch_unwind(AssertUnwindSafe(move || f(delivery))) {
                 Ok(future) => future,
@@ -132,30 +143,35 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     }
 }
 
+/// Converts a panic of the user's function into a failed attempt. Resumes unwinding instead if the panic is fatal
+/// (A15).
 fn panic_failure<T>(delivery: &Delivery<T>, panic: PanicPayload) -> (FailureClass, NackReason) {
     (FailureClass::Nack(Nack::Panicked), panic_reason(delivery, None, panic))
 }
 
+/// Returns the failure class and the nack reason for a call that exceeded its timeout of `limit`.
 pub(super) fn timeout_failure(limit: Duration) -> (FailureClass, NackReason) {
     let reason =
         NackReason::from_message(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
     (FailureClass::Nack(Nack::TimedOut), reason)
 }
 
-/// [`call`], whose future has no name.
+/// The signature of [`call`]. The future is a type parameter because its type cannot be named.
 type CallFn<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, StepId, Option<Box<CallTimeout>>) -> Fut;
 
-/// Makes the calls of one step.
+/// Creates the calls of one step from the user's function.
 struct CallStarter<T, F, Fut> {
     f: F,
     call: CallFn<T, F, Fut>,
     timeouts: CallTimeoutPool,
-    /// Set by `parallel()`.
+    /// Spawns each call as a task. `None` unless `parallel()` was called.
     spawner: Option<CallSpawner<Fut>>,
     step_id: StepId,
 }
 
 impl<T, F: Clone, Fut> CallStarter<T, F, Fut> {
+    /// Creates a call for `delivery` with a clone of the user's function, and with `limit` as its timeout. The call is
+    /// spawned as a task if the step is parallel, and is otherwise polled inline.
     #[inline]
     fn start(
         &mut self,
@@ -173,16 +189,18 @@ impl<T, F: Clone, Fut> CallStarter<T, F, Fut> {
     }
 }
 
-/// The running calls of one step, and its retries. Drop it before its source.
+/// The running calls and pending retries of one step. Must be dropped before the step's source.
 pub(super) struct RetryingCalls<T, F, Fut> {
     pub(super) work: KeyedExecutor<T, RunningCall<Fut>>,
     retries: RetryQueue<T>,
     refused: RefusedItems<T>,
     starter: CallStarter<T, F, Fut>,
-    /// The last failure was a timeout.
+    /// Whether the last failure was a timeout.
     last_call_timed_out: bool,
 }
 
+/// Creates the [`RetryingCalls`] for a step that runs up to `n` concurrent calls of `f`. `max_items` is the upper bound
+/// of the source's size hint.
 pub(super) fn retrying_calls<T, U, X, Kind, F>(
     max_items: Option<usize>,
     n: usize,
@@ -193,7 +211,8 @@ where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     X: FunctionError<Kind>,
 {
-    // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
+    // `handle` with a single slot must preserve the order of an upstream resequencer, even while a delivery fails and
+    // later deliveries wait here. So resequenced deliveries queue by shard.
     let queue_by = if role == StepRole::Handle && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
     let work = KeyedExecutor::new(max_items, role, queue_by, n);
     RetryingCalls {
@@ -212,8 +231,11 @@ where
 }
 
 impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut> {
-    /// The next delivery whose call has succeeded, or the next error of the source. `finish` gets the delivery and the
-    /// result of its call before its key goes on.
+    /// Polls for the next successful call, or the next error of the source. Failed calls are nacked or retried along
+    /// the way.
+    ///
+    /// `finish` maps the delivery and the result of its call to the returned item. It runs before the next delivery
+    /// with the same key can start.
     #[inline]
     pub(super) fn poll_next<R, E>(
         &mut self,
@@ -272,13 +294,13 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         }
     }
 
-    /// How many deliveries wait for another call.
+    /// Returns the number of failed or refused deliveries that wait for another call.
     #[inline]
     fn pending_retries(&self) -> usize {
         self.retries.len() + self.refused.len()
     }
 
-    /// Waits until one of those deliveries may be due.
+    /// Returns `Ready` once a failed or refused delivery may be due for another call.
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.retries.is_empty() && self.retries.poll_due(self.work.has_slot(), cx).is_ready() {
             return Poll::Ready(());
@@ -286,6 +308,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         self.refused.poll_due(cx)
     }
 
+    /// Records a successful call. If the call was a retry, also restores the delivery's attempt count, so that failures
+    /// in this step do not count against later steps, and ends its overload backoff.
     #[inline]
     fn on_success(&mut self, delivery: &mut Delivery<T>, retry_state: Option<Box<StepRetryState>>) {
         self.retries.on_success();
@@ -299,6 +323,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         }
     }
 
+    /// Handles a failed call. An ordinary failure nacks the delivery. After a refusal by an overloaded sink, the
+    /// delivery keeps its slot and waits for another call.
     fn on_failure(
         &mut self,
         delivery: Delivery<T>,
@@ -316,6 +342,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         }
     }
 
+    /// Nacks the delivery of a failed call. If the delivery is to be retried in this step, it moves to the retry queue
+    /// and its key stays busy. Otherwise its key queue is released.
     fn nack(
         &mut self,
         mut delivery: Delivery<T>,
@@ -326,14 +354,15 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         if self.work.input.role == StepRole::Handle {
             delivery.enable_jitter();
         }
-        // `handle` retries only parts in place. No step follows it, so a whole record can be redelivered.
+        // `handle` retries only parts in place. It is the last step, so the subscription can redeliver a whole record.
         if self.work.input.role == StepRole::Handle && !delivery.is_part() {
             drop(delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Stream));
             return self.work.release_queue(queue);
         }
         self.last_call_timed_out = nack == Nack::TimedOut;
-        // The end of the input may be a request to stop, which must not turn the records of an outage into dead
-        // letters. They are finished if the outage ends within the drain, and otherwise left to the next start.
+        // The end of the input may be a request to stop, which must not turn records that fail during an outage into
+        // dead letters. Such records are finished if the outage ends during the drain, and are otherwise left for the
+        // next start.
         if matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.work.input.is_stopping_in_outage() {
             nack = Nack::Unavailable;
         }
@@ -344,6 +373,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         }
     }
 
+    /// Restarts the calls of all refused and failed deliveries whose backoff has elapsed, and releases the key queues
+    /// of deliveries that were nacked instead.
     fn restart_due(&mut self) {
         let now = Instant::now();
         let limit = self.work.input.drain_policy.call_timeout;

@@ -1,10 +1,10 @@
-//! Runs a future for each delivery: up to `n` at once, and one at a time for each key.
+//! Runs a future for each delivery: up to `n` concurrently, and one at a time per key.
 //!
-//! [`KeyedExecutor`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in the
-//! [`key_order`], and then for one of the [`slots`]. [`buffer_by`] makes a stream of the results.
+//! [`KeyedExecutor`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in
+//! [`key_order`], and then for one of the [`slots`]. [`buffer_by`] turns the results into a stream.
 //!
-//! The decisions are pure: [`key_queues`] says which delivery may start, [`slot_turns`] which of the waiting shards
-//! gets the next slot, and [`lead`] how many items a step keeps waiting.
+//! The decision logic is pure: [`key_queues`] decides which delivery may start, [`slot_turns`] which waiting shard gets
+//! the next slot, and [`prefetch`] how many items a step keeps waiting.
 
 pub(crate) mod buffer_by;
 pub(super) mod key_order;
@@ -45,53 +45,53 @@ use crate::{
     util::{timer::Timer, yielding::YieldPoint},
 };
 
-/// Makes the future of a delivery. A retry also gets what the earlier calls have left.
+/// A function that creates the future for a delivery. For a retry, it also receives the state from the earlier calls.
 pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<StepRetryState>>) -> Fut {}
 
 impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<StepRetryState>>) -> Fut> MakeFuture<T, Fut> for F {}
 
-/// The futures of one step, and the deliveries that wait for one.
+/// Runs the futures of one step, and queues the deliveries that cannot start yet.
 pub(super) struct KeyedExecutor<T, Fut> {
     running: FuturesUnordered<TrackedFuture<Fut>>,
     pub(super) keys: KeyOrder<T>,
     slots: Slots<SlotWaiter<T>>,
     frontiers: StartFrontiers,
     pub(super) input: StepInput,
-    /// The caller polls this before each [`poll_finished`](Self::poll_finished).
+    /// The caller must poll this before each [`poll_finished`](Self::poll_finished).
     pub(super) yield_point: YieldPoint,
-    /// When to check on the waits whose end wakes nobody.
+    /// When to next check the conditions that have no waker. See [`needs_recheck_timer`](Self::needs_recheck_timer).
     recheck_at: Option<Instant>,
     timer: Timer,
 }
 
-/// The output of a future, with the queue of its delivery.
+/// A future's output, with the key queue that its delivery keeps busy.
 type FinishedOutput<Fut> = (<Fut as Future>::Output, BusyQueue);
 
-/// The slot and the queue of a delivery between two of its futures.
+/// The slot and the key queue that a refused delivery keeps between two calls.
 #[must_use]
 pub(super) struct HeldSlot {
     shard: ShardIndex,
     queue: BusyQueue,
 }
 
-/// The deliveries that wait with the caller for another future.
+/// Counts the deliveries that the executor's caller holds for a retry.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RetryBacklog {
     pub(super) retries: usize,
-    /// How many wait in a [`HeldSlot`].
+    /// The number of deliveries that wait in a [`HeldSlot`].
     pub(super) refused: usize,
-    /// The last failure was a timeout.
+    /// Whether the last failure was a timeout.
     pub(super) has_timed_out: bool,
 }
 
-/// A future with the settlement of its delivery.
+/// A running future, with the key queue and the shard that it occupies until it finishes.
 #[pin_project]
 struct TrackedFuture<Fut> {
     #[pin]
     future: Fut,
     busy_queue: BusyQueue,
     shard: ShardIndex,
-    // The last field: the future may nack the record when it is dropped.
+    // Declared last so that the read stays open while the future is dropped, which may nack the record.
     _open_read: Option<OpenReadGuard>,
 }
 
@@ -106,7 +106,8 @@ impl<Fut: Future> Future for TrackedFuture<Fut> {
 }
 
 impl<T, Fut> KeyedExecutor<T, Fut> {
-    /// `length` is the most items that the input will yield, if it states that.
+    /// Creates an executor with `n` slots, or one slot if `n` is 0. `max_items` is the maximum number of items that the
+    /// input will yield, if known.
     pub(super) fn new(max_items: Option<usize>, role: StepRole, queue_by: QueueBy<T>, n: usize) -> Self {
         let mut input = StepInput::new(role);
         input.set_length(max_items);
@@ -124,13 +125,13 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Sets how long a future may take. The caller enforces that.
+    /// Sets how long a future may take. The caller has to enforce the timeout.
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
         self.input.drain_policy.call_timeout = Some(timeout);
         self.slots.has_timeout = true;
     }
 
-    /// Nacks the deliveries whose futures have not started. Call it while the source lives.
+    /// Nacks the deliveries whose futures have not started. Call this before the source is dropped.
     pub(super) fn nack_waiting(&mut self) {
         self.slots.clear();
         self.keys.queues.take_all().for_each(drop);
@@ -141,30 +142,31 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.running.len()
     }
 
-    /// How many deliveries wait for their key or for a slot.
+    /// Returns the number of deliveries that wait for their key or for a slot.
     pub(super) fn waiting_count(&self) -> usize {
         self.keys.queues.len() + self.slots.waiting()
     }
 
-    /// Whether another future of some shard may start. None does while a later step is full.
+    /// Returns whether a slot is free for some shard. Always `false` while a downstream step is full.
     #[inline]
     pub(super) fn has_slot(&self) -> bool {
         self.slots.has_free() && !poll_scope::is_held_back()
     }
 
-    /// Whether the source has ended and all futures have finished.
+    /// Returns whether the source has ended and all futures have finished.
     pub(super) fn is_done(&self) -> bool {
         self.input.has_ended && self.running.is_empty() && self.waiting_count() == 0
     }
 
-    /// The most futures that may still finish.
+    /// Returns an upper bound on the number of futures that may still finish, or `None` if `source` has no upper bound.
     pub(super) fn max_remaining(&self, source: &impl Stream) -> Option<usize> {
         let buffered = self.running.len() + self.waiting_count() + self.keys.resequencer.len();
         let has_source = self.keys.resequencer.is_source_open() && !self.input.has_ended;
         if has_source { source.size_hint().1?.checked_add(buffered) } else { Some(buffered) }
     }
 
-    /// Starts another future for a delivery whose queue was not released, once its shard may have a slot.
+    /// Retries a delivery that has kept its key queue busy. The future starts immediately if the delivery's shard may
+    /// take a slot and no other shard is waiting. Otherwise the delivery queues for a slot.
     pub(super) fn retry(
         &mut self,
         delivery: Delivery<T>,
@@ -181,12 +183,13 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Keeps the slot and the queue of a delivery whose future has just finished. Call this before the next poll.
+    /// Reacquires the slot of a delivery whose future has just finished, and keeps its key queue busy. Call this before
+    /// the next poll, which could give the slot to another delivery.
     pub(super) fn hold_slot(&mut self, delivery: &Delivery<T>, queue: BusyQueue) -> HeldSlot {
         HeldSlot { shard: self.slots.reacquire(delivery.handle()), queue }
     }
 
-    /// Starts another future for a delivery in the slot that it holds.
+    /// Starts another future for a delivery, in the slot that the delivery already holds.
     pub(super) fn restart_in_slot(
         &mut self,
         slot: HeldSlot,
@@ -199,14 +202,16 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.running.push(TrackedFuture { future, busy_queue: slot.queue, shard: slot.shard, _open_read: open_read });
     }
 
-    /// Frees the slot and the queue of a delivery that gets no other future.
+    /// Releases the held slot and the key queue of a delivery that will not be restarted in that slot.
     pub(super) fn free_slot(&mut self, slot: HeldSlot) {
         self.slots.release(slot.shard);
         self.release_queue(slot.queue);
     }
 
-    /// Frees the slot of a delivery whose shard is suspended. Without a key, the delivery then waits like any other one
-    /// of that shard: after the end of the input, no redelivery could bring it back.
+    /// Frees the slot of a delivery whose shard is suspended.
+    ///
+    /// A delivery with a key is nacked. A delivery without a key queues for a slot with the other deliveries of its
+    /// shard, because a nacked record could not be redelivered after the end of the input.
     pub(super) fn suspend(&mut self, slot: HeldSlot, delivery: Delivery<T>) {
         if slot.queue.is_none() {
             self.wait_for_slot(slot.shard, SlotWaiter::new(delivery, StartKind::Keyless));
@@ -216,8 +221,11 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.free_slot(slot);
     }
 
-    /// The next future that finishes, or the next error of the source. `poll_source` may get a resequencer to poll
-    /// the source through.
+    /// Starts futures for the source's deliveries, and polls for the next future to finish or the next error of the
+    /// source. Returns `Ready(None)` once the step has ended.
+    ///
+    /// The caller must pass the key queue of a finished future to [`release_queue`](Self::release_queue), or keep it
+    /// for a retry. If `poll_source` is given a resequencer, it must poll the source through that resequencer.
     #[inline]
     pub(super) fn poll_finished<E>(
         &mut self,
@@ -228,7 +236,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     where
         Fut: Future,
     {
-        // 1. The deadline of a close comes first, because a future that blocks its thread would put it off (L9).
+        // 1. Check the close deadline first, because a future that blocks its thread would delay the close (L9).
         if !self.running.is_empty() && self.input.is_drain_expired() {
             return self.poll_drain_expired(cx).map(|()| None);
         }
@@ -236,26 +244,26 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         if self.keys.has_queues() {
             self.keys.apply_settlements(cx);
         }
-        // False once the input has nothing more for this poll.
+        // Becomes `false` once the input has no more items in this poll.
         let mut has_input = !self.input.has_ended;
-        // How many futures ran when they were last found pending.
+        // The number of futures that were running when they were last polled and all were pending.
         let mut pending = None;
         loop {
-            // 2. What waits is older than what the input has, so it takes the free slots first.
+            // 2. Waiting deliveries are older than any new input, so they get the free slots first.
             if self.keys.has_queues() || self.slots.waiting() > 0 {
                 self.start_waiting(f);
             }
-            // 3. Finished futures go before an item that would have to wait. So a step whose futures end at once
-            // queues nothing, and gets long runs of one shard.
+            // 3. Return finished futures before taking an item that would have to wait. That way a step whose futures
+            //    finish immediately queues nothing, and receives long runs from one shard.
             let has_capacity = has_input && !is_held_back && self.has_capacity_for_next();
             if !has_capacity && let Poll::Ready(finished) = self.poll_futures(has_input, &mut pending, cx) {
                 return Poll::Ready(Some(Ok(finished)));
             }
             if has_input {
-                // 4. The input is polled also while the step is full, so that the calls of earlier steps run on (B11).
+                // 4. Poll the input even while the step is full, so that upstream calls keep running (B11).
                 has_input = self.take_input(has_capacity, &mut poll_source, f, cx)?;
             } else if self.needs_recheck_timer() {
-                // 5. With nothing to start or take, the step waits: on a timer, if nothing else would wake it.
+                // 5. There is nothing to start or take, so wait. Use a timer if nothing else would wake the task.
                 ready!(self.poll_recheck(cx));
                 has_input = !self.input.has_ended;
             } else {
@@ -264,7 +272,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Starts what waits and may start.
+    /// Starts waiting deliveries while slots are available. Deliveries whose key has become free are dispatched first,
+    /// and then the shards take turns.
     #[inline(never)]
     fn start_waiting(&mut self, f: &mut impl MakeFuture<T, Fut>) {
         while self.has_slot() {
@@ -283,22 +292,27 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
                 break;
             }
         }
-        // Otherwise two queues could each hold a part of the record that the other one waits for.
+        // Without this, two key queues could deadlock, each holding a part of the record whose redelivery the other
+        // awaits.
         if self.keys.needs_failed_parts_scan {
             self.keys.nack_failed_parts();
         }
         self.keys.queues.wait_limit.resume(self.keys.max_waiting, || self.slots.shard_count());
     }
 
-    /// Whether the next delivery is likely to find room. Most deliveries are of the same shard as the one before.
+    /// Returns whether the next delivery can probably start immediately. Assumes that it is from the same shard as the
+    /// previous delivery, as most deliveries are.
     #[inline]
     fn has_capacity_for_next(&self) -> bool {
         let has_backlog = self.slots.waiting() > 0 || self.keys.queues.wait_limit.has_stopped_shards();
         !has_backlog && self.slots.can_acquire_fast_path()
     }
 
-    /// The next future that has finished. The futures are polled once while the step `has_input`, and afterwards again
-    /// if more have started since they were `pending`.
+    /// Polls the running futures, and returns the next output after releasing its slot.
+    ///
+    /// `pending` is the number of futures that were running when all were last found pending, and avoids redundant
+    /// polls. While the step `has_input`, the futures are polled only once. After that, they are polled again only if
+    /// more futures have started.
     #[inline]
     fn poll_futures(
         &mut self,
@@ -309,7 +323,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     where
         Fut: Future,
     {
-        // The siblings of a redelivered part have to queue before it finishes, or later records would overtake them.
+        // The siblings of a redelivered part must be queued before that part finishes, or later records would overtake
+        // them.
         let input_goes_first =
             has_input && (pending.is_some() || self.keys.split_parts == SplitPartsState::InRedelivery);
         if input_goes_first || *pending == Some(self.running.len()) {
@@ -325,7 +340,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         Poll::Pending
     }
 
-    /// Polls the input for as much as the slots demand, and takes its item. False if it has no more for this poll.
+    /// Polls the input according to the slots' demand, and starts or queues the delivery that it yields. Returns
+    /// whether the caller should poll the input again in this poll of the step.
     #[inline]
     fn take_input<E>(
         &mut self,
@@ -348,7 +364,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         match self.input.poll(is_full, cx, |cx| poll_source(resequencer, cx)) {
             Poll::Ready(Some(Ok(delivery))) => {
                 self.input.on_item(delivery.handle());
-                // `has_room` speaks only of the shard before, and a delivery with a key may have to wait for that.
+                // `has_capacity` applies only to the previous delivery's shard, and a delivery with a key may still
+                // have to wait for its key.
                 if has_capacity
                     && !self.keys.has_queues()
                     && let Some(shard) = self.slots.cached_index(delivery.handle())
@@ -369,13 +386,15 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
                 self.keys.on_input_end(cx);
                 Ok(false)
             }
-            // A queue may have begun to wait since the last check.
+            // A key queue may have started to wait for a redelivery since the last check.
             Poll::Pending => Ok(self.keys.apply_settlements(cx)),
         }
     }
 
-    /// An error may close the subscription. What has come before it still gets its future then, or else the next start
-    /// would meet the same error.
+    /// Marks the keyless deliveries and the retries that wait for a slot as started, after an error of the source.
+    ///
+    /// The error may close the subscription. Deliveries that arrived before it must still run during that close, or the
+    /// next start would hit the same error.
     #[cold]
     fn advance_frontiers_on_error(&mut self) {
         for ready in self.slots.waiting_items().filter(|ready| !matches!(ready.start_kind, StartKind::InQueue(_))) {
@@ -385,14 +404,15 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Whether items wait for something that wakes nobody: that their shard is no longer suspended, or that a sibling
-    /// fails in another step, which may wait for their record.
+    /// Returns whether items wait for an event that wakes no task. Such an event is the end of a shard's suspension, or
+    /// the failure of a sibling part in another step, which may in turn wait for the items' record.
     fn needs_recheck_timer(&self) -> bool {
         self.slots.has_suspended()
             || self.keys.split_parts != SplitPartsState::NotSeen && self.keys.queues.is_awaiting_redelivery()
     }
 
-    /// Ready once it has checked on those waits.
+    /// Waits for the recheck timer. Then gives suspended shards another turn, nacks the waiting parts of failed
+    /// records, and returns `Ready`.
     #[cold]
     fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + MAX_RECHECK_INTERVAL);
@@ -403,7 +423,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         Poll::Ready(())
     }
 
-    /// Waits while the step can start nothing and take nothing. Ready once the step has ended.
+    /// Waits while the step can neither start a future nor take an item. Returns `Ready` once the step has ended,
+    /// because all work is done or the drain of a close has expired.
     fn poll_idle(&mut self, is_held_back: bool, cx: &mut Context<'_>) -> Poll<()> {
         let has_work = !self.running.is_empty() || is_held_back && self.waiting_count() > 0;
         if self.input.has_ended && !has_work {
@@ -418,8 +439,10 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.poll_drain_expired(cx)
     }
 
-    /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled
-    /// then, and the step has ended (B9). Call it whenever the step is pending, with what the caller keeps.
+    /// Returns `Ready` once the step has made no progress for too long after the end of the input. The futures are then
+    /// cancelled, and the step has ended (B9).
+    ///
+    /// Call this whenever the step is pending. `backlog` counts the deliveries that the caller holds for a retry.
     pub(super) fn poll_progress_timeout(&mut self, backlog: RetryBacklog, cx: &mut Context<'_>) -> Poll<()> {
         self.yield_point.reset();
         self.input.set_saturated(!poll_scope::is_held_back() && self.slots.is_saturated());
@@ -432,7 +455,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         let awaited = if poll_scope::is_held_back() {
             DrainWait::LaterStep
         } else if !self.input.has_ended && self.slots.has_free() && self.waiting_count() == 0 {
-            // A step that still takes items does not keep the end of the input from reaching it.
+            // This step still accepts items, so an upstream step must be delaying the end of the input.
             DrainWait::EarlierStep
         } else if retries > 0 && self.input.role == StepRole::Handle {
             DrainWait::HandleRetries
@@ -450,24 +473,28 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         Poll::Ready(())
     }
 
-    /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).
+    /// Returns `Ready` once the futures have outlasted the drain of a close. The futures are then cancelled, and the
+    /// step has ended (L9).
     fn poll_drain_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.input.poll_drain_expired(!self.running.is_empty(), cx));
         self.cancel();
         Poll::Ready(())
     }
 
+    /// Drops all running futures, nacks the waiting deliveries, and marks the input as ended.
     fn cancel(&mut self) {
         self.running.clear();
         self.nack_waiting();
         self.input.on_end();
     }
 
-    /// Lets a queue go on, unless its delivery was nacked.
+    /// Releases the key queue of a delivery whose work has ended, and counts that as progress. The key's next delivery
+    /// may then start, unless this delivery was nacked.
     #[inline]
     pub(super) fn release_queue(&mut self, queue: BusyQueue) {
         self.input.no_progress.reset();
-        // The step is about to yield an item, and the time until its next poll is that of its consumer.
+        // The step is about to yield an item. The time until its next poll is spent in its consumer, so it does not
+        // count as saturation.
         if self.input.role != StepRole::Handle {
             self.input.set_saturated(false);
         }
@@ -478,7 +505,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Goes on with an entry whose turn it is in its queue.
+    /// Dispatches an entry whose key has become free. A delivery starts or queues for a slot. A placeholder has no work
+    /// to run, so it finishes immediately.
     fn dispatch_queued(&mut self, queue: u64, queued: KeyWaiter<T>, f: &mut impl MakeFuture<T, Fut>) {
         let (buffered, is_orphan) = match queued {
             KeyWaiter::Placeholder(settlement) => return self.keys.on_work_finished(&settlement),
@@ -495,10 +523,14 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
+    /// Returns whether a delivery of `shard` can start without queueing: nothing else waits for a slot, no downstream
+    /// step is full, and the shard may take a slot.
     fn may_start_at_once(&self, shard: ShardIndex) -> bool {
         self.slots.waiting() == 0 && !poll_scope::is_held_back() && self.slots.can_acquire(shard)
     }
 
+    /// Queues a delivery until its shard gets a slot. A bounded read stays open meanwhile, because the delivery may
+    /// still be nacked.
     #[inline]
     fn wait_for_slot(&mut self, shard: ShardIndex, mut ready: SlotWaiter<T>) {
         let Some(delivery) = &ready.buffered.delivery else { return };
@@ -507,8 +539,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.slots.push(shard, ready, kind);
     }
 
-    /// Starts a delivery that may have waited, unless its record comes again anyway: here, or at the next owner of its
-    /// shard. The record then blocks its queue until it does.
+    /// Starts a delivery that may have waited, or nacks it if its record will be delivered again anyway, by this
+    /// instance or by the shard's next owner. A nacked record blocks its key queue until it is redelivered.
     fn start_or_nack(
         &mut self,
         shard: ShardIndex,
@@ -518,7 +550,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     ) {
         let SlotWaiter { mut buffered, start_kind, is_orphan } = ready;
         let Some(mut delivery) = buffered.delivery.take() else { return };
-        // Records without a key mostly start at once, and do not tell the frontiers.
+        // Keyless records usually start immediately without updating `frontiers`, so catch up here.
         if !matches!(start_kind, StartKind::InQueue(_))
             && let Some(record) = self.slots.last_started(shard)
         {
@@ -541,6 +573,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
+    /// Takes a slot for `shard` and starts the delivery's future. For the first call of a delivery with a key, also
+    /// checks the record order and starts tracking the record's outcome for the key queue.
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call would copy each delivery, and branch on a known `Start`")]
     fn start(
@@ -563,7 +597,10 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.running.push(TrackedFuture { future: f(delivery, retry_state), busy_queue, shard, _open_read: open_read });
     }
 
-    /// Lets a delivery go on if its queue is free, else queues it. The step may have asked for none, as it `is_full`.
+    /// Routes a new delivery from the input: dispatches it if it has no key or its key is free, and otherwise adds it
+    /// to its key queue. Applies backpressure to the shard if too many of its deliveries wait for a key.
+    ///
+    /// `is_full` means that the delivery arrived although the step had requested its source to hold back.
     #[inline(never)]
     fn accept(&mut self, delivery: Delivery<T>, is_full: bool, f: &mut impl MakeFuture<T, Fut>) {
         if !delivery.is_redelivery() {
@@ -586,6 +623,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         );
     }
 
+    /// Starts a delivery that has no key, or queues it for a slot if it cannot start immediately.
     fn accept_keyless(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
         let shard = self.slots.register_shard(delivery.handle());
         if self.may_start_at_once(shard) {

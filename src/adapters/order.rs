@@ -1,5 +1,8 @@
-//! The order of a shard. The [`resequencer`] restores it, and holds the early records of each shard in a [`lane`]. It
-//! is a part of `batches` and `buffer_by_shard`, and a stream here. [`overtaking`] warns where the order is lost.
+//! Restores and checks the record order of a shard.
+//!
+//! The [`resequencer`] restores the order, and holds each shard's early records in a [`lane`]. It is built into
+//! `batches` and `buffer_by_shard`, and this module exposes it as a stream. The [`reorder_detector`] warns when the
+//! order is lost.
 
 mod lane;
 pub(super) mod reorder_detector;
@@ -17,18 +20,19 @@ use pin_project::pin_project;
 use self::resequencer::{ResequenceScope, Resequencer};
 use crate::delivery::Delivery;
 
-/// The stream of [`resequence`](crate::DeliveryStreamExt::resequence). It is fused.
+/// The stream returned by [`resequence`](crate::DeliveryStreamExt::resequence). It is fused.
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct Resequence<S, T> {
-    // The first field, so that what it holds goes back while the subscription lives.
+    // Declared first so that the held deliveries are nacked while the subscription is still alive.
     resequencer: Resequencer<T>,
     #[pin]
     source: S,
 }
 
 impl<S, T> Resequence<S, T> {
-    /// With `feeds_sink`, a fold that stores positions follows directly.
+    /// Creates a stream that resequences all deliveries of `source`. Set `feeds_sink` if the next step is a fold that
+    /// stores positions.
     pub(crate) fn new(source: S, feeds_sink: bool) -> Self {
         let mut resequencer = Resequencer::new(ResequenceScope::All);
         resequencer.feeds_sink = feeds_sink;

@@ -1,8 +1,8 @@
-//! What an overloaded sink has refused, while it waits in its slot for the next call (B13).
+//! Queues the items that an overloaded sink has refused, while they wait in their slots for the next call (B13).
 //!
-//! **A success gives a turn to what has long been refused.** If the sink limits concurrent calls, a new item takes each
-//! place the moment that it becomes free. Refused items would then wait for the whole backlog, and their checkpoints
-//! with them. A turn only changes who calls first.
+//! **A successful call lets an item that has been refused for a long time retry early.** If the sink limits concurrent
+//! calls, new items take its capacity as soon as it becomes free. Refused items, and their checkpoints, would then wait
+//! for the whole backlog. An early retry only changes which item calls first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,18 +10,18 @@ use tokio::time::Instant;
 
 use crate::{config::timing::MAX_RECHECK_INTERVAL, delivery::step::OverloadDelay};
 
-/// The end of a pause, and the number of its arrival.
+/// The end of an item's backoff, and its insertion number to break ties.
 type DueKey = (Instant, u64);
 
 /// The refused items or batches of one step.
 pub(super) struct OverloadQueue<I> {
-    /// Each item with the time from which it may get a turn.
+    /// The items by the end of their backoff, each with the time from which it may retry early.
     waiting: BTreeMap<DueKey, (I, Instant)>,
     early_retries: BTreeSet<(Instant, DueKey)>,
-    /// The items whose pause has ended early.
+    /// The items whose backoff was ended early by a recheck.
     woken: VecDeque<I>,
     last_seq: u64,
-    /// When to check for items that wait in vain. Nothing notifies a step of those.
+    /// When to next check for items whose wait has become pointless. The step gets no notification of that.
     recheck_at: Option<Instant>,
 }
 
@@ -41,6 +41,8 @@ impl<I> OverloadQueue<I> {
         self.waiting.len() + self.woken.len()
     }
 
+    /// Queues a refused item until `delay.until`. From `delay.early_retry_at` on, the item is eligible for an early
+    /// retry.
     pub(super) fn add(&mut self, item: I, delay: OverloadDelay, now: Instant) {
         self.last_seq += 1;
         let key = (delay.until, self.last_seq);
@@ -49,20 +51,24 @@ impl<I> OverloadQueue<I> {
         self.waiting.insert(key, (item, delay.early_retry_at));
     }
 
+    /// Removes an item from both `waiting` and the `early_retries` index.
     fn remove(&mut self, key: DueKey) -> Option<I> {
         let (item, turn_at) = self.waiting.remove(&key)?;
         self.early_retries.remove(&(turn_at, key));
         Some(item)
     }
 
-    /// Ends the pause of the item that has been owed a turn for the longest time. Call this after a success.
+    /// Removes the item that has been eligible for an early retry the longest, if any. Call this after a successful
+    /// call.
     pub(super) fn pop_early_retry(&mut self, now: Instant) -> Option<I> {
         let (_, key) = *self.early_retries.first().filter(|(turn_at, _)| *turn_at <= now)?;
         self.remove(key)
     }
 
-    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none. `extend`
-    /// may move the end of a pause back, but must keep the order of the ends.
+    /// Removes the next item whose backoff has ended, or for which `ends_early` returned `true` at a periodic recheck.
+    /// Call this until it returns `None`.
+    ///
+    /// `adjust_deadline` may postpone the end of a backoff, but must preserve the order of the deadlines.
     pub(super) fn pop_due(
         &mut self,
         now: Instant,
@@ -83,7 +89,7 @@ impl<I> OverloadQueue<I> {
         self.remove(key)
     }
 
-    /// When [`next`](Self::next) may have something.
+    /// Returns when [`pop_due`](Self::pop_due) may next return an item, or `None` if no item is in its backoff.
     pub(super) fn due_at(&self, adjust_deadline: impl Fn(Instant) -> Instant) -> Option<Instant> {
         let (backoff_end, _) = *self.waiting.keys().next()?;
         let until = adjust_deadline(backoff_end);

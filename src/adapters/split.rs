@@ -1,7 +1,8 @@
-//! One delivery into another, into many, or into none (A9).
+//! Steps that turn one delivery into another delivery, into many, or into none (A9).
 //!
-//! The [`splitter`] yields parts, and keeps those that no later step wants in [`held_parts`]. The [`parallel`] forms
-//! run the function in [`decode_jobs`]. [`job_size`] and [`surplus`] bound what they decode ahead.
+//! The [`splitter`] yields parts, and keeps them in [`held_parts`] while downstream steps cannot accept them. The
+//! [`parallel`] variants run the user's function in [`decode_jobs`]. [`job_size`] and [`decode_surplus`] limit how far
+//! they decode ahead.
 
 mod decode_jobs;
 mod decode_surplus;
@@ -30,7 +31,8 @@ use crate::delivery::{
     step::{StepId, call_guarded},
 };
 
-/// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.
+/// Replaces the delivery's payload with the result of `decode`. If `decode` fails, rejects the delivery, and if it
+/// panics, nacks the delivery. Returns `None` in both cases.
 #[inline]
 fn decode_or_settle<T, U, X: fmt::Display>(
     step: StepId,
@@ -45,7 +47,7 @@ fn decode_or_settle<T, U, X: fmt::Display>(
     None
 }
 
-/// The stream of [`split_each`](crate::DeliveryStreamExt::split_each).
+/// The stream returned by [`split_each`](crate::DeliveryStreamExt::split_each).
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct SplitEach<S, F, U> {
@@ -61,8 +63,8 @@ impl<S, F, U> SplitEach<S, F, U> {
         Self { splitter: Splitter::new(), source, split, id: StepId::unique() }
     }
 
-    /// Runs the function, and the iterator that it returns, on all cores. The parts keep their order.
-    /// [`DecodeEach::parallel`] has the details.
+    /// Runs the function, and the iterator that it returns, on all cores. The parts keep their order. See
+    /// [`DecodeEach::parallel`] for details.
     ///
     /// ```
     /// use kinesis_stream::{payload, prelude::*};
@@ -101,7 +103,7 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
-        // The iterator is code of the user's, too.
+        // The iterator is user code too, so collect it inside the guarded call.
         let decode =
             |delivery| decode_or_settle(*this.id, delivery, |payload| (this.split)(payload).map(Vec::from_iter));
         this.splitter.poll_next(|cx| this.source.as_mut().poll_next(cx), decode, cx)
@@ -118,7 +120,7 @@ impl<S: fmt::Debug, F, U> fmt::Debug for SplitEach<S, F, U> {
     }
 }
 
-/// The stream of [`decode_each`](crate::DeliveryStreamExt::decode_each).
+/// The stream returned by [`decode_each`](crate::DeliveryStreamExt::decode_each).
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct DecodeEach<S, F> {
@@ -129,8 +131,8 @@ pub struct DecodeEach<S, F> {
 }
 
 impl<S, F> DecodeEach<S, F> {
-    /// Runs the function on all cores, in tokio's blocking pool. Records, rejections and the errors of the source keep
-    /// their order. Use this if decoding keeps one core busy, as gzip and JSON can.
+    /// Runs the function on all cores, in tokio's blocking pool. Records, rejections and errors of the source keep
+    /// their order. Use this if decoding saturates one core, as gzip and JSON can.
     ///
     /// ```
     /// use kinesis_stream::{payload, prelude::*};
@@ -141,22 +143,22 @@ impl<S, F> DecodeEach<S, F> {
     /// }
     /// ```
     ///
-    /// The records that are ready go to a thread as one job, so a lone record waits for no other. Each job calls its
-    /// own clone of the function: keep state that is large, or that changes, in an `Arc`.
+    /// The records that are ready are sent to a thread as one job, so a single record never waits for more to arrive.
+    /// Each job calls its own clone of the function, so keep large or mutable state in an `Arc`.
     ///
-    /// The step runs two jobs for each worker thread of the runtime, or for each core if the runtime has no workers. A
-    /// job has at most 128 records, and ends with the record that brings it to 256 KiB, as stored in the stream. Jobs
-    /// shrink to one record while the later steps are slow.
+    /// The step runs two jobs per worker thread of the runtime, or per core if the runtime has no workers. A job has at
+    /// most 128 records, and takes no more records once it has reached 256 KiB, measured as stored in the stream. Jobs
+    /// shrink to one record while the downstream steps are slow.
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream nacks the records that it has not yielded, whatever
-    /// [`on_drop`](crate::KinesisStream::on_drop) says. Each job then ends after its current record.
+    /// `next` is cancel safe. Dropping the stream nacks the records that it has not yielded, regardless of
+    /// [`on_drop`](crate::KinesisStream::on_drop). Each job then stops after its current record.
     ///
     /// # Panics
     ///
-    /// A panic of the function is a failed attempt, or goes on, as in [`handle`](crate::DeliveryStreamExt::handle).
-    /// Polling panics outside of a tokio runtime.
+    /// A panic in the function either counts as a failed attempt or propagates, as in
+    /// [`handle`](crate::DeliveryStreamExt::handle). Polling the stream panics outside of a tokio runtime.
     pub fn parallel<T, U, E, X>(self) -> ParallelDecodeEach<S, T, U, E, F>
     where
         S: Stream<Item = Result<Delivery<T>, E>>,
@@ -199,7 +201,7 @@ impl<S: fmt::Debug, F> fmt::Debug for DecodeEach<S, F> {
     }
 }
 
-/// The stream of [`filter_acking`](crate::DeliveryStreamExt::filter_acking).
+/// The stream returned by [`filter_acking`](crate::DeliveryStreamExt::filter_acking).
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct FilterAcking<S, F> {

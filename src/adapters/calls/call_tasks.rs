@@ -1,7 +1,7 @@
-//! Where a call runs: in the task of its step, or under `parallel()` in a task of its own (B14).
+//! Runs a call either inline in its step's task or, with `parallel()`, in a spawned task (B14).
 //!
-//! **The task runs the whole call, with its timeout.** So the call has ended whenever its step learns of an end, and
-//! slots and keys need no rule of their own.
+//! **A spawned task runs the whole call, including its timeout.** So by the time the step sees a result, the call has
+//! really stopped, and slots and keys need no special handling for parallel calls.
 
 use std::{
     future::poll_fn,
@@ -19,7 +19,7 @@ use tracing::Instrument;
 use super::{Called, call_timeout::QueueTime, poll_scheduler::PollScheduler};
 use crate::delivery::step::ShardHandle;
 
-/// A call as its step polls it. Dropping it cancels the call.
+/// The future that a step polls for one call, whether inline or spawned. Dropping it cancels the call.
 #[pin_project(project = PinnedCall)]
 pub(in crate::adapters) enum RunningCall<Fut> {
     Inline(#[pin] Fut),
@@ -38,9 +38,9 @@ impl<T, U, Fut: Future<Output = Called<T, U>>> Future for RunningCall<Fut> {
     }
 }
 
-/// The handle of a task. The trait hides its output, which the public types of the steps cannot name.
+/// The join handle of a spawned call. The trait hides the task's output type, which the public step types cannot name.
 pub(in crate::adapters) trait CallTask<Fut>: Send + Sync {
-    /// None if the call was cancelled.
+    /// Polls for the call's output. Returns `None` if the call was cancelled.
     fn poll_join(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>>
     where
         Fut: Future;
@@ -52,7 +52,7 @@ impl<Fut: Future<Output: Send>> CallTask<Fut> for TaskHandle<Fut> {
     fn poll_join(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>> {
         self.0.poll_unpin(cx).map(|ended| match ended {
             Ok(called) => called,
-            // The call has decided that its panic goes on (A15).
+            // The call catches panics that count as failed attempts, so this panic is fatal (A15).
             Err(failed) if failed.is_panic() => resume_unwind(failed.into_panic()),
             // The runtime is shutting down.
             Err(_) => None,
@@ -60,10 +60,11 @@ impl<Fut: Future<Output: Send>> CallTask<Fut> for TaskHandle<Fut> {
     }
 }
 
-/// Spawns the calls of one step. Its function has the bounds that only `parallel()` demands.
+/// Spawns the calls of one step. The function pointer captures the `Send + 'static` bounds, which only `parallel()`
+/// requires.
 pub(super) struct CallSpawner<Fut> {
     spawn: fn(Fut, ShardHandle, Option<QueueTime>, Arc<PollScheduler>) -> RunningCall<Fut>,
-    /// None before the first call, because the step may be built outside of its runtime.
+    /// Created at the first call, because the step may be built outside of its runtime.
     scheduler: Option<Arc<PollScheduler>>,
 }
 
@@ -75,12 +76,15 @@ impl<Fut> CallSpawner<Fut> {
         Self { spawn, scheduler: None }
     }
 
+    /// Spawns `call` as a task. All calls of the step share one [`PollScheduler`], which the first call creates.
     pub(super) fn spawn(&mut self, call: Fut, shard: ShardHandle, queue_time: Option<QueueTime>) -> RunningCall<Fut> {
         let scheduler = self.scheduler.get_or_insert_with(PollScheduler::for_current_runtime);
         (self.spawn)(call, shard, queue_time, Arc::clone(scheduler))
     }
 }
 
+/// Spawns a task that runs `call` on the `scheduler`, in the current span. The task cancels the call once the drain of
+/// a close has expired, and is aborted when the returned handle is dropped.
 fn spawn<Fut>(
     call: Fut,
     shard: ShardHandle,
@@ -90,11 +94,12 @@ fn spawn<Fut>(
 where
     Fut: Future<Output: Send> + Send + 'static,
 {
-    // A call of an SDK has many kilobytes, which would be copied into each future that wraps it.
+    // The future of an SDK call is many kilobytes large. Box it, or it would be copied into each future that wraps it.
     let mut call = Box::pin(call);
     let task = async move {
         let until_drained = pin!(poll_fn(|cx| {
-            // The step drops its calls only once the close is over, when another instance may have the shard (L9).
+            // Stop here instead of waiting for the step, which drops its calls only once the close is over. By then
+            // another instance may own the shard (L9).
             if shard.is_drain_expired() {
                 return Poll::Ready(None);
             }

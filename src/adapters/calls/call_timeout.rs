@@ -1,7 +1,7 @@
-//! The timeout of a call, on a timer that the calls of a step hand on to each other.
+//! Call timeouts whose timers are reused from one call of a step to the next.
 //!
-//! `tokio::time::timeout` locks the timers of the runtime twice for each call, to insert its own and to remove it. All
-//! calls of a step have the same limit, so the next call only has to move the timer of an earlier one to a later time.
+//! `tokio::time::timeout` locks the runtime's timers twice per call, to insert a timer and to remove it. All calls of a
+//! step have the same limit, so the next call only has to move an earlier call's timer to a later deadline.
 
 use std::{
     pin::{Pin, pin},
@@ -16,13 +16,14 @@ use tokio::{
 
 use crate::util::{mutex::lock, timer::Timer};
 
-/// The timeouts that no running call uses. A step has no more of them than slots.
+/// A pool of the timeouts that no running call uses. A step never has more timeouts than slots.
 #[derive(Debug, Default)]
 #[expect(clippy::vec_box, reason = "the box keeps the future of a call small, and is reused")]
 pub(super) struct CallTimeoutPool(Vec<Box<CallTimeout>>);
 
 impl CallTimeoutPool {
-    /// A timeout for the next call, if the step has a limit.
+    /// Returns a timeout of `limit` for the next call, from the pool if possible. Returns `None` if the step has no
+    /// limit.
     #[inline]
     pub(super) fn take(&mut self, limit: Option<Duration>) -> Option<Box<CallTimeout>> {
         let limit = limit?;
@@ -31,35 +32,36 @@ impl CallTimeoutPool {
         Some(timeout)
     }
 
-    /// Keeps the timeout of a call that has ended. Its timer runs on, and wakes nobody: the call's future is gone.
+    /// Returns the timeout of a finished call to the pool. Its timer keeps running but wakes nothing, because the
+    /// call's future is gone.
     #[inline]
     pub(super) fn put(&mut self, timeout: Box<CallTimeout>) {
         self.0.push(timeout);
     }
 }
 
-/// How long a parallel call has waited for a thread. That time does not count towards its timeout (B14).
+/// The time that a parallel call has spent waiting for a thread, which does not count towards its timeout (B14).
 pub(super) type QueueTime = Arc<Mutex<Duration>>;
 
-/// Limits one call at a time.
+/// A reusable timeout, which limits one call at a time.
 #[derive(Debug, Default)]
 pub(in crate::adapters) struct CallTimeout {
     limit: Duration,
-    /// None if the limit is too long for the clock.
+    /// `None` if adding `limit` to the current time would overflow.
     deadline: Option<Instant>,
     timer: Timer,
     pub(super) queue_time: Option<QueueTime>,
 }
 
 impl CallTimeout {
-    /// A timeout for a call that begins now.
+    /// Creates a timeout for a call that starts now.
     pub(in crate::adapters) fn started(limit: Duration) -> Self {
         let mut timeout = Self { limit, ..Self::default() };
         timeout.start();
         timeout
     }
 
-    /// Notes that a call begins now.
+    /// Restarts the timeout for a call that starts now.
     pub(super) fn start(&mut self) {
         self.deadline = Instant::now().checked_add(self.limit);
         if let Some(queue_time) = &self.queue_time {
@@ -67,7 +69,8 @@ impl CallTimeout {
         }
     }
 
-    /// Polls the call first and then the timer, as `tokio::time::timeout` does. The error is the exceeded limit.
+    /// Polls the call first and then the timer, as `tokio::time::timeout` does. On a timeout, returns the exceeded
+    /// limit as the error.
     #[inline]
     pub(in crate::adapters) fn poll<F: Future>(
         &mut self,
@@ -81,14 +84,17 @@ impl CallTimeout {
         }
     }
 
+    /// Returns `Ready` once the deadline, extended by the call's queue time, has passed. `had_budget` says whether the
+    /// task had any of tokio's coop budget left before the call was polled.
     fn poll_deadline(&mut self, had_budget: bool, cx: &mut Context<'_>) -> Poll<()> {
         let Some(mut deadline) = self.deadline else { return Poll::Pending };
         if let Some(queue_time) = &self.queue_time {
             deadline = deadline.checked_add(*lock(queue_time)).unwrap_or(deadline);
         }
         let sleep = self.timer.set(deadline);
-        // A call that uses up the budget of its task in each poll must still time out. One that had no budget could
-        // not take its result, so the timer has to yield as well.
+        // A call that exhausts the task's coop budget in every poll must still time out, so poll the timer
+        // unconstrained. But a call that had no budget to begin with could not pick up its result, so then the timer
+        // has to yield as well.
         if had_budget && !has_budget_remaining() { pin!(unconstrained(sleep)).poll(cx) } else { sleep.poll(cx) }
     }
 }

@@ -1,8 +1,9 @@
-//! The end of a pipeline that calls a function for each delivery, settles as it answers, and closes in order (B9).
+//! The terminal step `handle`: calls a function for each delivery, settles the delivery according to the result, and
+//! closes the subscriptions gracefully (B9).
 //!
-//! **An error of the source is a close like any other.** The source then ends by itself, after the steps have passed on
-//! what they hold. The first error is kept for the result. A source that ends while a subscription runs, as after
-//! `take_until`, is followed by a close once its items are finished.
+//! **An error of the source causes a normal close.** The source then ends once the upstream steps have passed on the
+//! items that they hold, and the future returns the first error. If the source ends while a subscription is still
+//! running, as after `take_until`, the close starts once the remaining items are finished.
 
 use std::{
     fmt, mem,
@@ -26,15 +27,15 @@ use crate::{
     error::KinesisError,
 };
 
-/// The future of [`handle`](crate::DeliveryStreamExt::handle). It is `Send` if the source, the function and its futures
-/// are.
+/// The future returned by [`handle`](crate::DeliveryStreamExt::handle). It is `Send` if the source, the function and
+/// the function's futures are.
 #[must_use = "futures do nothing unless polled"]
 #[pin_project]
 pub struct Handle<S, T, F, Fut> {
-    /// The source and the running calls. None once the future only waits for the subscriptions to close.
+    /// The source and the running calls. `None` once the future is only waiting for the subscriptions to close.
     #[pin]
     pipeline: Option<HandlePipeline<S, T, F, Fut>>,
-    /// The input of the pipeline, once that is dropped.
+    /// Takes over the pipeline's `StepInput` when the pipeline is dropped.
     input: StepInput,
     /// The first error of the source that the library does not handle.
     error: Option<KinesisError>,
@@ -43,7 +44,7 @@ pub struct Handle<S, T, F, Fut> {
 
 #[pin_project]
 struct HandlePipeline<S, T, F, Fut> {
-    // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
+    // Declared first so that it is dropped first: the effect of a nack depends on whether the source is still alive.
     calls: RetryingCalls<T, F, Fut>,
     #[pin]
     source: S,
@@ -59,14 +60,15 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
         }
     }
 
-    /// Calls the function for the items of one partition key one after another, in their order. An item that fails
-    /// holds its key up until it is done or given up, and other keys continue. So set
-    /// [`max_attempts`](crate::KinesisStream::max_attempts). [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key)
-    /// has the details.
+    /// Processes items with the same partition key one at a time, in order.
     ///
-    /// After a lost lease, a call that still runs can overwrite what the new owner has written for its key, even a call
-    /// of a few seconds. To prevent that, fence it by its [`epoch`](crate::Delivery::epoch), as in
-    /// `docs/cookbook.md#long-work-and-fencing`.
+    /// A failing item blocks its key until it succeeds or is set aside, while other keys continue. So set
+    /// [`max_attempts`](crate::KinesisStream::max_attempts). See
+    /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) for details.
+    ///
+    /// After a lease is lost, a call that is still running can overwrite data that the new owner has written for the
+    /// same key, even if the call takes only a few seconds. To prevent that, fence the call by its
+    /// [`epoch`](crate::Delivery::epoch), as shown in `docs/cookbook.md#long-work-and-fencing`.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -83,9 +85,11 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
         self
     }
 
-    /// How many items may wait for their key under [`in_key_order`](Self::in_key_order): 1,000 by default; 0 counts as
-    /// one. A longer burst of one key delays the other keys of its shard, so raise it above your longest burst.
-    /// [`BufferBy::max_waiting`](crate::BufferBy::max_waiting) has the details.
+    /// Sets how many items may wait for their key under [`in_key_order`](Self::in_key_order). The default is 1,000, and
+    /// 0 is treated as 1.
+    ///
+    /// A longer burst of one key delays the other keys of its shard, so set the limit above your longest burst. See
+    /// [`BufferBy::max_waiting`](crate::BufferBy::max_waiting) for details.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -102,10 +106,12 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
         self
     }
 
-    /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its attempt
-    /// has failed. The service may hang for all records, so the last attempt counts only as under
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded, or no new record
-    /// has failed for twice the longest [`retry_backoff`](crate::KinesisStream::retry_backoff).
+    /// Sets how long one call may take. There is no limit by default. A call that exceeds the timeout is cancelled, and
+    /// counts as a failed attempt.
+    ///
+    /// Because the service may be hanging for all records, a record's last attempt is treated as under
+    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage). It counts only once a later call has succeeded, or
+    /// no new record has failed for twice the maximum [`retry_backoff`](crate::KinesisStream::retry_backoff).
     ///
     /// ```
     /// use std::time::Duration;
@@ -124,11 +130,11 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
         self
     }
 
-    /// Runs each call in a task of its own, so that the calls use all worker threads of the runtime. By default they
-    /// share the task that awaits this future, and so one core. A task costs a few microseconds.
+    /// Runs each call in its own task, so that the calls use all worker threads of the runtime. By default, the calls
+    /// share the task that awaits this future, and therefore one core. A task costs a few microseconds.
     ///
-    /// Neither the function nor the steps before it can borrow then. Move the client and the state into the function,
-    /// in an `Arc` unless they are cheap to clone:
+    /// With this option, neither the function nor the upstream steps can borrow. Move the client and any state into the
+    /// function, in an `Arc` unless they are cheap to clone:
     ///
     /// ```
     /// use std::sync::Arc;
@@ -142,17 +148,20 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// }
     /// ```
     ///
-    /// The limit of `n` calls, the order of keys, timeouts, panics and the drain work as before. A call runs in the
-    /// current span, but sees no task-local value. Leases are renewed even if all calls compute for seconds. On a
-    /// runtime of one thread, that happens only between their polls, and this method gains nothing.
+    /// The limit of `n` calls, key order, timeouts, panics and the drain work the same as without this option. A call
+    /// runs in the current span, but sees no task-local values. Leases are renewed even if all calls compute for
+    /// seconds. On a single-threaded runtime, leases are renewed only between polls of the calls, and this method gains
+    /// nothing.
     ///
-    /// If calls turn long on all workers at once after many quick ones, the first of them can lose a lease. A call that
-    /// waits synchronously, as for a lock or a channel, can deadlock the step: move that wait to `spawn_blocking`.
+    /// If many quick calls are followed by long-running calls on all workers at the same time, the first of the long
+    /// calls can cause a lease to be lost. A call that blocks its thread, for example on a lock or a channel, can
+    /// deadlock the step, so move such a wait to `spawn_blocking`.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future aborts the tasks. A call that is computing ends at its next `await` that is pending, and its
-    /// item is nacked then. The close of the subscription, and so `shutdown`, waits for that for at most 5 s.
+    /// Dropping the future aborts the tasks. A call that is computing stops at its next `await` that is pending, and
+    /// its item is nacked at that point. Closing the subscription, and therefore `shutdown`, waits at most 5 s for such
+    /// calls.
     pub fn parallel(mut self) -> Self
     where
         Fut: Future<Output: Send> + Send + 'static,
@@ -171,7 +180,8 @@ where
     F: Clone,
     Fut: Future<Output = Called<T, ()>>,
 {
-    /// Runs until the source has ended and all calls are done.
+    /// Drives the calls, and acknowledges each delivery whose call succeeds. Returns `Ready` once the source has ended
+    /// and all calls are done. Stores the first unhandled error of the source in `first_error`.
     fn poll_run(self: Pin<&mut Self>, first_error: &mut Option<KinesisError>, cx: &mut Context<'_>) -> Poll<()> {
         let mut this = self.project();
         loop {
@@ -188,7 +198,7 @@ where
                 Some(Err(error)) => {
                     if !error.is_handled() {
                         first_error.get_or_insert(*error);
-                        // The source may be another stream, which yields errors without an end.
+                        // Yield, because the source may be some other stream that returns errors forever.
                         cx.waker().wake_by_ref();
                         return Poll::Pending;
                     }
@@ -217,7 +227,8 @@ where
             input.record_busy_since(started_at);
             match polled {
                 Ok(Poll::Ready(())) => {}
-                // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.
+                // Once all subscriptions have closed, continue below and cancel the calls that have outlasted the
+                // drain.
                 Ok(Poll::Pending) => ready!(input.poll_closed(this.error.is_some(), cx)),
                 Err(panic) => *this.panic = Some(panic),
             }

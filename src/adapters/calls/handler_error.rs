@@ -1,7 +1,7 @@
-//! What the error of a user's function means for its record (A8, A14, B9, B13, Z6).
+//! Classifies the error of a user function, which decides what happens to the record (A8, A14, B9, B13, Z6).
 //!
-//! **The error of `process` and a context of `anyhow` offer only `Display`,** so no downcast can reach a
-//! [`HandlerError`] in them. Its `fmt` therefore leaves a note in a thread-local.
+//! **The error of `process` and an `anyhow` context offer only `Display`,** so no downcast can reach a [`HandlerError`]
+//! inside them. As a workaround, formatting a `HandlerError` records its class in a thread-local.
 
 use std::{cell::Cell, error::Error, fmt, iter, time::Duration};
 
@@ -9,14 +9,16 @@ use crate::{config::redelivery::NackReason, delivery::step::Nack, error::chain::
 
 type BoxedCause = Box<dyn Error + Send + Sync>;
 
-/// An error with which your function rejects its record, or reports an outage or overload. Every other error spends an
-/// attempt. For a batch of [`process`](crate::Batches::process) or of a [database sink](crate::DatabaseSink::write), an
-/// outage or overload concerns the whole call, and a rejection halves the batch until the record stands alone.
+/// An error with which your function rejects its record, or reports an outage or overload. Any other error uses an
+/// attempt.
 ///
-/// A `HandlerError` keeps its meaning as a [`source`](Error::source) of another error, and as a context of `anyhow`.
-/// `process` can only display an error. So return a wrapped `HandlerError` from there as an `anyhow::Error`, which
-/// displays its sources, and not as a `Box<dyn Error>`. A type of your own has to display the `HandlerError`, as
-/// `#[error(transparent)]` does.
+/// For a batch of [`process`](crate::Batches::process) or of a [database sink](crate::DatabaseSink::write), an outage
+/// or overload applies to the whole call, and a rejection halves the batch until the rejected record is isolated.
+///
+/// A `HandlerError` keeps its meaning when it is the [`source`](Error::source) of another error, or an `anyhow`
+/// context. `process`, however, can only display an error. So return a wrapped `HandlerError` to `process` as an
+/// `anyhow::Error`, which displays its sources, and not as a `Box<dyn Error>`. A custom error type has to display the
+/// `HandlerError`, as `#[error(transparent)]` does.
 ///
 /// ```
 /// use std::io::ErrorKind::ConnectionRefused;
@@ -37,72 +39,79 @@ type BoxedCause = Box<dyn Error + Send + Sync>;
 #[derive(Debug)]
 pub struct HandlerError(ClassifiedError);
 
-/// The source of a [`HandlerError`]. `anyhow` and `#[error(transparent)]` hide the type of an error, but not its
-/// source.
+/// The source of a [`HandlerError`], which holds its class and reason. It is a separate type because `anyhow` and
+/// `#[error(transparent)]` hide the type of an error, but not the type of its source.
 #[derive(Debug)]
 struct ClassifiedError {
     class: FailureClass,
     reason: BoxedCause,
 }
 
-/// What follows from a call that has not succeeded.
+/// How a step handles a call that did not succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureClass {
     Nack(Nack),
-    /// The call is repeated, after this time at the earliest.
+    /// The sink is overloaded. The call is retried after at least this delay.
     Overloaded(Duration),
 }
 
 impl FailureClass {
-    /// Turns a rejection into a plain failure unless there are dead letters. Released programs rely on that for
-    /// batches and contexts, where a rejection would end them or skip the record without a copy.
+    /// Downgrades a rejection to an ordinary failure unless dead letters are configured.
+    ///
+    /// Existing programs rely on this for batches and `anyhow` contexts, where a rejection would otherwise end the
+    /// program or skip the record without keeping a copy.
     pub(crate) fn downgrade_lossy_reject(self, has_dead_letters: bool) -> Self {
         if self == Self::Nack(Nack::Reject) && !has_dead_letters { Self::Nack(Nack::Retry(None)) } else { self }
     }
 }
 
-/// The first [`HandlerError`] that [`classify_by_display`] has seen. One among the sources takes precedence over a context.
+/// The first [`HandlerError`] that was formatted during [`classify_by_display`]. A `HandlerError` in the source chain
+/// takes precedence over a `HandlerError` that is an `anyhow` context.
 enum DisplayCapture {
     Empty,
-    /// Only its word is in the text, which lacks this reason.
+    /// Only the label, such as "rejected", was formatted, so the error's text does not include this reason.
     LabelOnly(FailureClass, NackReason),
     Source(FailureClass),
 }
 
 thread_local! {
-    /// None outside of [`classify_by_display`].
+    /// The current capture. `None` outside of [`classify_by_display`].
     static DISPLAY_CAPTURE: Cell<Option<DisplayCapture>> = const { Cell::new(None) };
 }
 
 impl HandlerError {
-    /// Spends an attempt, as an error of any other type does.
+    /// Creates an error that uses an attempt, like an error of any other type.
     #[cfg(feature = "glue")]
     pub(crate) fn failed(reason: impl Into<BoxedCause>) -> Self {
         Self(ClassifiedError { class: FailureClass::Nack(Nack::Retry(None)), reason: reason.into() })
     }
 
-    /// No attempt can help the record, so it is given up at once, as by [`Delivery::reject`](crate::Delivery::reject).
-    /// Without dead letters, it counts as a plain error in `process`, in a database sink, and as a context of `anyhow`.
+    /// Creates an error that rejects the record: no attempt can succeed, so the record is set aside immediately, as
+    /// with [`Delivery::reject`](crate::Delivery::reject).
+    ///
+    /// Without dead letters, this counts as an ordinary error in `process`, in a database sink, and when used as an
+    /// `anyhow` context.
     pub fn reject(reason: impl Into<BoxedCause>) -> Self {
         Self(ClassifiedError { class: FailureClass::Nack(Nack::Reject), reason: reason.into() })
     }
 
-    /// The service is down. No attempt is spent and delivery pauses, as by
+    /// Creates an error that reports that the service is down. No attempt is used and delivery pauses, as with
     /// [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(reason: impl Into<BoxedCause>) -> Self {
         Self(ClassifiedError { class: FailureClass::Nack(Nack::Unavailable), reason: reason.into() })
     }
 
-    /// The service works, but refuses what exceeds its limit, as with the HTTP status 429. No attempt is spent, and the
-    /// refusal counts neither towards an outage nor against the record.
+    /// Creates an error that reports overload: the service works, but refuses requests above its limit, as with HTTP
+    /// status 429. No attempt is used, and the refusal counts neither towards an outage nor against the record.
     ///
-    /// The function is called again after a pause that doubles from 0.1 s to 4 s, with jitter. Meanwhile the item keeps
-    /// its place among the `n` calls and in the order of its key, which slows the consumer down to the limit. So do not
-    /// use this for the limit of one tenant: its items would take all `n` calls.
+    /// The function is called again after a backoff that doubles from 0.1 s to 4 s, with jitter. Meanwhile the item
+    /// keeps its slot among the `n` calls and its place in the order of its key, which slows the consumer down to the
+    /// service's limit. So do not use this error for a per-tenant limit: that tenant's items would occupy all `n`
+    /// slots.
     ///
-    /// A `timeout` limits each call, and not the pauses. A close, a hand-over, a seek or a [`Pauser`](crate::Pauser)
-    /// ends the wait within a second, and [`max_age`](crate::KinesisStream::max_age) still applies. A
-    /// record that is refused for minutes is reported as a [stall](crate::Stall::Unsettled).
+    /// A `timeout` limits each call, but not the backoff. A close, a hand-over, a seek or a [`Pauser`](crate::Pauser)
+    /// ends the backoff within a second, and [`max_age`](crate::KinesisStream::max_age) still applies. A record that is
+    /// refused for minutes is reported as a [stall](crate::Stall::Unsettled).
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -120,8 +129,9 @@ impl HandlerError {
         Self(ClassifiedError { class: FailureClass::Overloaded(Duration::ZERO), reason: reason.into() })
     }
 
-    /// Makes the pause after an [`overloaded`](Self::overloaded) error at least this long, as a server asks with the
-    /// header `Retry-After`. More than five minutes count as five. This has no effect on any other error.
+    /// Sets the minimum backoff after an [`overloaded`](Self::overloaded) error, such as the delay that a server
+    /// requests with the `Retry-After` header. The value is capped at five minutes. This method has no effect on any
+    /// other error.
     ///
     /// ```
     /// use std::time::Duration;
@@ -137,7 +147,8 @@ impl HandlerError {
         self
     }
 
-    /// Whether [`reject`](Self::reject) has made this error. A unit test can check its function with this:
+    /// Returns whether this error was created by [`reject`](Self::reject). This is useful in a unit test of your
+    /// function:
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -158,7 +169,7 @@ impl HandlerError {
         self.0.class == FailureClass::Nack(Nack::Reject)
     }
 
-    /// Whether [`unavailable`](Self::unavailable) has made this error.
+    /// Returns whether this error was created by [`unavailable`](Self::unavailable).
     ///
     /// ```
     /// assert!(kinesis_stream::HandlerError::unavailable("connection refused").is_unavailable());
@@ -168,7 +179,7 @@ impl HandlerError {
         self.0.class == FailureClass::Nack(Nack::Unavailable)
     }
 
-    /// Whether [`overloaded`](Self::overloaded) has made this error.
+    /// Returns whether this error was created by [`overloaded`](Self::overloaded).
     ///
     /// ```
     /// assert!(kinesis_stream::HandlerError::overloaded("too many requests").is_overloaded());
@@ -217,13 +228,14 @@ impl Error for ClassifiedError {
     }
 }
 
-/// The error of a function. `Kind` is inferred: it keeps the two implementations apart, which would otherwise conflict.
+/// An error type that a user function may return. `Kind` is inferred, and only distinguishes the two implementations,
+/// which would otherwise conflict.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the error of this function",
     note = "return a `std::error::Error + Send + Sync`, an `anyhow::Error`, a `Box<dyn Error>` or a `String`"
 )]
 pub trait FunctionError<Kind> {
-    /// The error with its causes.
+    /// Converts the error into a trait object, keeping its source chain.
     fn into_error(self) -> Box<dyn Error>;
 }
 
@@ -239,18 +251,20 @@ impl FunctionError<()> for Box<dyn Error> {
     }
 }
 
-/// What an error means, with its whole chain as the reason.
+/// Classifies an error by the [`HandlerError`] in its source chain or `anyhow` context. Any other error is an ordinary
+/// failed attempt. Also returns the text of the whole chain as the nack reason.
 pub(crate) fn classify_error(error: &(dyn Error + 'static), has_dead_letters: bool) -> (FailureClass, NackReason) {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let classified = chain().find_map(<dyn Error>::downcast_ref::<ClassifiedError>);
-    // A context displays only the word. An error that merely quotes a `HandlerError` does not take its meaning.
+    // An `anyhow` context that is a `HandlerError` displays exactly its label. An error that merely quotes a
+    // `HandlerError` in a longer message does not inherit its class.
     let is_context =
         |link| matches!(&*NackReason::from_message(link).to_string(), "rejected" | "unavailable" | "overloaded");
     if classified.is_none() && chain().any(is_context) {
         let (class, reason) = classify_by_display(ErrorChain(error));
         return (class.downgrade_lossy_reject(has_dead_letters), reason);
     }
-    // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
+    // Leave out the label of an outermost `HandlerError`, which adds nothing to a dead letter or the log.
     let shown = error.source().filter(|source| source.is::<ClassifiedError>()).unwrap_or(error);
     (
         classified.map_or(FailureClass::Nack(Nack::Retry(None)), |classified| classified.class),
@@ -258,7 +272,8 @@ pub(crate) fn classify_error(error: &(dyn Error + 'static), has_dead_letters: bo
     )
 }
 
-/// What an error means that can only be displayed, with its text as the reason.
+/// Classifies an error that implements only `Display`, by formatting it and capturing any [`HandlerError`] that is
+/// formatted along with it. Also returns the error's text as the nack reason.
 pub(crate) fn classify_by_display(error: impl fmt::Display) -> (FailureClass, NackReason) {
     let mut text = String::new();
     DISPLAY_CAPTURE.set(Some(DisplayCapture::Empty));
@@ -272,6 +287,8 @@ pub(crate) fn classify_by_display(error: impl fmt::Display) -> (FailureClass, Na
     }
 }
 
+/// Applies `change` to the thread-local capture if [`classify_by_display`] is running on this thread. Does nothing
+/// otherwise.
 fn update_display_capture(change: impl FnOnce(DisplayCapture) -> DisplayCapture) {
     _ = DISPLAY_CAPTURE.try_with(|capture| capture.set(capture.take().map(change)));
 }

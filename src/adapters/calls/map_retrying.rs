@@ -1,4 +1,4 @@
-//! A step that maps each delivery through a function that can fail, and retries in place (A14).
+//! The `map_retrying` step: maps each delivery through a fallible function, and retries failed calls in place (A14).
 
 use std::{
     fmt,
@@ -13,15 +13,16 @@ use pin_project::pin_project;
 use super::{Called, RetryingCalls, call_tasks::CallSpawner};
 use crate::delivery::Delivery;
 
-/// While other calls succeed, five that hang then hold an exactly-once sink up for less than half a minute.
+/// The default call timeout. As long as other calls succeed, five calls that hang in a row then block an exactly-once
+/// sink for less than half a minute.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The stream of [`map_retrying`](crate::DeliveryStreamExt::map_retrying). It is `Unpin` if the source is, and `Send`
-/// if the source, the function and its futures are.
+/// The stream returned by [`map_retrying`](crate::DeliveryStreamExt::map_retrying). It is `Unpin` if the source is, and
+/// `Send` if the source, the function and the function's futures are.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct MapRetrying<S, T, F, Fut> {
-    // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
+    // Declared first so that it is dropped first: the effect of a nack depends on whether the source is still alive.
     calls: RetryingCalls<T, F, Fut>,
     #[pin]
     pub(crate) source: S,
@@ -32,10 +33,12 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
         Self { calls, source }.timeout(DEFAULT_TIMEOUT)
     }
 
-    /// How long one call may take; 5 s by default. A call that exceeds it is cancelled, and its attempt has failed.
-    /// The service may hang for all records, so the last attempt counts only as under
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded, or no new record
-    /// has failed for twice the longest [`retry_backoff`](crate::KinesisStream::retry_backoff).
+    /// Sets how long one call may take. The default is 5 s. A call that exceeds the timeout is cancelled, and counts as
+    /// a failed attempt.
+    ///
+    /// Because the service may be hanging for all records, a record's last attempt is treated as under
+    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage). It counts only once a later call has succeeded, or
+    /// no new record has failed for twice the maximum [`retry_backoff`](crate::KinesisStream::retry_backoff).
     ///
     /// ```
     /// use std::time::Duration;
@@ -52,10 +55,10 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
         self
     }
 
-    /// Runs each call in a task of its own, so that the calls use all worker threads of the runtime. They also run on
-    /// while the stream is not polled. [`Handle::parallel`](crate::Handle::parallel) has the details.
+    /// Runs each call in its own task, so that the calls use all worker threads of the runtime. The calls also keep
+    /// running while the stream is not polled. See [`Handle::parallel`](crate::Handle::parallel) for details.
     ///
-    /// At most `n` results are ready at a time, so collect them with `chunks_timeout`, and not with `ready_chunks`.
+    /// At most `n` results are ready at a time, so collect them with `chunks_timeout` rather than `ready_chunks`.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;

@@ -1,9 +1,9 @@
 //! Keeps the runtime responsive while the parallel calls of a step compute on all its threads (B14).
 //!
-//! A busy worker of tokio serves timers and sockets only after 61 polls. If each poll computes for 100 ms, every stage
-//! of a lease renewal waits for 6 s. So while polls are long, they run in `block_in_place`, which hands the other
-//! duties of the worker to a spare thread. That costs some ten microseconds, which short polls are spared. A
-//! runtime of one thread has no spare one, so there the timers and sockets get a turn between the long polls.
+//! A busy tokio worker services timers and sockets only every 61 polls. If each poll computes for 100 ms, every stage
+//! of a lease renewal waits for 6 s. So while polls are long, they run in `block_in_place`, which hands the worker's
+//! other duties to a spare thread. That costs some ten microseconds, so short polls run directly. A single-threaded
+//! runtime has no spare thread, so there the scheduler yields between long polls to let timers and sockets run.
 
 use std::{
     future::poll_fn,
@@ -27,44 +27,49 @@ use tokio_util::task::TaskTracker;
 use super::call_timeout::QueueTime;
 use crate::util::mutex::lock;
 
-/// How often an idle worker is woken.
+/// How often [`wake_idle_workers`] wakes an idle worker.
 const WAKE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the calls keep a runtime of one thread. If each poll yielded, a busy neighbour would take most of the time.
+/// How long the calls may occupy a single-threaded runtime before they yield. If every poll yielded, another busy task
+/// would take most of the time.
 const YIELD_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The first polls count as long, since nothing is known of them yet.
+/// The initial blocking credit. The first polls are treated as long, because none has been measured yet.
 const INITIAL_BLOCKING_CREDIT: u32 = 256;
 
-/// For how many short polls a step remembers its long ones.
+/// The maximum blocking credit: after this many short polls in a row, earlier long polls have no more effect.
 const MAX_BLOCKING_CREDIT: u32 = 100_000;
 
-/// A call that computes for less than this in all is quick.
+/// A call counts as quick if its polls take less than this in total.
 const QUICK_CALL_THRESHOLD: Duration = Duration::from_millis(1);
 
-/// How many new calls may queue together after a run of quick ones.
+/// The maximum number of new calls that may queue for a thread together, which is reached after a run of quick calls.
 const ADMISSION_PERMITS: u32 = 16;
 
-/// What the calls of one step share.
+/// Schedules the polls of one step's parallel calls. Shared by all calls of the step.
 #[derive(Debug)]
 pub(super) struct PollScheduler {
-    /// How many more polls count as long.
+    /// The number of further polls that are treated as long. See [`updated_credit`].
     blocking_credit: AtomicU32,
-    /// A permit for each worker. With more threads, each poll would only take longer.
+    /// Limits concurrent long polls to one per worker. With more threads, each poll would only take longer.
     thread_permits: Semaphore,
-    /// Limits the new calls that queue for a thread, so that the calls that have begun do not wait behind all. Quick
-    /// ones enter together, or each would wait for a round of the long polls.
+    /// Limits how many new calls queue for a thread, so that calls that have already started do not wait behind all of
+    /// them. Quick calls are admitted together, because otherwise each would wait for a full round of long polls.
     admission: Semaphore,
-    /// The permits that the next new call needs: all after a heavy call, and one less after each quick one.
+    /// The number of `admission` permits that the next new call needs. A heavy call resets it to all permits, and each
+    /// quick call lowers it by one.
     admission_cost: AtomicU32,
-    /// Only the first of the waiting calls reads the fee, which would be outdated at the turn of the others.
+    /// Lets only the first waiting call read `admission_cost`. A value that the other calls read now would be stale by
+    /// the time they are admitted.
     admission_queue: Semaphore,
     is_multi_thread: bool,
-    /// How long the polls have taken since the last yield on a runtime of one thread.
+    /// The total duration of the polls since the last yield. Only used on a single-threaded runtime.
     busy_since_yield: Mutex<Duration>,
 }
 
 impl PollScheduler {
+    /// Creates a scheduler for the current tokio runtime. On a multi-threaded runtime, also spawns a thread that runs
+    /// [`wake_idle_workers`] until the scheduler is dropped.
     pub(super) fn for_current_runtime() -> Arc<Self> {
         let runtime = Handle::current();
         let is_multi_thread = runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
@@ -84,7 +89,7 @@ impl PollScheduler {
         });
         if is_multi_thread {
             let weak_scheduler = Arc::downgrade(&scheduler);
-            // If the system refuses the thread, the calls still work.
+            // Ignore a failure to spawn the thread, because the calls work without it.
             _ = thread::Builder::new()
                 .name("kinesis-waker".into())
                 .spawn(move || wake_idle_workers(&runtime, &weak_scheduler));
@@ -92,7 +97,11 @@ impl PollScheduler {
         scheduler
     }
 
-    /// Polls a call to its end. Counts each poll in `polls`, and adds the waits for a thread to `queued`.
+    /// Polls `call` to completion. While polls are long, each poll first waits for a thread permit, and runs in
+    /// `block_in_place` on a multi-threaded runtime.
+    ///
+    /// Holds a token of `poll_tracker` during each poll, so that a close can wait for the poll. Adds the time spent
+    /// waiting for a thread to `queue_time`.
     pub(super) async fn run<F>(
         &self,
         mut call: F,
@@ -102,7 +111,7 @@ impl PollScheduler {
     where
         F: Future<Output: Send> + Send + Unpin,
     {
-        // While polls are long, a new call waits here first, so that the calls that have begun get a thread soon.
+        // While polls are long, a new call first waits for admission, so that started calls get a thread soon.
         let mut admission_permit = None;
         if self.blocking_credit.load(Relaxed) > 0 {
             let _queue_head = self.admission_queue.acquire().await;
@@ -111,50 +120,52 @@ impl PollScheduler {
         let mut updates_cost = admission_permit.is_some();
         let mut busy_time = Duration::ZERO;
         loop {
-            // The credit is read for each poll, because a call can begin with short polls and compute later.
+            // Read the credit before each poll, because a call can start with short polls and compute later.
             let thread_permit = if self.blocking_credit.load(Relaxed) > 0 {
                 self.acquire_thread_permit(queue_time).await
             } else {
                 None
             };
-            // The call no longer queues, so it frees the entrance.
+            // The call has left the queue for a thread, so admit the next new call.
             drop(admission_permit.take());
-            // This future is always ready, with the result of one poll: the permit must not be held while the call
-            // waits.
+            // This future polls the call once and is always ready, because the thread permit must not be held while the
+            // call is pending.
             let polled = poll_fn(|cx| {
                 let _in_flight = poll_tracker.token();
                 let mut poll = || self.timed_poll(&mut busy_time, || Pin::new(&mut call).poll(cx));
                 if thread_permit.is_none() || !self.is_multi_thread {
                     return Poll::Ready(poll());
                 }
-                // `block_in_place` lifts tokio's budget, and `block_on` sets a new one. Without a budget, a call whose
-                // resources are always ready would never be pending, and so never time out.
+                // `block_in_place` disables tokio's coop budget, and `block_on` sets a new budget. Without a budget, a
+                // call whose resources are always ready would never be pending, and so never time out.
                 Poll::Ready(block_in_place(|| Handle::current().block_on(async { poll() })))
             });
             let polled = polled.await;
-            // All polls count, because a call may await a lookup before it computes. A call raises the fee only once,
-            // so that quick ones can lower it beside a long one.
+            // Count all polls, because a call may await a lookup before it computes. A call raises the admission cost
+            // only once, so that quick calls can lower it while a long call runs.
             if updates_cost && busy_time >= QUICK_CALL_THRESHOLD {
                 updates_cost = false;
                 self.admission_cost.store(ADMISSION_PERMITS, Relaxed);
             }
             if let Poll::Ready(output) = polled {
                 if updates_cost {
-                    // The fee falls slowly, so that a few quick calls let no crowd of heavy ones in.
+                    // Lower the cost slowly, so that a few quick calls do not let many heavy calls in.
                     _ = self.admission_cost.fetch_update(Relaxed, Relaxed, |cost| (cost > 1).then_some(cost - 1));
                 }
                 if thread_permit.is_none() && self.is_multi_thread {
-                    // The calls that are queued on this worker then end together, which wakes their step less often.
+                    // Yield so that the calls queued on this worker finish together, and wake their step less often.
                     yield_now().await;
                 }
                 return output;
             }
             drop(thread_permit);
-            // The call has registered the waker of this task, so the loop goes on when the call can make progress.
+            // The call has registered this task's waker, so the loop resumes when the call can make progress.
             futures::pending!();
         }
     }
 
+    /// Waits for a permit to run a long poll, and adds the wait to `queue_time`. On a single-threaded runtime, also
+    /// yields if the calls have been busy for [`YIELD_INTERVAL`]. Returns `None` only if the semaphore is closed.
     async fn acquire_thread_permit(&self, queue_time: Option<&QueueTime>) -> Option<SemaphorePermit<'_>> {
         let started_at = Instant::now();
         let thread_permit = self.thread_permits.acquire().await.ok();
@@ -168,6 +179,8 @@ impl PollScheduler {
         thread_permit
     }
 
+    /// Runs `poll` and measures its duration. Adds the duration to the call's `busy_time`, and updates the blocking
+    /// credit, which decides whether later polls are treated as long.
     fn timed_poll<R>(&self, busy_time: &mut Duration, poll: impl FnOnce() -> R) -> R {
         let started_at = Instant::now();
         let polled = poll();
@@ -176,15 +189,18 @@ impl PollScheduler {
         if !self.is_multi_thread {
             *lock(&self.busy_since_yield) += elapsed;
         }
-        // A run of short polls writes nothing, so the workers do not contend for the credit.
+        // Skip the write if the credit is unchanged, so that the workers do not contend for it during a run of short
+        // polls.
         let change = |credit| Some(updated_credit(credit, elapsed)).filter(|after| *after != credit);
         _ = self.blocking_credit.fetch_update(Relaxed, Relaxed, change);
         polled
     }
 }
 
-/// If a long poll takes the worker that has served timers and sockets last, the idle workers sleep on. A new task wakes
-/// one, which then takes over that duty.
+/// Spawns an empty task every [`WAKE_INTERVAL`] until the scheduler is dropped. Runs on a dedicated thread.
+///
+/// If a long poll occupies the worker that last serviced timers and sockets, the idle workers stay asleep. A new task
+/// wakes an idle worker, which then takes over the timers and sockets.
 #[expect(clippy::disallowed_methods, reason = "the timers of tokio are what stands still")]
 fn wake_idle_workers(runtime: &Handle, weak_scheduler: &Weak<PollScheduler>) {
     while weak_scheduler.strong_count() > 0 {
@@ -193,8 +209,10 @@ fn wake_idle_workers(runtime: &Handle, weak_scheduler: &Weak<PollScheduler>) {
     }
 }
 
-/// Each poll spends one unit and earns one for each millisecond. So polls count as long while their mean is above a
-/// millisecond, and the hand-overs cost a small part of the time of the long ones.
+/// Returns the blocking credit after a poll that took `elapsed`.
+///
+/// Each poll costs one unit, and earns one unit per millisecond. So polls are treated as long while their mean duration
+/// is above a millisecond, and the overhead of `block_in_place` stays a small fraction of the time spent in long polls.
 fn updated_credit(credit: u32, elapsed: Duration) -> u32 {
     let earned = u32::try_from(elapsed.as_millis()).unwrap_or(MAX_BLOCKING_CREDIT);
     credit.saturating_add(earned).saturating_sub(1).min(MAX_BLOCKING_CREDIT)

@@ -1,4 +1,5 @@
-//! The items that an overloaded sink has refused in `handle` or `map_retrying`. Each keeps its slot and its key (B13).
+//! Holds the items that an overloaded sink has refused in `handle` or `map_retrying`. Each item keeps its slot and its
+//! key during the backoff (B13).
 
 use std::{
     convert::identity,
@@ -20,6 +21,7 @@ use crate::{
     util::timer::Timer,
 };
 
+/// A refused delivery that waits in its slot for the next call.
 struct RefusedItem<T> {
     held: BufferedDelivery<T>,
     saved_attempts: Option<SavedAttempts>,
@@ -28,16 +30,19 @@ struct RefusedItem<T> {
 }
 
 impl<T> RefusedItem<T> {
-    /// Whether no call is allowed for now, or another part has failed the record.
+    /// Returns whether the retry must not run, because the shard currently allows no calls or another part of the
+    /// record has failed.
     fn is_retry_cancelled(&self) -> bool {
         self.overload.is_interrupted() || self.held.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
     }
 
+    /// Returns whether to end the backoff early, because the retry is cancelled or the record has exceeded `max_age`.
     fn should_wake_early(&self, now: Instant) -> bool {
         self.is_retry_cancelled() || self.held.delivery.as_ref().is_some_and(|delivery| delivery.is_too_old(now))
     }
 
-    /// Starts the next call, or frees the slot.
+    /// Starts the next call for the item in the slot that it holds. Frees the slot instead if the retry is cancelled or
+    /// the record has exceeded `max_age`.
     fn retry_or_release<Fut>(
         mut self,
         work: &mut KeyedExecutor<T, Fut>,
@@ -47,7 +52,8 @@ impl<T> RefusedItem<T> {
         let is_cancelled = self.is_retry_cancelled();
         let Some(delivery) = self.held.delivery.take() else { return work.free_slot(self.slot) };
         if is_cancelled {
-            // A suspension ends the retries of an item that has failed, too (A14).
+            // Only an item without a failed attempt can wait out a suspension. For an item that has failed, a
+            // suspension ends the retries (A14).
             if self.saved_attempts.is_none() && delivery.handle().is_suspended() && !delivery.has_failed_sibling() {
                 return work.suspend(self.slot, delivery);
             }
@@ -60,10 +66,10 @@ impl<T> RefusedItem<T> {
     }
 }
 
-/// The refused items of one step. Dropping them nacks their deliveries without an attempt.
+/// The refused items of one step. Dropping this nacks their deliveries without using an attempt.
 pub(super) struct RefusedItems<T> {
     queue: OverloadQueue<RefusedItem<T>>,
-    /// A call has succeeded since the last check.
+    /// Whether a call has succeeded since the last refusal and the last [`restart_due`](Self::restart_due).
     has_new_success: bool,
     timer: Timer,
 }
@@ -78,7 +84,8 @@ impl<T> RefusedItems<T> {
         self.queue.len()
     }
 
-    /// Keeps an item that was just refused, for `retry_after` at least.
+    /// Queues an item that the sink has just refused, and reports the overload. The item's backoff is at least
+    /// `retry_after`.
     pub(super) fn add(
         &mut self,
         delivery: Delivery<T>,
@@ -98,13 +105,14 @@ impl<T> RefusedItems<T> {
         self.queue.add(RefusedItem { held, saved_attempts: retry_state.saved_attempts, overload, slot }, delay, now);
     }
 
-    /// Notes a call that has succeeded.
+    /// Records a successful call, which may let a refused item retry early.
     #[inline]
     pub(super) fn on_success(&mut self) {
         self.has_new_success = true;
     }
 
-    /// Goes on with the items whose pause is over. Call this before any other call starts.
+    /// Retries or releases the items whose backoff has ended. After a successful call, also retries one item early if
+    /// it has been refused for a long time. Call this before starting any other call.
     pub(super) fn restart_due<Fut>(&mut self, work: &mut KeyedExecutor<T, Fut>, call: &mut impl MakeFuture<T, Fut>) {
         let now = Instant::now();
         if std::mem::take(&mut self.has_new_success)
@@ -118,12 +126,12 @@ impl<T> RefusedItems<T> {
         }
     }
 
-    /// Waits until a pause may be over.
+    /// Returns `Ready` once an item's backoff may have ended.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.queue.due_at(identity).map_or(Poll::Pending, |at| self.timer.poll(at, cx))
     }
 
-    /// Nacks all items of a step that has ended.
+    /// Nacks all items. Called when the step ends.
     pub(super) fn nack_all(&mut self) {
         self.queue.clear();
     }

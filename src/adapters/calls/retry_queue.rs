@@ -1,9 +1,10 @@
-//! The deliveries whose call has failed, and that wait in their step for the next one (A14).
+//! Holds deliveries whose call has failed until their step retries them (A14).
 //!
-//! **During an outage, retries are probes** (B2). Otherwise each delivery that waits here would call a service that is
-//! down every few seconds.
+//! **During an outage, retries run only as the circuit breaker's probes** (B2). Otherwise every queued delivery would
+//! call the unavailable service every few seconds.
 //!
-//! The queue has no bound of its own: its deliveries count against their shard's share of `max_buffered_bytes` (A5).
+//! The queue needs no separate limit, because its deliveries count against their shard's share of `max_buffered_bytes`
+//! (A5).
 
 use std::{
     collections::BTreeMap,
@@ -22,13 +23,15 @@ use crate::{
     util::timer::Timer,
 };
 
-/// Whether a call would be in vain or is not allowed: the record comes again or is given up anyway, or is paused.
+/// Returns whether a call for `delivery` would be useless or is not allowed. It is useless if the record will be
+/// delivered again or set aside anyway, because another part has failed or the shard was revoked. It is not allowed
+/// while the shard is suspended.
 pub(super) fn should_skip_call<T>(delivery: &Delivery<T>) -> bool {
     let status = delivery.handle().status();
     delivery.has_failed_sibling() || status.assignment == Assignment::Revoked || status.is_suspended
 }
 
-/// A delivery that waits. Dropping it nacks the delivery.
+/// A delivery that waits for its retry. Dropping it nacks the delivery.
 pub(super) struct QueuedRetry<T> {
     held: BufferedDelivery<T>,
     saved_attempts: SavedAttempts,
@@ -42,6 +45,8 @@ impl<T> QueuedRetry<T> {
         Self { held, saved_attempts, queue }
     }
 
+    /// Returns whether the retry is still wanted: this instance still delivers the shard's records, and there is no
+    /// reason to skip the call.
     fn can_retry(&self) -> bool {
         self.held
             .delivery
@@ -49,7 +54,8 @@ impl<T> QueuedRetry<T> {
             .is_some_and(|held| held.handle().assignment().allows_delivery() && !should_skip_call(held))
     }
 
-    /// Ends the wait. A delivery that is nacked keeps the attempts that it has spent.
+    /// Ends the wait. Returns the delivery for its next attempt if `can_retry` is set and the record has not exceeded
+    /// `max_age`. Otherwise nacks the delivery, which keeps the attempts that it has used.
     fn resolve(mut self, can_retry: bool, now: Instant) -> DueRetry<T> {
         match self.held.delivery.take().and_then(|delivery| delivery.redeliver_in_place(now)) {
             Some(delivery) if can_retry => return DueRetry::Restart(delivery, self.saved_attempts, self.queue),
@@ -60,23 +66,24 @@ impl<T> QueuedRetry<T> {
     }
 }
 
-/// What follows the wait of a delivery.
+/// The result of a delivery's wait: either its call restarts, or it was nacked and its key queue has to be released.
 pub(super) enum DueRetry<T> {
     Restart(Delivery<T>, SavedAttempts, BusyQueue),
     Nacked(BusyQueue),
 }
 
-/// The retries of one step. Dropping it nacks their deliveries.
+/// The pending retries of one step. Dropping the queue nacks their deliveries.
 pub(super) struct RetryQueue<T> {
-    /// By due time, then by arrival.
+    /// The retries, ordered by due time and then by insertion.
     waiting: BTreeMap<(Instant, u64), QueuedRetry<T>>,
     last_seq: u64,
-    /// The retries that the last check has found to be no longer wanted.
+    /// The retries that the last recheck found to be unwanted. [`pop_due`](Self::pop_due) nacks them one by one.
     cancelled: Vec<QueuedRetry<T>>,
-    /// When to check for shards that are paused or leaving.
+    /// When to next check for shards that are paused or leaving.
     recheck_at: Option<Instant>,
     is_source_open: bool,
-    /// The last call has failed.
+    /// Whether a retry was queued since the last successful call. If so, each retry has to be admitted by the circuit
+    /// breaker.
     is_failing: bool,
     timer: Timer,
 }
@@ -95,6 +102,7 @@ impl<T> RetryQueue<T> {
         self.waiting.is_empty()
     }
 
+    /// Queues a retry that is due after `delay`, and marks the step as failing.
     pub(super) fn add(&mut self, retry: QueuedRetry<T>, delay: Duration) {
         let now = Instant::now();
         (self.last_seq, self.is_failing) = (self.last_seq + 1, true);
@@ -102,26 +110,30 @@ impl<T> RetryQueue<T> {
         self.waiting.insert((now + delay, self.last_seq), retry);
     }
 
-    /// Nacks all deliveries that wait.
+    /// Nacks all queued deliveries.
     pub(super) fn nack_all(&mut self) {
         for retry in std::mem::take(&mut self.waiting).into_values() {
             retry.resolve(false, Instant::now());
         }
     }
 
-    /// Notes a call that has succeeded.
+    /// Records a successful call.
     pub(super) fn on_success(&mut self) {
         self.is_failing = false;
     }
 
-    /// Checks the shards at once, since the source mostly ends because its subscription closes.
+    /// Schedules an immediate recheck of the shards when the source first ends, because the usual cause is that its
+    /// subscription is closing.
     pub(super) fn on_source_end(&mut self) {
         if std::mem::take(&mut self.is_source_open) {
             self.recheck_at = Some(Instant::now());
         }
     }
 
-    /// The next delivery whose wait is over. Call it until it returns none.
+    /// Removes the next retry that is due or cancelled. Call this until it returns `None`.
+    ///
+    /// A due retry is returned only if the step `has_slot`. During an outage, a retry that the circuit breaker does not
+    /// admit is postponed until the next probe.
     pub(super) fn pop_due(&mut self, has_slot: bool, now: Instant) -> Option<DueRetry<T>> {
         if self.recheck_at.is_some_and(|at| at <= now) {
             self.cancelled.extend(self.waiting.extract_if(.., |_, retry| !retry.can_retry()).map(|(_, retry)| retry));
@@ -142,7 +154,7 @@ impl<T> RetryQueue<T> {
         }
     }
 
-    /// Waits until [`next`](Self::pop_due) may have something.
+    /// Returns `Ready` once [`pop_due`](Self::pop_due) may return a retry.
     pub(super) fn poll_due(&mut self, has_slot: bool, cx: &mut Context<'_>) -> Poll<()> {
         let due = self.waiting.first_key_value().filter(|_| has_slot).map(|((at, _), _)| *at);
         due.into_iter().chain(self.recheck_at).min().map_or(Poll::Pending, |at| self.timer.poll(at, cx))

@@ -1,4 +1,4 @@
-//! Parallel work that keeps the order of each partition key: [`KeyedExecutor`] as a stream of its results.
+//! Concurrent work that preserves the order within each key: exposes a [`KeyedExecutor`] as a stream of results.
 
 use std::{
     fmt,
@@ -19,17 +19,17 @@ use crate::{
     },
 };
 
-/// The results of parallel work on deliveries, made by
+/// A stream of the results of concurrent work on deliveries, returned by
 /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) and
 /// [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard).
 ///
-/// This stream is fused. It is `Unpin` if the source is, whatever the futures are, and `Send` if the source, `f` and
-/// the futures are.
+/// This stream is fused. It is `Unpin` if the source is, even if the futures are not. It is `Send` if the source, `f`
+/// and the futures are.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project(PinnedDrop)]
 pub struct BufferBy<S, T, F, Fut> {
-    // The first field, so it is dropped first: the user's futures own their deliveries, and `ack_on_drop` would
-    // acknowledge those while the subscription lives.
+    // Declared first so that it is dropped first. The user's futures own their deliveries, and `ack_on_drop` would
+    // acknowledge these deliveries if they were dropped while the subscription is alive.
     #[pin]
     source: S,
     work: KeyedExecutor<T, KeyedCall<Fut>>,
@@ -37,16 +37,17 @@ pub struct BufferBy<S, T, F, Fut> {
     id: StepId,
 }
 
-/// One call of the function. It has no output if it has panicked (A15).
+/// One call of the user's function. Resolves to `None` if the call has panicked (A15).
 #[pin_project]
 struct KeyedCall<Fut> {
-    /// None after a panic.
+    /// `None` after a panic.
     #[pin]
     future: Option<Fut>,
     call: OwningCall,
 }
 
-/// Drops a future while its panic unwinds, so that a delivery in one of its closures counts as dropped by the panic.
+/// Drops a future while its panic is still unwinding, so that a delivery captured by one of its closures counts as
+/// dropped by the panic.
 struct DropOnUnwind<'a, Fut>(Pin<&'a mut Option<Fut>>);
 
 impl<Fut> Drop for DropOnUnwind<'_, Fut> {
@@ -86,13 +87,16 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
         Self { source, f, work, id: StepId::unique() }
     }
 
-    /// How many deliveries may wait for their key: 1,000 by default, a page of the default
-    /// [`read_limit`](crate::KinesisStream::read_limit); 0 counts as 1. A shard that has its share of this
-    /// bound delivers no new records, and the others continue. Several shards together may have twice as many
-    /// waiting, besides what earlier steps held. Deliveries that wait behind a record that was nacked do not count.
+    /// Sets how many deliveries may wait for their key. The default is 1,000, which is one page at the default
+    /// [`read_limit`](crate::KinesisStream::read_limit). 0 is treated as 1.
     ///
-    /// Raise it if some keys are much more frequent than others: more waiting deliveries mean that more other keys are
-    /// found. Each one counts against [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
+    /// A shard that has reached its share of this limit delivers no new records, while the other shards continue.
+    /// Several shards together may have twice as many deliveries waiting, in addition to the deliveries that upstream
+    /// steps were holding. Deliveries that wait behind a nacked record do not count.
+    ///
+    /// Raise the limit if some keys are much more frequent than others: the more deliveries may wait, the more other
+    /// keys the step finds. Each waiting delivery counts against
+    /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
     pub fn max_waiting(mut self, max: usize) -> Self {
         self.work.keys.max_waiting = max.max(1);
         self
@@ -133,7 +137,7 @@ where
         this.work.poll_progress_timeout(RetryBacklog::default(), cx).map(|()| None)
     }
 
-    /// There is no lower bound, because deliveries may still be given back without a result.
+    /// The lower bound is zero, because waiting deliveries may still be nacked without producing a result.
     fn size_hint(&self) -> (usize, Option<usize>) {
         (0, self.work.max_remaining(&self.source))
     }

@@ -1,8 +1,8 @@
-//! Keeps the order of keys in a step with slots: finds the queue of each delivery, and tells [`KeyQueues`] how its work
-//! has ended. What becomes of a record after that arrives through its [`TrackedOutcome`].
+//! Preserves per-key order in a step with slots. Assigns each delivery to a key queue, and reports to [`KeyQueues`] how
+//! the work on the delivery ended. Later changes to the record's outcome arrive through its [`TrackedOutcome`].
 //!
-//! **A split record is redelivered only once all its parts are settled.** So the waiting parts of a record that has
-//! failed are nacked at once, and each leaves a placeholder that keeps the order of its key.
+//! **A split record is redelivered only once all its parts are settled.** So the waiting parts of a failed record are
+//! nacked immediately, and each part leaves a placeholder that preserves the order of its key.
 
 use std::{collections::HashMap, hash::BuildHasher, sync::Arc, task::Context};
 
@@ -26,44 +26,47 @@ use crate::{
     },
 };
 
-/// How many deliveries may wait behind others by default: a page of the default `read_limit`, so that the other keys of
-/// a page are found while one key is busy.
+/// The default for `max_waiting`: one page at the default `read_limit`, so that the step finds the other keys of a page
+/// while one key is busy.
 const DEFAULT_MAX_WAITING: usize = 1_000;
 
-/// What decides which queue a delivery belongs to.
+/// How deliveries are assigned to key queues.
 pub(in crate::adapters) enum QueueBy<T> {
     /// No delivery waits for another.
     Nothing,
-    /// Only the deliveries that a resequencer has put in order wait for each other, by their shard.
+    /// Resequenced deliveries queue by shard. All other deliveries do not queue.
     ResequencedShard,
     PartitionKey,
     Shard,
     Key(DeliveryFn<T, KeyHash>),
 }
 
-/// Whether the queues get parts of split records.
+/// Whether the key queues have received parts of split records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SplitPartsState {
     NotSeen,
     Seen,
-    /// The last delivery was a part that is redelivered, so its siblings may follow.
+    /// The last delivery was a redelivered part, so its siblings may follow.
     InRedelivery,
 }
 
-/// The deliveries that wait for their key, and the records that their queues wait for.
+/// The deliveries that wait for their key, and the nacked records that block their key queues.
 pub(in crate::adapters) struct KeyOrder<T> {
     pub(in crate::adapters) queue_by: QueueBy<T>,
     pub(in crate::adapters) max_waiting: usize,
-    /// Used with [`QueueBy::Shard`]: only the order of a whole shard lets a sink store positions.
+    /// Only used with [`QueueBy::Shard`], because a sink can store positions only if the whole shard is in order.
     pub(super) resequencer: Resequencer<T>,
     pub(super) queues: KeyQueues<KeyWaiter<T>>,
     pub(super) reorder_detector: ReorderDetector,
     pub(super) split_parts: SplitPartsState,
-    /// None until the input has ended. Then how many deliveries were given back behind a failed record of their key.
+    /// The number of deliveries that were nacked at or after the end of the input because they waited behind a failed
+    /// record of their key. `None` until the input has ended.
     pub(super) blocked_at_end: Option<usize>,
-    /// What each queue waits for. A settlement of a part lasts only as long as somebody holds it.
+    /// The outcome that each key queue waits for, once the step has seen parts. Stored here because a part's outcome is
+    /// tracked only as long as a reference to it exists.
     awaited_outcomes: HashMap<u64, Arc<TrackedOutcome>>,
-    /// A queue has begun to wait for a record since the waiting parts were last searched for those of failed records.
+    /// Whether a key queue has started to wait for a redelivery since the last
+    /// [`nack_failed_parts`](Self::nack_failed_parts).
     pub(super) needs_failed_parts_scan: bool,
     pub(super) outcome_watch: OutcomeWatch,
     hasher: RandomState,
@@ -91,7 +94,8 @@ impl<T> KeyOrder<T> {
         !matches!(self.queue_by, QueueBy::Nothing)
     }
 
-    /// Finds the queue of a delivery that has just come. None if it waits for no other.
+    /// Returns the ID of the key queue for a new delivery, or `None` if the delivery need not wait for any other. Also
+    /// updates `split_parts`. Fails if the user's key function panics.
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call costs each delivery more than the work")]
     pub(super) fn assign_queue(&mut self, delivery: &Delivery<T>) -> Result<Option<u64>, CaughtPanic> {
@@ -112,7 +116,8 @@ impl<T> KeyOrder<T> {
         Ok(queue)
     }
 
-    /// Puts a delivery into its queue. Returns it if the queue is free for it.
+    /// Returns the delivery if its key queue is free, and marks that queue as busy. Otherwise enqueues the delivery and
+    /// returns `None`. A part of a failed record is nacked and replaced by a placeholder first.
     #[inline]
     pub(super) fn acquire_or_enqueue(&mut self, queue: u64, delivery: Delivery<T>) -> Option<KeyWaiter<T>> {
         let (record, is_redelivery) = (delivery.handle().key(), delivery.is_redelivery());
@@ -122,9 +127,12 @@ impl<T> KeyOrder<T> {
         self.queues.acquire_or_enqueue(queue, record, is_redelivery, queued)
     }
 
-    /// The work on a delivery is over, and its future was dropped. The queue goes on, unless the record was nacked.
+    /// Updates a key queue after the work on a delivery has ended and its future was dropped.
+    ///
+    /// The queue advances unless the record was nacked. In that case the queue waits for the redelivery or, if there
+    /// will be none, nacks the deliveries behind the record.
     pub(super) fn on_work_finished(&mut self, settlement: &Arc<TrackedOutcome>) {
-        // No redelivery arrives after the end of the input.
+        // No redelivery can arrive after the end of the input.
         let (record, has_ended) = (settlement.record_key, self.blocked_at_end.is_some());
         let mut work_outcome = match settlement.outcome() {
             RecordOutcome::Delivered | RecordOutcome::Settled => KeyWorkOutcome::Completed,
@@ -154,8 +162,8 @@ impl<T> KeyOrder<T> {
         }
     }
 
-    /// Whether a later part of this record was nacked in this queue, and has yet to come again. An earlier step may
-    /// pass the parts of a redelivery on one by one.
+    /// Returns whether a later part of the `finished` part's record was nacked in the same key queue, and has not
+    /// arrived again yet. This can happen because an upstream step may pass on the parts of a redelivery one by one.
     fn awaits_later_part(&self, finished: &TrackedOutcome) -> bool {
         self.awaited_outcomes.get(&finished.queue_id).is_some_and(|awaited| {
             awaited.record_key == finished.record_key
@@ -164,7 +172,8 @@ impl<T> KeyOrder<T> {
         })
     }
 
-    /// Unblocks the queues that wait for a record which was settled or lost elsewhere. False if there is none.
+    /// Unblocks the key queues that wait for a record that was settled or lost outside of this step. Returns whether
+    /// any such outcome was reported. While a queue waits, registers the task to be woken by the next outcome.
     pub(super) fn apply_settlements(&mut self, cx: &Context<'_>) -> bool {
         if self.queues.is_awaiting_redelivery() {
             self.outcome_watch.register(cx.waker());
@@ -187,7 +196,7 @@ impl<T> KeyOrder<T> {
         !ended.is_empty()
     }
 
-    /// Nacks the waiting parts of records that have failed.
+    /// Nacks the waiting parts of failed records, and leaves a placeholder for each part.
     pub(super) fn nack_failed_parts(&mut self) {
         self.needs_failed_parts_scan = false;
         if self.split_parts != SplitPartsState::NotSeen {
@@ -197,9 +206,10 @@ impl<T> KeyOrder<T> {
         }
     }
 
-    /// The input has ended: nacks what waits behind a redelivery, which cannot come any more.
+    /// Handles the end of the input: nacks the deliveries that wait behind a nacked record, because its redelivery can
+    /// never arrive.
     pub(super) fn on_input_end(&mut self, cx: &Context<'_>) {
-        // The source may just have settled a record that others wait behind.
+        // The source may have just settled a record that other deliveries wait behind.
         self.apply_settlements(cx);
         self.blocked_at_end = Some(self.queues.on_input_end().len());
     }

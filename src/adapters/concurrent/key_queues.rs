@@ -1,14 +1,15 @@
-//! Which delivery may be worked on, and which ones wait: pure bookkeeping, one queue for each key.
+//! Tracks which deliveries may run and which must wait, with one queue per key. The logic is pure bookkeeping.
 //!
-//! A queue is *busy* with one record, *waits* for the redelivery of one that was nacked, or is *ready* for its next
-//! record. A queue without records is removed, so neither memory nor time depends on the number of keys.
+//! A queue is either *busy* with one record, *awaiting the redelivery* of a nacked record, or *ready* for its next
+//! record. An idle queue without records is removed, so neither memory nor time depends on the number of distinct keys.
 //!
-//! **Records behind a redelivery have no separate bound.** The record can be redelivered only if the stream is polled,
-//! and the other keys have to make progress meanwhile. `max_in_flight` and `max_buffered_bytes` bound them. Records
-//! behind work in progress count in the [`KeyWaitLimit`], and need no poll to become fewer.
+//! **Records that wait behind a redelivery have no separate limit.** A record can be redelivered only if the stream is
+//! polled, and the other keys have to make progress meanwhile. `max_in_flight` and `max_buffered_bytes` still bound
+//! these records. Records that wait behind running work count towards the [`KeyWaitLimit`], because their number falls
+//! without polling the stream.
 //!
-//! **All queues are visited oldest first.** The order of the map follows a random hash. It would decide the order of
-//! nacks and so of redeliveries, and no seed of a simulation could repeat that.
+//! **Queues are always visited oldest first.** The map's order depends on a random hash. It would determine the order
+//! of nacks and therefore of redeliveries, which no simulation seed could reproduce.
 
 use std::collections::{HashMap, VecDeque, hash_map::Entry};
 
@@ -17,25 +18,26 @@ use foldhash::fast::RandomState;
 use super::key_wait_limit::KeyWaitLimit;
 use crate::delivery::step::RecordKey;
 
-/// All queues. `I` is what they hold.
+/// The key queues of one step. `I` is the type of the queued items.
 #[derive(Debug)]
 pub(super) struct KeyQueues<I> {
     by_id: HashMap<u64, KeyQueue<I>, RandomState>,
-    /// How many queues there have been.
+    /// The number of queues created so far, which gives each queue its serial number.
     created: u64,
-    /// In the order in which they became ready.
+    /// The IDs of the ready queues, in the order in which they became ready.
     ready: VecDeque<u64>,
-    /// How many queues wait for a redelivery.
+    /// The number of queues that wait for a redelivery.
     awaiting_redelivery: usize,
-    /// How many records are in the queues.
+    /// The total number of queued records.
     len: usize,
-    /// Counts those that do not wait behind a redelivery.
+    /// Counts the queued records that do not wait behind a redelivery.
     pub(super) wait_limit: KeyWaitLimit,
 }
 
+/// The state and the waiting records of one key.
 #[derive(Debug)]
 struct KeyQueue<I> {
-    /// An older queue has a smaller one.
+    /// Increases in the order in which the queues were created.
     serial: u64,
     state: KeyQueueState,
     records: VecDeque<KeyQueueEntry<I>>,
@@ -45,7 +47,7 @@ struct KeyQueue<I> {
 struct KeyQueueEntry<I> {
     key: RecordKey,
     item: I,
-    /// False once the record has waited behind a redelivery.
+    /// `false` once the record has waited behind a redelivery.
     counts_toward_limit: bool,
 }
 
@@ -79,8 +81,8 @@ impl<I> KeyQueues<I> {
         }
     }
 
-    /// A record arrives, for the first time or `again`. If its queue is free for it, this returns it and the queue is
-    /// busy; else the record is queued.
+    /// Adds a record to queue `id`. If the queue is idle or waits for exactly this record, marks the queue as busy and
+    /// returns `item`, so that work on it can start. Otherwise queues `item` and returns `None`.
     pub(super) fn acquire_or_enqueue(&mut self, id: u64, record: RecordKey, is_redelivery: bool, item: I) -> Option<I> {
         let queue = self.by_id.entry(id).or_insert_with(|| {
             self.created += 1;
@@ -107,7 +109,8 @@ impl<I> KeyQueues<I> {
         None
     }
 
-    /// The next record of a ready queue, which is busy from then on.
+    /// Removes the next item from the queue that has been ready longest, and marks that queue as busy. Returns the
+    /// queue's ID and the item.
     #[inline]
     pub(super) fn pop_ready(&mut self) -> Option<(u64, I)> {
         let id = self.ready.pop_front()?;
@@ -121,7 +124,8 @@ impl<I> KeyQueues<I> {
         Some((id, item))
     }
 
-    /// The work of a busy queue has ended. Returns the records that must not be worked on any more.
+    /// Updates busy queue `id` after the work on its record has ended. Returns the items that must not run because they
+    /// were queued behind a lost record.
     pub(super) fn on_work_finished(&mut self, id: u64, outcome: KeyWorkOutcome) -> Vec<I> {
         match outcome {
             KeyWorkOutcome::Completed => self.release(id),
@@ -134,16 +138,18 @@ impl<I> KeyQueues<I> {
         Vec::new()
     }
 
-    /// The record was settled elsewhere. If its queue waits for it, the queue becomes ready.
+    /// Handles a record that was settled outside of this step. If queue `id` waits for that record, the queue becomes
+    /// ready.
     pub(super) fn on_settled(&mut self, id: u64, record: RecordKey) {
         if self.stop_awaiting(id, record) {
             self.release(id);
         }
     }
 
-    /// The record will not be redelivered. If its queue waits for it, the queue becomes ready, with the records of
-    /// other shards or generations. Returns the records that were behind it: no checkpoint passes it, so they are read
-    /// again after it.
+    /// Handles a record that will not be redelivered. If queue `id` waits for that record, the queue becomes ready and
+    /// keeps only the records of other shards or generations.
+    ///
+    /// Returns the removed items. No checkpoint can pass the lost record, so they will be read again after it.
     pub(super) fn on_lost(&mut self, id: u64, record: RecordKey) -> Vec<I> {
         if !self.stop_awaiting(id, record) {
             return Vec::new();
@@ -157,7 +163,8 @@ impl<I> KeyQueues<I> {
         lost.into_iter().map(|record| record.item).collect()
     }
 
-    /// Nothing arrives any more, so no record is redelivered. Returns the records that were behind a redelivery.
+    /// Treats all awaited records as lost, because nothing is redelivered after the end of the input. Returns the items
+    /// that were queued behind these records.
     pub(super) fn on_input_end(&mut self) -> Vec<I> {
         let awaited = |(id, queue): (u64, &mut KeyQueue<I>)| match queue.state {
             KeyQueueState::AwaitingRedelivery(record) => Some((id, record)),
@@ -167,20 +174,21 @@ impl<I> KeyQueues<I> {
         waiting.into_iter().flat_map(|(id, record)| self.on_lost(id, record)).collect()
     }
 
-    /// All records, in the order of each queue.
+    /// Removes all queues and returns their items, in the order of each queue.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = I> {
         let records: Vec<_> = self.oldest_first(|_| true).flat_map(|(_, queue)| queue.records.drain(..)).collect();
         *self = Self::new();
         records.into_iter().map(|record| record.item)
     }
 
-    /// What the queues with a `wanted` item hold, each with its queue.
+    /// Returns all items of the queues in which at least one item matches `predicate`, each with its queue's ID.
     pub(super) fn items_mut(&mut self, predicate: impl Fn(&I) -> bool) -> impl Iterator<Item = (u64, &mut I)> {
         let queues = self.oldest_first(move |queue| queue.records.iter().any(|record| predicate(&record.item)));
         queues.flat_map(|(id, queue)| queue.records.iter_mut().map(move |record| (id, &mut record.item)))
     }
 
-    /// The queues that are `wanted`. In an outage thousands may wait, so the others are left out before the sort.
+    /// Returns the queues that match `predicate` with their IDs, oldest first. Filters before sorting, because
+    /// thousands of queues may be waiting during an outage.
     fn oldest_first(
         &mut self,
         predicate: impl Fn(&KeyQueue<I>) -> bool,
@@ -191,22 +199,23 @@ impl<I> KeyQueues<I> {
         queues.into_iter()
     }
 
-    /// How many records wait for work to end, of their own queue or of any.
+    /// Returns the number of records that wait for running work to end, in their own queue or another, rather than for
+    /// a redelivery.
     pub(super) fn waiting_behind_work(&self) -> usize {
         self.wait_limit.total()
     }
 
-    /// How many records are in the queues.
+    /// Returns the total number of queued records.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether any queue waits for a redelivery.
+    /// Returns whether any queue waits for a redelivery.
     pub(super) fn is_awaiting_redelivery(&self) -> bool {
         self.awaiting_redelivery > 0
     }
 
-    /// The queue becomes ready for its next record, or is removed if there is none.
+    /// Marks queue `id` as ready for its next record, or removes the queue if it is empty.
     fn release(&mut self, id: u64) {
         let Entry::Occupied(mut queue) = self.by_id.entry(id) else { return };
         if queue.get().records.is_empty() {
@@ -217,7 +226,8 @@ impl<I> KeyQueues<I> {
         }
     }
 
-    /// The queue waits for the redelivery of this record, unless it is already in the queue.
+    /// Blocks queue `id` until `record` is redelivered. The blocked records stop counting towards the wait limit. If
+    /// `record` is already in the queue again, releases the queue instead.
     fn await_redelivery(&mut self, id: u64, record: RecordKey) {
         let Some(queue) = self.by_id.get_mut(&id) else { return };
         if queue.records.iter().any(|queued| queued.key == record) {
@@ -231,6 +241,8 @@ impl<I> KeyQueues<I> {
         queue.state = KeyQueueState::AwaitingRedelivery(record);
     }
 
+    /// Returns whether queue `id` is waiting for the redelivery of `record`, and if so stops counting the queue as
+    /// waiting. The caller must then change the queue's state.
     fn stop_awaiting(&mut self, id: u64, record: RecordKey) -> bool {
         let was_awaiting =
             self.by_id.get(&id).is_some_and(|queue| queue.state == KeyQueueState::AwaitingRedelivery(record));
@@ -240,7 +252,7 @@ impl<I> KeyQueues<I> {
 }
 
 impl<I> KeyQueue<I> {
-    /// At the end; a redelivery goes before the records that follow it in its shard.
+    /// Appends a record. A redelivery is instead inserted before the records that follow it in its shard.
     fn insert(&mut self, record: KeyQueueEntry<I>, is_redelivery: bool) {
         if is_redelivery && let Some(index) = self.records.iter().position(|queued| record.key.precedes(&queued.key)) {
             return self.records.insert(index, record);

@@ -1,4 +1,4 @@
-//! How the shards share `max_waiting`, the places behind busy keys (B10).
+//! Shares `max_waiting`, the limit on deliveries that wait for a busy key, among the shards (B10).
 
 use std::collections::HashMap;
 
@@ -6,10 +6,11 @@ use foldhash::fast::RandomState;
 
 use crate::delivery::step::{FlowControlHold, ShardHandle, SharedLimitUsage, StoppedShards};
 
-/// How many records of each shard wait behind work, and the backpressure on the shards that have their share.
+/// Counts each shard's records that wait behind running work, and applies backpressure to shards that have reached
+/// their share of the limit.
 #[derive(Debug, Default)]
 pub(super) struct KeyWaitLimit {
-    /// By the serial number of the shard. No count is zero.
+    /// The counts by shard serial number. A count of zero is removed.
     waiting_by_shard: HashMap<usize, usize, RandomState>,
     total: usize,
     stopped: HashMap<usize, FlowControlHold, RandomState>,
@@ -32,6 +33,8 @@ impl KeyWaitLimit {
         self.total += 1;
     }
 
+    /// Stops counting one waiting record of `shard`. If the shard is stopped, the next [`resume`](Self::resume) checks
+    /// whether it may continue.
     pub(super) fn remove(&mut self, shard: usize) {
         let Some(count) = self.waiting_by_shard.get_mut(&shard) else { return };
         *count -= 1;
@@ -44,7 +47,7 @@ impl KeyWaitLimit {
         }
     }
 
-    /// Stops a shard if it has its share of the `bound`, which so many `shards` share.
+    /// Applies backpressure to `shard` if it has reached its share of `max_waiting`, which `shard_count` shards share.
     pub(super) fn stop_if_full(
         &mut self,
         shard: &ShardHandle,
@@ -59,7 +62,8 @@ impl KeyWaitLimit {
         }
     }
 
-    /// Lets the shards go on that have room again because fewer of their own records wait.
+    /// Lifts the backpressure on stopped shards that are below their share again because fewer of their records are
+    /// waiting.
     #[inline]
     pub(super) fn resume(&mut self, max_waiting: usize, shard_count: impl Fn() -> usize) {
         while let Some(shard) = self.resume_candidates.pop() {
@@ -69,6 +73,7 @@ impl KeyWaitLimit {
         }
     }
 
+    /// Returns whether `shard` is below its share of `max_waiting`, so that more of its records may wait for a key.
     fn allows_more(&self, shard: usize, max_waiting: usize, shard_count: usize) -> bool {
         let own = self.waiting_by_shard.get(&shard).copied().unwrap_or(0);
         SharedLimitUsage { own, total: self.total, limit: max_waiting }.allows_more(|| shard_count)

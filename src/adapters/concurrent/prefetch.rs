@@ -1,31 +1,36 @@
-//! How many items a step keeps waiting so that it does not run dry (B11): pure, with the time passed in.
+//! Decides how many items a step keeps waiting so that it does not run out of work (B11). The logic is pure: callers
+//! pass the time in.
 //!
-//! The steps before a full one empty while the subscription holds back, and need the time of one of their calls to
-//! yield again. So a step keeps as many items waiting as it takes in that time, but no more than those steps have been
-//! seen to hold. Directly behind its subscription it keeps none, and neither does a step whose calls hang.
+//! While a step is full, the subscription holds back and the upstream steps run empty. They then need the duration of
+//! one call before they yield again. So a step keeps as many items waiting as it consumes in that time, but no more
+//! than the upstream steps have been observed to hold. A step directly after its subscription prefetches nothing, and
+//! neither does a step whose calls hang.
 
 use tokio::time::{Duration, Instant};
 
-/// The time that the waiting items last: the longest call of a `map_retrying`, by default.
+/// How long the prefetched items should last. Equals the default call timeout of `map_retrying`.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The most items that wait for this reason.
+/// The maximum number of prefetched items.
 pub(crate) const MAX_ITEMS: usize = 1_000;
 
-/// The counts from which the lead follows. Counting reads no clock.
+/// The counters from which the prefetch target is computed. Updating them does not read the clock.
 #[derive(Debug, Default)]
 pub(crate) struct Prefetch {
-    /// How many items in a row have come although their supply was stopped, and the most ever.
+    /// The number of consecutive *late* items, which arrived although their supply was stopped.
     late_streak: usize,
+    /// The longest `late_streak` so far.
     max_late_streak: usize,
-    /// When the current window began, and how many calls have ended in it and in the one before.
+    /// When the current rate window started.
     window_start: Option<Instant>,
+    /// The number of calls that have ended in the current window.
     current_window_calls: usize,
+    /// The number of calls that ended in the previous window, scaled to [`RATE_WINDOW`].
     previous_window_calls: usize,
 }
 
 impl Prefetch {
-    /// Notes so many items, and whether their supply was stopped when they came.
+    /// Records the arrival of `items` items. `is_late` means that they arrived although their supply was stopped.
     #[inline]
     pub(crate) fn record_arrival(&mut self, items: usize, is_late: bool) {
         if is_late {
@@ -36,12 +41,12 @@ impl Prefetch {
         }
     }
 
-    /// How many items in a row have come although their supply was stopped.
+    /// Returns the number of consecutive items that have arrived although their supply was stopped.
     pub(crate) fn late_streak(&self) -> usize {
         self.late_streak
     }
 
-    /// Notes that the supply is no longer stopped.
+    /// Ends the streak of late items, because the supply has resumed.
     pub(crate) fn reset_late_streak(&mut self) {
         self.late_streak = 0;
     }
@@ -51,7 +56,8 @@ impl Prefetch {
         self.current_window_calls = self.current_window_calls.wrapping_add(1);
     }
 
-    /// How many items to keep waiting.
+    /// Returns how many items to keep waiting: the number of calls that end per [`RATE_WINDOW`], capped by the longest
+    /// streak of late items and by [`MAX_ITEMS`].
     pub(crate) fn target_items(&mut self, now: impl FnOnce() -> Instant) -> usize {
         if self.max_late_streak == 0 {
             return 0;

@@ -1,24 +1,26 @@
-//! When to warn that a small step keeps its last slot free although items wait (B10): pure, with the time passed in.
+//! Decides when to warn that a step with few slots keeps its last slot reserved although items are waiting (B10). The
+//! logic is pure: callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 
-/// With fewer slots than this, the kept one costs a busy shard more than an eighth of its rate.
+/// With fewer slots than this, the reserved slot costs a busy shard more than an eighth of its throughput.
 pub(super) const WARN_BELOW_SLOTS: usize = 8;
 
-/// A burst that is over sooner is worth no warning.
+/// How long items must wait while the slot is free before the step warns. A shorter burst is not worth a warning.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The queue of a busy shard empties for a moment whenever its backpressure is lifted. Such a break does not count.
+/// A shorter period without waiting items is ignored, because a busy shard's queue empties briefly whenever its
+/// backpressure is lifted.
 const MIN_INTERRUPTION: Duration = Duration::from_millis(20);
 
-/// Whether items have waited whenever a slot was free.
+/// Tracks since when items have been waiting whenever a slot was free.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReservedSlotDemand {
     Idle,
     Contended {
         since: Instant,
     },
-    /// No item has waited since `emptied_at`.
+    /// No item has been waiting since `emptied_at`.
     Interrupted {
         since: Instant,
         emptied_at: Instant,
@@ -26,7 +28,7 @@ pub(super) enum ReservedSlotDemand {
 }
 
 impl ReservedSlotDemand {
-    /// Notes that a slot stays free, and whether items wait for it.
+    /// Records that a slot stays free. `has_waiting` says whether items are waiting for a slot.
     pub(super) fn on_slot_unused(&mut self, has_waiting: bool, now: impl FnOnce() -> Instant) {
         match *self {
             Self::Idle if has_waiting => *self = Self::Contended { since: now() },
@@ -35,7 +37,8 @@ impl ReservedSlotDemand {
         }
     }
 
-    /// Notes that an item begins to wait, or that all slots are taken.
+    /// Records that an item starts to wait, or that all slots are taken. This ends an interruption: the contention
+    /// continues if the interruption was brief, and is otherwise reset.
     #[inline]
     pub(super) fn on_demand(&mut self, now: impl FnOnce() -> Instant) {
         if let Self::Interrupted { since, emptied_at } = *self {
@@ -43,6 +46,7 @@ impl ReservedSlotDemand {
         }
     }
 
+    /// Returns whether items have been waiting despite a free slot for at least [`WARN_AFTER`].
     #[inline]
     pub(super) fn should_warn(&self, now: impl FnOnce() -> Instant) -> bool {
         matches!(self, Self::Contended { since } if now() - *since >= WARN_AFTER)

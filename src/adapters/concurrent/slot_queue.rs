@@ -1,18 +1,19 @@
-//! What one shard has waiting for the slots of a step (B10, B11).
+//! The queue of one shard's items that wait for a slot of a step (B10, B11).
 
 use std::collections::VecDeque;
 
 use crate::delivery::step::{FlowControlHold, ShardHandle, StoppedShards};
 
-/// Whether an item comes for the first time.
+/// Whether a queued item is new or repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ItemKind {
     New,
-    /// A redelivery or a retry. Backpressure does not stop these, and they are bounded where they come from.
+    /// A redelivery or a retry. Backpressure does not stop such items, which are bounded at their origin instead.
     Retry,
 }
 
-/// A queue in which new and repeated items alternate, so that records which keep failing do not stop the others.
+/// A queue that alternates between new items and retries, so that records that keep failing do not starve the other
+/// records.
 #[derive(Debug)]
 pub(super) struct SlotQueue<I> {
     new_items: VecDeque<I>,
@@ -67,6 +68,7 @@ impl<I> SlotQueue<I> {
         }
     }
 
+    /// Returns which kind of item to take next. New items and retries alternate while both kinds are waiting.
     fn next_kind(&self) -> ItemKind {
         let prefers_retry = self.last_kind == ItemKind::New || self.new_items.is_empty();
         if prefers_retry && !self.retries.is_empty() { ItemKind::Retry } else { ItemKind::New }
@@ -76,8 +78,10 @@ impl<I> SlotQueue<I> {
         self.retries.iter().chain(&self.new_items)
     }
 
-    /// Stops the shard once more new items wait than its `lead` and its `held` slots together, and lets it go on at its
-    /// lead. Each stop sets a page aside, so the two differ.
+    /// Applies backpressure to the shard once more than `prefetch() + held_slots` new items are waiting, and lifts it
+    /// once at most `prefetch()` are left.
+    ///
+    /// The two thresholds differ to avoid frequent stops, each of which makes the subscription put a page aside.
     #[inline]
     pub(super) fn update_backpressure(
         &mut self,

@@ -1,13 +1,13 @@
-//! Which of the shards that wait for a slot gets the next one (B10): pure.
+//! Decides which waiting shard gets the next free slot (B10). The logic is pure.
 
 use std::collections::VecDeque;
 
-/// The shards that have items waiting, in the order of their turns. `S` names a shard.
+/// The shards that have items waiting, in round-robin order. `S` identifies a shard.
 #[derive(Debug)]
 pub(super) struct SlotTurns<S> {
     shards: VecDeque<S>,
-    /// Where the last search has found the next shard. While a slot is kept free, the step asks again after each item
-    /// that it takes.
+    /// The index that the last search found. Cached because, while a slot is reserved, the step repeats the search
+    /// after each item that it takes.
     cached_next: Option<usize>,
 }
 
@@ -24,20 +24,21 @@ impl<S: Copy> SlotTurns<S> {
         self.shards.iter().copied()
     }
 
-    /// Gives a shard the last turn.
+    /// Adds a shard at the end of the rotation.
     #[inline]
     pub(super) fn push(&mut self, shard: S) {
         self.shards.push_back(shard);
         self.cached_next = None;
     }
 
-    /// Notes that a shard has taken or freed a slot.
+    /// Discards the cached search result. Call this whenever a shard takes or frees a slot.
     #[inline]
     pub(super) fn invalidate_cache(&mut self) {
         self.cached_next = None;
     }
 
-    /// The first of the shards that hold the fewest slots.
+    /// Returns the shard that holds the fewest slots according to `held_by`. On a tie, returns the first such shard in
+    /// the rotation.
     #[inline]
     pub(super) fn find_next(&mut self, held_by: impl Fn(S) -> usize) -> Option<S> {
         if self.cached_next.is_none() {
@@ -56,7 +57,9 @@ impl<S: Copy> SlotTurns<S> {
         }
     }
 
-    /// The search passes at most as many shards as the step has slots, since no more can hold any.
+    /// Returns the index of the first shard that holds the fewest slots.
+    ///
+    /// The search stops at a shard that holds no slot, so it skips at most as many shards as the step has slots.
     fn find_least_loaded(&self, held_by: impl Fn(S) -> usize) -> Option<usize> {
         let mut first = None;
         let mut min_held = usize::MAX;

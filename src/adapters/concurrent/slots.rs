@@ -1,11 +1,14 @@
-//! The `n` slots of a step: which shard may take one, and what waits for one (B10, B11).
+//! Manages the `n` slots of a step: decides which shard may take a slot, and queues the items that wait for a slot
+//! (B10, B11).
 //!
-//! A shard gets its share by the rule of [`SharedLimitUsage`]. What comes beyond that waits in the shard's [`SlotQueue`], which
-//! applies backpressure to that shard alone. A free slot goes to the waiting shard that holds the fewest.
+//! [`SharedLimitUsage`] determines each shard's share of the slots. Items beyond that share wait in the shard's
+//! [`SlotQueue`], which applies backpressure to that shard alone. A free slot goes to the waiting shard that holds the
+//! fewest slots.
 //!
-//! **The last free slot is kept for a shard that holds none.** Slots cannot be exceeded as bytes can, so this takes the
-//! place of the even part. With fewer than eight slots that would cost more than an eighth, so a shard whose calls end
-//! gets the last one too, while all others are idle.
+//! **The last free slot is reserved for a shard that holds no slot.** A byte limit can be exceeded to give each shard
+//! an even share, but the number of slots cannot, so the reserved slot replaces that guarantee. With fewer than eight
+//! slots, the reservation would cost more than an eighth of the throughput. So a shard whose calls complete also gets
+//! the last slot while all other shards are idle.
 
 use std::collections::HashMap;
 
@@ -23,48 +26,51 @@ use crate::delivery::step::{
     WatchedCalls,
 };
 
-/// A shard counts as idle once the step has had no item of it for this long.
+/// A shard counts as idle once the step has received no item from it for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 
-/// Names a shard for as long as it holds a slot, has an item waiting, or was the last one to [enter](Slots::register_shard).
+/// Identifies a shard within [`Slots`]. The index is valid while the shard holds a slot, has an item waiting, or is the
+/// most recently [registered](Slots::register_shard) shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ShardIndex(usize);
 
+/// The slot count and the waiting items of one shard.
 struct ShardSlots<I> {
     shard: ShardHandle,
     held: usize,
-    /// The latest record that has had a slot. Generations begin at 1, so the first value precedes every record.
+    /// The latest record that has held a slot. Generations start at 1, so the initial value precedes every record.
     last_started: RecordId,
     queue: SlotQueue<I>,
     prefetch: Prefetch,
     watch: Option<WatchedCalls>,
 }
 
-/// The slots of one step, and the shards that hold or await one. `I` is what waits.
+/// The slots of one step, and the shards that hold or wait for a slot. `I` is the type of the waiting items.
 pub(super) struct Slots<I> {
     capacity: usize,
     taken: usize,
-    /// How many shards hold a slot.
+    /// The number of shards that hold at least one slot.
     holders: usize,
     shards: Vec<Option<ShardSlots<I>>>,
     vacant: Vec<ShardIndex>,
     by_serial: HashMap<usize, ShardIndex, RandomState>,
-    /// The shard that entered last, with its serial number, and when it followed another one.
+    /// The serial number and index of the most recently registered shard.
     last_shard: Option<(usize, ShardIndex)>,
+    /// When `last_shard` last changed from one shard to another.
     switched_at: Option<Instant>,
     has_completed_call: bool,
-    /// The shards that have items waiting.
+    /// The shards that have items waiting and are not suspended.
     turns: SlotTurns<ShardIndex>,
-    /// The other shards that have items waiting: their next item may not start for now.
+    /// The shards that have items waiting, but whose next item may not start for now.
     suspended: Vec<ShardIndex>,
-    /// How many items wait.
+    /// The total number of waiting items.
     waiting: usize,
     prefetch: Prefetch,
-    /// The shard count of each subscription from which an item has come.
+    /// The shard count of each subscription that has delivered an item to the step.
     shard_counts: Vec<ShardCount>,
     stopped: StoppedShards,
     reserved_slot: ReservedSlotDemand,
-    /// The calls have a timeout, so the watchdog need not know of them.
+    /// Whether the calls have a timeout. If so, they need not be registered with the watchdog.
     pub(super) has_timeout: bool,
 }
 
@@ -96,40 +102,44 @@ impl<I> Slots<I> {
         self.taken < self.capacity
     }
 
-    /// How many items wait.
+    /// Returns the total number of waiting items.
     #[inline]
     pub(super) fn waiting(&self) -> usize {
         self.waiting
     }
 
-    /// Whether all slots are taken, or a shard that has its share waits for another one.
+    /// Returns whether the step is short of slots: all slots are taken, or a shard that has its share waits for another
+    /// slot.
     pub(super) fn is_saturated(&self) -> bool {
         !self.has_free() || !self.turns.is_empty()
     }
 
-    /// The items that wait.
+    /// Returns the waiting items of all shards.
     pub(super) fn waiting_items(&self) -> impl Iterator<Item = &I> {
         self.shards.iter().flatten().flat_map(|shard| shard.queue.iter())
     }
 
-    /// How many shards share the slots.
+    /// Returns the number of shards that share the slots: all shards of the known subscriptions, and at least the
+    /// registered shards.
     #[inline]
     pub(super) fn shard_count(&self) -> usize {
         self.shard_counts.iter().map(ShardCount::get).sum::<usize>().max(self.by_serial.len())
     }
 
-    /// Notes an item of this shard.
+    /// Returns the index of an item's shard, and registers the shard if necessary.
     #[inline]
     pub(super) fn register_shard(&mut self, shard: &ShardHandle) -> ShardIndex {
         self.cached_index(shard).unwrap_or_else(|| self.switch_to(shard))
     }
 
-    /// The index of this shard, if it is the one that entered last.
+    /// Returns the index of `shard` if it is the most recently registered shard.
     #[inline]
     pub(super) fn cached_index(&self, shard: &ShardHandle) -> Option<ShardIndex> {
         self.last_shard.filter(|(serial, _)| *serial == shard.key().shard).map(|(_, index)| index)
     }
 
+    /// Makes `shard` the most recently registered shard, inserting it if necessary, and returns its index. Removes the
+    /// previous shard if it is idle.
     fn switch_to(&mut self, shard: &ShardHandle) -> ShardIndex {
         let serial = shard.key().shard;
         let index = self.by_serial.get(&serial).copied().unwrap_or_else(|| self.insert_shard(shard));
@@ -140,6 +150,8 @@ impl<I> Slots<I> {
         index
     }
 
+    /// Creates the entry for a new shard, in a vacant index if possible. Also starts tracking the shard count of the
+    /// shard's subscription.
     fn insert_shard(&mut self, shard: &ShardHandle) -> ShardIndex {
         if !self.shard_counts.iter().any(|known| known.ptr_eq(shard.shard_count())) {
             self.shard_counts.retain(|known| known.get() > 0);
@@ -162,7 +174,7 @@ impl<I> Slots<I> {
         index
     }
 
-    /// Forgets a shard that holds no slot and has nothing waiting.
+    /// Removes a shard that holds no slot and has no waiting items, unless it is the most recently registered shard.
     pub(super) fn remove_if_idle(&mut self, index: ShardIndex) {
         if self.last_shard.is_some_and(|(_, last)| last == index) {
             return;
@@ -178,7 +190,8 @@ impl<I> Slots<I> {
         self.shards[index.0].as_ref().map_or(0, |shard| shard.held)
     }
 
-    /// Whether the shard may take a slot now, whatever waits.
+    /// Returns whether the shard may take a slot now, given its share and the reserved last slot. Ignores waiting
+    /// items.
     #[inline]
     pub(super) fn can_acquire(&self, index: ShardIndex) -> bool {
         if !self.has_free() {
@@ -192,17 +205,19 @@ impl<I> Slots<I> {
         !is_last || own == 0 || self.holders >= self.shard_count() || self.has_single_active_shard()
     }
 
-    /// Whether one shard holds all the slots that are taken, its calls end, and all other shards are idle.
+    /// Returns whether one shard holds all taken slots, at least one call has completed, and all other shards are idle.
+    /// That shard may then take the reserved slot.
     fn has_single_active_shard(&self) -> bool {
         self.holders == 1 && self.has_completed_call && self.switched_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
     }
 
-    /// Whether an item of any other shard waits.
+    /// Returns whether another shard that is not suspended has an item waiting.
     pub(super) fn has_other_waiters(&self, index: ShardIndex) -> bool {
         self.turns.iter().any(|waiting| waiting != index)
     }
 
-    /// A quick part of [`allows`](Self::can_acquire), for the shard that entered last. False if it depends on other shards.
+    /// A cheap, conservative form of [`can_acquire`](Self::can_acquire) for the most recently registered shard. Returns
+    /// `false` if the result would depend on other shards.
     #[inline]
     pub(super) fn can_acquire_fast_path(&self) -> bool {
         let own = self.last_shard.map_or(0, |(_, index)| self.held_by(index));
@@ -213,7 +228,8 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Takes a slot for a record of this shard.
+    /// Takes a slot for a record of the shard at `index`. If the calls have no timeout, the shard's first slot also
+    /// registers them with the watchdog.
     #[inline]
     pub(super) fn acquire(&mut self, index: ShardIndex, record_id: RecordId) {
         let Some(shard) = &mut self.shards[index.0] else { return };
@@ -229,11 +245,11 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Frees a slot of this shard, whose call has ended.
+    /// Frees a slot of the shard at `index` after a call has ended.
     #[inline]
     pub(super) fn release(&mut self, index: ShardIndex) {
         let Some(shard) = &mut self.shards[index.0] else { return };
-        // Only a shard whose calls end would gain from another slot.
+        // Warn about the reserved slot here, because only a shard whose calls complete would gain from another slot.
         if self.taken < self.capacity && self.reserved_slot.should_warn(Instant::now) && !shard.queue.is_empty() {
             shard.shard.report(StepEvent::SlotWithheld(self.capacity));
         }
@@ -252,16 +268,18 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Takes the slot back that the call for this record has just freed, because its sink is overloaded.
+    /// Takes back the slot that the call for `record` has just freed, because the sink is overloaded and the record
+    /// keeps its slot during the backoff.
     pub(super) fn reacquire(&mut self, record: &ShardHandle) -> ShardIndex {
         let index = self.register_shard(record);
         self.acquire(index, record.key().record_id);
-        // More slots would not help, so no warning may advise them.
+        // More slots would not help an overloaded sink, so suppress the warning that recommends them.
         self.reserved_slot = ReservedSlotDemand::Idle;
         index
     }
 
-    /// Notes that the step can start nothing more. If it `is_held_back`, its items do not wait for a slot.
+    /// Updates the state of the reserved-slot warning when the step cannot start anything more. If the step
+    /// `is_held_back`, its items are waiting for a downstream step rather than for a slot.
     pub(super) fn on_idle(&mut self, is_held_back: bool) {
         if is_held_back {
             self.reserved_slot = ReservedSlotDemand::Idle;
@@ -272,13 +290,14 @@ impl<I> Slots<I> {
         }
     }
 
-    /// The latest record of this shard that has had a slot since the shard was last idle.
+    /// Returns the shard's latest record that has held a slot since the shard was last idle.
     pub(super) fn last_started(&self, index: ShardIndex) -> Option<RecordKey> {
         let shard = self.shards[index.0].as_ref()?;
         Some(RecordKey { record_id: shard.last_started, ..shard.shard.key() })
     }
 
-    /// Notes a new item of the source, and whether the subscription was asked to hold back.
+    /// Records a new item from the source in the prefetch counters of the step and of the item's shard. `is_held_back`
+    /// means that the item arrived although the subscription was requested to hold back.
     pub(super) fn record_arrival(&mut self, shard: &ShardHandle, is_held_back: bool) {
         let index = self.register_shard(shard);
         self.prefetch.record_arrival(1, is_held_back);
@@ -287,7 +306,7 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Lets an item wait for a slot.
+    /// Queues an item for a slot, and applies backpressure to its shard if too many items are waiting.
     #[inline]
     pub(super) fn push(&mut self, index: ShardIndex, item: I, kind: ItemKind) {
         let Some(shard) = &mut self.shards[index.0] else { return };
@@ -300,8 +319,11 @@ impl<I> Slots<I> {
         self.update_backpressure(index);
     }
 
-    /// The shard that may take a slot next, and its first waiting item. The caller then has to [`pop`](Self::pop) that
-    /// item or [`suspend`](Self::suspend) the shard.
+    /// Returns the shard that gets the next slot and its first waiting item, or `None` if no waiting shard may take a
+    /// slot now.
+    ///
+    /// This removes the shard from the rotation, so the caller must then either [`pop`](Self::pop) the item or
+    /// [`suspend`](Self::suspend) the shard.
     #[inline]
     pub(super) fn take_turn(&mut self) -> Option<(ShardIndex, &I)> {
         let index = self.turns.find_next(|index| self.shards[index.0].as_ref().map_or(0, |shard| shard.held))?;
@@ -312,12 +334,14 @@ impl<I> Slots<I> {
         Some((index, self.shards[index.0].as_ref()?.queue.peek()?))
     }
 
-    /// Gives the shard whose turn it is no other turn until [`resume`](Self::resume).
+    /// Keeps the shard that [`take_turn`](Self::take_turn) has returned out of the rotation until
+    /// [`resume`](Self::resume) is called.
     pub(super) fn suspend(&mut self, index: ShardIndex) {
         self.suspended.push(index);
     }
 
-    /// Removes the first waiting item of the shard whose turn it is.
+    /// Removes the first waiting item of the shard that [`take_turn`](Self::take_turn) has returned. The shard rejoins
+    /// the rotation if it has more items.
     #[inline]
     pub(super) fn pop(&mut self, index: ShardIndex) -> Option<I> {
         let shard = self.shards[index.0].as_mut()?;
@@ -335,6 +359,8 @@ impl<I> Slots<I> {
         Some(item)
     }
 
+    /// Applies or lifts the shard's backpressure, according to its queue length, its held slots and its prefetch
+    /// target.
     fn update_backpressure(&mut self, index: ShardIndex) {
         let Some(shard) = &mut self.shards[index.0] else { return };
         shard
@@ -346,19 +372,23 @@ impl<I> Slots<I> {
         !self.suspended.is_empty()
     }
 
-    /// Gives the suspended shards another turn.
+    /// Returns the suspended shards to the rotation.
     pub(super) fn resume(&mut self) {
         self.suspended.drain(..).for_each(|index| self.turns.push(index));
     }
 
-    /// What the step does with its source while its calls are pending, and so many items wait `behind_keys`. While a
-    /// slot is free, backpressure on each shard bounds what waits, so that one shard cannot stop the others.
+    /// Returns how much the step should take from its source while its calls are pending. `behind_keys` is the number
+    /// of items that wait for their key.
+    ///
+    /// While a slot is free, the step always takes new records, so that one shard cannot block the others. Per-shard
+    /// backpressure then bounds the waiting items.
     #[inline]
     pub(super) fn demand(&mut self, behind_keys: usize) -> SourceDemand {
         if self.has_free() || self.waiting + behind_keys < self.prefetch.target_items(Instant::now) {
             return SourceDemand::NewRecords;
         }
-        // One shard has all slots. Its own items may always be ready for the next one, so another shard has to queue.
+        // One shard holds all slots, and may always have an item ready for the next free slot. Keep taking records, so
+        // that another shard can join the queue.
         if self.holders == 1 && self.shard_count() > 1 && self.turns.iter().all(|index| self.held_by(index) > 0) {
             return SourceDemand::NewRecords;
         }
@@ -369,7 +399,7 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Drops all items that wait.
+    /// Drops all waiting items.
     pub(super) fn clear(&mut self) {
         self.turns = SlotTurns::new();
         self.waiting = 0;
@@ -380,11 +410,11 @@ impl<I> Slots<I> {
     }
 }
 
-/// What a step takes from its source.
+/// How much a step takes from its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SourceDemand {
     NewRecords,
-    /// The subscription holds back, and the steps in between finish what they have begun.
+    /// The subscription holds back, and the steps in between only finish the work that they have started.
     InFlightOnly,
     Nothing,
 }

@@ -1,4 +1,5 @@
-//! A delivery that waits in a [`KeyedExecutor`](super::KeyedExecutor): first for its key, then for a slot.
+//! The states of a delivery that waits in a [`KeyedExecutor`](super::KeyedExecutor): first for its key, then for a
+//! slot.
 
 use std::sync::Arc;
 
@@ -7,31 +8,35 @@ use crate::delivery::{
     step::{Assignment, AssignmentStatus, BufferedDelivery, OutcomeWatch, ShardHandle, StepRetryState, TrackedOutcome},
 };
 
-/// The queue that a delivery keeps busy until it is released. None without a key.
+/// Identifies the key queue that a delivery keeps busy until the queue is released. `None` for a delivery without a
+/// key.
 pub(crate) type BusyQueue = Option<Arc<TrackedOutcome>>;
 
-/// Whether a delivery comes after the end of its subscription, for example out of a `collect`. No next owner waits for
-/// such an *orphan*, so its future runs however long it has to wait.
+/// Returns whether a delivery of `shard` that arrives now is an *orphan*: it arrives after its subscription has ended,
+/// for example out of a `collect`. No next owner is waiting for an orphan, so its future runs no matter how long it has
+/// to wait.
 #[inline]
 pub(super) fn is_orphan(shard: &ShardHandle) -> bool {
     !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::Finishing)
 }
 
-/// What waits for its key. Dropping it nacks its delivery.
+/// An entry of a key queue. Dropping it nacks its delivery.
 pub(super) enum KeyWaiter<T> {
-    /// A waiting delivery, which counts against `max_buffered_bytes` meanwhile.
+    /// A waiting delivery, which counts against `max_buffered_bytes` while it waits.
     Delivery { buffered: BufferedDelivery<T>, is_orphan: bool },
-    /// The place of a part that was nacked.
+    /// Keeps the queue position of a part that was nacked.
     Placeholder(Arc<TrackedOutcome>),
 }
 
 impl<T> KeyWaiter<T> {
-    /// Whether this is a part of a record that has failed.
+    /// Returns whether this entry is a part of a record of which another part has failed.
     pub(super) fn has_failed_sibling(&self) -> bool {
         let Self::Delivery { buffered, .. } = self else { return false };
         buffered.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
     }
 
+    /// If another part of this delivery's record has failed, nacks the delivery and replaces it with a placeholder. The
+    /// placeholder tracks the record's outcome, so that later records in `queue` cannot overtake the redelivery.
     pub(super) fn nack_if_sibling_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
         if let Self::Delivery { buffered, .. } = self
             && let Some(delivery) = &mut buffered.delivery
@@ -42,12 +47,12 @@ impl<T> KeyWaiter<T> {
     }
 }
 
-/// What a delivery has to do with the queues, when its future starts.
+/// How a delivery relates to the key queues when its future starts.
 pub(super) enum StartKind {
     Keyless,
-    /// The first future of the delivery, which has made this queue busy.
+    /// The delivery's first future. The delivery has made the key queue with this ID busy.
     InQueue(u64),
-    /// A retry, for which the queue has stayed busy.
+    /// A retry, for which the key queue has stayed busy.
     Retry(Box<StepRetryState>, BusyQueue),
 }
 
@@ -64,8 +69,9 @@ impl<T> SlotWaiter<T> {
         Self { is_orphan: is_orphan(delivery.handle()), buffered: BufferedDelivery::new(delivery), start_kind }
     }
 
-    /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing
-    /// else would keep the later records of its shard behind it.
+    /// Returns whether the delivery should stay queued, rather than be nacked, because its shard is paused or its lease
+    /// is in doubt. This applies to deliveries without a key, since nothing else would keep the shard's later records
+    /// behind them.
     pub(super) fn waits_out_suspension(&self, status: AssignmentStatus) -> bool {
         status.is_suspended
             && status.assignment.allows_new_work()

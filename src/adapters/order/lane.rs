@@ -1,4 +1,4 @@
-//! The records of one generation of one shard that a resequencer holds (A12).
+//! The records that a resequencer holds for one generation of one shard (A12).
 
 use std::collections::BTreeMap;
 
@@ -9,19 +9,19 @@ use crate::delivery::{
     step::{Buffered, GapWatch, RecordId, ResequenceStage, ShardHandle},
 };
 
-/// One lane of a resequencer. No handler has seen these records, so dropping it nacks them.
+/// One lane of a resequencer. No handler has seen its records, so dropping the lane nacks them.
 pub(super) struct ResequencerLane<T> {
     pub(super) shard: ShardHandle,
     held: BTreeMap<RecordId, HeldRecord<T>>,
-    /// [`ShardHandle::failed_part_count`] at the last check.
+    /// The value of [`ShardHandle::failed_part_count`] at the last recheck.
     failed_parts: usize,
     gap_watch: GapWatch,
 }
 
-/// A record, or the parts of it that have arrived: at least one.
+/// A whole record, or the parts of a record that have arrived so far. Never empty.
 struct HeldRecord<T> {
     parts: Buffered<Vec<Delivery<T>>>,
-    /// The least stage of the parts.
+    /// The minimum stage among the parts.
     stage: ResequenceStage,
 }
 
@@ -34,10 +34,12 @@ impl<T> ResequencerLane<T> {
         self.held.is_empty()
     }
 
+    /// Returns the number of held deliveries, counting each part separately.
     pub(super) fn len(&self) -> usize {
         self.held.values().map(|record| record.parts.records.len()).sum()
     }
 
+    /// Adds a delivery to the lane, grouped with any other held parts of its record.
     pub(super) fn hold(&mut self, delivery: Delivery<T>) {
         let (record_id, stage) = (delivery.handle().key().record_id, delivery.stage());
         let record = self.held.entry(record_id).or_insert_with(|| HeldRecord { parts: Buffered::default(), stage });
@@ -45,18 +47,19 @@ impl<T> ResequencerLane<T> {
         record.parts.push(delivery);
     }
 
-    /// Nacks the parts of a record. It is redelivered only once all of them are.
+    /// Nacks the held parts of a record, which cannot be redelivered until all its parts are nacked.
     pub(super) fn nack_record(&mut self, record_id: RecordId) {
         self.held.remove(&record_id);
     }
 
-    /// The first record, if it is whole and nothing is missing before it. Its parts have the order of their split.
+    /// Removes the first record if it is complete and no earlier record is missing, and returns its parts in the order
+    /// in which they were split. Nacks records along the way that have failed or whose generation is over.
     pub(super) fn pop_ready(&mut self) -> Option<Vec<Delivery<T>>> {
         loop {
             let first = self.held.first_entry()?;
             match self.shard.first_gap(first.get().stage) {
                 Ok(Some(gap)) if gap.record_id <= *first.key() => return None,
-                // A part that failed in another branch may have left the record at its stage.
+                // A record can still count as having reached its stage after a part has failed in another branch.
                 Ok(_) if !first.get().parts.records[0].has_failed_sibling() => {
                     let mut parts = first.remove().parts.take();
                     parts.sort_by_key(Delivery::rank);
@@ -67,7 +70,8 @@ impl<T> ResequencerLane<T> {
         }
     }
 
-    /// Nacks what can never pass: failed attempts, and all behind a gap that this instance will not close.
+    /// Nacks the records that can never pass: records with a failed part, and all records behind a gap that this
+    /// instance will not fill. If the lane waits for any other gap, reports the wait to the watchdog.
     pub(super) fn recheck(&mut self, now: Instant) {
         let failed_parts = self.shard.failed_part_count();
         if std::mem::replace(&mut self.failed_parts, failed_parts) != failed_parts {

@@ -1,4 +1,4 @@
-//! Notices that a step which keeps order gets its records out of order (A16).
+//! Detects when an order-preserving step receives its records out of order (A16).
 
 use std::mem;
 
@@ -9,22 +9,26 @@ use crate::delivery::{
     step::{RecordId, StepEvent},
 };
 
-/// How many keys are remembered at least. An upstream step holds no more records of a shard by default.
+/// The minimum number of recent keys that are tracked. By default, an upstream step holds at most this many records of
+/// a shard.
 const MIN_TRACKED_KEYS: usize = 10_000;
 
-/// The last record that has begun, for each recent key of each shard.
+/// Tracks the last started record for each recent key of each shard.
 #[derive(Debug, Default)]
 pub(crate) struct ReorderDetector {
     recent: HashMap<(u64, usize), RecordId>,
     older: HashMap<(u64, usize), RecordId>,
-    /// No step follows, so a whole record that comes again cannot have been nacked behind this step.
+    /// Whether this is the last step. If so, a redelivered whole record cannot have been nacked downstream, so its
+    /// order is checked too.
     pub(crate) is_last_step: bool,
 }
 
 impl ReorderDetector {
-    /// Notes that the work on a delivery with this key begins, and warns if that on a later one has begun before.
+    /// Records that work starts on a delivery with this `key`. Warns if work on a later record with the same key and
+    /// shard has already started.
     pub(crate) fn record_start<T>(&mut self, key: u64, delivery: &Delivery<T>) {
-        // The parts that have succeeded come again with their record.
+        // Skip redeliveries that may repeat finished work: parts that succeeded are redelivered with their record, and
+        // a downstream step may have nacked a whole record.
         if delivery.is_redelivery() && (delivery.is_part() || !self.is_last_step) {
             return;
         }

@@ -1,9 +1,9 @@
-//! Puts deliveries back into the order of their shards, in whole records (A12).
+//! Puts deliveries back into shard order, one whole record at a time (A12).
 //!
-//! The resequencer stamps each arrival with a [`ResequenceStage`], and the shard's tracker says which record is the first that
-//! has not reached that stage. Records before this *gap* pass, and the others wait in their shard's lane, a
-//! [`ResequencerLane`]. A record that is settled elsewhere, or nacked below, moves the gap without telling anybody. So
-//! while the resequencer holds records, it also checks on a timer.
+//! The resequencer stamps each arriving delivery with a [`ResequenceStage`], and the shard's tracker finds the first
+//! record that has not reached that stage. Records before this *gap* pass, and the other records wait in their shard's
+//! [`ResequencerLane`]. When a record is settled elsewhere or nacked downstream, the gap moves without a notification.
+//! So while the resequencer holds records, it also rechecks the gaps on a timer.
 
 use std::{
     collections::BTreeMap,
@@ -25,15 +25,15 @@ use crate::{
     util::timer::Timer,
 };
 
-/// Which deliveries a resequencer puts in order. The others pass as they come.
+/// Which deliveries a resequencer puts in order. All other deliveries pass through as they arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResequenceScope {
-    /// The deliveries of a subscription whose positions the user stores.
+    /// Only the deliveries of subscriptions whose positions the user stores, with `resume_from`.
     ResumeFromOnly,
     All,
 }
 
-/// A record that has passed.
+/// A record that the resequencer has released, with all its parts.
 pub(crate) enum OrderedRecord<T> {
     Single(Delivery<T>),
     Parts(Vec<Delivery<T>>),
@@ -50,18 +50,19 @@ fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResequencerInput {
     Open,
-    /// The source ended at this time. Other tasks may still close a gap.
+    /// The source ended at this time. Other tasks may still fill a gap.
     Ended(Instant),
-    /// The source is not polled any more, and nothing is awaited.
+    /// The source is not polled any more, and the resequencer does not wait for gaps.
     Stopped,
 }
 
-/// Holds the records that come early, and lets each pass once nothing is missing before it.
+/// Holds records that arrive early, and releases each record once no earlier record of its shard is missing.
 pub(crate) struct Resequencer<T> {
     scope: ResequenceScope,
-    /// What passes goes to a sink that stores positions. Parts in other branches then have to be settled first.
+    /// Whether the output goes to a sink that stores positions. If so, a record's parts in other branches have to be
+    /// settled first.
     pub(crate) feeds_sink: bool,
-    /// The rest of the record that is being yielded.
+    /// The remaining parts of the record that is being yielded.
     parts: Buffered<vec::IntoIter<Delivery<T>>>,
     /// The held records, in one lane for each generation of a shard. No lane is empty.
     lanes: BTreeMap<LaneKey, ResequencerLane<T>>,
@@ -69,10 +70,11 @@ pub(crate) struct Resequencer<T> {
     lanes_to_check: Vec<LaneKey>,
     input: ResequencerInput,
     intake: SinkIntake,
-    /// The serial number of the shard whose subscription was last told of the intake.
+    /// The serial number of the last shard with whose subscription `intake` was registered.
     last_input_shard: Option<usize>,
-    /// When a record was last held, and when to check the lanes. None before the next poll has read the clock.
+    /// When a record was last added to a lane. `None` until the next poll reads the clock.
     last_held_at: Option<Instant>,
+    /// When to next recheck all lanes. `None` means at the next poll.
     recheck_at: Option<Instant>,
     timer: Timer,
 }
@@ -94,7 +96,7 @@ impl<T> Resequencer<T> {
         }
     }
 
-    /// How many deliveries the resequencer holds.
+    /// Returns the number of deliveries that the resequencer holds.
     pub(crate) fn len(&self) -> usize {
         self.parts.records.len() + self.lanes.values().map(ResequencerLane::len).sum::<usize>()
     }
@@ -107,7 +109,7 @@ impl<T> Resequencer<T> {
         self.input == ResequencerInput::Open
     }
 
-    /// Stops polling the source. The resequencer ends once it has passed what can pass now.
+    /// Stops polling the source. The resequencer ends after yielding the records that can pass now.
     pub(crate) fn stop(&mut self) {
         self.input = ResequencerInput::Stopped;
         self.lanes_to_check.extend(self.lanes.keys());
@@ -119,12 +121,12 @@ impl<T> Resequencer<T> {
         self.lanes.clear();
     }
 
-    /// Nacks the records of shards that are leaving.
+    /// Nacks the held records of shards that are leaving.
     pub(crate) fn nack_leaving(&mut self) {
         self.lanes.retain(|_, lane| lane.shard.assignment().allows_new_work());
     }
 
-    /// The next delivery in order. Errors pass at once.
+    /// Polls for the next delivery in shard order. Errors of the source pass through immediately.
     pub(crate) fn poll_delivery<E>(
         &mut self,
         mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
@@ -142,7 +144,8 @@ impl<T> Resequencer<T> {
         }
     }
 
-    /// The next record in order, with all its parts.
+    /// Polls for the next record in shard order, with all its parts. After the source has ended, waits a limited time
+    /// for the remaining gaps, and then nacks the records that are still held.
     #[inline]
     pub(crate) fn poll_record<E>(
         &mut self,
@@ -187,14 +190,16 @@ impl<T> Resequencer<T> {
         }
     }
 
-    /// Takes a delivery. Returns it if it passes at once.
+    /// Passes a delivery to the resequencer without polling a source. Returns the delivery if it can pass immediately.
+    /// Otherwise holds the delivery, or nacks it if it is stale.
     pub(crate) fn offer(&mut self, mut delivery: Delivery<T>) -> Option<Delivery<T>> {
         let Some(arrival) = self.advance_stage(&mut delivery) else { return Some(delivery) };
         self.hold(delivery, arrival);
         None
     }
 
-    /// Moves a delivery to this stage. None if it passes at once.
+    /// Moves a delivery to this resequencer's stage. Returns `None` if the delivery can pass immediately, because it is
+    /// in order or out of scope. Otherwise returns the arrival to pass to [`hold`](Self::hold).
     #[inline]
     fn advance_stage(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
@@ -214,6 +219,8 @@ impl<T> Resequencer<T> {
         (arrival != StageArrival::InOrder || has_lane()).then_some(arrival)
     }
 
+    /// Adds a delivery that cannot pass yet to its shard's lane. A stale delivery is nacked instead, along with the
+    /// held parts of its record. Schedules a check of the lane unless more parts of the record are missing.
     fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
         let key = lane_key(&delivery);
         if arrival == StageArrival::Stale {
@@ -228,7 +235,8 @@ impl<T> Resequencer<T> {
         }
     }
 
-    /// A held record that may pass now.
+    /// Removes a held record that can pass now, and returns its parts. Also runs the periodic recheck, and nacks the
+    /// lanes that have waited too long after the end of the source.
     fn pop_ready(&mut self) -> Option<Vec<Delivery<T>>> {
         let now = Instant::now();
         if self.last_held_at.is_none() {
@@ -256,6 +264,8 @@ impl<T> Resequencer<T> {
         None
     }
 
+    /// Rechecks all lanes, because their gaps can move without a notification. Schedules the next recheck, whose
+    /// interval grows with the time since a record was last added.
     fn recheck(&mut self, now: Instant) {
         self.lanes.values_mut().for_each(|lane| lane.recheck(now));
         self.lanes_to_check.clear();

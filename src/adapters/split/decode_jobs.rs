@@ -1,7 +1,7 @@
-//! The records of a parallel decoder, in jobs for tokio's blocking pool (B14).
+//! Groups the records of a parallel decoder into jobs for tokio's blocking pool (B14).
 //!
-//! **Only the payloads go to the pool.** The deliveries stay here, so they are settled in their order, and a drop of
-//! the step nacks them at once, even if the function hangs.
+//! **Only the payloads are sent to the pool.** The deliveries stay in the step, so they are settled in order, and
+//! dropping the step nacks them immediately, even if the function hangs.
 
 use std::{
     collections::VecDeque,
@@ -37,21 +37,23 @@ use crate::{
     },
 };
 
-/// One job of a thread is being decoded while the results of the other wait for their turn.
+/// Two jobs per thread, so that one job is being decoded while the other job's results wait to be yielded.
 const JOBS_PER_THREAD: usize = 2;
 
-/// How many times the [`DecodeSurplus`] may exceed what fits into the jobs.
+/// The limit on the [`DecodeSurplus`], as a multiple of the bytes that fit into the running jobs.
 const MAX_SURPLUS_FACTOR: usize = 4;
 
-/// What the function has made of one payload.
+/// The result of decoding one payload: a value, the reason for a rejection, or a panic.
 type DecodeResult<U> = Result<Result<U, NackReason>, PanicPayload>;
 
 type JobReceiver<U> = oneshot::Receiver<Vec<DecodeResult<U>>>;
 
-/// Calls [`spawn_job`], with the bounds that only `parallel()` demands.
+/// A function that calls [`spawn_job`]. The pointer captures the `Send + 'static` bounds, which only `parallel()`
+/// requires.
 pub(super) type SpawnJob<T, U, F> = fn(&F, Vec<T>) -> JobReceiver<U>;
 
-/// Decodes payloads on the blocking pool, until the result is dropped.
+/// Decodes `payloads` on the blocking pool, and returns a receiver for the results. The job stops early if the receiver
+/// is dropped.
 pub(super) fn spawn_job<T: Send + 'static, U: Send + 'static, X: Display>(
     mut decode: impl FnMut(&T) -> Result<U, X> + Send + 'static,
     payloads: Vec<T>,
@@ -88,23 +90,25 @@ impl<T> WaitingJob<T> {
     }
 }
 
-/// A job that has started, with its answers or their receiver.
+/// A job that has started. `A` is the receiver for its results or, once the job has finished, an iterator over the
+/// results.
 struct StartedJob<A> {
     results: A,
     started_at: Instant,
     deliveries: Buffered<vec::IntoIter<Delivery<()>>>,
-    /// One for each record of a bounded read, because the records may be of several subscriptions.
+    /// One guard per record of a bounded read, because the records may come from several subscriptions.
     open_reads: Vec<OpenReadGuard>,
 }
 
-/// The jobs of one step, from the oldest on. Dropping it nacks their records.
+/// The decode jobs of one step, oldest first. Dropping this nacks their records.
 pub(super) struct DecodeJobs<T, U, F> {
     finished: Option<StartedJob<vec::IntoIter<DecodeResult<U>>>>,
     running: VecDeque<StartedJob<JobReceiver<U>>>,
     waiting: VecDeque<WaitingJob<T>>,
-    /// The records of all jobs.
+    /// The total number of records in all jobs.
     len: usize,
-    /// None before the first poll, because the step may be built outside of its runtime.
+    /// The number of decoding threads. Determined at the first poll, because the step may be built outside of its
+    /// runtime.
     pub(super) threads: Option<usize>,
     surplus: DecodeSurplus,
     drain_filter: DrainFilter,
@@ -135,7 +139,8 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         self.len
     }
 
-    /// How many jobs may run. None if the surplus is so large that records are decoded one at a time.
+    /// Returns how many jobs may run concurrently. Returns `None` if the surplus is so large that records must be
+    /// decoded one at a time.
     fn max_jobs(&mut self) -> Option<usize> {
         let jobs = *self.threads.get_or_insert_with(thread_count) * JOBS_PER_THREAD;
         (self.surplus.bytes() < MAX_SURPLUS_FACTOR * jobs * TARGET_JOB_BYTES).then_some(jobs)
@@ -145,7 +150,8 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         self.running.len() >= self.max_jobs().unwrap_or(1)
     }
 
-    /// Adds a record to the last job, and starts that job if it is full and may run.
+    /// Adds a record to the newest waiting job, or to a new job if that job is full. Once a job is full, starts as many
+    /// waiting jobs as may run.
     pub(super) fn push(&mut self, delivery: Delivery<T>) {
         if self.waiting.back().is_none_or(WaitingJob::is_full) {
             self.add_job();
@@ -160,6 +166,8 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         }
     }
 
+    /// Appends an empty waiting job, sized by the rate at which downstream steps consume records. The job takes only
+    /// one record while the surplus is too large.
     fn add_job(&mut self) {
         self.surplus.prune_resumed();
         let max_records = self.max_jobs().map_or(1, |jobs| self.size.records_per_job(jobs, Instant::now()));
@@ -172,7 +180,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         });
     }
 
-    /// Starts the jobs that may run, whether they are full or not.
+    /// Starts as many waiting jobs as may run, even if they are not full.
     pub(super) fn start_waiting(&mut self) {
         while !self.is_full()
             && let Some(mut job) = self.waiting.pop_front()
@@ -189,10 +197,11 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         }
     }
 
-    /// Ready once the oldest job has finished. Call it only after [`pop`](Self::pop) has returned none.
+    /// Returns `Ready` once the oldest running job has finished, and makes its records available to [`pop`](Self::pop).
+    /// Call this only after `pop` has returned `None`.
     pub(super) fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(oldest) = self.running.front_mut() else { return Poll::Pending };
-        // A runtime that is shutting down runs no job. The records without an answer are nacked.
+        // A runtime that is shutting down runs no jobs. `pop` nacks the records that have no result.
         let results = ready!(oldest.results.poll_unpin(cx)).unwrap_or_default().into_iter();
         self.size.record_consumed(results.len());
         let oldest = self.running.pop_front();
@@ -206,14 +215,15 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         Poll::Ready(())
     }
 
-    /// The next record of the finished job. Those that have failed before it are rejected or nacked.
+    /// Returns the next decoded record of the finished job, or `None` if the job has no more records. On the way,
+    /// rejects or nacks records that failed to decode, and nacks records that the drain filter does not admit.
     pub(super) fn pop(&mut self) -> Option<Delivery<U>> {
         let job = self.finished.as_mut()?;
         for delivery in job.deliveries.records.by_ref() {
             self.len -= 1;
             let is_admitted = self.drain_filter.admit(delivery.handle(), job.started_at);
             match job.results.next() {
-                // `stop_after_rejections` may have ended the subscription, and so wants no further dead letter.
+                // `stop_after_rejections` may have ended the subscription, so produce no further dead letters.
                 Some(Ok(Err(_))) if delivery.handle().has_failed() => delivery.nack_unseen(),
                 Some(result) if is_admitted => {
                     let replay = |(): &()| result.unwrap_or_else(|panic| resume_unwind(panic));
@@ -229,7 +239,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         None
     }
 
-    /// Nacks all records.
+    /// Drops all jobs, which nacks their records.
     pub(super) fn clear(&mut self) {
         self.finished = None;
         self.running.clear();
@@ -238,7 +248,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
     }
 }
 
-/// As many as the runtime has workers, or else as the machine has cores.
+/// Returns the number of worker threads of a multi-threaded runtime, and otherwise the number of cores.
 fn thread_count() -> usize {
     let runtime = Handle::current();
     if runtime.runtime_flavor() == RuntimeFlavor::MultiThread {

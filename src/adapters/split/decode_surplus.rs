@@ -1,13 +1,15 @@
-//! What a parallel decoder has yielded of shards that a later step had stopped by then (B14).
+//! Tracks the *surplus* of a parallel decoder: the records that it has yielded for shards that a downstream step had
+//! already stopped (B14).
 //!
-//! Backpressure stops a shard in its subscription, so what was decoded ahead still comes, and waits in its decoded
-//! size. With a slow sink that happens to one shard after another, and would add up.
+//! Backpressure stops a shard at its subscription, so records that were decoded ahead are still yielded, and then wait
+//! downstream at their decoded size. With a slow sink, this happens to one shard after another, and the memory would
+//! add up.
 
 use foldhash::HashMap;
 
 use crate::delivery::{Delivery, step::ShardHandle};
 
-/// The stored bytes of those records, by the serial number of their shard.
+/// The size of the surplus records as stored in the stream, by shard serial number.
 #[derive(Debug, Default)]
 pub(super) struct DecodeSurplus {
     shards: HashMap<usize, (ShardHandle, usize)>,
@@ -15,7 +17,7 @@ pub(super) struct DecodeSurplus {
 }
 
 impl DecodeSurplus {
-    /// Notes a record that the step yields.
+    /// Adds a record that the step yields to the surplus, if its shard is under backpressure.
     #[inline]
     pub(super) fn record_yield<T>(&mut self, delivery: &Delivery<T>) {
         let shard = delivery.handle();
@@ -26,7 +28,7 @@ impl DecodeSurplus {
         }
     }
 
-    /// Forgets the shards that may deliver again, since their records have been taken.
+    /// Removes the shards whose backpressure was lifted, because their surplus records have been consumed.
     pub(super) fn prune_resumed(&mut self) {
         for (_, (_, bytes)) in self.shards.extract_if(|_, (shard, _)| !shard.has_backpressure()) {
             self.total -= bytes;

@@ -1,20 +1,24 @@
-//! Which of the records that were decoded ahead still go on while their shard leaves (B14).
+//! Decides which records that were decoded ahead are still yielded while their shard is leaving (B14).
 //!
-//! Without `parallel()`, most of them would not have been delivered, and a slow consumer must not spend its drain on
-//! them. But an earlier step may have finished its work on a record just now, so one that has not waited goes on.
+//! Without `parallel()`, most of these records would not have been delivered, and a slow consumer must not use up its
+//! drain time on them. But an upstream step may have just finished its work on a record, so a record that has not
+//! waited long is still yielded.
 
 use tokio::time::{Duration, Instant};
 
 use crate::delivery::step::{Assignment, ShardHandle};
 
+/// During a drain, a record is nacked if its job started longer ago than this.
 const MAX_JOB_AGE_IN_DRAIN: Duration = Duration::from_secs(1);
 
-/// The shards of which a record was left to the next owner. A later one would overtake that record.
+/// The shards that have had a record left to their next owner. Their later records must not be yielded, because they
+/// would overtake that record.
 #[derive(Debug, Default)]
 pub(super) struct DrainFilter(Vec<ShardHandle>);
 
 impl DrainFilter {
-    /// Whether a record goes on whose job has started at this time. After a no, the caller nacks the record.
+    /// Returns whether to yield a record of `shard` whose job started at `started_at`. If not, the caller must nack the
+    /// record.
     pub(super) fn admit(&mut self, shard: &ShardHandle, started_at: Instant) -> bool {
         match shard.assignment() {
             Assignment::Revoked => false,

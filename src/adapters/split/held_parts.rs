@@ -1,6 +1,6 @@
-//! The parts that `split_each` holds back while a later step is full or has stopped their shard (B10, B11).
+//! Buffers the parts of `split_each` while a downstream step is full or has stopped their shard (B10, B11).
 //!
-//! Each shard keeps its order, and the others pass a shard that is stopped.
+//! Each shard's parts stay in order, and other shards can overtake a stopped shard.
 
 use std::{
     collections::VecDeque,
@@ -23,21 +23,22 @@ use crate::{
     util::timer::Timer,
 };
 
-/// The parts of one shard. There is at least one.
+/// The held parts of one shard. Never empty.
 struct ShardParts<U> {
-    /// The handle of the latest record.
+    /// The shard handle of the latest record.
     shard: ShardHandle,
     parts: Buffered<VecDeque<Delivery<U>>>,
-    /// The latest record of which a part may have gone on.
+    /// The latest record of which a part may already have been yielded.
     last_started: RecordId,
-    /// An earlier step has yielded a record although the shard was held back. The parts of one record mostly share a
-    /// key, so a keyed step runs calls in parallel only if it gets to see those of several records.
+    /// Whether an upstream step has yielded another record although the shard was held back. If so, busy keys
+    /// downstream do not stop these parts: the parts of one record usually share a key, so a keyed step runs calls
+    /// concurrently only if it receives parts of several records.
     has_late_record: bool,
 }
 
 impl<U> ShardParts<U> {
-    /// At a close or a hand-over, nacks the records that no later step would start any more (B1). Passing them on would
-    /// only keep the steps in between busy.
+    /// During a close or a hand-over, nacks the parts of records that have not started, because no downstream step
+    /// would start them any more (B1). Yielding them would only keep the steps in between busy.
     fn nack_unstarted_if_draining(&mut self) {
         if self.shard.assignment() != Assignment::Draining || !self.shard.can_settle() {
             return;
@@ -52,28 +53,30 @@ impl<U> ShardParts<U> {
     }
 }
 
-/// Dropping it nacks the parts.
+/// The parts that `split_each` holds back, grouped by shard. Dropping this nacks the parts.
 pub(super) struct HeldParts<U> {
-    /// In the order of their turns.
+    /// The shards with held parts, in round-robin order.
     shards: VecDeque<ShardParts<U>>,
-    /// The parts that go on whatever later steps ask for.
+    /// The parts that are yielded regardless of downstream backpressure.
     released: Buffered<VecDeque<Delivery<U>>>,
     len: usize,
-    /// The input has ended, and its end follows the parts.
+    /// Whether the input has ended. The end is passed on after the held parts.
     pub(super) has_ended: bool,
     stopped: StoppedShards,
-    /// Later steps no longer see that the steps before the split need time to yield again, so the lead is kept here.
+    /// The prefetch target. It is tracked here because the split hides from downstream steps that the upstream steps
+    /// need time to yield again.
     prefetch: Prefetch,
-    /// The most stored bytes of the lead beyond one record, and how many parts of the latest size that allows.
+    /// The maximum prefetch beyond one record, in bytes as stored in the stream.
     pub(super) max_prefetch_bytes: Option<usize>,
+    /// `max_prefetch_bytes` as a number of parts, at the size of the latest parts.
     max_prefetch_parts: usize,
     recheck_at: Option<Instant>,
     timer: Timer,
 }
 
 impl<U> Drop for HeldParts<U> {
-    // A program that always ends amid the same record would make no progress, in silence. After the end of the input,
-    // the step that gives up has warned.
+    // Warn, because a program that always ends in the middle of the same record would silently make no progress. After
+    // the end of the input, the step that gives up has already warned.
     fn drop(&mut self) {
         if !self.has_ended
             && let Some(held) = self.shards.front()
@@ -104,11 +107,13 @@ impl<U> HeldParts<U> {
         self.len
     }
 
-    /// Takes the parts of a record that has come from the input. Returns them if they need not queue.
+    /// Accepts the parts of a record from the input. Returns the parts if they can bypass the queue. Otherwise stores
+    /// them and returns an empty iterator.
     pub(super) fn admit(&mut self, parts: Vec<Delivery<U>>) -> vec::IntoIter<Delivery<U>> {
         let Some(first) = parts.first() else { return parts.into_iter() };
-        // A keyed step goes on with a key once the first part of a redelivery is done. Later records would overtake a
-        // sibling that is still held here, so these parts go on together, behind what their shard holds (A9).
+        // A keyed step resumes a key once the first part of a redelivery is done, so later records would overtake a
+        // sibling that is still held here. So release all these parts together, after the parts that are held for their
+        // shard (A9).
         if first.is_redelivery() {
             self.release(|shard| shard.shares_shard(first.handle()));
             self.len += parts.len();
@@ -125,16 +130,19 @@ impl<U> HeldParts<U> {
         vec::IntoIter::default()
     }
 
+    /// Returns whether this step or a downstream step has stopped `shard`, or a downstream step is full.
     fn is_held_back(&self, shard: &ShardHandle) -> bool {
         self.stopped.contains(shard) || poll_scope::is_shard_held_back(shard)
     }
 
-    /// Holds the parts of a record.
+    /// Holds the parts of one record. Applies backpressure to their shard if it then has more held parts than the
+    /// prefetch target.
     pub(super) fn push(&mut self, parts: vec::IntoIter<Delivery<U>>) {
         let Some(shard) = parts.as_slice().first().map(|first| first.handle().clone()) else { return };
         self.len += parts.len();
-        // A download before the split may have a single slot, and so never yield late. With a lead of one record, it
-        // still overlaps the work on the parts. The cap keeps a single large record from making the step overfull.
+        // Always count the parts as late. A download before the split may have a single slot and so never yield late,
+        // but with a prefetch of one record it still overlaps with the work on the parts. The cap keeps a single large
+        // record from making the step overfull.
         self.prefetch.record_arrival(parts.len().min(prefetch::MAX_ITEMS), true);
         if let Some(bytes) = self.max_prefetch_bytes {
             self.max_prefetch_parts = (bytes / parts.as_slice()[0].bytes().max(1)).max(parts.len());
@@ -162,13 +170,14 @@ impl<U> HeldParts<U> {
         }
     }
 
-    /// Notes a part that the step yields, held or not.
+    /// Counts a yielded part towards the prefetch rate, whether or not the part was held.
     #[inline]
     pub(super) fn record_yield(&mut self) {
         self.prefetch.record_completion();
     }
 
-    /// The next part that may go on. Without one, the task is woken once a later step wants one.
+    /// Removes the next part that may be yielded, starting with the released parts. If downstream steps hold all parts
+    /// back, returns `None` and registers the task to be woken once they accept a part.
     pub(super) fn pop(&mut self, cx: &Context<'_>) -> Option<Delivery<U>> {
         if let Some(part) = self.released.records.pop_front() {
             self.len -= 1;
@@ -177,7 +186,8 @@ impl<U> HeldParts<U> {
         if poll_scope::poll_held_back(cx) {
             return None;
         }
-        // A later step would nack the part of a paused shard, and all parts of its record would come again.
+        // Skip a paused shard too: a downstream step would nack its part, and all parts of the record would be
+        // redelivered.
         let can_yield = |held: &ShardParts<U>| {
             !poll_scope::poll_stopped(&held.shard, held.has_late_record, cx) && !held.shard.is_suspended()
         };
@@ -195,7 +205,7 @@ impl<U> HeldParts<U> {
         Some(part)
     }
 
-    /// Whether so few parts are ready to go on that the steps before the split have to begin new work now.
+    /// Returns whether so few parts are ready to be yielded that the upstream steps have to start new work now.
     pub(super) fn needs_refill(&mut self) -> bool {
         let prefetch = self.prefetch.target_items(Instant::now).min(self.max_prefetch_parts);
         if prefetch == 0 || !self.released.records.is_empty() || poll_scope::is_held_back() {
@@ -205,12 +215,14 @@ impl<U> HeldParts<U> {
         ready.map(|held| held.parts.records.len()).sum::<usize>() <= prefetch
     }
 
-    /// Whether the input has yielded so many parts although a later step is full that it is polled no more.
+    /// Returns whether to stop polling the input, because it has yielded `MAX_WAITING_ITEMS` parts while a downstream
+    /// step is full.
     pub(super) fn is_overfull(&self) -> bool {
         poll_scope::is_held_back() && self.prefetch.late_streak().min(self.len) >= MAX_WAITING_ITEMS
     }
 
-    /// Lets the parts of these shards go on.
+    /// Releases the parts of the shards that match `predicate`, so that they are yielded regardless of downstream
+    /// backpressure.
     pub(super) fn release(&mut self, predicate: impl Fn(&ShardHandle) -> bool) {
         self.shards.retain_mut(|held| {
             if predicate(&held.shard) {
@@ -220,7 +232,8 @@ impl<U> HeldParts<U> {
         });
     }
 
-    /// Gives up the parts of shards that are leaving. Later steps decide which of the begun records they finish (B1).
+    /// Stops holding the parts of shards that are leaving. During a drain, nacks the records that have not started. The
+    /// remaining parts are released, and downstream steps decide which of the started records to finish (B1).
     pub(super) fn release_leaving(&mut self) {
         for held in &mut self.shards {
             self.len -= held.parts.records.len();
@@ -230,13 +243,13 @@ impl<U> HeldParts<U> {
         self.release(|shard| !shard.assignment().allows_new_work());
     }
 
-    /// Lets all parts follow an error of the input, which has overtaken them.
+    /// Releases all parts after an error of the input, and records that the error has overtaken them.
     pub(super) fn release_after_error(&mut self) {
         self.shards.iter().for_each(|held| held.shard.mark_overtaken_by_error());
         self.release(|_| true);
     }
 
-    /// Ready once it has checked for shards that are leaving.
+    /// Waits for the recheck timer, then releases the parts of shards that are leaving and returns `Ready`.
     pub(super) fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK);
         ready!(self.timer.poll(at, cx));

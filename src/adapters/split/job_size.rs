@@ -1,8 +1,8 @@
-//! How many records go into one job of a parallel decoder (B14): pure, with the time passed in.
+//! Decides how many records go into one job of a parallel decoder (B14). The logic is pure: callers pass the time in.
 //!
-//! A job costs some microseconds, so quick records need large jobs. But a record of a quiet shard waits behind all that
-//! is decoded ahead, and so does a close. So the jobs together hold what the later steps take in one [`RATE_WINDOW`]. That
-//! also spreads slow records over all threads.
+//! A job costs a few microseconds, so records that decode quickly need large jobs. But a record of a quiet shard waits
+//! behind everything that is decoded ahead, and so does a close. So all jobs together hold as many records as the
+//! downstream steps consume in one [`RATE_WINDOW`]. This also spreads slow records over all threads.
 
 use tokio::time::{Duration, Instant};
 
@@ -10,25 +10,28 @@ const RATE_WINDOW: Duration = Duration::from_millis(50);
 
 const MAX_JOB_RECORDS: usize = 128;
 
-/// A job takes no further record once it has so many bytes, as they are stored.
+/// A job takes no more records once it has this many bytes, measured as stored in the stream.
 pub(super) const TARGET_JOB_BYTES: usize = 256 << 10;
 
-/// The counts from which the size follows.
+/// Measures the downstream consumption rate, from which the job size is computed.
 #[derive(Debug, Default)]
 pub(super) struct JobSize {
-    /// When the current window began, and how many records were taken in it and in the one before.
+    /// When the current rate window started.
     window_start: Option<Instant>,
+    /// The number of records consumed in the current window.
     current_window_records: usize,
+    /// The number of records consumed in the previous window, scaled to [`RATE_WINDOW`].
     previous_window_records: usize,
 }
 
 impl JobSize {
-    /// Notes records that the later steps take.
+    /// Counts records that the downstream steps consume.
     pub(super) fn record_consumed(&mut self, records: usize) {
         self.current_window_records = self.current_window_records.saturating_add(records);
     }
 
-    /// The most records of each of so many jobs.
+    /// Returns the maximum number of records per job, such that `jobs` jobs together hold the records that are consumed
+    /// in one [`RATE_WINDOW`].
     pub(super) fn records_per_job(&mut self, jobs: usize, now: Instant) -> usize {
         let elapsed = now - *self.window_start.get_or_insert(now);
         if elapsed >= RATE_WINDOW {

@@ -1,4 +1,5 @@
-//! `decode_each` and `split_each` with their function on other threads (B14). The records wait in [`DecodeJobs`].
+//! The variants of `decode_each` and `split_each` that run the user's function on other threads (B14). The records wait
+//! in [`DecodeJobs`].
 
 use std::{
     fmt,
@@ -15,16 +16,16 @@ use crate::delivery::{
     step::{DrainWait, MAX_WAITING_ITEMS, StepInput, StepRole},
 };
 
-/// The stream of [`DecodeEach::parallel`](crate::DecodeEach::parallel).
+/// The stream returned by [`DecodeEach::parallel`](crate::DecodeEach::parallel).
 #[pin_project(project = PinnedDecoder)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ParallelDecodeEach<S, T, U, E, F> {
-    // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
+    // Declared first so that it is dropped first: the effect of a nack depends on whether the source is still alive.
     jobs: DecodeJobs<T, U, F>,
     #[pin]
     pub(in crate::adapters) source: S,
-    /// The error that follows the records of the jobs. The source is not polled meanwhile, because a poll would tell
-    /// the subscription that the program has handled the error (Z7).
+    /// An error of the source, to be yielded after the records in `jobs`. The source is not polled meanwhile, because
+    /// the subscription would take a poll to mean that the program has handled the error (Z7).
     error: Option<E>,
     input: StepInput,
 }
@@ -36,7 +37,7 @@ impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
         Self { jobs, source, error: None, input }
     }
 
-    /// Makes a simulation independent of its machine.
+    /// Overrides the number of threads, so that a simulation does not depend on the machine.
     #[cfg(test)]
     pub(crate) fn threads(mut self, threads: usize) -> Self {
         self.jobs.threads = Some(threads);
@@ -45,8 +46,10 @@ impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
 }
 
 impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, T, U, E, F> {
-    /// Starts jobs for what the source has ready. A step that `is_waiting` polls also while it is full, so that the
-    /// calls of earlier steps run on (B11). A channel needs no such poll, and would lose its backpressure.
+    /// Moves the deliveries that the source has ready into jobs, and starts the jobs that may run.
+    ///
+    /// If the step `is_waiting` for a job, it polls the source even while it is full, so that upstream calls keep
+    /// running (B11). A channel is not polled then, because it needs no such poll and would lose its backpressure.
     fn take_input(&mut self, is_waiting: bool, cx: &mut Context<'_>) {
         while !self.input.has_ended && self.error.is_none() {
             let is_full = self.jobs.is_full();
@@ -69,7 +72,8 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, 
         self.jobs.start_waiting();
     }
 
-    /// Ready once the jobs have outlasted a close, or the end of the input (B9, L9).
+    /// Returns `Ready` once the jobs have outlasted the drain of a close, or have made no progress for too long after
+    /// the end of the input (B9, L9).
     fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.input.poll_drain_expired(true, cx).is_ready() {
             return Poll::Ready(());
@@ -92,7 +96,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDe
                 return Poll::Ready(Some(Ok(delivery)));
             }
             if this.jobs.poll_finished(cx).is_ready() {
-                // The next job runs while the later steps take the records of this one.
+                // Refill now, so that the next job runs while downstream steps consume the finished job's records.
                 this.input.no_progress.reset();
                 this.take_input(false, cx);
                 has_polled_source = false;
@@ -130,7 +134,7 @@ impl<S: fmt::Debug, T, U, E, F> fmt::Debug for ParallelDecodeEach<S, T, U, E, F>
     }
 }
 
-/// The stream of [`SplitEach::parallel`](crate::SplitEach::parallel).
+/// The stream returned by [`SplitEach::parallel`](crate::SplitEach::parallel).
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct ParallelSplitEach<S, T, U, E, F> {
@@ -141,7 +145,7 @@ pub struct ParallelSplitEach<S, T, U, E, F> {
 
 #[cfg(test)]
 impl<S: Stream, T, U, E, F> ParallelSplitEach<S, T, U, E, F> {
-    /// See [`ParallelDecodeEach::threads`].
+    /// Overrides the number of threads, like [`ParallelDecodeEach::threads`].
     pub(crate) fn threads(self, threads: usize) -> Self {
         Self { decoder: self.decoder.threads(threads), ..self }
     }

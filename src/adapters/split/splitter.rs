@@ -1,4 +1,4 @@
-//! Yields the parts of records, or holds them back while no later step wants them (A9, B11).
+//! Yields the parts of split records, and holds them back while downstream steps cannot accept them (A9, B11).
 
 use std::{
     mem,
@@ -17,13 +17,14 @@ use crate::{
     util::yielding::YieldPoint,
 };
 
-/// The parts of one step. Drop it before its source.
+/// The splitting state of one `split_each` step. Must be dropped before the step's source.
 pub(super) struct Splitter<U> {
-    /// The rest of the record that is being yielded. Empty while any part is `held`.
+    /// The remaining parts of the record that is being yielded. Empty while any part is in `held`.
     parts: Buffered<vec::IntoIter<Delivery<U>>>,
     held: HeldParts<U>,
     input: StepInput,
-    /// Parts are only `held` for a later step of the library, which yields by itself.
+    /// Only applies to `parts`. Parts are in `held` only because of a downstream step of this library, which has its
+    /// own yield point.
     yield_point: YieldPoint,
 }
 
@@ -34,14 +35,17 @@ impl<U> Splitter<U> {
         Self { parts: Buffered::default(), held, input, yield_point: YieldPoint::between_items() }
     }
 
-    /// A parallel decoder yields many records late, so the lead would grow to all that it decodes ahead. Each shard
-    /// that a later step stops keeps a lead.
+    /// Caps the prefetch at 64 KiB, for use after a parallel decoder.
+    ///
+    /// Such a decoder yields many records late, so the prefetch would otherwise grow to everything that is decoded
+    /// ahead, and it is kept for each shard that a downstream step stops.
     pub(super) fn with_capped_prefetch(mut self) -> Self {
         self.held.max_prefetch_bytes = Some(64 << 10);
         self
     }
 
-    /// The next part, or the next error of the source. `decode` returns none for a record that it has settled.
+    /// Polls for the next part, or the next error of the source. `decode` turns a record into the payloads of its
+    /// parts, or returns `None` if it has rejected or nacked the record.
     #[inline]
     pub(super) fn poll_next<T, E>(
         &mut self,
@@ -59,10 +63,12 @@ impl<U> Splitter<U> {
                 }
                 self.held.push(self.parts.take());
             }
-            // The source is polled also while parts are held: its calls may have a lock that a later step needs (B11).
+            // Poll the source even while parts are held, because an upstream call may hold a lock that a downstream
+            // step needs (B11).
             let wants_input = !is_source_pending && !self.held.has_ended && !self.held.is_overfull();
             if self.held.has_ended {
-                // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
+                // A hanging sink must see the end of the input to start its drain. `handle` is notified directly. For
+                // any other sink, release the parts so that the end can follow them.
                 let is_polled_by_handle = self.input.is_polled_by_handle();
                 self.held.release(|shard| !is_polled_by_handle || !shard.is_running() || shard.is_suspended());
                 self.input.announce_end(self.held.len());
@@ -89,7 +95,8 @@ impl<U> Splitter<U> {
                         self.parts.records = self.held.admit(items.split(|items| items));
                     }
                 }
-                // The type of this stream does not name that of the error, so the error cannot wait behind the parts.
+                // The error cannot be stored until the parts are yielded, because this stream has no type parameter for
+                // it.
                 Poll::Ready(Some(Err(error))) => {
                     self.held.release_after_error();
                     return Poll::Ready(Some(Err(error)));
