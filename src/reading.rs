@@ -1,31 +1,31 @@
-//! Reading one shard, by polling or by enhanced fan-out. `coordination/` starts a reader when it has taken a lease; its
-//! pages go to `subscription/`.
+//! Reads one shard, by polling or with enhanced fan-out. `coordination/` starts a reader after taking a lease, and
+//! `subscription/` consumes the reader's pages.
 //!
-//! Read in this order:
+//! Suggested reading order:
 //!
-//! - [`place`]: where a reader takes records from: an iterator, or a live subscription to the shard. All else here is
-//!   the same for both,
-//! - [`reader`]: the loop. It reads pages, and opens a new place when the old one is over. Its child `failures` handles
-//!   failed calls: throttled, iterator expired, checkpoint refused. Its child `pushed` takes the events of a
-//!   subscription, and its child `sink` asks the sink where to begin,
-//! - [`read_ahead`]: the reader as a stream of pages, one page ahead of the user,
-//! - [`next`]: what a page means: continue, reopen, stop or end,
-//! - [`quiet`]: how far a new iterator may jump over an empty stretch,
-//! - [`pacing`]: when the next read may be sent,
-//! - [`quota_share`]: how much of the quota a reader that lags leaves to other consumers,
-//! - [`read_size`]: how many records it asks for,
-//! - [`catch_up`]: whether it has to wait for its turn among the shards that lag,
-//! - [`giving_up`]: whether a reader whose calls fail continues or gives up,
-//! - [`slow_reads`]: whether the shard lags because its reads ask for few records,
-//! - [`refused_position`]: whether the service does not accept a checkpoint,
-//! - [`settled_record`]: the record of the checkpoint, which the first read brings once more,
-//! - [`shard_end`]: how a reader waits while an end is unconfirmed,
-//! - [`stuck_iterator`]: detects a checkpoint older than the retention, whose iterator never finds records,
-//! - [`expired_position`]: detects one whose iterator continues at the oldest record,
-//! - [`feed`]: one subscription to a shard: buffers an event, and ends if it is silent or not drained,
-//! - [`small_events`]: how the events of a quiet shard keep up beside a backlog,
-//! - [`refusals`]: what it means that the service refuses a subscription,
-//! - [`consumer`]: registers the consumer of enhanced fan-out.
+//! - [`read_source`]: the source of a reader's records, either a shard iterator or a fan-out subscription. The rest of
+//!   the reader is the same for both.
+//! - [`reader`]: the read loop. It reads pages, and opens a new source when the old source ends. Its submodule
+//!   `failures` handles throttles, expired iterators, refused checkpoints and other failed calls. `fan_out` receives
+//!   the events of a fan-out subscription, and `sink` queries the sink for the start position.
+//! - [`read_ahead`]: turns the reader into a stream of pages that stays one page ahead of the user.
+//! - [`page_facts`]: decides whether to continue, reopen, stop or end after a page.
+//! - [`quiet`]: decides how far a new iterator may skip ahead over a stretch without records.
+//! - [`pacing`]: decides when the next read may be sent.
+//! - [`quota_share`]: decides how much of the shard's quota a lagging reader leaves to other consumers.
+//! - [`read_size`]: decides how many records a read requests.
+//! - [`catch_up`]: makes a lagging reader wait for its catch-up turn.
+//! - [`giving_up`]: decides whether a reader whose calls fail retries or gives up.
+//! - [`slow_reads`]: detects a shard that lags because its reads request too few records.
+//! - [`refused_position`]: confirms that Kinesis refuses a checkpoint.
+//! - [`settled_record`]: handles the checkpoint's own record, which the first read returns again.
+//! - [`shard_end`]: the backoff while the end of a shard is unconfirmed.
+//! - [`stuck_iterator`]: detects an expired checkpoint whose iterator never returns records.
+//! - [`expired_position`]: detects an expired checkpoint whose iterator continues at the oldest record.
+//! - [`feed`]: one fan-out subscription to a shard. It buffers one event, and ends if it is silent or is not drained.
+//! - [`small_events`]: keeps a quiet shard's events flowing while other shards have a backlog.
+//! - [`refusals`]: classifies refused fan-out subscriptions.
+//! - [`consumer`]: registers the enhanced fan-out consumer.
 
 mod catch_up;
 pub(crate) mod consumer;

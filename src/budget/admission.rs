@@ -1,24 +1,29 @@
-//! Admits reads by the bytes that they may bring (A5), first come, first served.
+//! Admission control for reads, based on their expected response size (A5). Reads are admitted in FIFO order.
 //!
-//! A subscription holds pages up to a limit. Admission reserves the bytes that a read is expected to bring. The
-//! [`ReadGrant`] then stands for the read's page until that page is delivered. The owner of the page owns the grant, so no
-//! path can lose room.
+//! A subscription holds pages up to a byte limit. Admitting a read reserves the bytes that it is expected to return.
+//! The [`ReadGrant`] then accounts for the resulting page until that page is delivered. The page's owner also owns the
+//! grant, so no code path can leak capacity.
 //!
-//! A read is admitted in one of these cases, and only while fewer than [`MAX_IN_FLIGHT_READS`] are under way:
+//! A read is admitted only while fewer than [`MAX_IN_FLIGHT_READS`] reads are in flight, and only in one of these
+//! cases:
 //!
-//! - The bytes held and reserved leave room for it. [Parked](ReadGrant::park) pages count like all others.
-//! - Pages are [stalled](super::parked), and all others take less than a quarter of the limit with it. So the shards
-//!   that can progress keep some room.
-//! - Nothing else can progress: every held page is stalled, and no read is under way. Waiting might never end.
-//! - Every held page is stalled and all reads under way are [late](ReadGrant::mark_late). They may hang, and the other shards
-//!   must be read. Only one such read, or its page, exists at a time, so a slow line costs one page beyond the limit.
+//! - The read fits within the limit, together with the held and reserved bytes. [Parked](ReadGrant::park) pages count
+//!   like any other page.
+//! - Some pages are [stalled](super::parked), and the read fits within a quarter of the limit if those pages are not
+//!   counted. This keeps some capacity for the shards that can make progress.
+//! - Nothing else can make progress: every held page is stalled and no read is in flight, so the wait might never end.
+//! - Every held page is stalled and every read in flight is [late](ReadGrant::mark_late). Late reads may hang, and the
+//!   other shards must still be read. Only one such excess read, or its page, exists at a time, so a slow network costs
+//!   one page beyond the limit.
 //!
-//! A read that only stalled pages keep from the first case is [cut](ReadGrant::byte_cap) to its share. Otherwise each further
-//! shard that stalls would add a whole page to the memory, and fill the room of the others.
+//! If a read does not fit within the limit while pages are stalled, it is [capped](ReadGrant::byte_cap) at its page
+//! share. Otherwise each further shard that stalls would add a full page to memory, and use up the capacity of the
+//! other shards.
 //!
-//! So the held bytes are bounded by the limit plus an excess: the bytes that reads under way bring beyond their
-//! reservations, and the pages that were admitted without room. A [`Forecast`] says at admission how much to reserve.
-//! A response far beyond its reservation needs [`ExtraReservation`], and is read again without it.
+//! The held bytes are therefore bounded by the limit plus an excess: the bytes by which in-flight reads exceed their
+//! reservations, and the pages that were admitted without capacity. A [`Forecast`] determines how much to reserve at
+//! admission. A response that far exceeds its reservation needs an [`ExtraReservation`]. If that is refused, the
+//! response is discarded and read again.
 
 use std::{
     collections::BTreeMap,
@@ -42,53 +47,55 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The most reads of a subscription that are under way at once. Over HTTP/1.1 each is an open file. A thousand shards
-/// can still be polled each second, with a round trip of a quarter of a second.
+/// The maximum number of concurrent reads per subscription. Over HTTP/1.1, each read uses a file descriptor. This limit
+/// still allows polling a thousand shards about once a second, at a round-trip time of a quarter of a second.
 const MAX_IN_FLIGHT_READS: usize = 200;
 
-/// A smaller limit does not shrink the [share](ReadBudget::page_share) of a page, or a single shard would miss its quota.
+/// The lower bound on the limit when computing the [page share](ReadBudget::page_share) and extra reservations. With a
+/// smaller page share, even a single shard could not reach its read quota.
 const MIN_EFFECTIVE_LIMIT: usize = 16 << 20;
 
-/// The most bytes of a read that is cut.
+/// The maximum reservation of a read that is capped because of stalled pages.
 const MAX_CAPPED_READ_BYTES: usize = 1 << 20;
 
-/// A response that exceeds its reservation by more than this many bytes needs room for them.
+/// A response may exceed its reservation by this many bytes. A larger excess must be reserved.
 const MAX_UNRESERVED_BYTES: usize = 64 << 10;
 
-/// The bytes that the shards of one subscription share. Clones share the same budget.
+/// The byte budget for in-flight reads and undelivered pages, shared by all shards of a subscription. Clones refer to
+/// the same budget.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadBudget(Arc<Mutex<BudgetState>>);
 
 #[derive(Debug)]
 struct BudgetState {
     limit: usize,
-    /// The bytes of the held pages.
+    /// The total size of the held pages.
     held_bytes: usize,
-    /// The bytes that reads under way may bring.
+    /// The bytes reserved for reads in flight.
     reserved_bytes: usize,
-    /// How many reads are under way and not late.
+    /// The number of in-flight reads that are not late.
     on_time_reads: usize,
-    /// How many reads are late.
+    /// The number of in-flight reads that are late.
     late_reads: usize,
-    /// How many reads and pages there are for which there was no room because all reads were late: at most one.
+    /// The number of grants that were admitted without capacity because all reads were late. At most one.
     excess_grants: usize,
-    /// How many held pages can be delivered.
+    /// The number of held pages that can be delivered.
     ready_pages: usize,
     parked: ParkedPages,
-    /// How many reads and pages there are.
+    /// The number of live grants, for both reads and pages.
     grants: usize,
-    /// How many of the reads that wait or are under way are polls of a shard at its tip. Most bring no page.
+    /// The number of queued or in-flight reads that poll a shard at its tip. Most of these reads return no records.
     tip_polls: usize,
-    /// The sizes of recent responses.
     response_sizes: ResponseSizeStats,
     waiting: BTreeMap<AdmissionPosition, QueuedRead>,
     last_position: u64,
 }
 
-/// A place in the order of admission.
+/// A read's position in the admission queue. Lower positions are admitted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AdmissionPosition(u64);
 
+/// A read that is waiting for admission.
 #[derive(Debug)]
 struct QueuedRead {
     forecast: Forecast,
@@ -96,7 +103,7 @@ struct QueuedRead {
     grant_sender: oneshot::Sender<ReadGrant>,
 }
 
-/// The terms on which a read may start.
+/// The terms on which a read is admitted.
 #[derive(Clone, Copy, Debug)]
 struct AdmittedRead {
     reservation: usize,
@@ -104,16 +111,16 @@ struct AdmittedRead {
     is_excess: bool,
 }
 
-/// The state of a grant.
+/// The lifecycle of a grant, from the in-flight read to the held page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum GrantState {
-    /// The read has not returned yet.
+    /// The read is in flight.
     InFlight { reservation: usize },
-    /// The read has not returned for long.
+    /// The read has been in flight for so long that it may be hanging.
     Late { reservation: usize },
     /// The page can be delivered.
     Ready { bytes: usize },
-    /// The page cannot be delivered now.
+    /// The page cannot be delivered at present.
     Parked { bytes: usize, park_id: ParkId },
 }
 
@@ -136,25 +143,30 @@ impl ReadBudget {
         })))
     }
 
-    /// Waits until the read may start. One grant covers one read. A reader that found no records drops its grant
-    /// before it pauses; otherwise idle shards would keep busy ones from reading.
+    /// Waits until the budget admits a read with this forecast, and returns the grant for that one read.
+    ///
+    /// A reader that found no records must drop its grant before it sleeps, or idle shards would keep busy shards from
+    /// reading.
     ///
     /// # Cancel safety
     ///
-    /// A dropped future leaves the queue and gives back a grant that it got but did not return.
+    /// Dropping the future removes the read from the queue, and releases any grant that was issued but not yet
+    /// returned.
     pub(crate) async fn admit(&self, forecast: Forecast) -> ReadGrant {
         self.admit_at(self.next_queue_position(), forecast, None).await
     }
 
-    /// The last place in the queue.
+    /// Allocates a new position at the back of the admission queue.
     pub(crate) fn next_queue_position(&self) -> AdmissionPosition {
         let mut state = self.state();
         state.last_position += 1;
         AdmissionPosition(state.last_position)
     }
 
-    /// Like [`admit`](Self::admit), before all later turns. A turn may be used again once its wait is over. The grant
-    /// that it had goes back, and no later turn gets that room first.
+    /// Like [`admit`](Self::admit), but queues the read at `position`, ahead of all later positions.
+    ///
+    /// A position can be reused once its previous wait has ended. `previous_grant` is released only after the read is
+    /// queued, so no later position can take the freed capacity first.
     pub(crate) async fn admit_at(
         &self,
         position: AdmissionPosition,
@@ -173,7 +185,7 @@ impl ReadBudget {
         grant
     }
 
-    /// Records how many bytes a read with this forecast brought.
+    /// Records the size of the response to a read with this forecast, to size later reservations.
     pub(crate) fn record_response(&self, forecast: Forecast, bytes: usize) {
         self.state().response_sizes.record_response(forecast, bytes, Instant::now());
     }
@@ -182,18 +194,21 @@ impl ReadBudget {
         self.state().limit
     }
 
-    /// The bytes of all held pages.
+    /// Returns the total size of all held pages.
     pub(crate) fn held_bytes(&self) -> usize {
         self.state().held_bytes
     }
 
-    /// How large a page may be, so that the pages of all shards that hold or await one take half of the limit.
+    /// Returns the target page size in bytes, chosen so that the pages of all shards that hold or wait for a page
+    /// together use half of the limit.
     pub(crate) fn page_share(&self) -> usize {
         self.state().page_share()
     }
 
-    /// Finds the pages that have stalled, and admits the reads that may start because of that. Returns how long the
-    /// first read has waited, if only parked pages are in its way.
+    /// Marks the pages that have been parked for too long as stalled, and admits the reads that this unblocks.
+    ///
+    /// Returns how long the first queued read has waited, if only parked pages are blocking it. Otherwise returns
+    /// `None`.
     pub(crate) fn recheck(&self, now: Instant) -> Option<Duration> {
         self.update(|state| state.parked.mark_stalled(state.held_bytes.saturating_sub(state.limit), now));
         let state = self.state();
@@ -201,16 +216,16 @@ impl ReadBudget {
         (state.ready_pages + state.on_time_reads + state.late_reads == 0).then(|| now - first.since)
     }
 
-    /// Changes the state, then admits the waiters that now have room.
+    /// Applies `change` to the state, then sends a grant to each queued read that has become admissible.
     fn update<T>(&self, change: impl FnOnce(&mut BudgetState) -> T) -> T {
         let mut state = self.state();
         let result = change(&mut state);
         let admitted = state.admit_waiting();
-        // Waking a task may drop it, and dropping its grants takes the lock.
+        // Unlock before sending: waking a task may drop it, and dropping its grants takes the lock.
         drop(state);
         for (waiter, AdmittedRead { reservation, is_capped, is_excess }) in admitted {
             let (read, byte_cap) = (GrantState::InFlight { reservation }, is_capped.then_some(reservation));
-            // If the waiter has left meanwhile, the send fails and the drop gives the grant back.
+            // If the waiter has been cancelled, the send fails, and dropping the grant releases its reservation.
             drop(waiter.grant_sender.send(ReadGrant {
                 budget: self.clone(),
                 state: read,
@@ -228,6 +243,8 @@ impl ReadBudget {
 }
 
 impl BudgetState {
+    /// Admits reads from the front of the queue until a read has to wait, and reserves their bytes. Returns the
+    /// admitted reads, so that the caller can send their grants after unlocking.
     fn admit_waiting(&mut self) -> Vec<(QueuedRead, AdmittedRead)> {
         let mut admitted = Vec::new();
         while let Some(admission) =
@@ -240,7 +257,11 @@ impl BudgetState {
         admitted
     }
 
-    /// None if a read with this forecast has to wait.
+    /// Decides whether a read with this forecast may start, and how many bytes it reserves. Returns `None` if the read
+    /// has to wait.
+    ///
+    /// A read that does not fit within the limit is still admitted if it fits within a quarter of the limit without the
+    /// stalled pages, or if waiting would free no capacity.
     fn check_admission(&self, forecast: Forecast) -> Option<AdmittedRead> {
         if self.on_time_reads + self.late_reads >= MAX_IN_FLIGHT_READS {
             return None;
@@ -266,13 +287,16 @@ impl BudgetState {
         (has_capacity || !self.can_progress()).then_some(admission)
     }
 
+    /// Divides half of the limit evenly among the live grants, the queued reads and one more read. Polls at the tip are
+    /// not counted, because most of them return no page.
     fn page_share(&self) -> usize {
         self.limit.max(MIN_EFFECTIVE_LIMIT)
             / 2
             / ((self.grants + self.waiting.len()).saturating_sub(self.tip_polls) + 1)
     }
 
-    /// Whether waiting is likely to free room.
+    /// Returns whether waiting is likely to free capacity: a page can be delivered, a read is on time, or a parked page
+    /// is not stalled yet. Also returns `true` if reads are late and the one excess grant is already taken.
     fn can_progress(&self) -> bool {
         self.ready_pages > 0
             || self.on_time_reads > 0
@@ -280,6 +304,7 @@ impl BudgetState {
             || self.late_reads > 0 && self.excess_grants > 0
     }
 
+    /// Adds a grant in this state to the budget's counters.
     fn add_grant(&mut self, grant_state: GrantState) {
         self.grants += 1;
         match grant_state {
@@ -299,6 +324,7 @@ impl BudgetState {
         }
     }
 
+    /// Removes a grant in this state from the budget's counters.
     fn remove_grant(&mut self, grant_state: GrantState) {
         self.grants -= 1;
         match grant_state {
@@ -322,7 +348,7 @@ impl BudgetState {
     }
 }
 
-/// A place in the queue. Dropping it leaves the queue.
+/// Removes a read from the admission queue when dropped.
 struct AdmissionQueueGuard<'a> {
     budget: &'a ReadBudget,
     position: AdmissionPosition,
@@ -334,7 +360,7 @@ impl Drop for AdmissionQueueGuard<'_> {
     }
 }
 
-/// A poll of a shard at its tip, until it has brought a page or is over.
+/// Counts a read in `tip_polls` until the read returns a page or ends.
 #[derive(Debug)]
 struct TipPollGuard(ReadBudget);
 
@@ -351,17 +377,20 @@ impl Drop for TipPollGuard {
     }
 }
 
-/// The room for what a response brings beyond its reservation. Dropping it gives the room back.
+/// Reserves the bytes by which a response exceeds its grant's reservation. Dropping it releases the extra bytes.
 #[derive(Debug)]
 pub(crate) struct ExtraReservation {
     budget: ReadBudget,
     base_bytes: usize,
-    /// Changes only under the lock of the budget.
+    /// Modified only while the budget's lock is held.
     extra_bytes: AtomicUsize,
 }
 
 impl ExtraReservation {
-    /// Whether a response of this size may be taken in. All responses together may come to seven quarters of the limit.
+    /// Tries to reserve enough for a response of `bytes`, and returns whether the response may be received.
+    ///
+    /// An excess of up to [`MAX_UNRESERVED_BYTES`] is always accepted. A larger excess is refused if the held and
+    /// reserved bytes would exceed seven quarters of the limit (or of [`MIN_EFFECTIVE_LIMIT`], if that is larger).
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
         let excess = bytes.saturating_sub(self.base_bytes + self.extra_bytes.load(Relaxed));
         if excess <= MAX_UNRESERVED_BYTES {
@@ -388,20 +417,21 @@ impl Drop for ExtraReservation {
     }
 }
 
-/// The permission for one read, and then to hold its page. Dropping it gives the room back.
+/// A permit to make one read, and then to hold its page. Dropping it returns the capacity to the budget.
 #[derive(Debug)]
 #[must_use = "dropping a grant gives its room back at once"]
 pub(crate) struct ReadGrant {
     budget: ReadBudget,
     state: GrantState,
-    /// There was no room for it, because all reads were late.
+    /// Whether this grant was admitted without capacity because all reads were late.
     is_excess: bool,
     byte_cap: Option<usize>,
     tip_poll: Option<TipPollGuard>,
 }
 
 impl ReadGrant {
-    /// The leeway of its read. Keep it until the page is [ready](Self::ready).
+    /// Returns an empty [`ExtraReservation`], for a response that exceeds this grant's reservation. Keep it until the
+    /// page is [marked ready](Self::mark_ready).
     pub(crate) fn extra_reservation(&self) -> ExtraReservation {
         let (GrantState::InFlight { reservation }
         | GrantState::Late { reservation }
@@ -410,12 +440,15 @@ impl ReadGrant {
         ExtraReservation { budget: self.budget.clone(), base_bytes: reservation, extra_bytes: AtomicUsize::new(0) }
     }
 
-    /// The bytes that the read may ask for, if these are fewer than its forecast.
+    /// Returns the maximum bytes that the read may request, if the budget capped it below its forecast.
     pub(crate) fn byte_cap(&self) -> Option<usize> {
         self.byte_cap
     }
 
-    /// Reserves so many more bytes for a read, if there is room right now, within the limit or beside stalled pages.
+    /// Tries to add `bytes` to the reservation of an in-flight read without waiting, and returns whether that
+    /// succeeded.
+    ///
+    /// The bytes must fit within the limit, or within a quarter of the limit if stalled pages are not counted.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let (GrantState::InFlight { reservation } | GrantState::Late { reservation }) = &mut self.state else {
             return false;
@@ -430,21 +463,23 @@ impl ReadGrant {
         true
     }
 
-    /// The read takes long. It keeps its room, but if all reads are late, one more may start.
+    /// Marks the in-flight read as late. It keeps its reservation, but if all reads are late, the budget may admit one
+    /// more read.
     pub(crate) fn mark_late(&mut self) {
         if let GrantState::InFlight { reservation } = self.state {
             self.transition(GrantState::Late { reservation });
         }
     }
 
-    /// The read brought a page of this size, in bytes, which can be delivered. Called once more, with the bytes that
-    /// are left, after a part of the page was delivered.
+    /// Replaces the read's reservation with the actual size of its page, `bytes`, and marks the page as deliverable.
+    /// Calling this again updates the size.
     pub(crate) fn mark_ready(&mut self, bytes: usize) {
         self.tip_poll = None;
         self.transition(GrantState::Ready { bytes });
     }
 
-    /// The page cannot be delivered now: its shard is at its bound.
+    /// Marks a ready page as parked: it cannot be delivered at present, for example because its shard has reached a
+    /// bound. A page that stays parked eventually counts as stalled.
     pub(crate) fn park(&mut self) {
         if let GrantState::Ready { bytes } = self.state {
             let park_id = self.budget.state().parked.insert(bytes, Instant::now());
@@ -452,13 +487,14 @@ impl ReadGrant {
         }
     }
 
-    /// The page can be delivered again.
+    /// Marks a parked page as deliverable again.
     pub(crate) fn unpark(&mut self) {
         if let GrantState::Parked { bytes, .. } = self.state {
             self.transition(GrantState::Ready { bytes });
         }
     }
 
+    /// Moves the grant to a new state, updates the budget's counters, and admits any reads that this unblocks.
     fn transition(&mut self, grant_state: GrantState) {
         let previous = mem::replace(&mut self.state, grant_state);
         self.budget.update(|state| {

@@ -1,18 +1,19 @@
-//! How many bytes the next read of a shard may bring (A5): pure, with the time passed in.
+//! Estimates the size of a shard's next response (A5). The logic is pure: callers pass the time in.
 //!
-//! **A read reserves the bytes that it may bring when it is admitted, not when its reader starts to wait.** The size of
-//! the last response is no measure: a shard at its tip brings nothing with every other response, and a whole page after
-//! an outage or after its user stood still. A shard accepts 1 MiB and 1,000 records a second, which bounds what it can
-//! have received since it was at its tip.
+//! **The reservation is computed when the read is admitted, not when its reader starts to wait.** The size of the last
+//! response is a poor predictor: a shard at its tip returns nothing in every other response, but a full page after an
+//! outage or after the user's code has blocked. A shard accepts 1 MiB and 1,000 records per second, which gives an
+//! upper bound on the data written since the reader was last at the tip.
 //!
-//! **Why not all of that.** If every read reserved all of it, a thousand idle shards would wait for each other, and
-//! longer the longer they wait. So a read reserves the fraction by which such reads have lately been a surprise, and
-//! all of it if no read was answered for five seconds. For a shard that lags, its last pages tell. For a shard that has
-//! not been read yet, only the sizes of other responses tell, so few such reads are under way at first, and more with
-//! each response that is small.
+//! **Reads usually reserve less than that upper bound.** If every read reserved all of it, a thousand idle shards would
+//! wait for each other, and the wait would make their reservations grow further. So a read at the tip reserves only the
+//! fraction of the bound by which such responses have recently grown, or the whole bound if no such response has
+//! arrived for five seconds. A lagging shard is estimated from its last pages. A shard that has not been read yet can
+//! only be estimated from the first responses of other shards, so few first reads are in flight initially, and each
+//! small response allows more.
 //!
-//! **A read that hangs is late after five seconds.** If all are, one more may start; otherwise six of them would block
-//! all others.
+//! **A read counts as late after five seconds.** If all reads are late, one more read may start. Otherwise six hanging
+//! reads would block all others.
 
 use std::cmp;
 
@@ -20,51 +21,52 @@ use tokio::time::{Duration, Instant};
 
 use crate::budget::RECORD_OVERHEAD;
 
-/// The largest response that GetRecords returns to a read of the usual 1,000 records, in held bytes.
+/// The size of the largest response that GetRecords returns for the default limit of 1,000 records, in held bytes.
 pub(crate) const MAX_RESPONSE_BYTES: usize = (10 << 20) + 1_000 * RECORD_OVERHEAD;
 
-/// The least reservation for a first read of a shard, in bytes.
+/// The minimum reservation for the first read of a shard, in bytes.
 const MIN_ESTIMATE_BYTES: usize = 1 << 20;
 
-/// How many first reads may be under way before any of them is answered, if the limit has no room for so many of the
-/// largest responses.
+/// How many first reads may be in flight before any of them has returned, if the limit is too small for that many
+/// responses of the maximum size.
 const INITIAL_CONCURRENT_READS: usize = 3;
 
-/// The held bytes of what a shard accepts in a second: 1 MiB, as 1,000 records.
+/// The maximum write rate of a shard, in held bytes: 1 MiB in 1,000 records.
 const BYTES_PER_SECOND: usize = (1 << 20) + 1_000 * RECORD_OVERHEAD;
 
-/// A surprise is a fraction with this denominator.
+/// The denominator of the growth fraction, which is stored as an integer.
 const GROWTH_SCALE: usize = 64;
 
-/// How long a measured surprise, also one of zero, applies to later reads.
+/// How long a measured growth fraction applies to later reads, even if the measured growth was zero.
 const GROWTH_SAMPLE_TTL: Duration = Duration::from_secs(5);
 
-/// How many bytes the next read may bring, from what is known about its shard.
+/// The basis for estimating the size of a shard's next response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Forecast {
-    /// Exactly this number of bytes: they have arrived already, or were announced.
+    /// The size is known exactly, because the event has already arrived or its size was announced.
     Exactly(usize),
-    /// Nothing is known yet.
+    /// Nothing is known about the shard yet.
     Unknown,
-    /// At the time `since`, the shard was read to its tip, with a response of `answer` bytes.
+    /// The reader reached the shard's tip at `since`, with a response of `last_bytes`.
     AtTip { since: Instant, last_bytes: usize },
-    /// The shard lags. Its last responses had up to `page` bytes.
+    /// The shard lags, and its recent responses had up to `page_bytes`.
     Behind { page_bytes: usize },
 }
 
 impl Forecast {
-    /// The forecast after a response that arrived at `now`.
+    /// Returns the forecast for the next read, after a response of `bytes` arrived at `now`.
     pub(crate) fn after_response(self, bytes: usize, is_at_tip: bool, now: Instant) -> Self {
         let previous = if let Self::Behind { page_bytes } = self { page_bytes } else { 0 };
         match is_at_tip {
             true => Self::AtTip { since: now, last_bytes: bytes },
-            // The service may return a short or an empty response although many records remain.
+            // Kinesis may return a short or empty response although many records remain, so at most halve the estimate.
             false if bytes > 0 || previous > 1 => Self::Behind { page_bytes: bytes.max(previous / 2) },
             false => Self::Unknown,
         }
     }
 
-    /// The bytes to reserve, also from the responses to other reads of the stream.
+    /// Returns the bytes to reserve for a read with this forecast. `stats` describes the responses to the stream's
+    /// other reads.
     pub(super) fn bytes_to_reserve(self, stats: ResponseSizeStats, now: Instant) -> usize {
         let bytes = match self {
             Self::Exactly(bytes) => return bytes,
@@ -72,16 +74,18 @@ impl Forecast {
             Self::AtTip { since, last_bytes } => {
                 last_bytes.max(max_bytes_written(since, now) * stats.growth_fraction(now) / GROWTH_SCALE)
             }
-            // What came before is no guess.
+            // This size comes from actual responses, so it is not clamped like the estimates.
             Self::Behind { page_bytes } => return page_bytes,
         };
         bytes.min(MAX_RESPONSE_BYTES)
     }
 }
 
-/// The most records that a read asks for, so that its page takes about a quarter of a `limit` that has no room for the
-/// largest response. Its last page had this many `records` and `bytes`. Five pages of 1 MiB a second are
-/// more than a shard serves, so this never slows reading down.
+/// Returns the maximum number of records to request under a small budget, so that a page uses about a quarter of
+/// `limit`. Returns `u32::MAX` if `limit` can hold the largest response.
+///
+/// `records` and `bytes` describe the shard's last page. The target size is at least 1 MiB. Five such pages per second
+/// exceed what a shard serves, so this cap never slows reading down.
 pub(crate) fn records_that_fit(limit: usize, records: u64, bytes: u64) -> u32 {
     const ASSUMED_RECORD_BYTES: u64 = 64 << 10;
     let record_bytes = bytes.checked_div(records).unwrap_or(ASSUMED_RECORD_BYTES).max(1);
@@ -89,26 +93,28 @@ pub(crate) fn records_that_fit(limit: usize, records: u64, bytes: u64) -> u32 {
     u32::try_from(fit).ok().filter(|_| limit < MAX_RESPONSE_BYTES).unwrap_or(u32::MAX)
 }
 
-/// The bytes that a shard can have received since then, at most as many as one response holds.
+/// Returns the most bytes that producers can have written to a shard between `since` and `now`, capped at the size of
+/// the largest response.
 fn max_bytes_written(since: Instant, now: Instant) -> usize {
     let micros = now.saturating_duration_since(since).as_micros();
     let bytes = micros.saturating_mul(BYTES_PER_SECOND as u128) / 1_000_000;
     usize::try_from(bytes).unwrap_or(MAX_RESPONSE_BYTES).min(MAX_RESPONSE_BYTES)
 }
 
-/// What the responses of a stream have shown so far.
+/// Statistics on a stream's recent response sizes, from which reservations are estimated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ResponseSizeStats {
-    /// How many bytes a first read may bring. It starts high, so that the first reads of a thousand shards are not all
-    /// under way before one of them shows their size. It falls within the first responses if these are small.
+    /// The expected size of a shard's first response. It starts high, so that the first reads of a thousand shards are
+    /// not all in flight before any response shows their size. It falls quickly if the first responses are small.
     first_read_bytes: usize,
-    /// By how much the response of a shard at its tip exceeded its previous response, as a fraction of the bytes that
-    /// the shard can have received, and when this was measured.
+    /// The growth fraction, in units of 1 / [`GROWTH_SCALE`], and when it was measured. This is the amount by which a
+    /// response at the tip exceeded the shard's previous response, divided by the most bytes that can have been written
+    /// in between.
     growth: Option<(usize, Instant)>,
 }
 
 impl ResponseSizeStats {
-    /// The state before any response, for a budget with this limit.
+    /// Creates the initial statistics for a budget of `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
         Self {
             first_read_bytes: (limit / INITIAL_CONCURRENT_READS).clamp(MIN_ESTIMATE_BYTES, MAX_RESPONSE_BYTES),
@@ -116,8 +122,8 @@ impl ResponseSizeStats {
         }
     }
 
-    /// Records the size of the response to a read with this forecast. A larger size counts at once, a smaller one bit
-    /// by bit.
+    /// Records the size of the response to a read with this forecast. A larger size raises the estimate immediately,
+    /// and a smaller size lowers it gradually.
     pub(super) fn record_response(&mut self, forecast: Forecast, bytes: usize, now: Instant) {
         match forecast {
             Forecast::Unknown => {
@@ -134,8 +140,10 @@ impl ResponseSizeStats {
         }
     }
 
-    /// The fraction to reserve. All of it, if no response was measured lately: there was an outage then, or the user
-    /// stood still.
+    /// Returns the fraction of [`max_bytes_written`] that a read at the tip reserves, in units of 1 / [`GROWTH_SCALE`].
+    ///
+    /// Without a recent measurement, the fraction is 100%: there was an outage or the user's code blocked, so backlogs
+    /// may have built up.
     fn growth_fraction(self, now: Instant) -> usize {
         self.growth
             .filter(|(_, measured_at)| now < *measured_at + GROWTH_SAMPLE_TTL)

@@ -1,34 +1,35 @@
-//! The pages that cannot be delivered now, and which of them have waited so long that they are stalled (A5): pure, with
-//! the time passed in.
+//! Tracks the pages that cannot be delivered at present, and decides when they count as stalled (A5). The logic is
+//! pure: callers pass the time in.
 //!
-//! The rest of a page counts as parked from the end of its first turn on.
+//! A partly delivered page counts as parked from the end of its first turn in the merged stream.
 //!
-//! **A parked page counts against the bound.** Most wait for a slow sink, which will take them. But a page behind a
-//! poison record or a pause may wait for ever, and a few of those must not stop all shards. Nothing tells the two
-//! apart but time. So reads go beyond the bound only for pages that are stalled, and a page stalls later the more is
-//! held beyond the bound already. Behind a sink that hangs, memory then grows ever more slowly.
+//! **A parked page counts against the limit.** Most parked pages wait for a slow sink that will eventually take them.
+//! But a page behind a poison record or in a paused shard may wait forever, and a few such pages must not stop all
+//! shards. Only the elapsed time distinguishes the two cases. So reads may exceed the limit only on account of stalled
+//! pages, and the more bytes are already held beyond the limit, the longer a page takes to stall. If the sink hangs,
+//! memory therefore grows at an ever slower rate.
 
 use std::collections::BTreeMap;
 
 use tokio::time::{Duration, Instant};
 
-/// After how long a parked page is stalled while the bound holds.
+/// How long a page must be parked to count as stalled, while the held bytes are within the limit.
 const MIN_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The patience doubles with each step of this size that is held beyond the bound.
+/// The stall threshold doubles for every this many bytes that are held beyond the limit.
 const BYTES_PER_DOUBLING: usize = 8 << 20;
 
-/// The time stops growing here, so that no shard waits for ever.
+/// The upper bound on the stall threshold, so that no shard waits forever.
 const MAX_STALL_THRESHOLD: Duration = Duration::from_mins(5);
 
-/// Names one stay of a page.
+/// Identifies one period during which a page is parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ParkId(u64);
 
-/// See the module.
+/// The parked pages of a budget, divided into recently parked pages and stalled pages.
 #[derive(Debug, Default)]
 pub(super) struct ParkedPages {
-    /// The pages that are not stalled, the oldest first: since when each is parked, and its bytes.
+    /// The time of parking and the size of each page that is not stalled yet, oldest first.
     recent: BTreeMap<ParkId, (Instant, usize)>,
     stalled_bytes: usize,
     last_id: u64,
@@ -41,13 +42,16 @@ impl ParkedPages {
         ParkId(self.last_id)
     }
 
+    /// Removes a parked page of `bytes`. A page that is missing from `recent` has stalled, so its size is subtracted
+    /// from `stalled_bytes`.
     pub(super) fn remove(&mut self, park_id: ParkId, bytes: usize) {
         if self.recent.remove(&park_id).is_none() {
             self.stalled_bytes -= bytes;
         }
     }
 
-    /// Finds the pages that are stalled by now, while so many bytes are held beyond the bound.
+    /// Marks the pages that have been parked for too long as stalled. The threshold grows with `excess`, the bytes held
+    /// beyond the limit.
     pub(super) fn mark_stalled(&mut self, excess: usize, now: Instant) {
         let doublings = u32::try_from(excess / BYTES_PER_DOUBLING).unwrap_or(u32::MAX);
         let threshold = MIN_STALL_THRESHOLD.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_STALL_THRESHOLD);

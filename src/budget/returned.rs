@@ -1,9 +1,10 @@
-//! Counts the bytes of delivered records that wait in the library: in an adapter, for their next delivery, or for their
-//! dead letter (A5).
+//! Counts the bytes of delivered records that wait inside the library: in an adapter, for redelivery, or to be written
+//! as dead letters (A5).
 //!
-//! Such a record may wait for hours. A shard that has its [share](super::share) of the limit delivers no new ones.
-//! Redeliveries and dead letters continue, and so do the other shards. The even parts change with the number of shards,
-//! so at twice the limit, every shard that has such records waits.
+//! Such a record may wait for hours. A shard that has used up its [share](super::share) of the limit delivers no new
+//! records. Its redeliveries and dead letters continue, and so do the other shards. The even share that each shard may
+//! always use changes with the number of shards, so there is also a hard cap: at twice the limit, every shard that has
+//! waiting records stops.
 
 use std::sync::{
     Arc,
@@ -15,14 +16,15 @@ use tokio::sync::{Notify, futures::Notified};
 use super::share::{ShardCount, SharedLimitUsage};
 use crate::types::record::RetainedRecord;
 
-/// What a record that waits takes besides its payload, key and headers, in bytes (bench `memory`).
+/// The memory that a waiting record uses in addition to its payload, key and headers, in bytes. Measured by the
+/// `memory` benchmark.
 const WAITING_RECORD_OVERHEAD: usize = 700;
 
-/// The shards that wait are woken whenever another of so many parts of the limit is free. A shard that gets room in
-/// between notices that at the next renewal of its lease.
+/// All blocked shards are woken each time another 1 / `WAKE_STEPS` of the limit is freed. A shard that gains capacity
+/// between two steps notices at its next lease renewal.
 const WAKE_STEPS: usize = 64;
 
-/// The records that wait in one subscription. Clones share the count.
+/// The byte count of a subscription's waiting records. Clones share the count.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitingBytes(Arc<WaitingBytesInner>);
 
@@ -31,11 +33,11 @@ struct WaitingBytesInner {
     limit: usize,
     bytes: AtomicUsize,
     shards: ShardCount,
-    /// Notified when any shard may have room again.
+    /// Notified when any shard may have capacity again.
     any_capacity_freed: Notify,
 }
 
-/// The records that wait in one shard. Clones share the count.
+/// The byte count of one shard's waiting records. Clones share the count.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardWaitingBytes(Arc<ShardWaitingBytesInner>);
 
@@ -43,7 +45,7 @@ pub(crate) struct ShardWaitingBytes(Arc<ShardWaitingBytesInner>);
 struct ShardWaitingBytesInner {
     subscription: WaitingBytes,
     bytes: AtomicUsize,
-    /// Notified when this shard may have room again.
+    /// Notified when this shard may have capacity again.
     capacity_freed: Arc<Notify>,
 }
 
@@ -57,7 +59,7 @@ impl WaitingBytes {
         }))
     }
 
-    /// The count of one shard, which notifies `room`.
+    /// Creates the counter for one shard. `capacity_freed` is notified when that shard may have capacity again.
     pub(crate) fn for_shard(&self, capacity_freed: Arc<Notify>) -> ShardWaitingBytes {
         ShardWaitingBytes(Arc::new(ShardWaitingBytesInner {
             subscription: self.clone(),
@@ -66,24 +68,24 @@ impl WaitingBytes {
         }))
     }
 
-    /// Whether a quarter of the limit is taken.
+    /// Returns whether waiting records use at least a quarter of the limit.
     pub(crate) fn is_quarter_full(&self) -> bool {
         self.0.bytes.load(SeqCst) >= self.0.limit / 4
     }
 
-    /// Notified when any shard may have room again.
+    /// Returns a future that completes when any shard may have capacity again.
     pub(crate) fn any_capacity_freed(&self) -> Notified<'_> {
         self.0.any_capacity_freed.notified()
     }
 }
 
 impl ShardWaitingBytes {
-    /// Counts this record until the result is dropped.
+    /// Counts `record` as waiting until the returned guard is dropped.
     pub(crate) fn track(&self, record: &RetainedRecord) -> WaitingBytesGuard {
         self.track_bytes(record.bytes())
     }
 
-    /// Counts a record of this size until the result is dropped.
+    /// Counts a record of `bytes` as waiting until the returned guard is dropped.
     #[inline]
     pub(crate) fn track_bytes(&self, bytes: usize) -> WaitingBytesGuard {
         let mut guard = WaitingBytesGuard { shard: self.clone(), bytes: 0 };
@@ -91,14 +93,16 @@ impl ShardWaitingBytes {
         guard
     }
 
-    /// Whether the shard has to wait until fewer of its records wait.
+    /// Returns whether the shard must stop delivering new records until it has fewer waiting records.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         let own = self.0.bytes.load(SeqCst);
         own > 0 && self.is_full_with(own)
     }
 
-    // Not inline: most shards have no such bytes, and every delivery and every ack asks.
+    // Kept out of line: `is_full` runs on every delivery and every ack, and most shards have no waiting bytes.
+    /// Returns whether a shard with `own` waiting bytes has used up its share, or the subscription has reached twice
+    /// the limit.
     #[inline(never)]
     fn is_full_with(&self, own: usize) -> bool {
         let all = &*self.0.subscription.0;
@@ -106,14 +110,14 @@ impl ShardWaitingBytes {
         !usage.allows_more(|| all.shards.get()) || usage.total / 2 >= all.limit
     }
 
-    /// Whether the records of all shards have reached twice the limit.
+    /// Returns whether the waiting records of all shards have reached twice the limit.
     pub(crate) fn is_overfull(&self) -> bool {
         let all = &*self.0.subscription.0;
         all.bytes.load(SeqCst) >= all.limit.saturating_mul(2)
     }
 }
 
-/// Records of one shard that are counted.
+/// Counts one or more records of a shard as waiting, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct WaitingBytesGuard {
     shard: ShardWaitingBytes,
@@ -121,7 +125,7 @@ pub(crate) struct WaitingBytesGuard {
 }
 
 impl WaitingBytesGuard {
-    /// Counts one more record of the shard.
+    /// Adds another record of the same shard, of size `bytes`, to this guard.
     #[inline]
     pub(crate) fn add(&mut self, bytes: usize) {
         let bytes = bytes + WAITING_RECORD_OVERHEAD;
@@ -135,7 +139,7 @@ impl WaitingBytesGuard {
         Arc::ptr_eq(&self.shard.0, &shard.0)
     }
 
-    /// Whether their shard has to wait until fewer of its records wait.
+    /// Returns whether the guard's shard must stop delivering new records until it has fewer waiting records.
     pub(crate) fn is_shard_full(&self) -> bool {
         self.shard.is_full()
     }
@@ -147,7 +151,7 @@ impl Drop for WaitingBytesGuard {
         let WaitingBytesInner { limit, bytes: all_bytes, any_capacity_freed, .. } = &*subscription.0;
         bytes.fetch_sub(self.bytes, SeqCst);
         let before = all_bytes.fetch_sub(self.bytes, SeqCst);
-        // No shard was full if even one with all the bytes would not have been.
+        // If even a shard that held all the bytes had headroom, no shard was blocked, and none needs waking.
         if (SharedLimitUsage { own: before, total: before, limit: *limit }).has_headroom() {
             return;
         }

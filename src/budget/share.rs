@@ -1,46 +1,48 @@
-//! The one rule for a bound that shards share (B10): pure. It divides waiting bytes, slots, and the places behind keys.
+//! The fairness rule for every limit that shards share (B10): waiting bytes, slots, and deliveries that wait for their
+//! key. The logic is pure.
 //!
-//! **A shard may take more while it holds less than seven times what is still free,** as the ports of a switch share a
-//! buffer. A lone busy shard then gets seven eighths. When others become busy, less is free, so all come to hold the
-//! same as their work ends.
+//! **A shard may take more while it holds less than seven times the free capacity.** The ports of a network switch
+//! share a buffer in the same way. A single busy shard therefore gets seven eighths of the limit. When other shards
+//! become busy, less capacity is free, so all shards converge on equal amounts as their work completes.
 //!
-//! **A shard may always take its even part.** Work that hangs gives nothing back, so each shard that hangs takes seven
-//! eighths of the rest, and a few of them leave nothing. With the even parts, the total may reach twice the bound. A
-//! bound that must not be exceeded needs a check of its own.
+//! **A shard may always take its even share,** the limit divided by the number of shards. Work that hangs never
+//! releases its capacity, so each hanging shard takes seven eighths of what remains, and a few such shards would leave
+//! nothing. Because of the even shares, the total can reach twice the limit. A hard limit needs a separate check.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-/// The greatest ratio of what one shard holds to what is free.
+/// The maximum ratio of the amount that one shard holds to the free capacity.
 const MAX_HELD_TO_FREE_RATIO: usize = 7;
 
-/// How much of a bound is in use.
+/// The usage of a shared limit, from the perspective of one shard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SharedLimitUsage {
-    /// What one shard holds.
+    /// The amount that this shard holds.
     pub(crate) own: usize,
-    /// What all shards hold together.
+    /// The amount that all shards hold together.
     pub(crate) total: usize,
     pub(crate) limit: usize,
 }
 
 impl SharedLimitUsage {
-    /// Whether the shard may take more, if `shards` says how many share the bound.
+    /// Returns whether the shard may take more: it holds nothing, has headroom, or is below its even share. `shards`
+    /// returns the number of shards that share the limit.
     #[inline]
     pub(crate) fn allows_more(self, shards: impl FnOnce() -> usize) -> bool {
         self.own == 0 || self.has_headroom() || self.own < self.limit / shards().max(1)
     }
 
-    /// Whether so much is free that the shard may take more, however many shards there are.
+    /// Returns whether enough capacity is free for the shard to take more, regardless of the number of shards.
     #[inline]
     pub(crate) fn has_headroom(self) -> bool {
         self.own < self.limit.saturating_sub(self.total).saturating_mul(MAX_HELD_TO_FREE_RATIO)
     }
 }
 
-/// How many shards a subscription reads. Clones share the count.
+/// The number of shards that a subscription reads. Clones share the count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardCount(Arc<AtomicUsize>);
 
@@ -50,19 +52,19 @@ impl ShardCount {
         self.0.load(Relaxed)
     }
 
-    /// Counts one more shard, until the result is dropped.
+    /// Increments the count until the returned guard is dropped.
     pub(crate) fn register(&self) -> ShardCountGuard {
         self.0.fetch_add(1, Relaxed);
         ShardCountGuard(self.clone())
     }
 
-    /// Whether both count the shards of one subscription.
+    /// Returns whether both values share the same counter, and so belong to the same subscription.
     pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-/// One shard of a [`ShardCount`].
+/// Counts one shard in a [`ShardCount`] until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ShardCountGuard(ShardCount);
 

@@ -1,11 +1,11 @@
-//! The turns in which shards catch up while the sink is the limit (B10).
+//! Makes lagging shards take turns at catching up while the sink is the bottleneck (B10).
 //!
-//! **A thousand shards would divide the memory into batches of a few records,** although the sink writes only a few
-//! shards at a time. So only about a hundred shards that lag read at once, and the records of the others stay in
-//! Kinesis. While the sink keeps up, every shard gets a turn at once.
+//! **A thousand shards would split the memory into batches of only a few records,** although the sink writes only a few
+//! shards at a time. So only about a hundred lagging shards read concurrently, and the records of the other shards stay
+//! in Kinesis. While the sink keeps up, every shard gets a turn immediately.
 //!
-//! **A shard gives its turn up only when it could read again,** so it keeps the turn while its records wait for the
-//! sink. A turn that is not used for long expires, since the calls of its shard may hang.
+//! **A shard yields its turn only when it is ready to read again,** so it keeps the turn while its records wait for the
+//! sink. A turn that stays unused for too long expires, because the shard's calls may be hanging.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,25 +19,27 @@ use tokio::{
 
 use crate::util::mutex::lock;
 
-/// There is one turn for so many bytes of `max_buffered_bytes`. With a smaller batch, the cost of a call dominates.
+/// One concurrent turn is allowed for every this many bytes of `max_buffered_bytes`. With smaller batches, the per-call
+/// overhead would dominate.
 const BUFFER_BYTES_PER_TURN: usize = 640 << 10;
 const MIN_CONCURRENT_TURNS: usize = 32;
 
-/// A turn ends after so many bytes or this time, if other shards wait. Its last batch is not full, so it spans several.
+/// If other shards are waiting, a turn ends after this many bytes or after [`MAX_TURN_DURATION`]. The last batch of a
+/// turn is not full, so a turn is long enough for several batches.
 pub(crate) const MAX_TURN_BYTES: usize = 8 << 20;
 const MAX_TURN_DURATION: Duration = Duration::from_secs(10);
 
-/// How long a turn may go without a read.
+/// A turn expires if it goes this long without a read.
 const TURN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The turns of one subscription. Clones share them.
+/// Hands out the catch-up turns of one subscription. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct CatchUpTurns(Arc<Mutex<TurnState>>);
 
 #[derive(Debug)]
 struct TurnState {
     max_turns: usize,
-    /// When each turn was last used, by its number.
+    /// The time at which each held turn was last used, by turn ID.
     held: BTreeMap<u64, Instant>,
     last_id: u64,
     waiting: VecDeque<oneshot::Sender<CatchUpTurn>>,
@@ -49,11 +51,12 @@ impl CatchUpTurns {
         Self(Arc::new(Mutex::new(TurnState { max_turns, held: BTreeMap::new(), last_id: 0, waiting: VecDeque::new() })))
     }
 
-    /// Waits for a turn, first come, first served.
+    /// Waits for a turn, in FIFO order. If the sink is not behind, the call grants a turn even if the maximum number of
+    /// turns is already held.
     ///
     /// # Cancel safety
     ///
-    /// A dropped future leaves the queue, and gives back a turn that it got but did not return.
+    /// Dropping the future leaves the queue, and releases any turn that was granted but not yet returned.
     pub(crate) async fn acquire(&self, is_sink_behind: bool) -> CatchUpTurn {
         let (sender, turn) = oneshot::channel();
         self.update(|state| {
@@ -63,7 +66,8 @@ impl CatchUpTurns {
         turn.await.expect("the queue lives as long as this future, and drops no sender that is awaited")
     }
 
-    /// Ends the turns that have expired. While the sink keeps up, this lets more shards in, a part at a time.
+    /// Expires idle turns. If the sink is not behind, also grants turns beyond the maximum to waiting shards, up to
+    /// half of `max_turns` per call.
     pub(crate) fn recheck(&self, is_sink_behind: bool, now: Instant) {
         self.update(|state| {
             state.held.retain(|_, used_at| now < *used_at + TURN_IDLE_TIMEOUT);
@@ -71,7 +75,8 @@ impl CatchUpTurns {
         });
     }
 
-    /// Changes the state, and grants the turns that are free, or as many as `change` returns if those are more.
+    /// Applies `change` to the state, then grants the free turns to waiting shards. `change` returns the minimum number
+    /// of turns to grant, even if fewer are free.
     fn update(&self, change: impl FnOnce(&mut TurnState) -> usize) {
         let mut state = lock(&self.0);
         let count = change(&mut state).max(state.max_turns.saturating_sub(state.held.len()));
@@ -86,7 +91,7 @@ impl CatchUpTurns {
                 granted.push((waiter, id));
             }
         }
-        // If a waiter has left meanwhile, its turn is dropped, which takes the lock.
+        // Unlock before sending: if a waiter has been cancelled, its turn is dropped, which takes the lock.
         drop(state);
         for (waiter, id) in granted {
             drop(waiter.send(CatchUpTurn { turns: self.clone(), id, started_at: now, bytes: 0 }));
@@ -94,18 +99,21 @@ impl CatchUpTurns {
     }
 }
 
-/// The turn of one shard. Dropping it lets the next shard in.
+/// A lagging shard's permit to read. Dropping it frees the turn for the next waiting shard.
 #[derive(Debug)]
 pub(crate) struct CatchUpTurn {
     turns: CatchUpTurns,
     id: u64,
     started_at: Instant,
-    /// The bytes that were read in this turn.
+    /// The bytes read during this turn.
     pub(crate) bytes: usize,
 }
 
 impl CatchUpTurn {
-    /// Whether the shard may make another read in this turn.
+    /// Marks the turn as used, and returns whether the shard may make another read in it.
+    ///
+    /// Returns `false` if the turn has expired. While the sink is behind, also returns `false` if more than `max_turns`
+    /// are held, or if this turn has used up its bytes or time and other shards are waiting.
     pub(crate) fn try_continue(&self, is_sink_behind: bool, now: Instant) -> bool {
         let mut state = lock(&self.turns.0);
         let is_exhausted = self.bytes >= MAX_TURN_BYTES || now >= self.started_at + MAX_TURN_DURATION;

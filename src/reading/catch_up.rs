@@ -1,4 +1,4 @@
-//! The turn of one reader among the shards that lag (B10).
+//! Tracks one reader's catch-up turn among the lagging shards (B10).
 
 use std::{
     pin::pin,
@@ -13,18 +13,18 @@ use crate::{
     state::shard::{Shard, ShardCounts},
 };
 
-/// What lets a reader read.
+/// A reader's current permission to read while its shard lags.
 #[derive(Debug, Default)]
 pub(super) enum CatchUpState {
-    /// Nothing is known yet, or the reader has no turn.
+    /// The reader holds no turn. This is also the initial state.
     #[default]
     NoTurn,
-    /// The shard was at its tip, and has had so many bytes since. A burst of up to one turn does not wait.
+    /// The number of bytes read since the shard was last at its tip. A burst of up to `MAX_TURN_BYTES` needs no turn.
     Burst(usize),
     Turn(CatchUpTurn),
 }
 
-/// Shows that a reader waits, until it is dropped.
+/// Clears the shard's `awaits_turn` flag when dropped.
 struct AwaitsTurnGuard<'a>(&'a AtomicBool);
 
 impl Drop for AwaitsTurnGuard<'_> {
@@ -34,7 +34,8 @@ impl Drop for AwaitsTurnGuard<'_> {
 }
 
 impl CatchUpState {
-    /// Waits until a read with this forecast may be made.
+    /// Waits for a catch-up turn if the next read needs one. Only a lagging shard waits, and only once its burst or its
+    /// current turn has ended.
     pub(super) async fn wait_for_turn(&mut self, forecast: Forecast, shard: &Shard) {
         let context = &shard.context;
         match (forecast, &*self) {
@@ -56,7 +57,7 @@ impl CatchUpState {
         }
     }
 
-    /// Notes the bytes of a page.
+    /// Adds the size of a page to the current burst or turn.
     pub(super) fn record_bytes(&mut self, bytes: usize) {
         match self {
             Self::NoTurn => {}

@@ -1,7 +1,7 @@
-//! The registered consumer of enhanced fan-out: registers it if it is missing, and waits until it is active.
+//! Manages the enhanced fan-out consumer: registers it if it is missing, and waits until it is active.
 //!
-//! **The library never deregisters it on its own.** Other instances may use it, and registering it anew gives it
-//! another ARN.
+//! **The library never deregisters the consumer automatically.** Other instances may be using it, and registering it
+//! again gives it a different ARN.
 
 use std::sync::Arc;
 
@@ -21,14 +21,16 @@ use crate::{
 /// How long a consumer may take to become active.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The pause between two calls: the service allows five registrations a second for an account.
+/// The delay between two attempts. Kinesis allows five registrations per second per account.
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long an answer about the consumer is good: all readers of a subscription ask at once.
+/// How long the result of a consumer check is cached. All readers of a subscription request the check at the same time.
 const CHECK_CACHE_TTL: Duration = Duration::from_secs(5);
 
-/// Makes the consumer of a starting subscription ready. The subscription polls if it has none, or if it may poll
-/// instead.
+/// Prepares the fan-out consumer when a subscription starts. Does nothing if fan-out is not configured.
+///
+/// If the consumer cannot be used and `or_polling` is set, logs a warning and returns `Ok`, so that the subscription
+/// polls.
 pub(crate) async fn initialize(context: &SubscriptionContext, stream_arn: &str) -> Result<(), KinesisError> {
     let Some(fan_out) = &context.settings.fan_out else { return Ok(()) };
     match wait_until_active(&*context.service, fan_out, stream_arn).await {
@@ -47,8 +49,10 @@ pub(crate) async fn initialize(context: &SubscriptionContext, stream_arn: &str) 
     Ok(())
 }
 
-/// Asks whether the consumer that a reader used still exists, and registers it again if it may. True if the readers
-/// have another consumer now.
+/// Checks whether `used`, the consumer that a reader subscribed with, still exists, and registers a named consumer
+/// again if it does not.
+///
+/// Returns `true` if the subscription has stopped using `used`, through this call or an earlier change.
 pub(crate) async fn refresh(context: &SubscriptionContext, used: &ActiveConsumer) -> Result<bool, ServiceFailure> {
     let mut last_check = context.fan_out_consumer.last_check.lock().await;
     if context.fan_out_consumer.get().as_ref() != Some(used) {
@@ -74,7 +78,7 @@ pub(crate) async fn refresh(context: &SubscriptionContext, used: &ActiveConsumer
     Ok(has_changed)
 }
 
-/// Removes the registration of a consumer. It is no error if there is none.
+/// Deregisters the consumer. A consumer that does not exist is not an error.
 pub(crate) async fn deregister(service: &dyn Service, stream: &str, fan_out: &FanOut) -> Result<(), ServiceFailure> {
     let arn = match &fan_out.consumer {
         FanOutConsumer::Arn(arn) => Arc::clone(arn),
@@ -93,7 +97,8 @@ pub(crate) async fn deregister(service: &dyn Service, stream: &str, fan_out: &Fa
     }
 }
 
-/// Waits until the consumer is active. Registers a named one if it is missing.
+/// Polls until the consumer is active, and registers a named consumer if it is missing. Retries throttled and
+/// unavailable calls, and fails after [`ACTIVATION_TIMEOUT`].
 async fn wait_until_active(
     service: &dyn Service,
     fan_out: &FanOut,
@@ -119,7 +124,8 @@ async fn wait_until_active(
     }
 }
 
-/// The consumer as the service knows it. None if it was just registered by another instance.
+/// Describes the consumer, and registers a named consumer if it does not exist. Returns `None` if another instance has
+/// just registered it.
 async fn find_or_register(
     service: &dyn Service,
     consumer: &FanOutConsumer,

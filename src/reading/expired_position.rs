@@ -1,17 +1,19 @@
-//! Whether records have expired between a reader's position and the page that it gets (H7): pure.
+//! Detects records that expired between a reader's position and the page that it receives (H7). The logic is pure.
 //!
-//! Kinesis may accept a position that is older than the retention, and continue at its oldest record. Nothing in the
-//! response says so, and sequence numbers have gaps anyway. A loss is reported if both of these hold:
+//! Kinesis may accept a position that is older than the retention period, and continue at its oldest record. The
+//! response does not indicate this, and sequence numbers have gaps anyway. A loss is reported only if both of these
+//! conditions hold:
 //!
-//! - **The position has expired.** A second read at its record confirms that, because Kinesis may keep records for
-//!   longer than it promises, and a restart at the oldest record would then repeat some.
-//! - **The shard had traffic at the end of the retention:** its oldest record is nearly that old. A quiet shard loses
-//!   nothing but the record of its checkpoint.
+//! - **The position has expired.** A second read at the position's record confirms this, because Kinesis may keep
+//!   records for longer than it promises, and a restart at the oldest record would then repeat records.
+//! - **The shard had traffic at the retention horizon:** its oldest record is nearly one retention period old. A quiet
+//!   shard loses nothing but the checkpoint's own record.
 //!
-//! An expired position alone proves no loss, and gets a warning. The time at which the last bounded read has stopped
-//! can refute a loss, but never causes an error.
+//! An expired position alone does not prove a loss, and only causes a warning. The time at which the previous bounded
+//! read stopped can rule out a loss, but never causes an error.
 //!
-//! All times are Unix milliseconds of the service.
+//! All times are Unix milliseconds on the service's clock. The *horizon* is the current time minus the retention
+//! period.
 
 use crate::{
     kinesis::PageRecords,
@@ -19,16 +21,17 @@ use crate::{
     types::id::SequenceNumber,
 };
 
-/// The oldest record is nearly a retention old if it lacks no more than this part of it: two hours of a day.
+/// The oldest record counts as nearly expired if it is within 1 / `RETENTION_MARGIN_DIVISOR` of the retention period
+/// from the horizon. With a retention of one day, that is two hours.
 const RETENTION_MARGIN_DIVISOR: i64 = 12;
 
-/// Arrival times are approximate, and the service tells its time in seconds.
+/// The tolerance for comparing times. Arrival times are approximate, and the service reports its time in whole seconds.
 const TOLERANCE_MILLIS: i64 = 2_000;
 
-/// A record that expires within this time is at the edge of the retention.
+/// A record that expires within this time is at the edge of the retention period.
 const RETENTION_EDGE_MILLIS: i64 = 600_000;
 
-/// What matters of a page.
+/// The parts of a page that the expiry check needs, and the service's current time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageTimes<'a> {
     pub(crate) records: &'a PageRecords,
@@ -36,39 +39,43 @@ pub(crate) struct PageTimes<'a> {
     pub(crate) now: i64,
 }
 
-/// What a page shows.
+/// The result of checking a page for expired records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Continuity {
     NoSignOfLoss,
-    /// A read at this record has to show whether it is still kept.
+    /// The reader must read again at this record, to find out whether Kinesis still retains it.
     NeedsRecheck(SequenceNumber),
+    /// The position has expired, and records after it have probably expired unread.
     Lost,
-    /// The position has expired, and nothing shows whether records followed it.
+    /// The position has expired, but there is no evidence whether any records after it were lost.
     Unknown,
 }
 
-/// See the module.
+/// Tracks how far in time a reader has read, to detect records that expired before they were read.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiredPositionDetector {
-    /// Until when all records are known to be read. None at a checkpoint, which has no time, and at a new start.
+    /// The time up to which all records are known to have been read. `None` after a new start, and after opening at a
+    /// checkpoint, which has no time.
     read_until: Option<i64>,
-    /// When the reader began, or last found that a doubt was wrong, and the age of its position then. Records expire
-    /// beside a reader that begins at the edge until it has gained some ground, so it has a while for that.
+    /// When the reader started or a recheck last found its record, and the age of the reader's position at that time.
+    /// If a reader starts at the edge of the retention period, records expire just ahead of it until it gains ground,
+    /// so it gets a grace period.
     start_time_and_age: Option<(i64, i64)>,
-    /// The record for which the shard was opened again.
+    /// The record at which the shard was reopened for a recheck.
     rechecked_record: Option<SequenceNumber>,
-    /// The reader is owed no record from before this time, because an earlier bounded read has had those.
+    /// Records from before this time are not required, because an earlier bounded read has already read them.
     required_from: Option<i64>,
 }
 
 impl ExpiredPositionDetector {
-    /// Notes that nothing was left to read at this time.
+    /// Records that the shard had no unread records at `time`.
     pub(crate) fn record_tip(&mut self, time: i64) {
         self.read_until = self.read_until.max(Some(time));
         self.start_time_and_age = Some((time, 0));
     }
 
-    /// Notes when an earlier bounded read has stopped. If it has reached the `stop` of this one, nothing is owed.
+    /// Sets the time at which an earlier bounded read stopped. If that read had already reached `stop`, the stop point
+    /// of the current read, no record is required, so no expiry counts as a loss.
     pub(crate) fn set_previous_stop(&mut self, stopped_at: Option<i64>, stop: Option<&StopPoint>) {
         let is_finished = matches!(stop, Some(StopPoint::Time(end)) if Some(*end) <= stopped_at);
         self.required_from = if is_finished { Some(i64::MAX) } else { stopped_at };
@@ -78,7 +85,8 @@ impl ExpiredPositionDetector {
         self.required_from.is_some()
     }
 
-    /// Notes a page that is delivered.
+    /// Advances `read_until` past a page that will be delivered. Starts the grace period on the first page, and again
+    /// when a recheck finds its record.
     pub(crate) fn record_page(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
         self.read_until = self.read_until.max(records.positions().next_back().and_then(|(_, arrived_at)| arrived_at));
         let is_record_retained = self
@@ -90,33 +98,43 @@ impl ExpiredPositionDetector {
         }
     }
 
+    /// Records that the shard is being reopened at `record`, to check whether Kinesis still retains that record.
     pub(crate) fn start_recheck(&mut self, record: SequenceNumber) {
         self.rechecked_record = Some(record);
     }
 
-    /// Judges the page that has followed `resume`.
+    /// Checks whether records may have expired between `resume` and `page`, the page that was read from there.
+    /// `retention` is in milliseconds.
+    ///
+    /// The stop time of an earlier bounded read can rule out a loss, or reduce it to a warning.
     pub(crate) fn check_continuity(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
         let continuity = self.classify_page(resume, page, retention);
         let horizon = page.now.saturating_sub(retention);
         let Some(missed) = self.required_from.map(|from| horizon.saturating_sub(from)) else { return continuity };
-        // A job that is a little late has probably missed no record if they come further apart than that.
+        // A slightly late job has probably missed no record if the mean gap between records exceeds its delay.
         let is_in_gap = missed < mean_gap(page, horizon).min(RETENTION_EDGE_MILLIS);
         if missed <= 0 || is_in_gap && missed <= TOLERANCE_MILLIS {
             return Continuity::NoSignOfLoss;
         }
         match continuity {
             Continuity::NeedsRecheck(_) | Continuity::Lost if is_in_gap => Continuity::Unknown,
-            // The shard had no record by the last job, so no position can expire.
+            // The shard had no record when the previous job ran, so there is no position whose expiry would reveal a
+            // loss.
             Continuity::NoSignOfLoss if self.read_until.is_none() && resume.record().is_none() => Continuity::Unknown,
             other => other,
         }
     }
 
-    /// Whether the last bounded read has had all records that have expired by this time.
+    /// Returns whether the previous bounded read had already read all records that have expired by `now`. Returns
+    /// `false` if there was no such read.
     pub(crate) fn has_missed_nothing(&self, now: i64, retention: i64) -> bool {
         self.required_from >= Some(now.saturating_sub(retention).saturating_sub(TOLERANCE_MILLIS))
     }
 
+    /// Classifies the page that was read from `resume`, without regard to earlier bounded reads.
+    ///
+    /// A loss requires that the position may have expired, and that the page's first record is close to the horizon. If
+    /// `resume` names a record, a recheck must also fail to find that record.
     fn classify_page(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
         let (first, arrived_at) = match page.records.positions().next() {
             Some((first, Some(arrived_at))) => (Some(first), arrived_at),
@@ -139,11 +157,12 @@ impl ExpiredPositionDetector {
         if !may_have_expired || resume.record().is_some_and(|record| Some(record.as_str()) == first) {
             return Continuity::NoSignOfLoss;
         }
-        // A checkpoint has no time, so the consumer may have been away for less than the retention, as a daily job is.
+        // A checkpoint has no time, so use a tighter bound: the consumer may have been away for less than the retention
+        // period, as a daily job is.
         if from_horizon > margin
             || self.read_until.is_none() && from_horizon > max_expected_gap(page).max(RETENTION_EDGE_MILLIS)
         {
-            // A read after a record does not show whether that record is kept.
+            // A read that starts after a record does not show whether that record is still retained.
             let is_expired = self.read_until.is_some() || matches!(resume, Origin::At(_));
             return if is_expired { Continuity::Unknown } else { Continuity::NoSignOfLoss };
         }
@@ -151,29 +170,33 @@ impl ExpiredPositionDetector {
             (Some(record), _) if self.rechecked_record.as_ref() != Some(record) => {
                 Continuity::NeedsRecheck(record.clone())
             }
-            // The second read has found the record, alone on its page.
+            // The recheck found the record, alone on its page, and the reader has continued after it.
             (_, Origin::After(_)) => Continuity::NoSignOfLoss,
-            // The server does not expire its records.
+            // The first record is much older than the retention period, so this server does not expire records.
             (None, _) if from_horizon < -margin => Continuity::NoSignOfLoss,
             _ => Continuity::Lost,
         }
     }
 }
 
-/// Whether a job that cannot know of its last run would get this page without any loss: because its range has expired
-/// since, or because the last of its rare records has.
+/// Returns whether a bounded read with no record of its previous run could receive this page without having lost
+/// anything. That is the case if its stop time has since expired, or if records are so rare that the last one it read
+/// has expired.
 pub(crate) fn is_expected_for_bounded_read(page: PageTimes<'_>, stop: &StopPoint, retention: i64) -> bool {
     let horizon = page.now.saturating_sub(retention);
     matches!(stop, StopPoint::Time(end) if *end < horizon) || mean_gap(page, horizon) > RETENTION_EDGE_MILLIS
 }
 
-/// The time per record from the end of the retention to the last record of this page.
+/// Returns the mean time between records, in milliseconds, from the retention horizon to the last record of the page.
 fn mean_gap(page: PageTimes<'_>, horizon: i64) -> i64 {
     let last = page.records.positions().next_back().and_then(|(_, arrived_at)| arrived_at).unwrap_or(page.now);
     last.saturating_sub(horizon) / i64::try_from(page.records.len().max(1)).unwrap_or(i64::MAX)
 }
 
-/// The longest time without a record that would be no pause in the traffic of this page.
+/// Returns the longest gap between records, in milliseconds, that is normal for this page's traffic: twice the longest
+/// gap within the page.
+///
+/// A page with fewer than two records has no gap to measure. The result is then 0 at the tip, and `i64::MAX` otherwise.
 fn max_expected_gap(page: PageTimes<'_>) -> i64 {
     let times = || page.records.positions().filter_map(|(_, arrived_at)| arrived_at);
     let longest_gap = times().zip(times().skip(1)).map(|(earlier, later)| later.saturating_sub(earlier)).max();

@@ -1,18 +1,20 @@
-//! One subscription to a shard, as a reader takes its events.
+//! One enhanced fan-out subscription to a shard. A task receives its events and passes them to the reader.
 //!
-//! **A large event is received only when the reader asks for it.** The task announces its size, and waits; the reader
-//! reserves room meanwhile, and the connection holds the service back. A small event is received at once. So besides
-//! the budget a shard holds two small events at most, and what its connection buffers.
+//! **A large event is received only when the reader accepts it.** The task announces the event's size and waits.
+//! Meanwhile the reader reserves capacity, and the connection applies backpressure to the service. A small event is
+//! received immediately. So outside the budget, a shard holds at most two small events, plus the data that its
+//! connection buffers.
 //!
-//! **A subscription that cannot be drained is dropped.** A connection that nobody reads costs memory on both sides, and
-//! the service may end it in the middle. After [`STALL_TIMEOUT`] the task ends, and the reader subscribes again after the
-//! last event that it took.
+//! **A subscription that is not drained is dropped.** An unread connection costs memory on both sides, and the service
+//! may close it midway. After [`STALL_TIMEOUT`] the task ends, and the reader resubscribes after the last event that it
+//! took.
 //!
-//! **Silence is a failure.** An idle shard sends an event about every five seconds. Neither the SDK nor TCP notices a
-//! peer that is gone, so the task does. It does not count the time in which it does not receive.
+//! **Silence is a failure.** An idle shard sends an event about every five seconds. Neither the SDK nor TCP detects a
+//! dead peer, so the task applies a timeout. The timeout only runs while the task is trying to receive.
 //!
-//! **A subscription that ends without an event is a failure, too.** An accepted one sends an event within seconds. A
-//! server that only ever ends them would otherwise have the reader subscribe for ever, and nobody would know.
+//! **A subscription that ends without any event is also a failure.** An accepted subscription sends an event within
+//! seconds. If a server ended every subscription that way, the reader would otherwise resubscribe forever without
+//! reporting an error.
 
 use futures::StreamExt;
 use tokio::{
@@ -27,16 +29,17 @@ use crate::{
     kinesis::{FanOutEvent, FanOutItem, FanOutStream},
 };
 
-/// How long an event waits for the reader before the subscription is dropped.
+/// How long an event may wait for the reader before the subscription is dropped.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a subscription may be silent at first: some heartbeats.
+/// The initial timeout for a silent subscription, which spans several heartbeats.
 pub(crate) const INITIAL_SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the task hands to the reader.
+/// A message from the receiving task to the reader.
 #[derive(Debug)]
 enum FeedMessage {
-    /// The task receives the event once the reader sends. It may have ended by then.
+    /// The next event is large. The task receives it once the reader sends on `accept`, unless the task has timed out
+    /// by then.
     Announced {
         bytes: usize,
         accept: oneshot::Sender<()>,
@@ -44,11 +47,11 @@ enum FeedMessage {
     Event(Result<FanOutEvent, ServiceFailure>),
 }
 
-/// A live subscription to one shard. Dropping it ends the subscription.
+/// A live fan-out subscription to one shard. Dropping it ends the subscription.
 #[derive(Debug)]
 pub(crate) struct FanOutFeed {
     events: mpsc::Receiver<FeedMessage>,
-    /// What was taken from the task, and not returned yet.
+    /// A message that was taken from the channel but not yet returned to the reader.
     peeked: Option<FeedMessage>,
     started_at: Instant,
     had_events: bool,
@@ -56,28 +59,29 @@ pub(crate) struct FanOutFeed {
 }
 
 impl FanOutFeed {
-    /// Begins to receive. The subscription may be silent for `patience`.
+    /// Spawns the task that receives `events`. The subscription fails if it is silent for `silence_timeout`.
     pub(crate) fn new(events: FanOutStream, silence_timeout: Duration) -> Self {
         let (buffer, received) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(tokio::spawn(forward_events(events, buffer, silence_timeout)));
         Self { events: received, peeked: None, started_at: Instant::now(), had_events: false, _task: task }
     }
 
-    /// When the service accepted the subscription.
+    /// Returns when the service accepted the subscription.
     pub(crate) fn started_at(&self) -> Instant {
         self.started_at
     }
 
-    /// Whether [`next`](Self::next) has returned an event.
+    /// Returns whether [`next`](Self::next) has returned an event.
     pub(crate) fn had_events(&self) -> bool {
         self.had_events
     }
 
-    /// Waits until there is a next event. Returns its bytes on the wire if it is large, and not received yet.
+    /// Waits for the next message without consuming it. Returns the event's size on the wire if the event is large and
+    /// has only been announced, and `None` otherwise.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe, and it returns the same until [`next`](Self::next) is called.
+    /// Cancel safe. Repeated calls return the same result until [`next`](Self::next) is called.
     pub(crate) async fn peek_announced_size(&mut self) -> Option<usize> {
         if self.peeked.is_none() {
             self.peeked = self.events.recv().await;
@@ -85,17 +89,21 @@ impl FanOutFeed {
         if let Some(FeedMessage::Announced { bytes, .. }) = self.peeked { Some(bytes) } else { None }
     }
 
-    /// Whether an event has arrived since the reader took the last one.
+    /// Returns whether another message is already queued since the reader took the last event. Always `false` before
+    /// the first event.
     pub(crate) fn has_next(&self) -> bool {
         self.had_events && (self.peeked.is_some() || !self.events.is_empty())
     }
 
-    /// The next event, unless it is a failure or the end of the shard, or `reserve` refuses its bytes. Those stay for
-    /// [`next`](Self::next).
+    /// Waits for the next event, and returns it if `reserve` accepts its size in bytes.
+    ///
+    /// Returns `None` for a refused event, a failure or the end of the shard, all of which remain available to
+    /// [`next`](Self::next). Also returns `None` if the subscription has ended.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe. An announced event for which `reserve` was called then arrives without an announcement.
+    /// Cancel safe. If the future is dropped after `reserve` has accepted an announced event, that event later arrives
+    /// without an announcement.
     pub(crate) async fn next_if(&mut self, mut reserve: impl FnMut(usize) -> bool) -> Option<FanOutEvent> {
         let announced = self.peek_announced_size().await;
         if let Some(bytes) = announced {
@@ -120,16 +128,17 @@ impl FanOutFeed {
         }
     }
 
-    /// Whether the subscription was dropped while its announced event waited.
+    /// Returns whether the task dropped the subscription while an announced event was waiting to be accepted.
     pub(crate) fn has_stalled(&self) -> bool {
         matches!(&self.peeked, Some(FeedMessage::Announced { accept, .. }) if accept.is_closed())
     }
 
-    /// The next event. None once the subscription is over: after its five minutes, or because it was not drained.
+    /// Returns the next event, and accepts it first if it was only announced. Returns `None` once the subscription has
+    /// ended, either after its five minutes or because it was not drained.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: an event leaves the buffer only when this returns it.
+    /// Cancel safe: an event leaves the buffer only when this method returns it.
     pub(crate) async fn next(&mut self) -> Option<Result<FanOutEvent, ServiceFailure>> {
         loop {
             self.peek_announced_size().await;
@@ -144,7 +153,8 @@ impl FanOutFeed {
     }
 }
 
-/// Moves events into the buffer until the subscription ends, fails, is silent or is not drained.
+/// Forwards events to `buffer` until the subscription ends, fails, is silent for `silence_timeout`, or is not drained
+/// within [`STALL_TIMEOUT`]. After announcing a large event, waits for the reader to accept it.
 async fn forward_events(mut events: FanOutStream, buffer: mpsc::Sender<FeedMessage>, silence_timeout: Duration) {
     let mut had_events = false;
     while let Ok(Ok(permit)) = timeout(STALL_TIMEOUT, buffer.reserve()).await {
@@ -170,7 +180,8 @@ async fn forward_events(mut events: FanOutStream, buffer: mpsc::Sender<FeedMessa
     }
 }
 
-/// A connection whose peer is gone: like one that broke, it is made anew.
+/// Builds the failure for a subscription whose peer is gone. It is marked as a lost connection, so the reader
+/// reconnects as it does after a broken connection.
 fn connection_lost(detail: String) -> ServiceFailure {
     ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail).with_lost_connection()
 }

@@ -1,11 +1,13 @@
-//! Whether a reader whose calls fail continues or gives up (R10): pure, with the time passed in.
+//! Decides whether a reader whose calls fail retries or gives up its lease (R10). The logic is pure: callers pass the
+//! time in.
 //!
-//! **A reader gives up only for the sake of another instance.** Giving up costs: the deliveries in flight are read
-//! again. It helps if another instance can read what this one cannot. So a reader that sees no other instance waits
-//! the outage out under its lease.
+//! **A reader gives up only so that another instance can take over.** Giving up has a cost: the deliveries in flight
+//! are read again. It only helps if another instance can read a shard that this instance cannot. So a reader that sees
+//! no other instance keeps its lease and waits for the outage to end.
 //!
-//! **An instance without a lease cannot be seen.** Instances see each other in the lease rows. So after some minutes a
-//! reader gives up even if it sees nobody, once it costs nothing: no delivery is open.
+//! **An instance without a lease is invisible,** because instances see each other only through the lease rows. So after
+//! some minutes, a reader gives up even if it sees no peer, provided that this costs nothing because all its deliveries
+//! are settled.
 
 use std::mem;
 
@@ -13,52 +15,55 @@ use tokio::time::{Duration, Instant};
 
 use crate::util::backoff::exponential_backoff;
 
-/// The number of failures in a row, and the time of nothing but failures, after which a reader gives up.
+/// A reader with live peers gives up after this many consecutive failures, or after failing for
+/// [`MAX_FAILURE_DURATION`].
 const MAX_CONSECUTIVE_FAILURES: u32 = 11;
 const MAX_FAILURE_DURATION: Duration = Duration::from_mins(1);
 
-/// After this time a reader that sees no other instance gives up, too, if it holds no open delivery.
+/// After failing for this long, a reader without live peers also gives up, provided that it has no unsettled
+/// deliveries.
 const MAX_FAILURE_DURATION_WITHOUT_PEERS: Duration = Duration::from_mins(5);
 
-/// The pause after a failure. Where giving up helps nobody, it doubles from there on.
+/// The backoff after a failure. It starts to double once the reader would give up but has no peer to take over.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Failed calls in a row.
+/// A reader's consecutive failed calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReadFailureStreak {
     count: u32,
-    /// How long the calls and the pauses after them took. A reader may also wait for room between two calls, and that
-    /// is no failure.
+    /// The total time spent in the failed calls and their backoffs. Time spent waiting for capacity between two calls
+    /// is not a failure, and is not counted.
     duration: Duration,
-    /// The pause after the last one.
+    /// The backoff after the last failure.
     last_backoff: Duration,
 }
 
-/// What a reader does after a failed call.
+/// The reader's next action after a failed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRetryDecision {
-    /// Repeat the call after this pause.
+    /// Retry the call after this backoff.
     Retry(Duration),
     GiveUp,
 }
 
-/// What decides whether giving up helps or costs.
+/// The facts that determine the benefit and the cost of giving up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GiveUpContext {
-    /// Another instance holds a live lease of this consumer and stream.
+    /// Whether another instance holds a live lease for this consumer and stream.
     pub(crate) has_live_peers: bool,
-    /// Deliveries of the shard are not settled.
+    /// Whether the shard has unsettled deliveries.
     pub(crate) has_open_deliveries: bool,
 }
 
 impl ReadFailureStreak {
-    /// How many calls failed in a row.
+    /// Returns the number of consecutive failed calls.
     pub(crate) fn count(self) -> u32 {
         self.count
     }
 
-    /// Counts a call that was sent at `sent_at` and failed now.
+    /// Records a call that was sent at `sent_at` and failed at `now`, and decides whether to retry or to give up the
+    /// lease.
     pub(crate) fn on_failure(&mut self, sent_at: Instant, now: Instant, context: GiveUpContext) -> ReadRetryDecision {
         self.count = self.count.saturating_add(1);
         self.duration += mem::take(&mut self.last_backoff) + (now - sent_at);

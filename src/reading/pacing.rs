@@ -1,28 +1,30 @@
-//! When the next read of a shard may be sent (R7, R9, R10): pure, with the time passed in.
+//! Decides when the next read of a shard may be sent (R7, R9, R10). The logic is pure: callers pass the time in.
 //!
-//! A shard allows five reads per second. The service counts a read when it arrives, which the client does not see, but
-//! always before it responds. So a read is sent one second after the *response* to the read that is a whole allowance
-//! before it. This is strict whatever the latency, and still allows a burst of one allowance.
+//! A shard allows five reads per second. The service counts a read on arrival. The client cannot observe that moment,
+//! but it always precedes the response. So with a limit of n reads per second, a read is sent no earlier than one
+//! second after the *response* to the nth-last read. This respects the limit at any latency, and still allows a burst
+//! of n reads.
 //!
-//! **Bytes are paced together with reads.** At up to five reads a second, a page of n bytes is followed by a pause of
-//! n / 2 MiB seconds. That pause begins when the service gets the request, so the transfer of the page costs no quota.
-//! A user who allows more reads than Kinesis does reads from another server, so the byte rate grows in proportion.
-//! On Kinesis, the [`QuotaShare`] lengthens some pauses for the sake of other consumers.
+//! **Bytes are paced together with reads.** At up to five reads per second, a page of n bytes is followed by a delay of
+//! n / 2 MiB seconds. The delay starts when the service receives the request, so the page's transfer time wastes no
+//! quota. A user who allows more reads than Kinesis does must be reading from another server, so the byte rate grows in
+//! proportion. On Kinesis, the [`QuotaShare`] lengthens some delays to leave quota for other consumers.
 //!
-//! **A burst of five reads is allowed; six reads within a second are not.** The limit counts from the response to the
-//! fifth-last read. This is as strict as the server's own count, whatever the latency. For a shard that lags, even
-//! spacing would be slower and no safer.
+//! **A burst of five reads is allowed; six reads within a second are not.** The window starts at the response to the
+//! fifth-last read, which is as strict as the server's own count at any latency. For a lagging shard, evenly spaced
+//! reads would be slower and no safer.
 //!
-//! **An empty response from a shard that lags is progress.** The service looks only at a part of the shard for each
-//! read, so a long stretch without records takes many reads. They follow each other at the allowed rate. But an idle
-//! shard may report a small lag for ever, so a lag that stays where it was is followed by a whole poll interval.
+//! **An empty response from a lagging shard counts as progress.** The service scans only part of the shard for each
+//! read, so crossing a long stretch without records takes many reads. These reads are sent at the maximum allowed rate.
+//! However, an idle shard may report a small lag forever, so if the lag has not changed, the reader waits a full poll
+//! interval.
 //!
-//! **A shard at its tip is polled at a fixed interval.** After a page that reached the tip, the reader pauses for half
-//! a poll interval, or a fifth of a second if that is longer. Reading at once would find nothing and then wait a whole
-//! interval, or would find a record or two five times within milliseconds and then nothing for the rest of the second.
-//! Half an interval is the shortest pause that never costs more reads: two per interval where records arrive steadily,
-//! one where none arrive. It halves the latency at 20 records a second. At 500 records a second it also halves it, with
-//! less than half of the reads (`benches/latency.rs`).
+//! **A shard at its tip is polled at a fixed interval.** After a page that reached the tip, the reader waits half a
+//! poll interval, or a fifth of a second if that is longer. An immediate read would either find nothing and then wait a
+//! full interval, or find a record or two five times within milliseconds and then be blocked for the rest of the
+//! second. Half an interval is the shortest delay that never costs more reads: two per interval if records arrive
+//! steadily, and one if none arrive. It halves the latency at 20 records per second. At 500 records per second it also
+//! halves the latency, with less than half of the reads (`benches/latency.rs`).
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -32,58 +34,60 @@ use crate::reading::quota_share::{PageCost, QuotaShare};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The limits of a shard per second: reads, and bytes.
+/// A shard's read quota, in calls and in bytes per second.
 const READS_PER_SECOND: u64 = 5;
 const BYTES_PER_SECOND: u64 = 2 << 20;
 
-/// How long a request is taken to be on its way. One that takes longer than the next can cost a throttle.
+/// The assumed one-way latency of a request. If a request takes longer to arrive than the next request, the next
+/// request may be throttled.
 const ASSUMED_REQUEST_LATENCY: Duration = Duration::from_millis(10);
 
-/// By how much the lag of an idle shard may vary.
+/// How much the reported lag of an idle shard may fluctuate.
 const LAG_JITTER: Duration = Duration::from_secs(2);
 
-/// A lag from here on may be that of the end of the retention, which stays the same while reads advance.
+/// A lag of at least this much may mean that the reader is at the retention horizon, where the lag stays constant even
+/// though reads advance.
 const RETENTION_LAG_THRESHOLD: Duration = Duration::from_mins(59);
 
-/// Longer than any process runs, and short enough to be added to any instant.
+/// The cap on any delay: longer than any process runs, but short enough to add to any `Instant` without overflow.
 const MAX_READ_DELAY: Duration = Duration::from_hours(30 * 365 * 24);
 
-/// The outcome of a read. Each outcome costs one of the shard's reads.
+/// The outcome of a read. Every outcome counts against the shard's reads per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadOutcome {
-    /// A page with records: their bytes, and how far the shard still lags. None if the read reached the tip.
+    /// A page with `bytes` of records. `lag` is the shard's remaining lag, or `None` if the read reached the tip.
     Page { bytes: usize, lag: Option<Duration> },
-    /// No records, and the shard does not lag or the service does not say how far.
+    /// No records, and the shard either does not lag or its lag was not reported.
     Empty,
-    /// No records, although the shard lags by this much: they may be further on.
+    /// No records, although the shard lags by this much. There may be records further on.
     EmptyBehind(Duration),
-    /// Too many reads, or too many bytes.
+    /// The shard's quota of reads or bytes was exceeded.
     Throttled,
-    /// Another error, or a timeout, after which the reader pauses for this long.
+    /// Any other error or a timeout, with the backoff before the next call.
     Failed(Duration),
-    /// No reason to pause: the iterator had expired, or the read was abandoned.
+    /// The iterator had expired or the read was abandoned, which needs no backoff.
     Discarded,
 }
 
-/// The pace of one shard's reads. One read is under way at a time.
+/// The rate limiter for one shard's reads. Only one read is in flight at a time.
 #[derive(Debug)]
 pub(crate) struct ReadPacer {
     reads_per_second: usize,
     poll_interval: Duration,
-    /// The response times of the last second's reads, at most one allowance of them, oldest first.
+    /// When the responses of the last second arrived, oldest first. Holds at most `reads_per_second` entries.
     response_times: VecDeque<Instant>,
-    /// When the read under way was sent.
+    /// When the read in flight was sent.
     sent_at: Option<Instant>,
     round_trip: Duration,
-    /// The end of the pause after the last outcome.
+    /// The end of the delay after the last outcome.
     not_before: Option<Instant>,
-    /// The lag of the last empty response that was at the tip or showed a change.
+    /// The lag of the last empty response that was at the tip or whose lag had changed.
     empty_lag: Option<Duration>,
     quota_share: QuotaShare,
 }
 
 impl ReadPacer {
-    /// `reads_per_second` of 0 counts as 1.
+    /// Creates a pacer. A `reads_per_second` of 0 is treated as 1.
     pub(crate) fn new(reads_per_second: u32, poll_interval: Duration) -> Self {
         Self {
             reads_per_second: usize::try_from(reads_per_second).unwrap_or(usize::MAX).max(1),
@@ -97,30 +101,31 @@ impl ReadPacer {
         }
     }
 
-    /// Gives the pauses a jitter that differs from that of other readers.
+    /// Seeds the jitter, so that this reader's delays differ from the delays of other readers.
     pub(crate) fn with_seed(self, seed: u64) -> Self {
         Self { quota_share: QuotaShare::new(seed), ..self }
     }
 
-    /// The earliest time of the next read. None if nothing holds it back. The time may have passed.
+    /// Returns the earliest time at which the next read may be sent, or `None` if there is no restriction. The time may
+    /// be in the past.
     pub(crate) fn next_read_at(&self) -> Option<Instant> {
         let is_at_limit = self.response_times.len() == self.reads_per_second;
         let allowed = self.response_times.front().filter(|_| is_at_limit).map(|oldest| *oldest + SECOND);
         allowed.max(self.not_before)
     }
 
-    /// How long the last read with records has taken.
+    /// Returns the duration of the last read that returned records.
     pub(crate) fn round_trip(&self) -> Duration {
         self.round_trip
     }
 
-    /// Notes that a read is sent.
+    /// Records that a read was sent at `at`.
     pub(crate) fn on_read_sent(&mut self, at: Instant) {
         self.sent_at = Some(at);
         self.quota_share.on_read_sent(at);
     }
 
-    /// Notes the outcome of the read under way.
+    /// Records that a call finished at `at` with `outcome`, and schedules the next read accordingly.
     pub(crate) fn on_read_done(&mut self, at: Instant, outcome: ReadOutcome) {
         self.response_times.push_back(at);
         while self.response_times.len() > self.reads_per_second
@@ -133,7 +138,8 @@ impl ReadPacer {
             sent_at.map_or(Duration::ZERO, |sent_at| at.saturating_duration_since(sent_at + ASSUMED_REQUEST_LATENCY));
         self.not_before = Some(at + self.delay_after(outcome, elapsed, at).min(MAX_READ_DELAY));
         match outcome {
-            // Only a read takes from the byte quota, and a call for an iterator does not.
+            // `sent_at` is set only for reads. A call for an iterator uses no byte quota, so its throttle is ignored
+            // here.
             ReadOutcome::Throttled => {
                 if let Some(sent_at) = sent_at {
                     self.quota_share.on_throttled(sent_at);
@@ -146,13 +152,17 @@ impl ReadPacer {
         }
     }
 
-    /// Whether an empty response with this lag is neither closer to the tip than those before nor clearly further.
+    /// Returns whether an empty response with this lag shows no movement: it is neither closer to the tip than the
+    /// earlier empty responses, nor more than [`LAG_JITTER`] further away.
+    ///
+    /// Returns `false` from [`RETENTION_LAG_THRESHOLD`] on, where a constant lag does not rule out progress.
     fn is_lag_unchanged(&self, lag: Duration) -> bool {
         let increase = self.empty_lag.and_then(|before| lag.checked_sub(before));
         lag < RETENTION_LAG_THRESHOLD && increase.is_some_and(|increase| increase <= LAG_JITTER)
     }
 
-    /// The pause after a response. `paid` is how much of the pause for its bytes has passed already.
+    /// Returns the delay between this outcome and the next read. `elapsed` is the time since the service received the
+    /// request, which counts towards the delay for a page's bytes.
     fn delay_after(&mut self, outcome: ReadOutcome, elapsed: Duration, now: Instant) -> Duration {
         match outcome {
             ReadOutcome::Page { bytes, lag } => {
@@ -171,18 +181,24 @@ impl ReadPacer {
         }
     }
 
+    /// Returns how long reading `bytes` takes at the shard's byte quota.
     fn delay_for_bytes(&self, bytes: usize) -> Duration {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         Duration::from_nanos(bytes.saturating_mul(1_000_000_000).div_ceil(self.bytes_per_second()))
     }
 
-    /// Reading at once would find almost nothing and then wait for a whole interval. Two pauses of half an interval
-    /// cost the same number of reads.
+    /// Returns the minimum delay after a page that reached the tip: half a poll interval, or the even spacing of the
+    /// allowed reads if that is longer.
+    ///
+    /// An immediate read would find almost nothing and then wait a full interval. Two delays of half an interval cost
+    /// the same number of reads.
     fn delay_at_tip(&self) -> Duration {
         let even_spacing = SECOND / u32::try_from(self.reads_per_second).unwrap_or(u32::MAX);
         even_spacing.max(self.poll_interval / 2)
     }
 
+    /// Returns the byte quota per second: 2 MiB as on Kinesis, scaled up in proportion if the user allows more than
+    /// five reads per second.
     fn bytes_per_second(&self) -> u64 {
         let reads = u64::try_from(self.reads_per_second).unwrap_or(u64::MAX).max(READS_PER_SECOND);
         reads.saturating_mul(BYTES_PER_SECOND) / READS_PER_SECOND

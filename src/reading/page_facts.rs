@@ -1,9 +1,11 @@
-//! What a page means for its reader: pure, for polling and enhanced fan-out alike (H2, Z3).
+//! Decides what a reader does after a page (H2, Z3). The logic is pure, and is the same for polling and enhanced
+//! fan-out.
 //!
-//! **A stored end is final,** so a wrong one loses all later records. Kinesis names the children in the last response,
-//! and most emulators do not. Without children, a listing must show the shard as closed, and the page must be at the
-//! tip, or be empty and repeat an earlier end: the last page of a shard that closed long ago may report a lag. Until
-//! then the reader opens the shard again.
+//! **A stored shard end is final,** so storing it wrongly loses all later records. Kinesis names the child shards in
+//! its last response, but most emulators do not. Without children, the end is accepted only if a listing shows the
+//! shard as closed, and the page is either at the tip or is empty and repeats an earlier end. The second case is needed
+//! because the last page of a shard that closed long ago may report a lag. Until the end is confirmed, the reader
+//! reopens the shard.
 //!
 //! Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html>.
 
@@ -11,65 +13,72 @@ use std::time::Duration;
 
 use crate::position::stop::StopPoint;
 
-/// What a response or an event says about the records after it.
+/// How a response or event points to the records that follow it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PageLink {
-    /// An iterator or a continuation.
+    /// The page has a next iterator or a continuation sequence number.
     Continuation,
+    /// The page ends the shard and names its child shards.
     Children,
+    /// The page has neither a continuation nor children, which may or may not mean the end of the shard.
     Missing,
 }
 
-/// How many records a page has.
+/// How full a page is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PageFill {
     Empty,
     Partial,
-    /// The page has as many records as were asked for. There may be more, whatever the lag says: some servers compare
-    /// arrival times, which the records of one request share.
+    /// The page has as many records as were requested. More records may follow regardless of the reported lag: some
+    /// servers compute the lag from arrival times, which are equal for all records of one put request.
     Full,
-    /// The stop of a bounded read lies in the page.
+    /// The page was truncated at the stop point of a bounded read.
     CutAtStop,
 }
 
-/// What is known about a page.
+/// The facts about a page that determine the reader's next action.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageFacts {
     pub(crate) link: PageLink,
     pub(crate) fill: PageFill,
     pub(crate) behind: Option<Duration>,
-    /// A listing shows the shard as closed.
+    /// Whether a listing shows the shard as closed.
     pub(crate) is_closed: bool,
-    /// An earlier page has ended the closed shard without children, and no record has followed.
+    /// Whether an earlier page ended the closed shard without naming children, and no record has followed since.
     pub(crate) had_ended: bool,
-    /// The service's time of the tip that the page shows: when its read was sent, or its subscription began.
+    /// The service time as of which this page shows the tip: when its read was sent, or when its fan-out subscription
+    /// started.
     pub(crate) tip_time: Option<i64>,
-    /// The service's time of the tip that the next page shows. For the events of one subscription, it is no later than
-    /// `shows`.
+    /// The service time as of which the next page will show the tip. For events of the same fan-out subscription, this
+    /// is no later than `tip_time`.
     pub(crate) next_tip_time: Option<i64>,
-    /// The service's time now.
+    /// The current service time.
     pub(crate) now: Option<i64>,
 }
 
-/// What the reader does after a page.
+/// The reader's next action after a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AfterPage {
     Continue,
     /// The reader needs a new iterator or subscription.
     Reopen,
-    /// A bounded read is done with the shard.
+    /// A bounded read has finished with this shard.
     Stop,
     /// The shard has no more records.
     End,
 }
 
 impl PageFacts {
-    /// Whether the page reaches the newest record.
+    /// Returns whether the page reaches the newest record. If the service reports no lag value, only an empty page
+    /// counts.
     pub(crate) fn is_at_tip(&self) -> bool {
         self.behind.map_or(self.fill == PageFill::Empty, |behind| behind.is_zero())
     }
 
-    /// Whether another read at once would show nothing new. At the tip of a closed shard, it would show the end.
+    /// Returns whether an immediate further read would show nothing new.
+    ///
+    /// That is not the case after a full page, at the tip of a closed shard (the next read shows its end), or if `stop`
+    /// needs an empty response to confirm the tip.
     pub(crate) fn has_read_all(&self, stop: Option<&StopPoint>) -> bool {
         let must_confirm = |stop: &StopPoint| stop.needs_empty_response() && stop.stops_at_tip(self.tip_time);
         let is_open = self.link != PageLink::Missing && !self.is_closed;
@@ -78,7 +87,8 @@ impl PageFacts {
         self.is_at_tip() && is_open && !may_have_more
     }
 
-    /// Before which time nothing is unread, if a bounded read stops with this page.
+    /// Returns the time before which all records have been read, for a bounded read that stops with this page. Returns
+    /// `None` if that time is unknown.
     pub(crate) fn stop_time(&self, stop: Option<&StopPoint>) -> Option<i64> {
         match stop {
             Some(StopPoint::Time(end)) => Some(*end),
@@ -87,7 +97,7 @@ impl PageFacts {
         }
     }
 
-    /// What [`had_ended`](Self::had_ended) is for the next page.
+    /// Returns the value of [`had_ended`](Self::had_ended) for the next page.
     pub(crate) fn has_ended_now(&self) -> bool {
         self.link == PageLink::Missing && self.is_closed || self.is_empty_after_end()
     }
@@ -96,7 +106,11 @@ impl PageFacts {
         self.had_ended && self.fill == PageFill::Empty
     }
 
-    /// See the module.
+    /// Decides whether the reader continues, reopens the shard, stops at `stop`, or has reached the end of the shard.
+    ///
+    /// An end without children is accepted only for a shard that is listed as closed; otherwise the reader reopens. It
+    /// also reopens a fan-out subscription that started before a stop time which has since passed, because that
+    /// subscription's events cannot show a late enough tip.
     pub(crate) fn next_action(&self, stop: Option<&StopPoint>) -> AfterPage {
         let stops_at = |time| stop.is_some_and(|stop| stop.stops_at_tip(time));
         match self.link {

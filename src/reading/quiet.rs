@@ -1,31 +1,34 @@
-//! How far a reader may jump over a stretch without records (R14): pure.
+//! Decides how far a reader may skip ahead over a stretch without records (R14). The logic is pure.
 //!
-//! All times are Unix milliseconds that the service has told. None is extrapolated, so the clock of a host cannot move
-//! a mark past a record.
+//! All times are Unix milliseconds as reported by the service. No time is extrapolated, so a host's clock cannot move a
+//! quiet mark past a record.
 
-/// A mark stays this far before the time of its read: Kinesis calls arrival times approximate.
+/// How far a quiet mark stays before the time of its read, because Kinesis documents arrival times as approximate.
 const MARGIN_MILLIS: i64 = 60_000;
 
-/// How long a mark is used. Kinesis keeps records for at least a day. Behind an older mark some may have expired, and
-/// only the checkpoint shows that (H7).
+/// How long a quiet mark stays usable. Kinesis retains records for at least a day. Records after an older mark may have
+/// expired, which only opening at the checkpoint can detect (H7).
 const MARK_TTL_MILLIS: i64 = 23 * 3_600_000;
 
-/// The stretch behind the last record that was read, or behind the place where the shard was opened.
+/// The stretch without records that follows the last record read, or the position at which the shard was opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct QuietStretch {
-    /// When a read first found it empty up to the tip.
+    /// When a read first found no records up to the tip.
     first_empty_at: Option<i64>,
+    /// The quiet mark: the time until which the stretch is known to have no records.
     until: Option<i64>,
 }
 
 impl QuietStretch {
-    /// A stretch that the lease row marks.
+    /// Creates a stretch from the lease row's quiet mark, if the row has a mark.
     pub(crate) fn from_mark(until: Option<i64>) -> Self {
         Self { first_empty_at: None, until }
     }
 
-    /// Notes a read that was sent at this time or later, and found nothing up to the tip. Returns the new mark. There
-    /// is none while it would lie so close to the last record that opening there could repeat it.
+    /// Records a read that was sent at or after `service_time` and found no records up to the tip.
+    ///
+    /// Returns the new quiet mark, or `None` while the mark would be so close to the last record that opening there
+    /// could repeat that record.
     pub(crate) fn record_empty_read(&mut self, service_time: i64) -> Option<i64> {
         let (first_empty_at, until) =
             (*self.first_empty_at.get_or_insert(service_time), service_time.saturating_sub(MARGIN_MILLIS));
@@ -34,7 +37,8 @@ impl QuietStretch {
         mark
     }
 
-    /// The time at which a new iterator may begin, if the service shows `now`.
+    /// Returns the time at which a new iterator may start, given the service time `now`. Returns `None` if there is no
+    /// mark, the service time is unknown, or the mark is too old or in the future.
     pub(crate) fn resume_time(self, now: Option<i64>) -> Option<i64> {
         let (until, now) = self.until.zip(now)?;
         (0..MARK_TTL_MILLIS).contains(&now.saturating_sub(until)).then_some(until)

@@ -1,93 +1,104 @@
-//! How much of the byte quota of its shard a reader takes while it lags (R7, R9): pure, with the time passed in.
+//! Decides how much of a shard's byte quota a lagging reader uses (R7, R9). The logic is pure: callers pass the time
+//! in.
 //!
-//! All consumers that poll a shard share its quota, and no source says how the service counts the bytes. A reader
-//! learns of both only through its throttles, so it adapts as congestion control does.
+//! All consumers that poll a shard share its quota, and how the service counts the bytes is undocumented. Throttles are
+//! a reader's only signal of either, so the reader adapts in the manner of congestion control.
 //!
-//! **The headroom is left in gaps of over a second.** A reader at the full quota is never throttled itself, and another
-//! consumer that tries once a second can miss short gaps for minutes. It cannot miss a long one. So each page makes the
-//! reader owe some idle time, and it pauses once it owes a whole gap. Any other wait pays that debt too.
+//! **Unused quota is left in gaps of more than a second.** A reader that uses the full quota is never throttled itself,
+//! and another consumer that tries once a second can miss short gaps for minutes. It cannot miss a long gap. So each
+//! page adds to an *idle debt*, and the reader sleeps once the debt amounts to a full gap. Any other idle time also
+//! reduces the debt.
 //!
-//! **A throttle has two possible causes.** The shard may count more strictly than the reader: 2 MB rather than 2 MiB,
-//! or from the response rather than the request. After any throttle, the reader assumes both. If it had waited that
-//! long already, the cause is another consumer, and the reader lowers its share.
+//! **A throttle has two possible causes.** The first is that the shard counts more strictly than the reader: 2 MB
+//! rather than 2 MiB, or from the response rather than the request. After any throttle, the reader assumes both kinds
+//! of strictness. If the reader had already waited long enough for a strict shard, the cause is another consumer, and
+//! the reader lowers its share.
 //!
-//! **A reader that is only a little behind keeps its full share,** so a live consumer wins against a backfill.
+//! **A reader that is only slightly behind keeps its full share,** so a live consumer takes priority over a backfill.
 //!
-//! **A reader of a busy shard needs a larger share,** or it would fall ever further behind while it gives way. The
-//! change of its lag tells how fast its records were written.
+//! **A reader of a busy shard needs a larger share,** or it would fall further and further behind while it yields to
+//! other consumers. The write rate is derived from the change in the reader's lag.
 
 use std::{hash::BuildHasher, ops::Range, time::Duration};
 
 use foldhash::quality::FixedState;
 use tokio::time::Instant;
 
-/// The share of a reader that knows of no other consumer.
+/// The share of the quota that a reader uses while it has detected no other consumer.
 const UNCONTENDED_SHARE: f64 = 0.925;
 
-/// The bounds of the share beside another consumer. At the upper one, two usual pages lie between two gaps. The lower
-/// one lets three readers take turns.
+/// The bounds on the share while another consumer competes for the quota. At the upper bound, two pages of the usual
+/// size lie between two gaps. The lower bound lets three readers take turns.
 const MAX_CONTENDED_SHARE: f64 = 0.55;
 const MIN_CONTENDED_SHARE: f64 = 0.35;
 
-/// The parts of the quota at which a shard is filled so fast that these bounds rise, and by how much each rises with
-/// that part. Beyond this range they stay at their highest, which a lone reader of a full shard needs to catch up.
+/// The range of write rates, as fractions of the read quota, over which the contended bounds rise. The two slopes give
+/// the rise of each bound per unit of write rate. Above this range the bounds stay at their maximum, which a lone
+/// reader needs to catch up on a shard that is written at its limit.
 const BUSY_FILL_RANGE: Range<f64> = 0.25..0.47;
 const MAX_SHARE_SLOPE: f64 = 1.5;
 const MIN_SHARE_SLOPE: f64 = 2.0;
 
-/// The weight that the earlier pages keep at each page.
+/// The factor by which the weight of earlier pages decays with each new page.
 const FILL_RATE_DECAY: f64 = 0.95;
 
-/// The factor for the share at a throttle, and what the share gains for each second of the quota that is read.
+/// The multiplicative decrease of the share when another consumer causes a throttle, and its additive increase per
+/// second of quota used.
 const SHARE_DECREASE_FACTOR: f64 = 0.7;
 const SHARE_INCREASE_PER_SEC: f64 = 0.15;
 
-/// How long after a throttle the reader still assumes another consumer, and a shard that counts strictly.
+/// How long after a throttle the reader continues to assume a competing consumer, and a shard that counts strictly,
+/// respectively.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(15);
 const STRICT_QUOTA_WINDOW: Duration = Duration::from_mins(2);
 
-/// The bytes a second of a shard that counts strictly.
+/// The byte quota of a shard that counts strictly.
 const STRICT_BYTES_PER_SEC: f64 = 2_000_000.0;
 
-/// The shortest gap, in seconds: the default `poll_interval` and a round trip.
+/// The minimum length of an idle gap, in seconds: the default `poll_interval` plus a round trip.
 const MIN_IDLE_GAP_SECS: f64 = 1.03;
 
-/// The most by which jitter lengthens a gap, as a part of the headroom.
+/// The maximum by which jitter lengthens a gap, as a fraction of the unused share.
 const MAX_JITTER_FRACTION: f64 = 0.15;
 
-/// What a new reader owes, in seconds. Its first gap then comes after 11 s rather than 13.
+/// The idle debt of a new reader, in seconds. It moves the first gap from 13 s to 11 s after the start.
 const INITIAL_IDLE_DEBT_SECS: f64 = 0.15;
 
-/// The seconds that a throttle pays in advance. A reader that had to wait then reads on for long enough to throttle
-/// the one that made it wait.
+/// The idle time credited for a throttle, in seconds. A throttled reader then reads for long enough to throttle the
+/// competing reader in turn.
 const THROTTLE_CREDIT_SECS: f64 = 1.0;
 
-/// A reader gives way to others once it lags by this much, or has read so many pages without reaching the tip.
+/// A reader yields to other consumers once it lags by this much, or has read [`BACKFILL_PAGE_THRESHOLD`] pages without
+/// reaching the tip.
 const BACKFILL_LAG_THRESHOLD: Duration = Duration::from_secs(30);
 const BACKFILL_PAGE_THRESHOLD: u32 = 20;
 
-/// A page, as the share sees it.
+/// The quota cost and the lag of one page.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageCost {
     pub(crate) bytes: usize,
-    /// How long these bytes take at the quota, and how much of that had passed when the response came.
+    /// How long `bytes` takes to read at the quota. `elapsed` is how much of that time had passed when the response
+    /// arrived.
     pub(crate) quota_time: Duration,
     pub(crate) elapsed: Duration,
-    /// How far the page is behind the tip. None at the tip.
+    /// How far the page is behind the tip, or `None` at the tip.
     pub(crate) lag: Option<Duration>,
 }
 
-/// How fast the records of the last pages were written.
+/// A moving estimate of the rate at which producers wrote the records of recent pages.
 #[derive(Debug, Default)]
 struct FillRate {
-    /// When the last page came, and its lag.
+    /// The arrival time and the lag of the last page.
     last_page: Option<(Instant, Duration)>,
-    /// The seconds that the pages take at the quota, and in which their records were written.
+    /// Decaying sums over recent pages: the seconds that they take to read at the quota, and the seconds over which
+    /// their records were written.
     quota_secs: f64,
     written_secs: f64,
 }
 
 impl FillRate {
+    /// Adds a page to the estimate. The time span over which its records were written is the time since the previous
+    /// page plus the decrease in lag.
     fn record_page(&mut self, quota_time: Duration, lag: Duration, now: Instant) {
         if let Some((at, lag_before)) = self.last_page.replace((now, lag)) {
             let written = (now - at).saturating_add(lag_before).as_secs_f64() - lag.as_secs_f64();
@@ -96,34 +107,36 @@ impl FillRate {
         }
     }
 
-    /// The bounds of the share beside another consumer.
+    /// Returns the minimum and maximum share while another consumer competes for the quota. Both rise with the shard's
+    /// write rate.
     fn share_bounds(&self) -> (f64, f64) {
-        // Before the second page, and for records that were all written at once, the pages show no rate.
+        // No rate can be measured before the second page, or if all records were written at the same time.
         let fill_ratio = if self.written_secs > 0.0 { self.quota_secs / self.written_secs } else { 0.0 };
         let excess = fill_ratio.clamp(BUSY_FILL_RANGE.start, BUSY_FILL_RANGE.end) - BUSY_FILL_RANGE.start;
         (MIN_CONTENDED_SHARE + MIN_SHARE_SLOPE * excess, MAX_CONTENDED_SHARE + MAX_SHARE_SLOPE * excess)
     }
 }
 
-/// See the module.
+/// A reader's adaptive share of its shard's byte quota, which it enforces by inserting idle gaps between reads.
 #[derive(Debug)]
 pub(crate) struct QuotaShare {
     fill_rate: FillRate,
     share: f64,
-    /// The idle time that the reader owes, in seconds. Negative after a throttle.
+    /// The idle time that the reader still has to leave to other consumers, in seconds. Negative after a throttle.
     idle_debt_secs: f64,
-    /// When the bytes of the last page are paid for: as the reader counts, and as a strict shard does.
+    /// When the quota has recovered from the last page, by the reader's own accounting. `strict_quota_free_at` is the
+    /// same time for a shard that counts strictly.
     quota_free_at: Option<Instant>,
     strict_quota_free_at: Option<Instant>,
     throttled_at: Option<Instant>,
-    /// The last throttle that another consumer has caused.
+    /// When another consumer last caused a throttle.
     contended_at: Option<Instant>,
     pages_since_tip: u32,
     jitter_state: u64,
 }
 
 impl QuotaShare {
-    /// Readers with different seeds have different jitter.
+    /// Creates the state of a new reader. Different values of `seed` give different jitter.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             fill_rate: FillRate::default(),
@@ -138,7 +151,7 @@ impl QuotaShare {
         }
     }
 
-    /// Notes that a read is sent. The time for which the reader was idle pays its debt.
+    /// Records that a read was sent at `at`. The time for which the quota was unused before that reduces the idle debt.
     pub(crate) fn on_read_sent(&mut self, at: Instant) {
         if let Some(free_at) = self.quota_free_at.take()
             && self.idle_debt_secs > 0.0
@@ -147,7 +160,10 @@ impl QuotaShare {
         }
     }
 
-    /// Notes that the read was throttled which was sent at this time.
+    /// Records that the read sent at `sent_at` was throttled.
+    ///
+    /// If even a shard that counts strictly should have accepted the read, another consumer is the cause, and the share
+    /// is lowered.
     pub(crate) fn on_throttled(&mut self, sent_at: Instant) {
         if self.strict_quota_free_at.take().is_none_or(|free_at| free_at <= sent_at) {
             let (min_share, max_share) = self.fill_rate.share_bounds();
@@ -158,7 +174,11 @@ impl QuotaShare {
         self.idle_debt_secs = -THROTTLE_CREDIT_SECS;
     }
 
-    /// Notes a page that has come at this time. Returns how long the next read has to wait for the sake of its bytes.
+    /// Records a page that arrived at `now`, and returns how long the next read must wait to stay within the reader's
+    /// share of the byte quota.
+    ///
+    /// The delay is the page's remaining quota time, plus an idle gap once the idle debt has reached
+    /// [`MIN_IDLE_GAP_SECS`].
     pub(crate) fn on_page(&mut self, page: PageCost, now: Instant) -> Duration {
         let is_within = |since: Option<Instant>, time| since.is_some_and(|since| now < since + time);
         let strict_time =
@@ -188,7 +208,7 @@ impl QuotaShare {
         } else {
             UNCONTENDED_SHARE
         };
-        // A round trip that is longer than the time of the page has left the quota idle.
+        // If the round trip took longer than the page's quota time, the quota was already idle for the difference.
         let idle = page.elapsed.saturating_sub(time).as_secs_f64();
         self.idle_debt_secs += (time.as_secs_f64() * (1.0 / share - 1.0) - idle).max(0.0);
         if self.idle_debt_secs < MIN_IDLE_GAP_SECS {
@@ -199,7 +219,7 @@ impl QuotaShare {
         ))
     }
 
-    /// A number from 0 to 1.
+    /// Returns a pseudo-random number from 0 to 1.
     fn next_random(&mut self) -> f64 {
         self.jitter_state = FixedState::default().hash_one(self.jitter_state);
         f64::from(u32::try_from(self.jitter_state >> 32).unwrap_or(0)) / f64::from(u32::MAX)

@@ -1,8 +1,8 @@
-//! One shard as a stream of pages.
+//! Turns a shard's reader into a stream of pages.
 //!
-//! **One page ahead, one task per page.** While the user works through one page, a task reads the next one: through
-//! empty responses, throttles and errors, until it holds records. An idle shard's iterator therefore stays fresh
-//! however slow the user is (R8).
+//! **One page ahead, one task per page.** While the user processes one page, a task reads the next page. The task
+//! continues through empty responses, throttles and errors until it has records. An idle shard's iterator therefore
+//! stays fresh, however slow the user is (R8).
 
 use std::{panic::resume_unwind, pin::Pin, sync::Arc};
 
@@ -23,22 +23,23 @@ use crate::{
     },
 };
 
-/// The pages of a shard in order, each with the shard. The stream ends when the shard is at its end or its tip, its
-/// reader gave up, or its generation is over.
+/// A shard's pages in order, each paired with the shard. The stream ends when the shard reaches its end or the stop of
+/// a bounded read, when its reader gives up, or when its generation ends.
 ///
 /// The stream is `Sync`, so that futures that borrow a subscription can move to other threads.
 pub(crate) type PageStream = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + Sync>>;
 
-/// Starts reading at once, or after the backoff of a set that failed (A10), and yields each page when the shard has
-/// room for its records. All reads run on the runtime that calls this: the stream may be polled on one that ends
-/// earlier.
+/// Starts reading, and returns a stream that yields each page once the shard has capacity for its records.
+///
+/// Reading starts immediately, or after the backoff for a nacked `AckSet` (A10). All reads run on the caller's runtime,
+/// because the stream may be polled on a runtime that shuts down earlier.
 pub(crate) fn page_stream(reader: ShardReader) -> PageStream {
     let retry_at = reader.shard().take_retry_at().filter(|at| Instant::now() < *at);
     let count_guard = reader.shard().context.shard_count.register();
     Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current(), count_guard), yield_page))
 }
 
-/// The read that runs while the user works through a page. Dropping this aborts the read.
+/// The read that runs while the user processes a page. Dropping this aborts the read.
 struct ReadAhead {
     shard: Arc<Shard>,
     generation: u64,
@@ -47,7 +48,7 @@ struct ReadAhead {
     count_guard: ShardCountGuard,
 }
 
-/// The page after the one that the user works through.
+/// The state of the page that follows the page being processed.
 enum NextPage {
     Reading(AbortOnDropHandle<Option<(ShardReader, Page)>>),
     Ready(Box<(ShardReader, Page)>),
@@ -56,6 +57,7 @@ enum NextPage {
 }
 
 impl ReadAhead {
+    /// Spawns a task on `runtime` that reads the next page, starting no earlier than `not_before`.
     fn start(reader: ShardReader, not_before: Option<Instant>, runtime: Handle, count_guard: ShardCountGuard) -> Self {
         Self {
             shard: Arc::clone(reader.shard()),
@@ -66,11 +68,11 @@ impl ReadAhead {
         }
     }
 
-    /// Waits until the next page is read, or there is none.
+    /// Waits for the read task to finish, and stores its result in `next`. Rethrows a panic from the task.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: a page that was read stays here.
+    /// Cancel safe: a page that has been read stays in `next`.
     async fn wait_for_page(&mut self) {
         if let NextPage::Reading(task) = &mut self.next {
             self.next = match task.await {
@@ -81,8 +83,10 @@ impl ReadAhead {
         }
     }
 
-    /// Waits until the rest of the previous page can be delivered. A page that is read meanwhile has to wait behind it,
-    /// so it is parked; otherwise it would keep other shards from reading.
+    /// Waits until the remainder of the previous page can be delivered.
+    ///
+    /// A page that is read in the meantime has to wait behind that remainder, so it is parked. Otherwise it would keep
+    /// other shards from reading.
     async fn wait_for_remainder_capacity(&mut self) -> Result<(), GenerationOver> {
         let (shard, generation) = (Arc::clone(&self.shard), self.generation);
         select! {
@@ -97,6 +101,8 @@ impl ReadAhead {
     }
 }
 
+/// Sleeps until `not_before`, then reads the next page and reports it to the shard. Returns the reader with the page,
+/// or `None` if the reader has no more pages or was stopped.
 async fn read_page(reader: ShardReader, not_before: Option<Instant>) -> Option<(ShardReader, Page)> {
     if let Some(at) = not_before {
         let stop = reader.opening().stop.clone();
@@ -105,7 +111,10 @@ async fn read_page(reader: ShardReader, not_before: Option<Instant>) -> Option<(
     reader.next_page().await.inspect(|(reader, page)| reader.shard().on_page_read(page))
 }
 
-/// The next page: the rest of the previous one if it was set aside, or the one that was read ahead.
+/// Produces the next item of the page stream, once the shard can deliver it. Returns `None` when the stream ends.
+///
+/// The item is the parked remainder of the previous page, if there is any. Otherwise it is the page that was read
+/// ahead, and the following read is started.
 async fn yield_page(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
     let shard = Arc::clone(&ahead.shard);
     let waiting_shards = &shard.context.pipeline.waiting_shards;

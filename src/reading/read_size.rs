@@ -1,18 +1,19 @@
-//! How many records a read asks for, and how many bytes it reserves for them (R7, A5): pure.
+//! Decides how many records a read requests, and how many bytes it reserves for them (R7, A5). The logic is pure.
 //!
-//! **The quota and the memory count bytes, and a read can only be limited in records.** A thousand small records a read
-//! reach a quarter of a shard's quota, and a thousand large ones make a page of 10 MiB. So a shard that lags asks for
-//! as many records as make a page of about 1 MiB, at the size that its last records had.
+//! **The quota and the memory budget count bytes, but a read can only be limited in records.** A thousand small records
+//! per read reach only a quarter of a shard's quota, while a thousand large records make a page of 10 MiB. So a lagging
+//! shard requests enough records for a page of about 1 MiB, based on the size of its last records.
 //!
-//! **A user who allows fewer reads wants to leave room.** Each read then grows only to a fifth of the quota. A read of
-//! small records still asks for what producers may write until the next read, which comes a second after the response.
+//! **A user who lowers `reads_per_second` wants to leave quota for other consumers.** Each read then grows only to a
+//! fifth of the quota. A read of small records still requests as many as producers can write before the next read,
+//! which is sent a second after the response.
 //!
-//! **Pages shrink while many shards hold one.** Behind a slow sink, every shard then has a page within
-//! `max_buffered_bytes`, and none waits for the others. The sink limits the rate in that case, not the reads.
+//! **Pages shrink while many shards hold a page.** With a slow sink, every shard can then hold a page within
+//! `max_buffered_bytes`, and no shard waits for the others. In that case the sink limits the throughput, not the reads.
 //!
-//! **A read of many small records reserves more than it expects.** A producer that turns on aggregation makes the
-//! records of all shards larger at once, and every read under way then brings 10 MiB. The larger reservation keeps such
-//! reads few.
+//! **A read of many small records reserves more than it expects.** When a producer turns on aggregation, the records of
+//! all shards grow at the same time, and every read in flight returns 10 MiB. The larger reservation limits how many
+//! such reads are in flight.
 
 use std::time::Duration;
 
@@ -22,41 +23,44 @@ use crate::{
     kinesis::PageRecords,
 };
 
-/// The bytes of a page while its shard lags. Two such reads a second reach the quota, also with a long round trip.
+/// The target page size for a lagging shard. Two such reads per second reach the quota, even with a long round trip.
 const TARGET_PAGE_BYTES: usize = 1 << 20;
 
-/// The reads a second that a shard allows, and the bytes of its quota that fall to each.
+/// The reads per second that a shard allows, and each read's portion of the byte quota.
 const READS_PER_SECOND: u32 = 5;
 const QUOTA_BYTES_PER_READ: usize = (2 << 20) / READS_PER_SECOND as usize;
 
-/// The records a second that a reader with few reads must be able to take: what producers may write to a shard, and a
-/// twentieth more to catch up.
+/// The records per second that a reader with a lowered read rate must be able to fetch: a shard's write limit, plus 5%
+/// to catch up.
 const MIN_RECORDS_PER_SECOND: u32 = 1_050;
 
-/// A read reserves a third of what it would bring if its records had grown to this size.
+/// The assumed size of an aggregated record. A lagging read reserves at least a third of what it would return if its
+/// records had grown to this size.
 const AGGREGATED_RECORD_BYTES: usize = 10 << 10;
 
-/// What decides the size of a read.
+/// The inputs that determine the size of a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadSize {
     pub(crate) forecast: Forecast,
-    /// The mean bytes of a record on the last page of the shard, or else of any shard. None before the first page.
+    /// The mean record size on the shard's last page, or else on the last page of any shard. `None` before the first
+    /// page.
     pub(crate) record_bytes: Option<usize>,
-    /// The bytes of the budget that one page may take.
+    /// The bytes of the read budget that one page may use.
     pub(crate) budget_share: usize,
     pub(crate) reads_per_second: u32,
-    /// How long the last read with records has taken.
+    /// The duration of the last read that returned records.
     pub(crate) round_trip: Duration,
     /// The user's read limit or batch size.
     pub(crate) limit: Option<u32>,
-    /// The most records that fit a small `max_buffered_bytes`.
+    /// The maximum number of records that fit a small `max_buffered_bytes`.
     pub(crate) max_records_in_budget: u32,
-    /// How often timeouts have halved the read.
+    /// How many times the record limit is halved because of timeouts.
     pub(crate) halvings: u32,
 }
 
 impl ReadSize {
-    /// `byte_cap` is the bytes to which the budget has cut the read.
+    /// Returns the number of records to request, at least 1. `byte_cap` is the size at which the budget has capped this
+    /// read, if any.
     pub(crate) fn record_limit(self, byte_cap: Option<usize>) -> u32 {
         let record_cap =
             byte_cap.zip(self.record_bytes).map(|(bytes, record_bytes)| bytes / (record_bytes + RECORD_OVERHEAD));
@@ -66,6 +70,11 @@ impl ReadSize {
             .max(1)
     }
 
+    /// Returns the record limit for a read when the user has set no limit.
+    ///
+    /// A read at the tip, or without a known record size, uses the default. Otherwise the limit aims at a page of
+    /// [`TARGET_PAGE_BYTES`], or at a fifth of the quota if the user has lowered the read rate, and stays within the
+    /// page's share of the budget.
     fn limit_from_record_size(self) -> u32 {
         let max_records = match self.forecast {
             Forecast::AtTip { .. } | Forecast::Exactly(_) => return DEFAULT_READ_RECORDS,
@@ -84,19 +93,24 @@ impl ReadSize {
         u32::try_from(records).unwrap_or(max_records).clamp(1, max_records)
     }
 
-    /// The fewest records with which the allowed reads keep up. Each allowance takes a second and a round trip.
+    /// Returns the minimum records per read with which `reads_per_second` reads keep up with the producers, and at
+    /// least the default limit. Each group of that many reads takes a second plus a round trip.
     fn min_records_to_keep_up(self) -> usize {
         let period = Duration::from_secs(1) + self.round_trip;
         let records = (period * MIN_RECORDS_PER_SECOND / self.reads_per_second.max(1)).as_secs();
         usize::try_from(records).unwrap_or(usize::MAX).max(DEFAULT_READ_RECORDS as usize)
     }
 
-    /// A page with which the allowed reads ask for a quarter more than the quota. A larger one would only take memory.
+    /// Returns the page size at which the allowed reads request 25% more than the byte quota, and at least
+    /// [`TARGET_PAGE_BYTES`]. A larger page would only use more memory.
     fn page_bytes_at_quota(self) -> usize {
         TARGET_PAGE_BYTES.max((5 << 19) / self.reads_per_second.max(1) as usize)
     }
 
-    /// The forecast for a read of this size, which may be larger or smaller than the last one.
+    /// Returns the forecast adjusted to this read's record limit, which may be larger or smaller than the last read's.
+    ///
+    /// For a lagging shard, the forecast also allows for records that suddenly grow because a producer turns on
+    /// aggregation.
     pub(crate) fn forecast(self) -> Forecast {
         match (self.forecast, self.record_bytes) {
             (Forecast::Behind { .. }, Some(record_bytes)) => {
@@ -111,7 +125,7 @@ impl ReadSize {
     }
 }
 
-/// The bytes that these records take while they are held.
+/// Returns the bytes that `records` count against the read budget, including the overhead per record.
 pub(super) fn held_bytes(records: &PageRecords) -> usize {
     records.bytes() + records.len() * RECORD_OVERHEAD
 }

@@ -1,15 +1,16 @@
-//! What a reader needs of the service: a place in its shard, and the records from there on.
+//! The source from which a reader gets a shard's records: a shard iterator or a fan-out subscription.
 //!
-//! **This is the seam between polling and enhanced fan-out.** [`open`] finds a place, and
-//! [`Reader`](crate::reading::reader::Reader) takes one answer after the other from it. Both ways give the same answer:
-//! records, the next place or the end of the shard, how far the tip is, and the children. So everything above works
-//! with both: order, settling, leases, resharding, redelivery, seeks and the budget. They differ in three points:
+//! **This is the seam between polling and enhanced fan-out.** [`open`] opens a source, and the
+//! [`ShardReader`](crate::reading::reader::ShardReader) takes one response after another from it. Both modes give the
+//! same information: the records, the next position or the end of the shard, the lag, and the child shards. So all
+//! higher layers work with both modes: ordering, settling, leases, resharding, redelivery, seeks and the budget. The
+//! modes differ in three ways:
 //!
 //! | | polling | enhanced fan-out |
 //! |---|---|---|
-//! | a place | an iterator, valid for five minutes | a live subscription, which ends after five minutes |
-//! | the next answer | comes when the reader asks, so calls are paced | comes when it is there, so nothing is paced |
-//! | after a failure | the same iterator is good | a new subscription continues after the last event |
+//! | source | an iterator, valid for five minutes | a live subscription, which ends after five minutes |
+//! | next response | requested by the reader, so calls are paced | pushed when available, so nothing is paced |
+//! | after a failure | the same iterator is still valid | a new subscription continues after the last event |
 
 use std::time::Duration;
 
@@ -22,28 +23,30 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A place in a shard from which a reader takes records.
+/// An open position in a shard, from which a reader gets records.
 #[derive(Debug)]
 pub(crate) enum ReadSource {
-    /// The iterator of the next GetRecords call.
+    /// The iterator for the next GetRecords call.
     Iterator(String),
-    /// A live subscription to the shard.
+    /// A live fan-out subscription to the shard.
     Feed(FanOutFeed),
 }
 
-/// A place that the service gave, and when it did.
+/// A newly opened source, with the service time from the response that opened it.
 #[derive(Debug)]
 pub(crate) struct OpenedSource {
     pub(crate) source: ReadSource,
     pub(crate) now: Option<ServiceTime>,
 }
 
-/// Finds the place of an origin: one call, in the way in which the subscription reads. A live subscription may be
-/// silent for `patience`.
+/// Opens the shard at `origin` with a single call. Subscribes if the subscription has a fan-out consumer, and otherwise
+/// gets a shard iterator.
+///
+/// A fan-out subscription fails if it is silent for `silence_timeout`.
 ///
 /// # Cancel safety
 ///
-/// A dropped future ends the subscription that it began.
+/// Dropping the future ends any fan-out subscription that it started.
 pub(crate) async fn open(
     context: &SubscriptionContext,
     shard: &ShardId,

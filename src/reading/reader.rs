@@ -1,19 +1,17 @@
-//! Reading one shard: the loop over GetRecords, or over the events of a subscription, and how it handles each response
-//! (R1, R7 to R11).
+//! The read loop of one shard, over GetRecords responses or fan-out events (R1, R7 to R11).
 //!
-//! A reader runs ahead of the user by one page: [`ShardReader::next_page`] continues through empty responses, throttles,
-//! expired iterators and errors until it holds records, and stops there.
+//! A reader runs one page ahead of the user: [`ShardReader::next_page`] continues through empty responses, throttles,
+//! expired iterators and errors, and returns once it has records.
 //!
-//! **It does not matter where records come from.** The [`ReadSource`] that the reader takes them from is an iterator or a
-//! live subscription; `pushed` has what only a subscription needs. `call` makes one GetRecords call, and `response`
-//! takes up what it, or an event, brought.
+//! **The loop is the same for polling and enhanced fan-out.** The reader's [`ReadSource`] is either an iterator or a
+//! live subscription. `fan_out` has the code that only a subscription needs, `get_records` makes one GetRecords call,
+//! and `response` processes the resulting response or event.
 //!
-//! **The reader retries GetRecords itself;** nothing below it does. It has to pace reads by the shard's limits and has
-//! to know about each failed attempt.
+//! **The reader retries GetRecords itself;** no lower layer does. The reader has to pace reads by the shard's limits,
+//! so it must see every failed attempt.
 //!
-//! **A failure can ask for a look at the stream.** A refused position, a shard that the service does not find and an
-//! expired iterator make the next listing check the stream's creation time as well (see
-//! `coordination/coordinator/listing.rs`).
+//! **A failure can trigger a stream check.** After a refused position, a shard that is not found or an expired
+//! iterator, the next listing also checks the stream's creation time (see `coordination/coordinator/listing.rs`).
 
 use std::{hash::BuildHasher, mem, pin::pin, sync::Arc};
 
@@ -58,16 +56,17 @@ use self::{
     sink::{PendingSinkClaim, SinkClaimOutcome},
 };
 
-/// After how long a read is late: as long as the largest response takes at a shard's byte rate. A few reads that hang
-/// must not keep all others from reading.
+/// A read counts as late after this time, which is how long the largest response takes at a shard's byte rate. A few
+/// hanging reads must not keep all other shards from reading.
 const LATE_READ_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// How long an iterator is used. It expires five minutes after the service returned it.
+/// How long an iterator is used before it is replaced. It expires five minutes after the service returned it.
 ///
 /// Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetShardIterator.html>.
 const ITERATOR_TTL: Duration = Duration::from_secs(290);
 
-/// Waits for the service while it holds room, which becomes late meanwhile.
+/// Awaits `call`, and marks `grant` as late if the call takes longer than [`LATE_READ_THRESHOLD`], so that a hanging
+/// call cannot block the reads of other shards. The call is never cancelled.
 async fn await_with_grant<T>(grant: Option<&mut ReadGrant>, call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     if let Some(grant) = grant {
@@ -82,97 +81,98 @@ async fn await_with_grant<T>(grant: Option<&mut ReadGrant>, call: impl Future<Ou
 /// Where the next read starts.
 #[derive(Debug)]
 enum ReadCursor {
-    /// Nowhere: a new place has to be opened.
+    /// No source is open. The read loop opens a new source before the next read.
     Unopened,
     Open(ReadSource),
-    /// The tip is reached, and reading stops there. Nothing before this time is unread.
+    /// A bounded read has reached its stop. Holds the time before which all records have been read, if known.
     Stopped(Option<i64>),
-    /// The shard has no more records. Its children, if the service names them.
+    /// The shard has no more records. Holds its child shards, if the service named them.
     End(Vec<ListedShard>),
 }
 
-/// Whether the reader has lost its checkpoint (H7).
+/// Whether the reader has lost its checkpoint, and whether that has been reported (H7).
 #[derive(Debug)]
 enum CheckpointLoss {
     None,
-    /// The error waits until a later start would not repeat it.
+    /// The error is held back until a restart of the program would not repeat it.
     Unreported(Box<KinesisError>),
     Reported,
 }
 
-/// What the line "opened the shard" says.
+/// The fields of the "opened the shard" log line.
 #[derive(Debug)]
 struct OpeningLogEntry {
     origin: Origin,
-    /// Why the shard opens there, if a sink was asked.
+    /// The reason for this origin, if the sink was queried.
     decided_by: Option<&'static str>,
     position: Option<SinkPosition>,
 }
 
-/// The reader of one shard under one lease.
+/// Reads one shard under one lease.
 #[derive(Debug)]
 pub(crate) struct ShardReader {
     context: Arc<SubscriptionContext>,
     shard: Arc<Shard>,
     opening: ShardOpening,
     cursor: ReadCursor,
-    /// Where a new iterator starts: after the last record that was read, or where the shard was opened.
+    /// Where a new iterator starts: after the last record read, or where the shard was opened.
     resume_at: Origin,
-    /// What is known to be empty behind `resume`.
+    /// The stretch after `resume_at` that is known to have no records.
     quiet: QuietStretch,
-    /// A time that the service had told before the next page was asked for, or its subscription began.
+    /// The last time that the service had reported before the current read was sent, or its fan-out subscription
+    /// started.
     service_time_at_request: Option<i64>,
-    /// What the sink has to answer before anything is read.
+    /// The sink claim that must succeed before anything is read.
     pending_claim: Option<PendingSinkClaim>,
-    /// None until the origin is decided, and after the line is logged.
+    /// The log line that is still to be written. `None` until the origin is decided, and after the line is logged.
     opening_log: Option<OpeningLogEntry>,
     pacer: ReadPacer,
     failure_streak: ReadFailureStreak,
     fan_out: FanOutReaderState,
-    /// Reads in a row whose iterator had expired.
+    /// The number of consecutive reads whose iterator had expired.
     expired_iterators: u32,
-    /// Empty responses in a row that ended the shard although it is listed as open.
+    /// Consecutive empty responses that ended the shard although it is listed as open.
     unconfirmed_ends: UnconfirmedEnds,
-    /// A response has ended the closed shard without children, and no record has followed.
+    /// Whether a response ended the closed shard without naming children, and no record has followed since.
     has_ended: bool,
-    /// How many bytes the next read may bring.
+    /// The expected size of the next response.
     forecast: Forecast,
-    /// The bytes of the last response, if there was no room for it.
+    /// The size of the last response, if it was discarded because the budget had no capacity for it.
     refused_bytes: Option<usize>,
     catch_up: CatchUpState,
-    /// A record was read in this generation.
+    /// Whether a record has been read in this generation.
     has_read: bool,
-    /// When the service gave the iterator.
+    /// When the service returned the current iterator.
     iterator_issued_at: Instant,
-    /// A record was read since the iterator was placed. Until then, the position may lead nowhere.
+    /// Whether a record has been read since the source was last opened. Until then, the position may have expired.
     has_read_since_open: bool,
-    /// Detects a place that the service does not accept.
+    /// Detects a position that the service refuses.
     refused_position: RefusedPositionDetector,
-    /// Detects a checkpoint that leads nowhere.
+    /// Detects an expired checkpoint whose iterator never returns records.
     stuck_iterator: StuckIteratorDetector,
-    /// Detects a position behind which records have expired.
+    /// Detects records that expired before they were read.
     expired_position: ExpiredPositionDetector,
     checkpoint_loss: CheckpointLoss,
-    /// Detects that the shard lags because its reads ask for few records.
+    /// Detects that the shard lags because its reads request too few records.
     slow_reads: SlowReadDetector,
     /// Adds consumer, stream, shard and epoch to each log line of this reader.
     span: Span,
 }
 
-/// The outcome of one call.
+/// The outcome of one iteration of the read loop.
 enum ReadStep {
     Page(Box<Page>),
-    /// No page yet: read again.
+    /// There is no page yet, so the loop continues.
     Retry,
-    /// Nothing more to read: the reader gave up, or its generation is over.
+    /// Reading has stopped, for example because the reader gave up or its generation ended.
     Stopped,
 }
 
 impl ShardReader {
-    /// A reader that starts at `origin`.
+    /// Creates a reader that starts at `origin`.
     pub(crate) fn new(shard: Arc<Shard>, opening: ShardOpening, origin: Origin) -> Self {
         let context = Arc::clone(&shard.context);
-        // At the level of errors, so that it is there for each line that is logged.
+        // The span has the ERROR level, so that it is enabled whenever any line is logged.
         let span = tracing::error_span!(
             "read", consumer = %context.consumer, stream = %context.stream, shard = %shard.id, epoch = opening.epoch
         );
@@ -212,7 +212,8 @@ impl ShardReader {
         }
     }
 
-    /// Notes that no record behind its origin arrived until this time (R14).
+    /// Applies a quiet mark, which states that no record arrived between the reader's origin and `until` (R14). The
+    /// reader may then open the shard at that time.
     pub(crate) fn set_quiet_until(&mut self, until: Option<i64>) {
         if let Some(until) = until {
             self.shard.set_quiet_until(self.opening.generation, until);
@@ -221,13 +222,17 @@ impl ShardReader {
         self.quiet = QuietStretch::from_mark(until);
     }
 
-    /// Notes when an earlier bounded read has stopped at this reader's origin (H7).
+    /// Sets the time at which an earlier bounded read stopped at this reader's origin. Records that expired before that
+    /// time are not a loss (H7).
     pub(crate) fn set_previous_stop(&mut self, stopped_at: Option<i64>) {
         self.expired_position.set_previous_stop(stopped_at, self.context.stop_point.get());
     }
 
-    /// Notes that an earlier start has stored the origin, and no reset. If that start was at the tip, the consumer is
-    /// owed every record since. Another initial position may have been older than the retention from the first (H7).
+    /// Records that the origin was stored by an earlier start of the consumer, and not by a reset.
+    ///
+    /// If that start was at `latest`, the consumer must receive every record since then, so an expiry after the
+    /// origin's time is a loss. Any other initial position may have been older than the retention period from the
+    /// outset (H7).
     pub(crate) fn mark_resuming_earlier_start(&mut self) {
         let settings = &self.context.settings;
         let mut positions = settings.start_at.iter().chain(&settings.initial_position);
@@ -238,7 +243,7 @@ impl ShardReader {
         }
     }
 
-    /// Returns this reader with `place` as its first place.
+    /// Returns this reader with an already opened `source` as its first source.
     pub(crate) fn with_source(self, source: ReadSource) -> Self {
         Self { cursor: ReadCursor::Open(source), ..self }
     }
@@ -251,21 +256,25 @@ impl ShardReader {
         &self.opening
     }
 
-    /// Fetches the first iterator, once. A failure is reported and counts. Call [`resolve_latest`](Self::resolve_latest) afterwards.
+    /// Makes one attempt to open the first source. A failure is reported, and counts towards giving up. Call
+    /// [`resolve_latest`](Self::resolve_latest) afterwards.
     pub(crate) async fn open(&mut self) {
         let span = self.span.clone();
         self.open_first().instrument(span).await;
     }
 
-    /// Puts this origin in the place of LATEST, so that a later iterator does not begin at a later tip (L5, R8).
+    /// Replaces a `LATEST` origin with the fixed `origin`, so that a later iterator does not start at a later tip and
+    /// skip records (L5, R8).
     pub(crate) fn resolve_latest(&mut self, origin: Origin) {
         if self.resume_at == Origin::Latest {
             self.resume_at = origin;
         }
     }
 
-    /// Logs once where the shard opens, as soon as that is decided. Call this after [`resolve_latest`](Self::resolve_latest): whoever
-    /// sees the line may publish a record at once, and a later tip would skip that record (L5).
+    /// Logs where the shard opens. Logs only once, and only after the origin is decided.
+    ///
+    /// Call this after [`resolve_latest`](Self::resolve_latest): a user who sees the line may publish a record
+    /// immediately, and opening at a later tip would skip that record (L5).
     pub(crate) fn log_opening(&mut self) {
         if let Some(OpeningLogEntry { origin, decided_by, position }) = self.opening_log.take() {
             let (shard, epoch, position) = (&self.shard.id, self.opening.epoch, position.map(tracing::field::display));
@@ -276,6 +285,8 @@ impl ShardReader {
         }
     }
 
+    /// Makes one attempt to claim the sink, if required, and to open the first source. On success, resolves a `LATEST`
+    /// origin to the service time of the response. After a failure, the read loop retries.
     async fn open_first(&mut self) {
         if self.try_claim_sink().await != SinkClaimOutcome::Claimed || matches!(self.cursor, ReadCursor::End(_)) {
             return;
@@ -289,19 +300,26 @@ impl ShardReader {
                 }
                 self.set_source(opened.source);
             }
-            // One failure is no reason to stop.
+            // Ignore the returned step: a single failure does not stop the reader.
             Err(failure) => drop(self.on_open_failure(failure, sent_at).await),
         }
     }
 
-    /// Reads until there are records to deliver. None if the shard is at its end or its tip, the reader gave up, or its
-    /// generation is over; the shard knows which.
+    /// Reads until there are records to deliver, and returns the reader together with the page.
+    ///
+    /// Returns `None` if the shard has reached its end or the stop of a bounded read, the reader gave up, or its
+    /// generation ended. The shard's state records which.
     pub(crate) async fn next_page(mut self) -> Option<(Self, Page)> {
         let (stop, span) = (self.opening.stop.clone(), self.span.clone());
         let page = async move { self.read_until_page().await.map(|page| (self, page)) };
         stop.run_until_cancelled(page).instrument(span).await?
     }
 
+    /// Runs the read loop until it has a page: claims the sink if required, then waits for capacity and the pacer
+    /// before each read or reopening.
+    ///
+    /// Returns `None` if reading is over. At the end of the shard or the stop of a bounded read, marks the shard
+    /// accordingly.
     async fn read_until_page(&mut self) -> Option<Page> {
         self.claim_sink_with_retries().await?;
         loop {
@@ -331,17 +349,18 @@ impl ShardReader {
         }
     }
 
-    /// Waits until the next call may be sent: the shard has room for its records, and the pace allows it.
+    /// Waits until the next call may be sent: the shard has capacity for more records, and the pacer allows the call.
     async fn wait_until_ready(&self) -> Result<(), GenerationOver> {
         self.shard.wait_for_capacity(self.opening.generation).await?;
-        // The timer has steps of a millisecond and would wait even for a time that has passed.
+        // The timer has millisecond granularity, and would sleep even for a deadline that has passed.
         if let Some(at) = self.pacer.next_read_at().filter(|at| *at > Instant::now()) {
             sleep_until(at).await;
         }
         Ok(())
     }
 
-    /// Opens a new place where reading continues (R8).
+    /// Opens a new iterator or fan-out subscription at the position where reading continues (R8), and resets the checks
+    /// that apply to a single source.
     async fn reopen(&mut self) -> ReadStep {
         self.wait_until_resubscribable().await;
         let sent_at = Instant::now();
@@ -349,7 +368,8 @@ impl ShardReader {
         match self.open_source().await {
             Ok(opened) => {
                 if let ReadSource::Iterator(_) = &opened.source {
-                    // Reads move `resume` only. The place of the last event would bring back what they have read.
+                    // Polling advances only `resume_at`. Reopening at the last event's continuation would repeat the
+                    // polled records.
                     self.fan_out = FanOutReaderState::default();
                 }
                 self.set_source(opened.source);
@@ -362,11 +382,14 @@ impl ShardReader {
         }
     }
 
+    /// Makes a newly opened `source` the reader's cursor, and records when it was issued.
     fn set_source(&mut self, source: ReadSource) {
         self.shard.update_counts(ShardCounts::on_position_resolved);
         (self.cursor, self.iterator_issued_at) = (ReadCursor::Open(source), Instant::now());
     }
 
+    /// Opens an iterator or fan-out subscription at [`next_origin`](Self::next_origin), and updates the estimate of the
+    /// service's clock from the response.
     async fn open_source(&mut self) -> Result<OpenedSource, ServiceFailure> {
         let clock = &self.context.service_clock;
         self.service_time_at_request = clock.last_reported();
@@ -379,8 +402,11 @@ impl ShardReader {
         Ok(opened)
     }
 
-    /// Where a new iterator or a new subscription starts. The continuation of the last event is exact even if no record
-    /// was read yet: it saves reading a second of old records again at each renewal.
+    /// Returns where a new iterator or fan-out subscription starts: after the last event's continuation, or else at the
+    /// quiet mark, or else at `resume_at`.
+    ///
+    /// The continuation is exact even if no record has been read yet, which avoids rereading a second of old records
+    /// each time the subscription is renewed.
     fn next_origin(&self) -> Origin {
         let continuation = self.fan_out.continuation.clone().map(Origin::After);
         let quiet =

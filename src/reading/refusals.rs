@@ -1,31 +1,33 @@
-//! What it means that the service refuses a subscription to a shard: pure, with the time passed in.
+//! Classifies refusals of a fan-out subscription to a shard. The logic is pure: callers pass the time in.
 //!
-//! **"In use" has three causes,** and the response does not tell them apart. Within five seconds after a subscription
-//! began, the service accepts no other one of the same consumer for its shard: a process that starts again, and an
-//! instance that takes a shard over, always run into this. It also says so if the consumer or the stream is not active,
-//! and if another program uses the consumer. So the first ten seconds of it are expected, and only the rest is an
-//! error.
+//! **The "in use" error has three causes,** and the response does not distinguish them. First, for five seconds after a
+//! subscription starts, the service accepts no other subscription for the same consumer and shard. A restarted process
+//! and an instance that takes over a shard always run into this. Second, the consumer or the stream may not be active.
+//! Third, another program may be using the consumer. So these refusals are expected for ten seconds, and count as
+//! errors only after that.
 //!
-//! **A subscription that another one took over** ends with the same error. Once is expected, too: the lease is about to
-//! move. A reader to which it happens again shares its consumer with another program.
+//! **A subscription that is taken over by another subscriber** ends with the same error. One takeover is also expected,
+//! because the lease is about to move. Repeated takeovers mean that the reader shares its consumer with another
+//! program.
 
 use tokio::time::{Duration, Instant};
 
 use crate::error::service::FailureKind;
 
-/// Within this time after a subscription began, the service refuses the next one for the same consumer and shard.
+/// For this long after a subscription starts, the service refuses another subscription for the same consumer and shard.
 pub(crate) const MIN_RESUBSCRIBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a shard may be in use before that is an error: twice what the service needs.
+/// How long "in use" refusals are expected before they count as errors: twice [`MIN_RESUBSCRIBE_INTERVAL`].
 const IN_USE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// After this time of nothing but refusals, a reader that may poll does so.
+/// After continuous refusals for this long, a reader falls back to polling if the settings allow it.
 const POLLING_FALLBACK_DELAY: Duration = Duration::from_secs(30);
 
-/// The fewest refusals that count as lasting. A reader may wait for long between two of them, for room.
+/// The minimum number of refusals that count as persistent. Time alone is not enough, because a reader may wait a long
+/// time for capacity between two attempts.
 const MIN_PERSISTENT_REFUSALS: u32 = 3;
 
-/// The refusals of one reader in a row.
+/// Tracks one reader's consecutive refused subscriptions, and its takeovers.
 #[derive(Debug, Default)]
 pub(crate) struct SubscribeRefusals {
     count: u32,
@@ -34,19 +36,20 @@ pub(crate) struct SubscribeRefusals {
     takeovers: u32,
 }
 
-/// What to do about a refusal.
+/// The classification of a refused subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscribeRefusalKind {
-    /// Repeat the call in a second: this passes.
+    /// The refusal is transient. Retry in a second.
     Expected,
-    /// An error like others.
+    /// The refusal is handled like any other error.
     Error,
-    /// The service refuses lastingly what it may still give to a reader that polls.
+    /// The service persistently refuses fan-out, but polling may still work.
     Persistent,
 }
 
 impl SubscribeRefusals {
-    /// Judges a refused subscription.
+    /// Records and classifies a failed attempt to subscribe. A failure of a kind that is not a refusal ends the streak,
+    /// and is an ordinary error.
     pub(crate) fn on_refusal(&mut self, kind: FailureKind, now: Instant) -> SubscribeRefusalKind {
         use FailureKind::{ConsumerNotFound, Denied, NotReady, Rejected, Throttled};
         if !matches!(kind, ConsumerNotFound | Denied | NotReady | Rejected | Throttled) {
@@ -62,18 +65,19 @@ impl SubscribeRefusals {
         if is_expected { SubscribeRefusalKind::Expected } else { SubscribeRefusalKind::Error }
     }
 
-    /// Whether the service refused the last subscription.
+    /// Returns whether the service refused the last attempt to subscribe.
     pub(crate) fn is_refused(&self) -> bool {
         self.refused_since.is_some()
     }
 
-    /// Notes that another subscription took over. True if that is expected.
+    /// Records that another subscriber took over the subscription. Returns `true` for the first takeover, which is
+    /// expected when a lease moves.
     pub(crate) fn on_takeover(&mut self) -> bool {
         self.takeovers = self.takeovers.saturating_add(1);
         self.takeovers == 1
     }
 
-    /// Notes that events arrive.
+    /// Ends the streak of refusals, because an event has arrived.
     pub(crate) fn on_event(&mut self) {
         (self.count, self.in_use_since, self.refused_since) = (0, None, None);
     }

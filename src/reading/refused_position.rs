@@ -1,22 +1,22 @@
-//! Whether the service really does not accept the place of a new iterator: pure, with the time passed in.
+//! Confirms that the service refuses the position of a new iterator. The logic is pure: callers pass the time in.
 //!
-//! A checkpoint that is given up is read again from the oldest record, so one odd response must not be enough. A second
-//! refusal, at least a second after the first one, confirms it.
+//! Abandoning a checkpoint means rereading the shard from its oldest record, so a single spurious response must not be
+//! enough. A second refusal, at least a second after the first, is required as confirmation.
 
 use tokio::time::{Duration, Instant};
 
-/// The least time between two refusals that confirm each other.
+/// The minimum time between the first refusal and the refusal that confirms it.
 const MIN_CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 
-/// The refusals of one place.
+/// Tracks the refusals of one position.
 #[derive(Debug, Default)]
 pub(crate) struct RefusedPositionDetector {
-    /// From then on, a refusal confirms the first one.
+    /// The time from which another refusal confirms the first refusal.
     confirmed_from: Option<Instant>,
 }
 
 impl RefusedPositionDetector {
-    /// Notes that the service refused the place. True if that confirms an earlier refusal.
+    /// Records that the service refused the position. Returns `true` if this confirms an earlier refusal.
     pub(crate) fn confirm_refusal(&mut self, now: Instant) -> bool {
         now >= *self.confirmed_from.get_or_insert(now + MIN_CONFIRMATION_DELAY)
     }

@@ -1,11 +1,11 @@
-//! The record that a checkpoint names, which the first read brings once more: pure.
+//! Handles the record that a checkpoint names, which the first read returns again. The logic is pure.
 //!
-//! A checkpoint opens its shard AT the record that it names, because only the record itself shows whether it holds more
-//! user records than the checkpoint covers.
+//! A shard is opened *at* the checkpoint's record rather than after it, because only the record itself shows whether it
+//! contains more user records than the checkpoint covers.
 
 use crate::{kinesis::PageRecords, position::Origin, wire::aggregate};
 
-/// Removes the first of these records if the checkpoint that led to this origin covers all of it.
+/// Removes the first record if `origin` comes from a checkpoint that covers all of that record's user records.
 pub(crate) fn remove_settled(records: &mut PageRecords, origin: &Origin) {
     let settled = settled_user_records(records, origin);
     let user_records = || records.data(0).and_then(aggregate::contents).map_or(1, |contents| contents.user_records);
@@ -14,7 +14,8 @@ pub(crate) fn remove_settled(records: &mut PageRecords, origin: &Origin) {
     }
 }
 
-/// How many user records of the first of these records the checkpoint covers that led to this origin.
+/// Returns how many user records of the first record are already covered by the checkpoint from which `origin` comes.
+/// Returns 0 unless `origin` is at that record.
 pub(crate) fn settled_user_records(records: &PageRecords, origin: &Origin) -> u64 {
     match origin {
         Origin::At(from) if records.sequence_number(0) == Some(from.sequence_number().as_str()) => {

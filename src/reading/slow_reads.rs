@@ -1,20 +1,21 @@
-//! Whether a shard falls behind because its reads ask for too few records: pure, with the time passed in.
+//! Detects a shard that falls behind because its reads request too few records. The logic is pure: callers pass the
+//! time in.
 //!
-//! Full reads at the full pace return as many records as such reads ever can. If the tip moves away meanwhile,
-//! producers write more than these reads return. Slower reads prove nothing: the user, the network or the bytes of the
-//! pages hold them back.
+//! Full reads at the maximum rate return as many records as this record limit can ever allow. If the lag still grows,
+//! producers write more than these reads return. Reads at a lower rate prove nothing, because they are limited by the
+//! user, the network or the byte quota.
 
 use tokio::time::{Duration, Instant};
 
-/// How long a shard has to fall behind, and by how much at least: less may be an inaccurate measurement of the service.
+/// For how long, and by at least how much, the lag must grow. Anything less may be an inaccuracy in the lag that the
+/// service reports.
 const OBSERVATION_WINDOW: Duration = Duration::from_secs(30);
 const MIN_LAG_GROWTH: Duration = Duration::from_secs(1);
 
-/// The percentage of the allowed reads that counts as the full pace: reads are a little slower than the limit, because
-/// of their latency.
+/// The percentage of the allowed reads that counts as the maximum rate. Latency keeps reads slightly below the limit.
 const FULL_PACE_PERCENT: u32 = 75;
 
-/// Full reads in a row.
+/// Consecutive reads that each returned as many records as they requested.
 #[derive(Debug)]
 struct FullReadStreak {
     since: Instant,
@@ -22,15 +23,18 @@ struct FullReadStreak {
     reads: u32,
 }
 
-/// See the module.
+/// Detects that a shard's lag grows although its reads are full and are sent at the maximum rate.
 #[derive(Debug, Default)]
 pub(crate) struct SlowReadDetector {
     streak: Option<FullReadStreak>,
 }
 
 impl SlowReadDetector {
-    /// Notes a read, and how far behind the tip it left the shard: None if it returned fewer records than it asked for.
-    /// True if the shard has been falling behind at the full pace of its reads.
+    /// Records a read. Returns `true` if the lag has grown over the observation window although all reads were full and
+    /// were sent at the maximum rate.
+    ///
+    /// `initial_lag` is the shard's lag after this read, or `None` if the read returned fewer records than it
+    /// requested.
     pub(crate) fn falls_behind(&mut self, now: Instant, initial_lag: Option<Duration>, reads_per_second: u32) -> bool {
         let Some(initial_lag) = initial_lag else {
             self.streak = None;

@@ -1,10 +1,11 @@
-//! How the small events of a quiet shard keep up beside the large ones of a backlog (B10).
+//! Keeps the small fan-out events of a quiet shard flowing while other shards receive the large events of a backlog
+//! (B10).
 //!
-//! **Events that have queued up make one page.** A shard gets one page in each turn. The service sends some ten events
-//! a second, so with a page for each, a shard would fall behind whenever the turns come less often.
+//! **Queued events are joined into one page.** A shard delivers one page per turn. The service sends about ten events
+//! per second, so with one page per event, a shard would fall behind whenever its turns are less frequent than that.
 //!
-//! **Small events have room of their own.** An event cannot be cut as a read can, so a few large ones fill the budget
-//! for as long as the sink takes for one of them.
+//! **Small events have a separate budget.** Unlike a read, an event cannot be capped, so a few large events fill the
+//! main budget for as long as the sink takes to process one of them.
 
 use std::mem;
 
@@ -20,16 +21,19 @@ use crate::{
     state::context::SubscriptionContext,
 };
 
-/// The most bytes of a small event: about a fifth of a second of a shard at its write limit.
+/// The maximum size of a small event: about a fifth of a second of traffic at a shard's write limit.
 const MAX_SMALL_EVENT_BYTES: usize = 256 << 10;
 
-/// The most bytes of a page of joined events.
+/// The maximum size of a page of joined events.
 const MAX_JOINED_PAGE_BYTES: usize = 2 << 20;
 
-/// The time for taking the events that have arrived out of their connection.
+/// The time allowed for taking already arrived events from the connection.
 const JOIN_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Waits for room for an event of so many bytes, in place of the room that the reader holds.
+/// Waits for a grant for an event of `bytes`, which replaces `held_grant`.
+///
+/// The event queues in the main budget at `queue_position`. A small event also queues in the small-event budget, and
+/// takes whichever grant comes first.
 pub(super) async fn admit(
     context: &SubscriptionContext,
     queue_position: AdmissionPosition,
@@ -45,7 +49,8 @@ pub(super) async fn admit(
     }
 }
 
-/// Appends to a small event those that have queued up behind it, as far as its grant can grow. Returns their number.
+/// Appends the small events that are queued in `feed` to the small event `first`, as long as `grant` can grow to cover
+/// them. Returns the number of events appended.
 pub(super) async fn join_queued(first: &mut FanOutEvent, feed: &mut FanOutFeed, grant: &mut ReadGrant) -> usize {
     let mut bytes = held_bytes(&first.records);
     if bytes > MAX_SMALL_EVENT_BYTES || first.continuation.is_none() {

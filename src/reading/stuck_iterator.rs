@@ -1,49 +1,53 @@
-//! Whether a checkpoint that the service accepted leads nowhere: pure, with the time passed in.
+//! Detects a checkpoint that the service accepts, but whose iterator never returns records. The logic is pure: callers
+//! pass the time in.
 //!
 //! Kinesis does not document how it treats a checkpoint older than the retention period. It has been seen to return an
-//! iterator that never finds a record and stays behind the tip by the whole retention period. An iterator that works
-//! may look like that for a while, but its responses bring it closer to the tip.
+//! iterator that never finds a record, and that stays a whole retention period behind the tip. A working iterator may
+//! look the same for a while, but its lag decreases with its responses.
 //!
-//! **The retention decides, and it is read only then.** It may have been raised since, so that a checkpoint that looks
-//! too old still leads to records, or lowered, so that a checkpoint that looks young enough does not.
+//! **The current retention period decides, and it is fetched only once an iterator is suspect.** The retention may have
+//! been raised, so that a checkpoint that looks too old still leads to records, or lowered, so that a checkpoint that
+//! looks recent enough does not.
 
 use std::mem;
 
 use tokio::time::{Duration, Instant};
 
-/// How close to the end of the retention period counts as at its end.
+/// A lag within this margin of the retention period counts as a whole retention period.
 const RETENTION_MARGIN: Duration = Duration::from_mins(1);
 
-/// How long an iterator has to find nothing and come no closer to the tip to be suspect.
+/// An iterator becomes suspect after returning no records and getting no closer to the tip for this long.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// When the retention is read again after that failed.
+/// The delay before retrying a failed attempt to fetch the retention period.
 const RETENTION_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// By how much the lag has to fall to count as coming closer.
+/// How much the lag must fall to count as progress towards the tip.
 const MIN_LAG_DECREASE: Duration = Duration::from_secs(1);
 
-/// The shortest retention, in the unit of the service. No iterator that lags less is at its end.
+/// The shortest retention that the service can report, since it counts in hours. An iterator with less lag cannot be
+/// stuck at the retention horizon.
 const MIN_RETENTION: Duration = Duration::from_hours(1);
 
-/// The empty responses of one iterator that do not come closer to the tip.
+/// Consecutive empty responses of one iterator that get no closer to the tip.
 #[derive(Clone, Copy, Debug)]
 struct EmptyReadStreak {
-    /// The least lag of these responses.
+    /// The minimum lag of these responses.
     min_lag: Duration,
-    /// The lag of the last one.
+    /// The lag of the last response.
     last_lag: Duration,
     check_at: Instant,
 }
 
-/// See the module.
+/// Detects an iterator that returns no records and stays a whole retention period behind the tip.
 #[derive(Debug, Default)]
 pub(crate) struct StuckIteratorDetector {
     streak: Option<EmptyReadStreak>,
 }
 
 impl StuckIteratorDetector {
-    /// Notes a response without records. True if the retention has to be read now to judge the iterator.
+    /// Records an empty response with the lag `behind`. Returns `true` if the iterator has made no progress for so long
+    /// that the caller should fetch the retention period and call [`is_stuck`](Self::is_stuck).
     pub(crate) fn is_suspect(&mut self, behind: Option<Duration>, now: Instant) -> bool {
         let Some(behind) = behind.filter(|behind| *behind + RETENTION_MARGIN >= MIN_RETENTION) else {
             self.streak = None;
@@ -62,8 +66,10 @@ impl StuckIteratorDetector {
         }
     }
 
-    /// Judges a suspect iterator by this retention. True if it is stuck. If not, it has another minute, in which only
-    /// new responses count: where the retention was raised, the lag of an iterator that leads nowhere rises with it.
+    /// Returns whether a suspect iterator is stuck, which means that its lag has stayed at about `retention` or more.
+    ///
+    /// If it is not stuck, it is observed for another minute, and only new responses count: after the retention was
+    /// raised, the lag of a stuck iterator rises with it.
     pub(crate) fn is_stuck(&mut self, retention: Option<Duration>, now: Instant) -> bool {
         let Some(streak) = &mut self.streak else { return false };
         streak.check_at = now + NO_PROGRESS_TIMEOUT;
@@ -71,7 +77,7 @@ impl StuckIteratorDetector {
         retention.is_some_and(|retention| min_lag + RETENTION_MARGIN >= retention)
     }
 
-    /// Notes that the retention could not be read: a suspect iterator is judged a little later.
+    /// Postpones the check of a suspect iterator, because the retention period could not be fetched.
     pub(crate) fn postpone_check(&mut self, now: Instant) {
         if let Some(streak) = &mut self.streak {
             streak.check_at = now + RETENTION_RETRY_DELAY;

@@ -1,4 +1,4 @@
-//! How a reader handles failed calls and checkpoints that lead nowhere.
+//! Handles a reader's failed calls, and checkpoints that have expired or are refused.
 
 use std::{
     mem,
@@ -27,13 +27,13 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
-/// How many iterators in a row may expire without a report (R8).
+/// The number of consecutive iterators that may expire before an error is reported (R8).
 const MAX_UNREPORTED_EXPIRIES: u32 = 2;
 
-/// The pauses between iterators that expire in a row: the first, and the longest.
+/// The initial and the maximum backoff after consecutive expired iterators.
 const EXPIRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
-/// Kinesis keeps records for at least a day.
+/// Kinesis retains records for at least a day.
 const MIN_RETENTION: Duration = Duration::from_hours(24);
 
 fn millis(time: Duration) -> i64 {
@@ -41,7 +41,10 @@ fn millis(time: Duration) -> i64 {
 }
 
 impl ShardReader {
-    /// Handles a failed call. The pace decides how long to pause.
+    /// Handles a failed call according to its kind: counts a throttle, replaces an expired iterator, or recovers from a
+    /// position whose refusal is confirmed. Any other failure counts towards giving up.
+    ///
+    /// The pacer enforces the backoff before the next call.
     pub(super) fn handle_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         let outcome = match failure.kind() {
             FailureKind::Throttled => {
@@ -53,8 +56,8 @@ impl ShardReader {
                 if self.resumes_at_record() && self.refused_position.confirm_refusal(Instant::now()) =>
             {
                 if self.checkpoint_record().is_none() {
-                    // The service refuses a place that this reader has read itself: the next one starts at the
-                    // checkpoint.
+                    // The service refuses a position that this reader has itself read. Give up, so that the next reader
+                    // starts at the checkpoint.
                     return self.retry_or_give_up(failure, sent_at, true);
                 }
                 self.recover_from_invalid_position(Some(failure));
@@ -66,10 +69,13 @@ impl ShardReader {
         ReadStep::Retry
     }
 
-    /// Has a new iterator fetched. The first one at once; if that expires, too, it is not the user who is slow.
+    /// Discards the expired iterator, so that the read loop fetches a new iterator. Returns the outcome for the pacer.
+    ///
+    /// The first expiry is retried immediately, because a slow user can cause it. Repeated expiries have another cause,
+    /// so the reader backs off and eventually reports them.
     fn on_iterator_expired(&mut self, failure: ServiceFailure) -> ReadOutcome {
         self.cursor = ReadCursor::Unopened;
-        // Iterators of a deleted stream may expire like this, too.
+        // The iterators of a deleted stream may also expire in this way.
         self.context.wakeups.request_stream_check();
         self.shard.update_counts(|counts| counts.expired_iterators += 1);
         self.expired_iterators = self.expired_iterators.saturating_add(1);
@@ -85,8 +91,9 @@ impl ShardReader {
         }
     }
 
-    /// Handles an empty response that lacks a next place and does not end its shard. Asks for a listing, and opens the
-    /// shard again after a pause.
+    /// Handles an empty response that has no next iterator or continuation, while the end of the shard is unconfirmed.
+    ///
+    /// Requests a listing, and reopens the shard after a backoff. Reports an error if this keeps happening.
     pub(super) fn on_unconfirmed_end(&mut self, action: Action) -> ReadStep {
         self.cursor = ReadCursor::Unopened;
         self.context.wakeups.request_stream_check_now();
@@ -98,7 +105,10 @@ impl ShardReader {
         ReadStep::Retry
     }
 
-    /// Counts an error. Gives up if that helps, or at once if this reader cannot continue.
+    /// Records a failed call, and either schedules a retry or gives up the lease so that another instance can try.
+    ///
+    /// `must_give_up` forces the reader to give up, because it cannot continue. The failure is reported, unless it is
+    /// the first in a row and may be transient.
     pub(super) fn retry_or_give_up(
         &mut self,
         failure: ServiceFailure,
@@ -106,7 +116,7 @@ impl ShardReader {
         must_give_up: bool,
     ) -> ReadStep {
         let (kind, now) = (failure.kind(), Instant::now());
-        // A reader that is about to poll instead needs nobody else.
+        // A reader that is about to fall back to polling does not need another instance to take over.
         let polls_soon = self.may_poll() && self.fan_out.refusals.is_refused();
         let give_up_context = GiveUpContext {
             has_live_peers: !polls_soon && self.context.gauges.has_live_peers.load(Ordering::Relaxed),
@@ -119,22 +129,22 @@ impl ShardReader {
         let gives_up = decision == ReadRetryDecision::GiveUp;
         let is_first = self.failure_streak.count() == 1;
         if !is_first && kind == FailureKind::Rejected && failure.action() == Action::GetRecords {
-            // An iterator that is refused twice is no good.
+            // Replace an iterator that is rejected on a retry.
             self.cursor = ReadCursor::Unopened;
         }
         if let FailureKind::NotFound = kind {
             self.shard.set_not_found(true);
         }
-        // One check is enough for all failures in a row.
+        // One stream check covers the whole streak of failures.
         if let FailureKind::NotFound | FailureKind::Rejected | FailureKind::InvalidPosition = kind
             && (is_first || gives_up)
         {
             self.context.wakeups.request_stream_check_now();
         }
-        // A listing shows before the next attempt whether the shard or the whole stream is gone, and the next attempt
-        // shows whether the checkpoint is.
+        // Do not report the first such failure. Before the next attempt, a listing shows whether the shard or the whole
+        // stream is gone, and the attempt itself shows whether the checkpoint is gone.
         let may_be_transient = matches!(kind, FailureKind::NotFound | FailureKind::InvalidPosition);
-        // The next attempt makes a new connection.
+        // Retry the first lost connection immediately and silently: the next attempt opens a new connection.
         let reconnects = failure.is_lost_connection() && is_first;
         if !reconnects && (!may_be_transient || !is_first) {
             self.report_read_error(failure, self.failure_streak.count(), gives_up);
@@ -155,7 +165,10 @@ impl ShardReader {
         }
     }
 
-    /// Continues at the oldest record, because the position leads nowhere. That is no loss for a job that is in time.
+    /// Restarts at the oldest record, because the position is refused or its iterator is stuck.
+    ///
+    /// Reports a lost checkpoint, unless the previous bounded read had already read every expired record. In that case,
+    /// only warns.
     fn recover_from_invalid_position(&mut self, source: Option<ServiceFailure>) {
         let now = self.context.service_clock.lower_bound(Instant::now());
         let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(MIN_RETENTION);
@@ -166,16 +179,17 @@ impl ShardReader {
         self.restart_at_horizon();
     }
 
-    /// Continues at the oldest available record, and has the lease row note that.
+    /// Restarts at the oldest available record, and schedules a write of that position to the lease row.
     fn restart_at_horizon(&mut self) {
         self.resume_at = Origin::Horizon;
         self.reset_cursor();
         self.shard.restart_at_oldest(self.opening.generation);
-        // The checkpoint may be that of a deleted stream of the same name.
+        // The checkpoint may belong to a deleted stream of the same name.
         self.context.wakeups.request_stream_check_now();
     }
 
-    /// Continues at the oldest available record, and reports that the checkpoint is lost.
+    /// Restarts at the oldest available record, and logs and records a `CheckpointLost` error.
+    /// [`report_loss`](Self::report_loss) later sends the error to the subscription.
     pub(super) fn on_checkpoint_lost(&mut self, source: Option<ServiceFailure>) {
         let time = || self.resume_at.as_checkpoint().to_string().into();
         let checkpoint = self.resume_at.record().cloned().unwrap_or_else(time);
@@ -189,8 +203,10 @@ impl ShardReader {
         self.checkpoint_loss = CheckpointLoss::Unreported(Box::new(lost));
     }
 
-    /// Yields the loss of the checkpoint once the lease row or the sink has another place, so that a program which ends
-    /// at the error gets on at its next start.
+    /// Sends a pending `CheckpointLost` error to the subscription, once the lease row or the sink has a new position. A
+    /// program that exits on the error then makes progress at its next start.
+    ///
+    /// The wait for the lease row is limited to one `renew_interval`.
     pub(super) async fn report_loss(&mut self) {
         let CheckpointLoss::Unreported(lost) = &self.checkpoint_loss else { return };
         if !self.is_only_sink_durable() {
@@ -205,7 +221,8 @@ impl ShardReader {
         self.checkpoint_loss = CheckpointLoss::Reported;
     }
 
-    /// Yields the loss of the checkpoint once the sink has a later position, unless the subscription has ended by then.
+    /// Spawns a task that sends the pending `CheckpointLost` error once the next record is settled, so that the sink
+    /// has a later position. The error is not yielded if the subscription has ended by then.
     fn report_loss_after_progress(&mut self) {
         let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.checkpoint_loss, CheckpointLoss::Reported) else {
             return;
@@ -220,7 +237,7 @@ impl ShardReader {
         });
     }
 
-    /// Whether the reader stands at the record that `start_at` or `initial_position` names.
+    /// Returns whether the reader is still at the record that `start_at` or `initial_position` names.
     fn is_at_configured_record(&self) -> bool {
         let settings = &self.context.settings;
         settings.start_at.iter().chain(&settings.initial_position).any(|position| match &position.0 {
@@ -232,7 +249,11 @@ impl ShardReader {
         })
     }
 
-    /// Whether a page continues where the reader was (H7). If not, the page is void, and the shard is opened again.
+    /// Checks whether records expired between the reader's position and `response` (H7), and warns or reports a loss
+    /// accordingly.
+    ///
+    /// Returns `true` if the response can be used. Returns `false` if it must be discarded because the shard is
+    /// reopened, either for a recheck or at the oldest record.
     pub(super) async fn check_continuity(&mut self, response: &ReadResponse) -> bool {
         let context = Arc::clone(&self.context);
         let now = context.service_clock.lower_bound(Instant::now());
@@ -251,7 +272,8 @@ impl ShardReader {
             }
             (continuity, _) => continuity,
         };
-        // The retention may have changed since the start. It is read only if the shortest one would show a loss.
+        // The retention may have changed since the start. Fetch it only if the minimum or the initial retention
+        // suggests a loss.
         let mut continuity = classify(at_start.min(MIN_RETENTION));
         if continuity != Continuity::NoSignOfLoss || classify(at_start) != Continuity::NoSignOfLoss {
             let retention = context.retention.read(&*context.service, &context.stream).await;
@@ -259,7 +281,7 @@ impl ShardReader {
         }
         match continuity {
             Continuity::NoSignOfLoss => {}
-            // A record that the program has named is no checkpoint.
+            // A record that the user configured is not a checkpoint, so the warning does not apply.
             Continuity::Unknown if self.is_at_configured_record() => {}
             Continuity::Unknown => self.warn_of_expiry(),
             Continuity::NeedsRecheck(record) => {
@@ -270,13 +292,14 @@ impl ShardReader {
                 self.reset_cursor();
                 return false;
             }
-            // Every start would end at the error. A time that is too old gets this warning, too (R6).
+            // Only warn, because every start would otherwise fail with the error. A start time that is too old gets the
+            // same warning (R6).
             Continuity::Lost if self.is_at_configured_record() => {
                 tracing::warn!("the start is older than the retention: its first records have expired");
             }
             Continuity::Lost => {
                 self.on_checkpoint_lost(None);
-                // A punctual daily job gets here at every run, so its end must not wait for this error.
+                // A daily job that runs on time gets here on every run, so its end must not wait for this error.
                 if has_no_history {
                     self.report_loss_after_progress();
                 }
@@ -287,25 +310,31 @@ impl ShardReader {
         true
     }
 
+    /// Logs that the checkpoint has expired, for cases in which no loss of records is proven.
     fn warn_of_expiry(&self) {
         let message = "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
         log_failure!(self.context.warnings.severity(WarningCause::for_consumer(message)), checkpoint = %self.resume_at, "{message}");
     }
 
-    /// Has the shard opened again exactly at `resume`.
+    /// Makes the read loop reopen the shard exactly at `resume_at`, by discarding the source, the quiet stretch and the
+    /// fan-out continuation.
     fn reset_cursor(&mut self) {
         self.cursor = ReadCursor::Unopened;
         self.quiet = QuietStretch::default();
         self.fan_out.continuation = None;
     }
 
-    /// Whether nothing but the position of a sink outlives this process.
+    /// Returns whether the sink's position is the only progress that outlives this process, because the leases are in
+    /// memory.
     fn is_only_sink_durable(&self) -> bool {
         self.context.settings.resumes_from_sink() && self.context.has_leases_in_memory()
     }
 
-    /// Checks after an empty response whether the position leads nowhere (R8). Every position is suspect until a record
-    /// was read from it: the records around it may have been trimmed while the reader did not read.
+    /// Checks after an empty response whether the iterator is stuck at an expired position, and if so restarts at the
+    /// oldest record (R8). `behind` is the response's lag.
+    ///
+    /// Every position is suspect until a record has been read from it, because the records around it may have expired
+    /// while the reader was not reading.
     pub(super) async fn check_stuck_iterator(&mut self, behind: Option<Duration>) {
         let is_suspect =
             matches!(self.cursor, ReadCursor::Open(_)) && self.resumes_at_record() && !self.has_read_since_open;
@@ -322,16 +351,19 @@ impl ShardReader {
         }
     }
 
-    /// Whether reading continues at or after a certain record.
+    /// Returns whether `resume_at` is at or after a specific record, as opposed to a time or either end of the shard.
     fn resumes_at_record(&self) -> bool {
         self.resume_at.record().is_some()
     }
 
-    /// The record of the checkpoint at which the reader starts. None once it has read a record.
+    /// Returns the sequence number of the checkpoint at which the reader starts. Returns `None` if the origin names no
+    /// record, or once the reader has read a record.
     fn checkpoint_record(&self) -> Option<&SequenceNumber> {
         self.resume_at.record().filter(|_| !self.has_read)
     }
 
+    /// Logs a failed read, and reports it to the subscription as `KinesisError::Read`. `failures` is the number of
+    /// consecutive failures.
     fn report_read_error(&self, source: ServiceFailure, failures: u32, gave_up: bool) {
         let message = if gave_up { "a reader gave up" } else { "a read failed" };
         let severity = self.context.warnings.severity(WarningCause::for_failure_kind(message, source.kind()));

@@ -1,4 +1,4 @@
-//! How a reader takes pushed events, and how it continues when a subscription ends, fails or is refused.
+//! Receives enhanced fan-out events for a reader, and resubscribes when a subscription ends, fails or is refused.
 
 use std::{
     mem,
@@ -30,31 +30,34 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
 const LOG_TARGET: &str = "kinesis_stream::reading::reader::pushed";
 
-/// The pause after a subscription that was refused: the service allows one such call a second for each shard.
+/// The delay after a refused subscription. Kinesis allows one such call per second for each shard.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
-/// The service ends a subscription after this time.
+/// The cap on the silence timeout. Kinesis ends a subscription after this time anyway.
 const MAX_SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// What a reader remembers from one subscription to the next.
+/// The reader state that carries over from one fan-out subscription to the next.
 #[derive(Debug, Default)]
 pub(super) struct FanOutReaderState {
-    /// The continuation of the last event that was taken up. The next subscription starts after it.
+    /// The continuation of the last event that was processed. The next subscription starts after it.
     pub(super) continuation: Option<SequenceNumber>,
     pub(super) last_subscribed_at: Option<Instant>,
     pub(super) refusals: SubscribeRefusals,
-    /// Subscriptions in a row that were silent until they were dropped.
+    /// The number of consecutive subscriptions that were dropped because they stayed silent.
     silence_timeouts: u32,
-    /// The reader's place in the queue for room, until an event has brought records.
+    /// The reader's position in the budget's admission queue. It is kept until an event has records or is at the tip.
     queue_position: Option<AdmissionPosition>,
 }
 
 impl ShardReader {
-    /// How long the next subscription may be silent. On a slow line a large event takes long, and a subscription that
-    /// is dropped in the middle of it would never get any further.
+    /// Returns how long the next subscription may be silent. The timeout doubles with each consecutive silent
+    /// subscription.
+    ///
+    /// On a slow network, a large event takes a long time to arrive, and a reader that always timed out in the middle
+    /// of it would never make progress.
     pub(super) fn silence_timeout(&self) -> Duration {
         exponential_backoff(
             INITIAL_SILENCE_TIMEOUT,
@@ -63,14 +66,16 @@ impl ShardReader {
         )
     }
 
-    /// Waits until the service accepts another subscription, if the last one was short.
+    /// Waits until `MIN_RESUBSCRIBE_INTERVAL` has passed since the last subscription started, because Kinesis refuses a
+    /// new subscription before then.
     pub(super) async fn wait_until_resubscribable(&mut self) {
         if let Some(subscribed_at) = self.fan_out.last_subscribed_at.take() {
             sleep_until(subscribed_at + MIN_RESUBSCRIBE_INTERVAL).await;
         }
     }
 
-    /// Takes the next event of the subscription.
+    /// Receives and processes the next event of the fan-out subscription. If the subscription has ended or failed,
+    /// resets the cursor so that the read loop resubscribes.
     pub(super) async fn next_event(&mut self) -> ReadStep {
         let sent_at = Instant::now();
         let was_queued = matches!(&self.cursor, ReadCursor::Open(ReadSource::Feed(feed)) if feed.has_next());
@@ -98,7 +103,7 @@ impl ShardReader {
                 }
                 match ended {
                     Some(Err(failure)) if had_events => self.on_feed_error(failure, sent_at),
-                    // The service may begin a response and then refuse the subscription in it.
+                    // The service may start a response and then refuse the subscription within it.
                     Some(Err(failure)) => self.on_open_failure(failure, sent_at).await,
                     _ => ReadStep::Retry,
                 }
@@ -106,8 +111,13 @@ impl ShardReader {
         }
     }
 
-    /// Waits for the next event, and for room if it is large (A5). A subscription may be dropped during that wait. The
-    /// reader then keeps the room while it subscribes again, or else it might never get a turn that it can use.
+    /// Waits for the next event and, if the event is large, for capacity in the budget (A5).
+    ///
+    /// Returns `Continue` with the grant, if any, when the event can be received, or `Break` with the step for the read
+    /// loop.
+    ///
+    /// The subscription may be dropped while the reader waits for capacity. The reader then keeps its grant while it
+    /// resubscribes, or it might never have a grant and a live subscription at the same time.
     async fn reserve_next_event(&mut self) -> ControlFlow<ReadStep, Option<ReadGrant>> {
         let mut held_grant = None;
         loop {
@@ -119,7 +129,7 @@ impl ShardReader {
             self.shard.update_counts(ShardCounts::clear_unanswered);
             let mut grant = self.admit_event(bytes, held_grant).await;
             if self.shard.can_deliver(self.opening.generation, Instant::now()) != Ok(true) {
-                // The shard reached a bound while the event waited.
+                // The shard reached a bound while the event was waiting for capacity.
                 return Break(ReadStep::Retry);
             }
             if !matches!(&self.cursor, ReadCursor::Open(ReadSource::Feed(feed)) if feed.has_stalled()) {
@@ -133,15 +143,19 @@ impl ShardReader {
         }
     }
 
-    /// Waits for room for so many bytes, in place of the room that it holds.
+    /// Waits for a grant for an event of `bytes`, which replaces `held_grant`. Reuses the reader's position in the
+    /// admission queue, if it has a position.
     async fn admit_event(&mut self, bytes: usize, held_grant: Option<ReadGrant>) -> ReadGrant {
         let queue_position =
             *self.fan_out.queue_position.get_or_insert_with(|| self.context.budget.next_queue_position());
         small_events::admit(&self.context, queue_position, bytes, held_grant).await
     }
 
-    /// The room for the records of an event, if it has any. An event that `has_waited` for the reader gets those of
-    /// the events behind it, too.
+    /// Returns the grant for the records of `pushed`, and waits for capacity if `grant` is `None`. Returns `None` if
+    /// the event has no records.
+    ///
+    /// If the event was already queued when the reader came for it (`was_queued`), the small events queued behind it
+    /// are appended to `pushed`, so that they form one page.
     async fn fill_page(
         &mut self,
         pushed: &mut FanOutEvent,
@@ -153,7 +167,7 @@ impl ShardReader {
         }
         let mut grant = match grant {
             Some(grant) => grant,
-            // An event without an announcement is here whether there is room for it or not.
+            // An unannounced event is already in memory, whether or not the budget has capacity for it.
             None => self.admit_event(held_bytes(&pushed.records), None).await,
         };
         if was_queued && let ReadCursor::Open(ReadSource::Feed(feed)) = &mut self.cursor {
@@ -163,8 +177,10 @@ impl ShardReader {
         Some(grant)
     }
 
-    /// An empty event for which the reader had to wait lay in no buffer. It shows the tip of the time at which the wait
-    /// began (B8).
+    /// Advances the shard's watermark if `pushed` is a fresh heartbeat, an empty event at the tip (B8).
+    ///
+    /// An event for which the reader had to wait cannot have been sitting in a buffer, so it shows the tip as of
+    /// `waited_since`.
     fn record_heartbeat(&self, pushed: &FanOutEvent, waited_since: Instant) {
         const MIN_HEARTBEAT_WAIT: Duration = Duration::from_millis(50);
         let is_idle = pushed.records.is_empty() && pushed.millis_behind == 0 && pushed.continuation.is_some();
@@ -174,8 +190,10 @@ impl ShardReader {
         }
     }
 
-    /// Takes up an event of a subscription that began at this time. The event may have waited here since any time
-    /// after that, so it shows the tip of that time.
+    /// Updates the fan-out state from an event, and processes the event like a read response.
+    ///
+    /// The event may have been buffered for any time since its subscription started, so it only shows the tip as of
+    /// `subscribed_at`.
     async fn on_event(&mut self, pushed: FanOutEvent, subscribed_at: Instant, grant: Option<ReadGrant>) -> ReadStep {
         let FanOutEvent { records, continuation, millis_behind: behind, children } = pushed;
         let behind = u64::try_from(behind).ok().map(Duration::from_millis);
@@ -184,7 +202,8 @@ impl ShardReader {
         let next = if continuation.is_some() {
             mem::replace(&mut self.cursor, ReadCursor::Unopened)
         } else {
-            // `received` checks whether this is the end. If it is not, the next subscription has to wait.
+            // `on_response` checks whether this is really the end of the shard. If not, the next subscription has to
+            // wait.
             self.fan_out.last_subscribed_at = Some(Instant::now());
             ReadCursor::End(children)
         };
@@ -199,7 +218,10 @@ impl ShardReader {
         .await
     }
 
-    /// Handles an error after events. The next subscription continues after the last event.
+    /// Handles an error from a subscription that had already delivered events. The next subscription continues after
+    /// the last event.
+    ///
+    /// The first takeover by another subscriber and a `NotFound` error are expected, and are retried without a report.
     fn on_feed_error(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         let is_expected = match failure.kind() {
             FailureKind::NotReady => self.fan_out.refusals.on_takeover(),
@@ -215,9 +237,12 @@ impl ShardReader {
         ReadStep::Retry
     }
 
-    /// Handles a failure to find a place.
+    /// Handles a failure to get an iterator or to subscribe.
+    ///
+    /// After a refused subscription, the reader may register the consumer again, retry after a delay, or fall back to
+    /// polling. Other failures are handled like failed reads.
     pub(super) async fn on_open_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
-        // The number of a continuation is that of no record, so its refusal says nothing about the checkpoint.
+        // A continuation is not the sequence number of any record, so its refusal says nothing about the checkpoint.
         if failure.kind() == FailureKind::InvalidPosition && self.fan_out.continuation.take().is_some() {
             return self.schedule_resubscribe();
         }
@@ -239,18 +264,20 @@ impl ShardReader {
                 self.shard.update_counts(|counts| counts.record_throttle(failure));
                 self.schedule_resubscribe()
             }
-            // The consumer is gone, and cannot be registered again: the stream may have too many.
+            // The consumer is gone and cannot be registered again, possibly because the stream has too many consumers.
             _ if failure.kind() == FailureKind::Throttled => self.retry_or_give_up(failure, Instant::now(), false),
             _ => self.handle_failure(failure, sent_at),
         }
     }
 
+    /// Schedules the next attempt to subscribe after [`RESUBSCRIBE_DELAY`], without counting a failure.
     fn schedule_resubscribe(&mut self) -> ReadStep {
         self.pacer.on_read_done(Instant::now(), ReadOutcome::Failed(RESUBSCRIBE_DELAY));
         ReadStep::Retry
     }
 
-    /// Whether the readers have another consumer now, because theirs was deregistered.
+    /// Checks whether the fan-out consumer was deregistered, and registers it again if possible. Returns `true` if the
+    /// readers have a different consumer or have switched to polling, so that a retry can succeed.
     async fn refresh_consumer(&self) -> Result<bool, ServiceFailure> {
         match self.context.fan_out_consumer.get() {
             Some(used) => consumer::refresh(&self.context, &used).await,
@@ -258,11 +285,12 @@ impl ShardReader {
         }
     }
 
+    /// Returns whether the settings allow falling back from enhanced fan-out to polling.
     pub(super) fn may_poll(&self) -> bool {
         self.context.settings.fan_out.as_ref().is_some_and(|fan_out| fan_out.or_polling)
     }
 
-    /// Has all readers of the subscription poll from now on.
+    /// Switches all readers of the subscription to polling, after Kinesis has persistently refused enhanced fan-out.
     fn fall_back_to_polling(&mut self, failure: &ServiceFailure) -> ReadStep {
         if self.context.fan_out_consumer.switch_to_polling() {
             tracing::warn!( target: LOG_TARGET,
@@ -270,7 +298,7 @@ impl ShardReader {
                 "the service keeps refusing enhanced fan-out, so the subscription polls until it ends"
             );
         }
-        // An iterator starts after a record that was read.
+        // Discard the continuation: an iterator must start after a record that was actually read.
         self.fan_out = FanOutReaderState::default();
         self.failure_streak = ReadFailureStreak::default();
         ReadStep::Retry

@@ -1,4 +1,5 @@
-//! One GetRecords call: how many records it asks for, and how long it may take.
+//! Makes one GetRecords call: chooses its record limit, reserves capacity for it, and handles slow or oversized
+//! responses.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -22,14 +23,18 @@ use crate::{
     state::{shard::ShardCounts, traces},
 };
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
 const LOG_TARGET: &str = "kinesis_stream::reading::reader::call";
 
-/// How often the number of records of a read is halved at most: 10,000 records become one.
+/// The maximum number of times that a read's record limit is halved. It reduces 10,000 records to one.
 const MAX_HALVINGS: u32 = MAX_READ_RECORDS.ilog2();
 
 impl ShardReader {
-    /// Makes one GetRecords call.
+    /// Waits for a catch-up turn and for capacity in the budget, then makes one GetRecords call and processes its
+    /// result.
+    ///
+    /// A response that is too large for the budget is discarded and read again. A timeout halves the record limit of
+    /// later reads, and each timely response undoes one halving.
     pub(super) async fn get_records(&mut self, mut iterator: String) -> ReadStep {
         self.catch_up.wait_for_turn(self.forecast, &self.shard).await;
         let forecast = self
@@ -37,11 +42,12 @@ impl ShardReader {
             .map_or_else(|| self.read_size().forecast(), |page_bytes| Forecast::Behind { page_bytes });
         let mut grant = self.context.budget.admit(forecast).await;
         if self.shard.can_deliver(self.opening.generation, Instant::now()) != Ok(true) {
-            // The shard reached a bound while the read waited.
+            // The shard reached a bound while the read was waiting for admission.
             return ReadStep::Retry;
         }
         if self.iterator_issued_at.elapsed() >= ITERATOR_TTL {
-            // It expired while the read waited for room. A new one keeps the turn.
+            // The iterator has expired, or is about to, after the wait for capacity. Keep the grant while fetching a
+            // new iterator.
             self.cursor = ReadCursor::Unopened;
             self.context.wakeups.request_stream_check();
             let step = await_with_grant(Some(&mut grant), self.reopen()).await;
@@ -54,8 +60,8 @@ impl ShardReader {
         self.service_time_at_request = self.context.service_clock.last_reported();
         self.shard.update_counts(|counts| counts.on_call_sent(sent_at, true));
         let span = traces::receive(&self.shard, self.opening.epoch);
-        // The read after a refusal is never refused. That read has reserved all that it may bring, unless the budget
-        // has cut the reservation.
+        // The retry of a discarded response is never discarded. It has reserved all the bytes that it may return,
+        // unless the budget capped the reservation.
         let (extra_reservation, was_refused) =
             (Arc::new(grant.extra_reservation()), self.refused_bytes.take().is_some());
         let admits = move |bytes| extra_reservation.try_reserve(bytes) || was_refused;
@@ -63,7 +69,7 @@ impl ShardReader {
             with_body_admission(admits.clone(), self.context.service.read(&self.context.stream, &iterator, limit));
         let response = match await_with_grant(Some(&mut grant), call).instrument(span.clone()).await {
             Err(bytes) => return self.discard_oversized_response(limit, bytes),
-            // Not every response states its length.
+            // Not every response states its length in advance, so check the received size too.
             Ok(Ok(fetched)) if !admits(held_bytes(&fetched.records)) => {
                 return self.discard_oversized_response(limit, held_bytes(&fetched.records));
             }
@@ -84,7 +90,7 @@ impl ShardReader {
             }
             Err(failure) => {
                 drop(grant);
-                // The next page may fit into the timeout.
+                // A smaller page may arrive within the timeout.
                 if failure.kind() == FailureKind::Unreachable && sent_at.elapsed() >= LATE_READ_THRESHOLD {
                     self.update_halvings(|halvings| (halvings + 1).min(MAX_HALVINGS));
                 }
@@ -93,8 +99,10 @@ impl ShardReader {
         }
     }
 
-    /// Leaves a response out for which the memory has no room (A5). The iterator stays, and the next read asks for
-    /// fewer records and waits for room for all these bytes.
+    /// Discards a response of `bytes` for which the budget has no capacity (A5).
+    ///
+    /// The iterator is kept, so the same records are read again. The next read requests fewer records, and first waits
+    /// for capacity for all of `bytes`.
     fn discard_oversized_response(&mut self, limit: u32, bytes: usize) -> ReadStep {
         tracing::debug!( target: LOG_TARGET, bytes, "a response is far larger than expected, so it is read again once there is room");
         self.shard.record_refused_page(limit, bytes);
@@ -105,6 +113,7 @@ impl ShardReader {
         ReadStep::Retry
     }
 
+    /// Collects the current inputs that determine the size of the next read.
     fn read_size(&self) -> ReadSize {
         ReadSize {
             forecast: self.forecast,
@@ -118,14 +127,15 @@ impl ShardReader {
         }
     }
 
-    /// Changes how many records the next reads ask for. Only the reader of a shard does.
+    /// Applies `change` to the number of times that the record limit is halved. Only the shard's reader writes this
+    /// value, so a separate load and store are safe.
     fn update_halvings(&self, change: impl FnOnce(u32) -> u32) {
         let halvings = &self.shard.read_limit_halvings;
         halvings.store(change(halvings.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
 
-    /// Warns of a shard that falls behind at the full pace of its reads, if these ask for fewer records than the
-    /// setting allows.
+    /// Warns if the shard falls behind although it is read at the full rate, because a batch size makes its reads
+    /// request fewer records than `read_limit`, or its default, allows.
     fn check_slow_reads(&mut self, fetched: &FetchedPage, limit: u32) {
         let settings = &self.context.settings;
         let is_full = Some(limit) == self.context.read_limit()

@@ -1,4 +1,5 @@
-//! What a reader does with the records of a response or an event: where it goes on, and how the page is prepared.
+//! Processes a GetRecords response or a fan-out event: advances the reader's cursor, and prepares the page for
+//! delivery.
 
 use std::pin::pin;
 
@@ -28,16 +29,16 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
 };
 
-/// What one read, or one event of a subscription, brought.
+/// The contents of one GetRecords response or one fan-out event.
 pub(super) struct ReadResponse {
     pub(super) records: PageRecords,
     /// Where the next records come from.
     pub(super) next: ReadCursor,
-    /// How far it is behind the tip.
+    /// How far the response is behind the tip.
     pub(super) response_lag: Option<Duration>,
-    /// The most records that the read asked for. None for an event.
+    /// The record limit of the read, or `None` for a fan-out event.
     pub(super) limit: Option<u32>,
-    /// When the read was sent. For an event, when its subscription began.
+    /// When the read was sent or, for an event, when its subscription started.
     pub(super) requested_at: Instant,
 }
 
@@ -52,7 +53,11 @@ impl ReadResponse {
 }
 
 impl ShardReader {
-    /// Takes up what arrived. The grant is for its records.
+    /// Processes a response or event: checks for expired records, advances the cursor, updates the pacer and the
+    /// statistics, and builds the page.
+    ///
+    /// `grant` is the budget reservation for the records. Returns `Retry` if the response is discarded or has nothing
+    /// to deliver.
     pub(super) async fn on_response(&mut self, response: ReadResponse, grant: Option<ReadGrant>) -> ReadStep {
         let may_show_expiry = !response.records.is_empty() || !self.has_read_since_open;
         if may_show_expiry && !self.check_continuity(&response).await {
@@ -121,7 +126,7 @@ impl ShardReader {
             if let Ok(prepared) = timeout(LATE_READ_THRESHOLD, &mut preparing).await {
                 prepared
             } else {
-                // Its lease row cannot be written. That must not keep other shards from reading.
+                // The lease row cannot be written. Park the page, so that it does not keep other shards from reading.
                 page.park();
                 let prepared = preparing.await;
                 page.unpark();
@@ -139,7 +144,7 @@ impl ShardReader {
         if facts.behind != Some(Duration::ZERO) {
             return;
         }
-        // After the end of a shard, the records of that time are in its children.
+        // Skip this at the end of the shard, because any records from that time are in its children.
         if let Some(time) =
             facts.tip_time.filter(|_| matches!(self.cursor, ReadCursor::Open(_) | ReadCursor::Stopped(_)))
         {
@@ -152,7 +157,7 @@ impl ShardReader {
         }
     }
 
-    /// Ends every run of failures.
+    /// Resets all failure streaks after a successful read, and reports the success to the subscription's health state.
     fn on_read_success(&mut self) {
         (self.failure_streak, self.expired_iterators, self.iterator_issued_at) =
             (ReadFailureStreak::default(), 0, Instant::now());
@@ -162,7 +167,8 @@ impl ShardReader {
         self.shard.set_not_found(false);
     }
 
-    /// What is known about the page, and the page without the records from the stop on.
+    /// Removes the records beyond the stop point of a bounded read, if any. Returns the facts about the page, and the
+    /// truncated response.
     fn cut_at_stop(&self, mut response: ReadResponse) -> (PageFacts, ReadResponse) {
         let ReadResponse { records, next, response_lag, limit, requested_at } = &mut response;
         let fill =
@@ -198,7 +204,8 @@ impl ShardReader {
         )
     }
 
-    /// The page as the settings want aggregated records, without the settled user records of its first record (R12).
+    /// Unpacks the page's aggregated records as the `aggregates` setting specifies (R12). `settled` is the number of
+    /// user records to skip in the first record, because the checkpoint already covers them.
     async fn deaggregate(&mut self, page: Page, settled: u64) -> Page {
         match self.context.settings.aggregates {
             AggregateMode::YieldError => page,
@@ -212,14 +219,19 @@ impl ShardReader {
         }
     }
 
-    /// Notes a good read. Only calls are paced: pushed events come when they come.
+    /// Reports a successful read to the pacer. Does nothing for a fan-out event (`limit` is `None`), because pushed
+    /// events are not paced.
     pub(super) fn record_read_outcome(&mut self, limit: Option<u32>, outcome: ReadOutcome) {
         if limit.is_some() {
             self.pacer.on_read_done(Instant::now(), outcome);
         }
     }
 
-    /// Prepares the shard for the records of a page, before any of them is delivered (R13).
+    /// Prepares the shard for a page of `count` records, before any of them is delivered.
+    ///
+    /// For the first page of a generation, also waits until the lease row has a durable start position, so that a
+    /// restart after a crash begins at the same record (R13). `first` is the page's first sequence number, and
+    /// `settled` is the number of its user records that are already settled.
     async fn prepare_delivery(
         &mut self,
         first: SequenceNumber,
@@ -228,7 +240,8 @@ impl ShardReader {
     ) -> Result<(), GenerationOver> {
         self.shard.on_fetched(self.opening.generation, count)?;
         if !self.has_read {
-            // The oldest record is about to expire, and the next start would lose its checkpoint once more.
+            // After a loss, do not name the oldest record: it is about to expire, and the next start would lose its
+            // checkpoint again.
             let checkpoint = match self.checkpoint_loss {
                 CheckpointLoss::None => Checkpoint::before(&ExtendedSequenceNumber::new(first, settled)),
                 CheckpointLoss::Unreported(_) | CheckpointLoss::Reported => Checkpoint::Since(0),
@@ -240,7 +253,7 @@ impl ShardReader {
     }
 }
 
-/// How far a response is behind the tip of its shard.
+/// Returns how far a response is behind the tip of its shard, if the service reported a valid lag.
 pub(super) fn response_lag(fetched: &FetchedPage) -> Option<Duration> {
     fetched.millis_behind.and_then(|millis| u64::try_from(millis).ok()).map(Duration::from_millis)
 }

@@ -1,10 +1,11 @@
-//! How a reader learns from the sink where it begins (Z1, Z2). [`sink`](crate::position::sink) decides, and this asks.
+//! Claims the shard in the sink, and determines from the sink's position where the reader starts (Z1, Z2).
+//! [`sink`](crate::position::sink) has the decision logic, and this module makes the calls.
 //!
-//! **The shard is claimed once per lease, before anything is read.** From the answer on, the sink refuses what older
-//! owners write. So a seek that comes before the answer does not spare the claim.
+//! **The shard is claimed once per lease, before anything is read.** Once the claim succeeds, the sink refuses writes
+//! from older owners. So the claim is needed even if a seek arrives before the sink has responded.
 //!
-//! **Without an answer nothing is read.** A reader that began elsewhere could repeat records that took effect. The
-//! lease is kept meanwhile, because another instance would have to ask the same sink.
+//! **Nothing is read until the sink responds.** A reader that started elsewhere could repeat records that have already
+//! taken effect. The lease is kept in the meantime, because another instance would have to query the same sink.
 
 use std::{future::pending, sync::Arc};
 
@@ -34,47 +35,50 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
-/// What the answer of the sink decides.
+/// The purpose of a sink claim.
 #[derive(Clone, Debug)]
 pub(crate) enum SinkClaimMode {
-    /// Where the reader begins.
+    /// The claim fences older owners, and the sink's position determines where the reader starts.
     ResolveStart(Arc<LineageSnapshot>, Ancestry),
-    /// Nothing: a seek says where the reader begins. The sink only learns of the epoch.
+    /// The claim only stores the epoch in the sink, because a seek determines where the reader starts.
     FenceOnly,
 }
 
-/// A question that the sink has to answer before the reader begins.
+/// A sink claim that must succeed before the reader starts.
 #[derive(Clone, Debug)]
 pub(super) struct PendingSinkClaim {
     mode: SinkClaimMode,
-    /// Whether the sink knew the shard and nobody knows where it began. A claim hides that, so it is asked first.
+    /// Whether the sink has seen the shard before, but the original start position is recorded nowhere. A claim would
+    /// hide this, so it is queried first and kept across retries. `None` until then.
     is_start_lost: Option<bool>,
-    /// Failed answers in a row.
+    /// The number of consecutive failed attempts.
     failures: u32,
 }
 
-/// The outcome of one question.
+/// The outcome of one attempt to claim the shard in the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SinkClaimOutcome {
-    /// The reader may begin.
+    /// The reader may start.
     Claimed,
-    /// The lease is given up: the sink knows a higher epoch, or lacks the end of an ancestor.
+    /// The lease was given up, because the sink has a higher epoch or has not stored the end of an ancestor shard.
     LeaseGivenUp,
+    /// A call to the sink failed, and the claim must be retried.
     Failed,
 }
 
 impl ShardReader {
-    /// Returns this reader, set to ask the sink before it begins. Its origin is that of the row, or of a new consumer.
+    /// Returns this reader, configured to claim the shard in the sink before it reads. Until the sink responds, the
+    /// reader's origin is the lease row's checkpoint, or the initial position of a new consumer.
     pub(crate) fn with_sink_claim(mut self, mode: SinkClaimMode) -> Self {
         self.opening_log.take_if(|_| matches!(mode, SinkClaimMode::ResolveStart(..)));
         Self { pending_claim: Some(PendingSinkClaim { mode, is_start_lost: None, failures: 0 }), ..self }
     }
 
-    /// Asks the sink until it answers. None if the lease is given up.
+    /// Retries the pending sink claim with backoff until it succeeds. Returns `None` if the lease was given up.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: the next call asks again.
+    /// Cancel safe: the next call repeats the claim.
     pub(super) async fn claim_sink_with_retries(&mut self) -> Option<()> {
         while let Some(PendingSinkClaim { failures, .. }) = self.pending_claim {
             if failures > 0 {
@@ -89,13 +93,14 @@ impl ShardReader {
         Some(())
     }
 
-    /// Asks the sink once, if it was not asked yet.
+    /// Makes one attempt at the pending sink claim, and reports a failure. Returns `Claimed` immediately if no claim is
+    /// pending.
     pub(super) async fn try_claim_sink(&mut self) -> SinkClaimOutcome {
         let (Some(pending_claim), Some(calls)) = (self.pending_claim.clone(), SinkCalls::for_shard(&self.shard)) else {
             return SinkClaimOutcome::Claimed;
         };
         self.shard.update_counts(|counts| counts.on_call_sent(Instant::now(), false));
-        // The questions are rare, and their future is large.
+        // Boxed, because claims are rare and their future is large.
         match Box::pin(self.claim_and_resolve_start(&calls, &pending_claim)).await {
             Ok(outcome) => {
                 self.pending_claim.take_if(|_| outcome == SinkClaimOutcome::Claimed);
@@ -111,6 +116,15 @@ impl ShardReader {
         }
     }
 
+    /// Claims the shard in the sink under the lease's epoch and, in `ResolveStart` mode, decides where the reader
+    /// starts.
+    ///
+    /// The decision combines the sink's position with the lease row and, if the consumer has not started on this shard,
+    /// with the sink's progress on the ancestor shards. Gives up the lease if the sink has a conflicting epoch or an
+    /// unfinished ancestor.
+    ///
+    /// If the sink's state shows that records would be skipped or written twice, fails the subscription and never
+    /// returns.
     async fn claim_and_resolve_start(
         &mut self,
         calls: &SinkCalls,
@@ -176,14 +190,14 @@ impl ShardReader {
         }
         if opening.reason == StartReason::LostRows {
             self.context.fail(lost_rows_error(&id));
-            // The row keeps its marks, so that each start ends here.
+            // The lease row keeps its marks, so every later start also fails here.
             return pending().await;
         }
         if !ancestors.unfinished.is_empty() {
             let unfinished: Vec<_> = ancestors.unfinished.iter().map(|(shard, _)| shard.as_str()).collect();
             tracing::info!(?unfinished, "the sink lacks the end of an ancestor of the shard, which is opened first");
-            // With the time of the earlier start in the row, the next opening would take that start for its own, and
-            // pass over the ancestors.
+            // Do not store the time of an earlier start in the row. The next opening would mistake it for this shard's
+            // own start, and skip the ancestors.
             if opening.context.earlier_start.is_none() {
                 _ = self.shard.resume(generation, opening.lease_update());
             }
@@ -205,13 +219,15 @@ impl ShardReader {
         Ok(SinkClaimOutcome::Claimed)
     }
 
+    /// Logs and reports `ShardGone` for an ancestor shard that was lost before the sink had its end.
     fn report_shard_gone(&self, shard: ShardId) {
         let error = KinesisError::ShardGone { stream: Arc::clone(&self.context.stream), shard };
         tracing::error!(error = %ErrorChain(&error), "a shard is gone");
         self.shard.report(error);
     }
 
-    /// Ends the subscription if the consumer has switched between the name and the ARN of its stream (S2).
+    /// Fails the subscription if the consumer has switched between the name and the ARN of its stream, because the sink
+    /// stores its progress under the other form (S2). In that case the future never completes.
     async fn check_name_or_arn_switch(
         &self,
         calls: &SinkCalls,
@@ -227,7 +243,12 @@ impl ShardReader {
         pending().await
     }
 
-    /// Whether a sink of the user's knows this shard, which has no lease row and would begin at the present start.
+    /// Returns whether an earlier run reached this shard in a user-defined sink, but its start position is recorded
+    /// nowhere.
+    ///
+    /// This can only apply to a shard without a checkpoint whose initial position is relative (`latest` or `ago`), so
+    /// that starting there could skip records. For such a shard, also waits until the lease row stores the confirmed
+    /// start: the oldest record if the start is lost.
     async fn is_start_lost(
         &self,
         calls: &SinkCalls,
@@ -248,6 +269,9 @@ impl ShardReader {
         Ok(is_start_lost)
     }
 
+    /// Applies the decision on where the shard opens to the lease row, the reader's origin, the expiry check and the
+    /// log line. Does nothing if the generation has ended.
+    ///
     /// `initial` is the origin of a new consumer.
     fn apply_opening(&mut self, opening: &OpeningDecision<'_>, initial: &Origin) {
         let OpeningDecision { sources, context, start, reason } = opening;
@@ -259,14 +283,14 @@ impl ShardReader {
         }
         match (reason, sources.checkpoint) {
             _ if start.is_end() => self.cursor = ReadCursor::End(Vec::new()),
-            // The origin of a new consumer may be more exact than a checkpoint.
+            // Keep the reader's origin: for a new consumer, it may be more exact than a checkpoint.
             (StartReason::InitialPosition, None) if context.initial_kind == InitialKind::Relative => {
                 self.context.warn_of_default_start(&self.shard.id);
             }
             (StartReason::InitialPosition, _) => self.resume_at = initial.clone(),
             _ => (self.resume_at, self.forecast) = (start.origin(), Forecast::Unknown),
         }
-        // The quiet mark of the row says nothing about another place.
+        // The lease row's quiet mark applies only if the reader starts at the row's checkpoint.
         self.expired_position = ExpiredPositionDetector::default();
         if *reason != StartReason::InitialPosition && sources.marks.reposition.is_none() {
             self.mark_resuming_earlier_start();
@@ -279,8 +303,11 @@ impl ShardReader {
         self.opening_log = Some(OpeningLogEntry { origin, decided_by: Some(reason.description()), position });
     }
 
-    /// Ends the subscription if the first record shows that the initial position would have skipped it, and nobody
-    /// knows whether the sink is owed it.
+    /// Fails the subscription if the shard's original start position is lost, and its first record (which arrived at
+    /// `arrived_at`) predates the current initial position. It is then unknown whether the sink should receive that
+    /// record.
+    ///
+    /// Returns `true` if the subscription was failed.
     pub(super) fn fail_if_start_ambiguous(&self, arrived_at: Option<i64>) -> bool {
         let is_refused = self.shard.take_in_doubt_until().is_some_and(|until| arrived_at < Some(until));
         if is_refused {
@@ -296,6 +323,8 @@ impl ShardReader {
     }
 }
 
+/// Builds the error for a sink that has no position for `shard`, although the lease row says that a sink has written up
+/// to its checkpoint.
 fn lost_rows_error(shard: &ShardId) -> KinesisError {
     let problem = format!(
         "it has no position for shard {shard}, although the lease row says that a sink has written up to its \
@@ -307,7 +336,8 @@ fn lost_rows_error(shard: &ShardId) -> KinesisError {
     KinesisError::invalid("sink", problem)
 }
 
-/// Logs that the sink holds the epoch `held`, which is not below that of the lease.
+/// Logs that the sink already has the epoch `held`, which is not below the lease's `epoch`. For a new lease row (epoch
+/// 1), this is expected after an earlier run, and is not a warning.
 fn log_overtaken(epoch: u64, held: u64) {
     if epoch == 1 {
         tracing::info!(
@@ -319,7 +349,8 @@ fn log_overtaken(epoch: u64, held: u64) {
     }
 }
 
-/// Warns if the setting has no effect on any shard.
+/// Warns if `adopt_checkpoints` is set but no shard has a checkpoint to adopt, which suggests a wrong consumer name or
+/// lease store.
 fn warn_of_nothing_to_adopt(opening: &OpeningDecision<'_>, family: &LineageSnapshot) {
     let has_no_rows = || family.shards_without_checkpoint().count() == family.shards.len();
     if family.adopts_checkpoints
@@ -334,7 +365,7 @@ fn warn_of_nothing_to_adopt(opening: &OpeningDecision<'_>, family: &LineageSnaps
     }
 }
 
-/// Warns if the sink may get records a second time.
+/// Warns if the chosen start position may make the sink receive records a second time.
 fn warn_of_repeats(opening: &OpeningDecision<'_>, other_rows: &OtherSinkRows) {
     let OpeningDecision { sources, start, reason, .. } = opening;
     let positions_of = (!other_rows.other_consumers.is_empty()).then(|| other_rows.other_consumers.join(", "));
