@@ -1,24 +1,25 @@
-//! Deliveries: what the stream yields, and how the user settles it.
+//! Deliveries: the items that a subscription yields, and the methods that settle them.
 //!
-//! A delivery has two parts: the payload, which the user may map or move out, and the acker, which settles the record
-//! at its shard. The code of the user sees only this folder; `subscription/` makes the deliveries, and `publishing/`
+//! A delivery consists of a payload, which the user may map or move out, and an acker, which settles the record in its
+//! shard. User code sees only the types in this folder. `subscription/` creates the deliveries, and `publishing/`
 //! settles them through their ackers.
 //!
-//! Read in this order:
+//! Read the modules in this order:
 //!
-//! - `record`: [`Delivery`], the record with its payload,
-//! - `acker`: [`Acker`], which settles one record, or one part of it, and says what a drop means,
-//! - `delivered_record`: the way of an ack or a nack, and what parts share (`part_outcomes`, `part_stages`),
-//! - [`step`]: the interface for adapters and sinks, which reach the shard of a delivery through its `shard_handle`,
-//! - `ack_set`: [`AckSet`], many ackers without their records,
-//! - `positions`: what a sink may store with some deliveries,
-//! - `commit_all`: settling many deliveries with one checkpoint write per shard,
-//! - [`lease_handle`]: whether the shard is still leased to this instance,
-//! - [`relayed`]: what a publishing sink may know of the deliveries whose ackers it holds,
-//! - `json`: decoding payloads, with the feature of that name.
+//! - `record`: [`Delivery`], a record with its payload.
+//! - `acker`: [`Acker`], which settles one record or one part of a record, and defines the effect of a drop.
+//! - `delivered_record`: the path of an ack or a nack to the shard. `part_outcomes` and `part_stages` hold the state
+//!   that the parts of a split record share.
+//! - [`step`]: the interface for adapters and sinks, which access a delivery's shard through `shard_handle`.
+//! - `ack_set`: [`AckSet`], which combines many ackers without keeping their records.
+//! - `positions`: the positions that a sink may store together with a group of deliveries.
+//! - `commit_all`: settles many deliveries with one checkpoint write per shard.
+//! - [`lease_handle`]: reports whether this instance still holds a shard's lease.
+//! - [`relayed`]: a publishing sink's view of the deliveries whose ackers it holds.
+//! - `json`: decodes JSON payloads (feature `json`).
 //!
-//! **Redeliveries keep the record as Kinesis returned it.** The acker holds it, so the user can map the payload or move
-//! it out. This costs one reference to the bytes.
+//! **A redelivery contains the record as Kinesis returned it.** The acker keeps the original record, so the user can
+//! map the payload or move it out. This costs one extra reference to the bytes.
 
 mod ack_set;
 mod acker;

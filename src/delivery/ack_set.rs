@@ -1,4 +1,5 @@
-//! Many ackers as one, without their records (A10). `state/progress/tracker.rs` says how a pin makes that safe.
+//! `AckSet` combines many ackers without keeping their records (A10). See `state/progress/tracker.rs` for how a
+//! `CheckpointHold` makes that safe.
 
 use std::{collections::BTreeMap, fmt, mem, sync::Arc, time::Duration};
 
@@ -25,18 +26,20 @@ use crate::{
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
-/// The duty to settle any number of deliveries, for work that stays open for minutes: a file, a window. It holds no
-/// payload, takes no room in [`max_in_flight`](crate::KinesisStream::max_in_flight), and needs the same memory for a
-/// million records of a shard as for one. No checkpoint passes its records until you settle it.
+/// A set of deliveries that are settled together, for work that stays open for minutes, such as a file or a window.
 ///
-/// **Nacking an `AckSet` reads its shards again from their checkpoints,** in order, under a new lease. That also
-/// repeats later records that were acknowledged, supersedes all other deliveries and `AckSet`s of these shards, and
-/// spends no attempt. Dropping an `AckSet` nacks it, whatever [`on_drop`](crate::KinesisStream::on_drop) says. If a
-/// retry fails too, the next ones wait for [`retry_backoff`](crate::KinesisStream::retry_backoff), and the health is
-/// stalled.
+/// An `AckSet` takes over the responsibility for settling any number of deliveries. It holds no payloads, does not
+/// count towards [`max_in_flight`](crate::KinesisStream::max_in_flight), and needs the same memory for a million
+/// records of a shard as for a single record. No checkpoint advances past its records until you settle the set.
 ///
-/// Settle it once it [is leaving](Self::is_leaving): hand-overs and the children of a shard wait for it.
-/// [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) takes care of that.
+/// **Nacking an `AckSet` causes its shards to be read again from their checkpoints,** in order and under a new lease.
+/// This also repeats later records that were already acknowledged, and supersedes all other deliveries and `AckSet`s of
+/// these shards. It does not count as an attempt. Dropping an `AckSet` nacks it, regardless of
+/// [`on_drop`](crate::KinesisStream::on_drop). If a retry fails too, further retries wait for
+/// [`retry_backoff`](crate::KinesisStream::retry_backoff), and the health is reported as stalled.
+///
+/// Settle the set once one of its shards [is leaving](Self::is_leaving), because hand-overs and child shards wait for
+/// the set. [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) takes care of that for you.
 ///
 /// ```
 /// use kinesis_stream::{AckSet, Delivery};
@@ -49,22 +52,24 @@ use crate::{
 #[derive(Default)]
 #[must_use = "dropping a set reads its records again; commit or ack it"]
 pub struct AckSet {
-    /// By the serial number and the generation of the shard.
+    /// The records in the set, keyed by the shard's serial number and generation.
     ranges: BTreeMap<(usize, u64), ShardRange>,
-    /// The fold adapter that fills this `AckSet`, if the sink stores the positions of its folds.
+    /// Identifies the fold adapter that fills this `AckSet`, if the sink stores the positions of its folds. Otherwise
+    /// this is the default ID.
     sink: SinkId,
 }
 
-/// The records of one generation of one shard.
+/// The records in an `AckSet` that belong to one generation of one shard.
 struct ShardRange {
     shard: Arc<Shard>,
     epoch: u64,
-    /// The pin on the first record. None if the generation was over by then.
+    /// Keeps the checkpoint before the first record of the range. `None` if the generation had already ended when the
+    /// record was inserted.
     hold: Option<CheckpointHold>,
     last: RecordPosition,
     records: usize,
     deliveries: usize,
-    /// The latest delivery of its records: the work on the set cannot have begun before.
+    /// The breaker's tick at the latest delivery among these records. The work on the set cannot have started earlier.
     delivered_at: FailureTick,
     verdicts: Vec<OpenVerdict>,
 }
@@ -78,6 +83,8 @@ impl ShardRange {
         self.shard.assignment(self.last.0.generation()) == Assignment::Revoked
     }
 
+    /// Merges another range of the same shard and generation into this range. Only the earlier checkpoint hold is kept,
+    /// because it protects the later records too.
     fn merge(&mut self, mut other: Self) {
         if let Some((own_hold, other_hold)) = self.hold.zip(other.hold) {
             let (first, later) = if own_hold.record_id <= other_hold.record_id {
@@ -97,6 +104,9 @@ impl ShardRange {
         self.verdicts.append(&mut other.verdicts);
     }
 
+    /// Settles the records in this range, and reports the success to the circuit breaker.
+    ///
+    /// Returns the shard and the ID of the last record, so that a commit can wait for the checkpoint.
     fn ack(self) -> (Arc<Shard>, Vec<RecordId>) {
         let Self { shard, hold, last, records, delivered_at, verdicts, .. } = self;
         drop(verdicts);
@@ -109,6 +119,10 @@ impl ShardRange {
         (shard, vec![last.0])
     }
 
+    /// Rewinds the shard to its checkpoint, because an `AckSet` has no payloads to redeliver (A10).
+    ///
+    /// The nack is counted, logged and reported to the circuit breaker only if it causes the rewind and the
+    /// subscription is still running.
     fn nack(self, reason: &NackReason) {
         let Self { shard, last, records, verdicts, .. } = self;
         let context = &shard.context;
@@ -143,11 +157,14 @@ impl AckSet {
         Self::default()
     }
 
+    /// Creates an empty `AckSet` for a fold. `sink` lets the fold adapter distinguish its own sets from other sets.
     pub(crate) fn for_sink(sink: SinkId) -> Self {
         Self { ranges: BTreeMap::new(), sink }
     }
 
-    /// Takes over the duty of a delivery, a part or an acker, of any shard. Needs no runtime.
+    /// Adds a delivery, a part or an acker of any shard. The set becomes responsible for settling it.
+    ///
+    /// This method does not require a runtime.
     pub fn insert(&mut self, delivery: impl Into<Acker>) {
         let mut acker: Acker = delivery.into();
         acker.delivered.leave_call();
@@ -166,7 +183,7 @@ impl AckSet {
                 verdicts: Vec::new(),
             }
         });
-        // The parts of a record mostly follow each other, and count once then.
+        // The parts of a record usually arrive consecutively, in which case the record is counted only once.
         let is_counted = range.records > 0 && record_id == range.last.0;
         if is_counted || range.shard.join_set(record_id, self.sink, &mut range.hold) {
             range.records += usize::from(!is_counted);
@@ -182,7 +199,7 @@ impl AckSet {
         acker.skip();
     }
 
-    /// Takes over the duty of another `AckSet`.
+    /// Moves all deliveries of another `AckSet` into this set, which becomes responsible for settling them.
     pub fn merge(&mut self, mut other: Self) {
         for (key, mut range) in mem::take(&mut other.ranges) {
             if let Some(own) = self.ranges.remove(&key) {
@@ -192,38 +209,41 @@ impl AckSet {
         }
     }
 
-    /// How many deliveries this `AckSet` stands for.
+    /// Returns the number of deliveries in this `AckSet`.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ranges.values().map(|range| range.deliveries).sum()
     }
 
-    /// Whether this `AckSet` stands for no delivery.
+    /// Returns `true` if this `AckSet` contains no deliveries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// The leases of the shards in this `AckSet`, to await [`LeaseToken::leaving`].
+    /// Returns the leases of the shards in this `AckSet`, so that you can await [`LeaseToken::leaving`].
     pub fn leases(&self) -> impl Iterator<Item = LeaseToken> {
         self.ranges.values().map(ShardRange::lease)
     }
 
-    /// Whether a shard in this `AckSet` [is leaving](LeaseToken::leaving), so that it is time to flush.
+    /// Returns `true` if a shard in this `AckSet` [is leaving](LeaseToken::leaving), which means that it is time to
+    /// flush.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.leases().any(|lease| lease.is_leaving())
     }
 
-    /// Whether a shard in this `AckSet` was lost, repositioned by a seek, or is being read again because an `AckSet`
-    /// was nacked.
+    /// Returns `true` if a shard in this `AckSet` was lost, was repositioned by a seek, or is being read again because
+    /// an `AckSet` was nacked.
     #[must_use]
     pub fn is_superseded(&self) -> bool {
         self.ranges.values().any(ShardRange::is_revoked)
     }
 
-    /// Removes the deliveries of the shards for which it [is superseded](Self::is_superseded). They are delivered
-    /// again, here or elsewhere, so a window that kept them would count them twice.
+    /// Removes the deliveries of all [superseded](Self::is_superseded) shards from this set.
+    ///
+    /// These records are delivered again, to this instance or another, so a window that kept them would count them
+    /// twice.
     ///
     /// ```
     /// fn count(window: &mut kinesis_stream::AckSet) -> usize {
@@ -237,8 +257,10 @@ impl AckSet {
         }
     }
 
-    /// The positions to store in your sink with the records of this `AckSet`, at most one for each shard. Each covers
-    /// only whole records that are settled or in this `AckSet`, with all their predecessors.
+    /// Returns the positions to store in your sink together with the records of this `AckSet`, at most one per shard.
+    ///
+    /// A position covers a record only if that record and all earlier records of its shard are either settled or in
+    /// this `AckSet` with all their parts.
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let position = |range: &ShardRange| {
@@ -254,8 +276,11 @@ impl AckSet {
         self.ranges.values().filter_map(position).collect()
     }
 
-    /// For a set of one shard: its epoch and its last record. `beyond` is the end of the settled records behind that,
-    /// which its position covers from now on.
+    /// Extends a single-shard set to `settled_end`, and returns the set's epoch and last record, or `None` if the set
+    /// is empty.
+    ///
+    /// `settled_end` is the last of the settled records that directly follow the set. After this call, the set's
+    /// position covers the settled records too.
     pub(crate) fn extend_end(&mut self, settled_end: Option<RecordPosition>) -> Option<(u64, RecordPosition)> {
         let range = self.ranges.values_mut().next()?;
         if let Some(settled_end) = settled_end.filter(|settled_end| range.last.0 < settled_end.0) {
@@ -264,14 +289,15 @@ impl AckSet {
         Some((range.epoch, range.last.clone()))
     }
 
-    /// Discards a set whose records are still open, because they come again.
+    /// Discards the set without settling its records or rewinding its shards. Use this when the records are still
+    /// unsettled and are being redelivered.
     pub(crate) fn discard(mut self) {
         for range in mem::take(&mut self.ranges).into_values() {
             range.hold.into_iter().for_each(|hold| range.shard.release_hold(hold, range.records));
         }
     }
 
-    /// The shard of a set of one shard.
+    /// Returns a handle to the shard of a single-shard set, or `None` if the set is empty.
     #[cfg(feature = "object-store")]
     pub(crate) fn shard_handle(&self) -> Option<super::shard_handle::ShardHandle> {
         let ShardRange { shard, epoch, last, .. } = self.ranges.values().next()?;
@@ -283,30 +309,32 @@ impl AckSet {
         self.settle();
     }
 
-    /// Settles all deliveries, and waits for their checkpoints.
+    /// Settles all deliveries, and waits until their checkpoints are stored.
     ///
     /// # Errors
     ///
-    /// This method fails as [`commit_all`](crate::commit_all) does.
+    /// This method fails in the same cases as [`commit_all`](crate::commit_all).
     ///
     /// # Cancel safety
     ///
-    /// The first poll settles all.
+    /// The first poll settles all deliveries.
     pub async fn commit(mut self) -> Result<Commit, KinesisError> {
         wait_for_checkpoints(self.settle()).await
     }
 
-    /// Nacks all deliveries: their shards are read again within
+    /// Nacks all deliveries. Their shards are read again within
     /// [`renew_interval`](crate::KinesisStream::renew_interval), or after a backoff if they have failed before.
     pub fn nack(mut self) {
         self.nack_all(&NackReason::Nacked);
     }
 
-    /// Like [`nack`](Self::nack), with a reason for the log and the health.
+    /// Like [`nack`](Self::nack), but with a reason that appears in the log and in the health status.
     pub fn nack_because(mut self, reason: impl fmt::Display) {
         self.nack_all(&NackReason::from_message(reason));
     }
 
+    /// Acknowledges all deliveries and empties the set. Returns each shard with the ID of its last record in the set,
+    /// for `wait_for_checkpoints`.
     fn settle(&mut self) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
         mem::take(&mut self.ranges).into_values().map(ShardRange::ack).collect()
     }

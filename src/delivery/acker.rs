@@ -1,4 +1,4 @@
-//! Settling one delivery: ack, commit, nack, or drop.
+//! `Acker` reports the outcome of one delivery: an ack, a commit, a nack or a drop.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,28 +24,30 @@ use crate::{
     types::commit::Commit,
 };
 
-/// The duty to settle one delivery, without its payload. [`Delivery::into_parts`](crate::Delivery::into_parts) returns
-/// it. Dropping an acker means the same as dropping its delivery.
+/// A handle for settling one delivery, without its payload.
+///
+/// Returned by [`Delivery::into_parts`](crate::Delivery::into_parts). Dropping an acker has the same effect as dropping
+/// its delivery.
 #[must_use = "dropping an acker gives its record back; commit or ack it"]
 pub struct Acker {
     pub(super) delivered: Box<DeliveredRecord>,
 }
 
-/// What a resequencer learns of a delivery that reaches it.
+/// The state of a delivery's record when the delivery reaches a resequencer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StageArrival {
-    /// The delivery is a whole record, and nothing is missing before it.
+    /// The delivery is an unsplit record, and no earlier record is missing.
     InOrder,
-    /// The delivery's record is whole, and may have to wait for earlier ones.
+    /// The whole record has arrived, but it may have to wait for earlier records.
     Complete,
-    /// Other parts of the delivery's record are missing.
+    /// Other parts of the record have not arrived yet.
     Partial,
-    /// The delivery's attempt has failed, or its generation is over.
+    /// The delivery's attempt has failed, or its generation has ended.
     Stale,
 }
 
 impl Acker {
-    /// Splits the duty into `parts` ackers, for example one for each of two sinks: see
+    /// Splits this acker into `parts` ackers, for example one for each of two sinks. See
     /// [`Delivery::split`](crate::Delivery::split).
     #[must_use]
     pub fn split(mut self, parts: usize) -> Vec<Self> {
@@ -72,7 +74,7 @@ impl Acker {
         rank.divide(parts).map(part).collect()
     }
 
-    /// The record of which this is a part.
+    /// Returns the split record that this delivery is a part of, or `None` for a whole record.
     pub(super) fn split_record(&self) -> Option<&Arc<SplitRecord>> {
         match &self.delivered.record {
             DeliveryUnit::Whole(_) => None,
@@ -80,11 +82,12 @@ impl Acker {
         }
     }
 
+    /// Returns the rank of this part within its record, or `PartRank::WHOLE` for a whole record.
     pub(super) fn rank(&self) -> PartRank {
         if let DeliveryUnit::Part(_, rank) = self.delivered.record { rank } else { PartRank::WHOLE }
     }
 
-    /// Moves the delivery to another stage (A12).
+    /// Moves the delivery to `stage`, and returns whether its record is complete and in order at that stage (A12).
     #[inline]
     pub(super) fn move_to_stage(&mut self, stage: ResequenceStage) -> StageArrival {
         let before = mem::replace(&mut self.delivered.stage, stage);
@@ -108,18 +111,18 @@ impl Acker {
         }
     }
 
-    /// See [`Delivery::lease`](crate::Delivery::lease).
+    /// Returns the lease under which the record was delivered. See [`Delivery::lease`](crate::Delivery::lease).
     #[must_use]
     pub fn lease(&self) -> LeaseToken {
         let ShardHandle { state, record_id, epoch } = self.delivered.handle.clone();
         LeaseToken::new(state, epoch, record_id)
     }
 
-    /// See [`Delivery::commit`](crate::Delivery::commit).
+    /// Settles the record and waits for its checkpoint. See [`Delivery::commit`](crate::Delivery::commit).
     ///
     /// # Errors
     ///
-    /// This method fails as [`Delivery::commit`](crate::Delivery::commit) does.
+    /// This method fails in the same cases as [`Delivery::commit`](crate::Delivery::commit).
     ///
     /// # Cancel safety
     ///
@@ -139,59 +142,61 @@ impl Acker {
         pending.wait(&shard).await
     }
 
-    /// See [`Delivery::ack`](crate::Delivery::ack).
+    /// Settles the record without waiting. See [`Delivery::ack`](crate::Delivery::ack).
     pub fn ack(mut self) {
         self.delivered.settle(true);
     }
 
-    /// See [`Delivery::skip`](crate::Delivery::skip).
+    /// Settles a record that you leave out. See [`Delivery::skip`](crate::Delivery::skip).
     pub fn skip(mut self) {
         self.delivered.settle(false);
     }
 
-    /// See [`Delivery::nack`](crate::Delivery::nack).
+    /// Nacks the record. See [`Delivery::nack`](crate::Delivery::nack).
     pub fn nack(mut self) {
         self.delivered.nack(Nack::Retry(None), NackReason::Nacked, RetryLocation::Stream);
     }
 
-    /// See [`Delivery::nack_after`](crate::Delivery::nack_after).
+    /// Nacks the record with a custom redelivery delay. See [`Delivery::nack_after`](crate::Delivery::nack_after).
     pub fn nack_after(mut self, pause: Duration) {
         self.delivered.nack(Nack::Retry(Some(pause)), NackReason::Nacked, RetryLocation::Stream);
     }
 
-    /// See [`Delivery::nack_because`](crate::Delivery::nack_because).
+    /// Nacks the record with a reason. See [`Delivery::nack_because`](crate::Delivery::nack_because).
     pub fn nack_because(mut self, reason: impl fmt::Display) {
         self.delivered.nack(Nack::Retry(None), NackReason::from_message(reason), RetryLocation::Stream);
     }
 
-    /// See [`Delivery::unavailable`](crate::Delivery::unavailable).
+    /// Nacks the record because your sink is unavailable. See [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(mut self, reason: impl fmt::Display) {
         self.delivered.nack(Nack::Unavailable, NackReason::from_message(reason), RetryLocation::Stream);
     }
 
-    /// See [`Delivery::reject`](crate::Delivery::reject).
+    /// Rejects the record. See [`Delivery::reject`](crate::Delivery::reject).
     pub fn reject(mut self, reason: impl fmt::Display) {
         self.delivered.nack(Nack::Reject, NackReason::from_message(reason), RetryLocation::Stream);
     }
 
-    /// Whether the record becomes a dead letter if it is rejected.
+    /// Returns `true` if dead letters are configured, so that rejecting the record makes it a dead letter.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.delivered.handle.state.context.settings.retries.has_dead_letters()
     }
 
-    /// Lets go of the page of which the record is a slice.
+    /// Copies a whole record out of its page, so that the record does not keep the entire page in memory. Does nothing
+    /// for a part.
     pub(crate) fn detach_from_page(&mut self) {
         if let DeliveryUnit::Whole(record) = &mut self.delivered.record {
             *record = record.detached();
         }
     }
 
-    /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
+    /// Nacks a record that no handler has received. The delivery does not count as an attempt.
     pub(crate) fn nack_unseen(mut self) {
         self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryLocation::Stream);
     }
 
-    /// Nacks a delivery that was dropped, and warns of that.
+    /// Nacks a delivery that was dropped without being settled, and logs a warning if the subscription is still
+    /// running. `is_panic` is `true` if a panic caused the drop.
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
         let (nack, reason) =
             if is_panic { (Nack::Retry(None), NackReason::Panicked) } else { (Nack::Dropped, NackReason::Dropped) };
@@ -208,15 +213,16 @@ impl Acker {
     }
 }
 
-/// What the library is doing around a drop on this thread.
+/// The context in which ackers are being dropped on this thread, which determines the effect of a drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DropContext {
     None,
-    /// A function that owns its delivery runs, and its panic will be caught.
+    /// A user function that owns its delivery is running, and the library will catch its panic.
     CatchingPanic,
-    /// The panic of such a function has dropped deliveries, whose ackers are in [`DEFERRED_ACKERS`].
+    /// A user function that owns its delivery has panicked and dropped deliveries. Their ackers wait in
+    /// [`DEFERRED_ACKERS`] until the panic is caught.
     NacksDeferred,
-    /// The library drops calls that have not ended, or polls calls whose results it will drop.
+    /// The library is dropping unfinished calls, or polling calls whose results it will discard.
     Cancelling,
 }
 
@@ -231,7 +237,7 @@ impl Drop for Acker {
             return;
         }
         match (thread::panicking(), DROP_CONTEXT.get()) {
-            // The message of the panic is not known yet, so whoever catches it nacks the record.
+            // The panic message is not available yet, so defer the nack to `OwningCall`, which catches the panic.
             (true, DropContext::CatchingPanic | DropContext::NacksDeferred) => {
                 DROP_CONTEXT.set(DropContext::NacksDeferred);
                 DEFERRED_ACKERS

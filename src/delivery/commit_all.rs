@@ -1,4 +1,4 @@
-//! Settles many deliveries at once: one lock and at most one checkpoint write per shard.
+//! Settles many deliveries together, with one lock acquisition and at most one checkpoint write per shard.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,11 +14,11 @@ use crate::{
     types::commit::Commit,
 };
 
-/// Settles deliveries of any shards, with one checkpoint write per shard, and waits for all writes.
+/// Settles deliveries from any number of shards, with one checkpoint write per shard, and waits for all writes.
 ///
-/// Returns the weakest result of the single commits: [`Commit::Stored`] only if stored checkpoints cover every record,
-/// [`Commit::Superseded`] if any record was superseded. For no deliveries it returns [`Commit::Stored`].
-/// [`Batch::commit`](crate::Batch::commit) does the same.
+/// Returns the weakest result among the individual commits: [`Commit::Stored`] only if stored checkpoints cover every
+/// record, and [`Commit::Superseded`] if any record was superseded. If `deliveries` is empty, the result is
+/// [`Commit::Stored`]. [`Batch::commit`](crate::Batch::commit) behaves the same way.
 ///
 /// ```
 /// # use kinesis_stream::{Delivery, ErrorClass, KinesisError, commit_all};
@@ -35,7 +35,8 @@ use crate::{
 ///
 /// # Errors
 ///
-/// The error of [`Delivery::commit`](crate::Delivery::commit), for the first shard whose write keeps failing.
+/// Returns the same error as [`Delivery::commit`](crate::Delivery::commit), for the first shard whose write keeps
+/// failing.
 ///
 /// # Cancel safety
 ///
@@ -45,7 +46,7 @@ pub async fn commit_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>)
     wait_for_checkpoints(settled).await
 }
 
-/// Waits for checkpoints that cover these settled records.
+/// Waits for the checkpoints that cover the `settled` records of each shard, and returns the weakest result.
 pub(super) async fn wait_for_checkpoints(settled: Vec<(Arc<Shard>, Vec<RecordId>)>) -> Result<Commit, KinesisError> {
     let pending: Vec<_> =
         settled.into_iter().map(|(shard, record_ids)| (shard.commit_settled(&record_ids), shard)).collect();
@@ -54,12 +55,13 @@ pub(super) async fn wait_for_checkpoints(settled: Vec<(Arc<Shard>, Vec<RecordId>
     Ok(commits.into_iter().max().unwrap_or(Commit::Stored))
 }
 
-/// Settles deliveries of any shards without waiting.
+/// Acknowledges deliveries from any number of shards, without waiting for their checkpoints.
 pub(crate) fn ack_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) {
     settle_all(deliveries);
 }
 
-/// Settles deliveries, and returns their tickets in the order of the first delivery of each shard.
+/// Acknowledges the deliveries, and returns their record IDs grouped by shard. The shards are in order of first
+/// appearance.
 fn settle_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
     let mut ackers: Vec<Acker> = deliveries.into_iter().map(Into::into).collect();
     let shards = group_by_shard(&ackers);
@@ -77,7 +79,8 @@ fn settle_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(A
     shards
 }
 
-/// The tickets of each shard. Deliveries come in runs of one shard, so a shard is looked up once per run.
+/// Groups the ackers' record IDs by shard. Consecutive deliveries usually belong to the same shard, so the shard is
+/// looked up only once per run.
 fn group_by_shard(ackers: &[Acker]) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
     let mut shards: Vec<(Arc<Shard>, Vec<RecordId>)> = Vec::new();
     let mut index_by_shard: BTreeMap<usize, usize> = BTreeMap::new();

@@ -1,6 +1,7 @@
-//! What an acker knows of its record, and the way of an ack or a nack from there to the shard.
+//! The state behind an acker, and the path of an ack or a nack from the acker to the shard.
 //!
-//! A part is a [`DeliveredRecord`] too. Its way leads through the [`SplitRecord`] that holds the whole one.
+//! A part has its own [`DeliveredRecord`]. Its outcome reaches the shard through the [`SplitRecord`] that holds the
+//! whole record.
 
 use std::{
     mem,
@@ -45,41 +46,44 @@ use crate::{
     util::mutex::lock,
 };
 
-/// A delivered record, and what settling it takes. Boxed, because a delivery moves at every step of a pipeline.
+/// A delivered record, with the state that is needed to settle it. The acker boxes it, because a delivery is moved at
+/// every step of a pipeline.
 pub(super) struct DeliveredRecord {
     pub(super) handle: ShardHandle,
     pub(super) attempts: u32,
-    /// The record was delivered before, whether or not a handler received it.
+    /// Whether the record was delivered before, even if no handler received it.
     pub(super) is_redelivery: bool,
-    /// The record as Kinesis returned it, for a redelivery.
+    /// The record as Kinesis returned it, kept for a redelivery.
     pub(super) record: DeliveryUnit,
-    /// An adapter has taken the delivery out of the order of its shard.
+    /// Whether an adapter has taken the delivery out of shard order.
     pub(super) is_regrouped: bool,
     pub(super) backoff_kind: BackoffKind,
-    /// What has failed, if the delivery is nacked next.
+    /// Whether the next nack of this delivery is a failure of the record alone or of its whole batch.
     pub(super) failure_scope: FailureScope,
-    /// How many resequencers the delivery has reached.
+    /// The number of resequencers that the delivery has reached.
     pub(super) stage: ResequenceStage,
-    /// When the subscription delivered the record. A retry in place does not pass the earlier steps again.
+    /// The breaker's tick when the subscription delivered the record. A retry in place keeps this value, because it
+    /// does not pass through the upstream steps again.
     pub(super) delivered_at: FailureTick,
-    /// The call of the last step that has given the whole delivery away, until the record has passed that step.
+    /// The call in which a step most recently passed ownership of this delivery to a user function. Set only for a
+    /// whole record, and cleared once the record has passed that step.
     pub(super) owning_call: Option<StepCall>,
     pub(super) history: Option<FailureHistory>,
     pub(super) settled: bool,
-    /// Tells `buffer_by_key` the outcome of the record.
+    /// Notifies `buffer_by_key` of the record's outcome.
     pub(super) settlement: Option<SettlementNotifier>,
-    /// Tells a test of the handler.
+    /// Records the outcome for tests of handlers (feature `testing`).
     pub(super) verdict: Option<OpenVerdict>,
 }
 
-/// Whether the pause after a failed attempt has jitter (A7).
+/// Whether the backoff after a failed attempt has jitter (A7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BackoffKind {
     Fixed,
     Jittered,
 }
 
-/// Whether a record fails by itself, or with its whole batch (L10).
+/// Whether a record failed individually or together with its whole batch (L10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureScope {
     Record,
@@ -89,18 +93,19 @@ pub(super) enum FailureScope {
 /// Where a record waits for its next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryLocation {
-    /// In the subscription, which redelivers it.
+    /// In the subscription, which redelivers the record.
     Stream,
-    /// With the holder of the delivery, if this instance gives the record another attempt.
+    /// In the adapter that holds the delivery, provided that this instance gives the record another attempt.
     Holder,
-    /// With the holder of the delivery, also if the record is left to the next owner: the holder then nacks it with all
-    /// that is behind it.
+    /// In the adapter that holds the delivery, even if the record is left to the shard's next owner. In that case the
+    /// adapter nacks the record together with all records queued behind it.
     HolderInOrder,
-    /// With its step, if this instance gives the record another attempt. The first pauses are short.
+    /// In the step that called the user's function, provided that this instance gives the record another attempt. The
+    /// first retry delays are shorter than the usual backoff.
     Step,
 }
 
-/// Where a delivery finds its record.
+/// The content of a delivery: a whole record, or one part of a shared [`SplitRecord`].
 pub(super) enum DeliveryUnit {
     Whole(RetainedRecord),
     Part(Arc<SplitRecord>, PartRank),
@@ -139,13 +144,17 @@ impl DeliveredRecord {
         }
     }
 
-    /// Moves the duty to settle out, and leaves a record without any.
+    /// Moves the state out, and leaves a placeholder that is marked as settled, so that dropping the acker has no
+    /// effect.
     pub(super) fn take(&mut self) -> Self {
         let placeholder = Self::new(self.handle.clone(), DeliveryUnit::Whole(RetainedRecord::clone(&self.record)), 0);
         mem::replace(self, Self { settled: true, ..placeholder })
     }
 
-    /// Settles the record, which has reached the sink if it `is_written`.
+    /// Settles the record or part. `is_written` is `true` for an ack, which means that the data has reached the sink,
+    /// and `false` for a skip.
+    ///
+    /// A part only updates its `SplitRecord`, which settles the record once all parts are dropped.
     #[inline]
     pub(super) fn settle(&mut self, is_written: bool) {
         match &self.record {
@@ -160,7 +169,10 @@ impl DeliveredRecord {
         self.mark_settled();
     }
 
-    /// Notes that the shard has settled the record.
+    /// Marks this delivery as settled, without calling the shard.
+    ///
+    /// A part is removed from its record's open parts. If a whole record has failed before, its recovery is reported to
+    /// the breaker and the watchdog. A keyed step that tracks the outcome is notified.
     #[inline]
     pub(super) fn mark_settled(&mut self) {
         self.settled = true;
@@ -175,7 +187,7 @@ impl DeliveredRecord {
         }
     }
 
-    /// Tells the watchdog of a success, if the item has spent an attempt before.
+    /// Reports a successful retry to the watchdog. Does nothing on the first attempt.
     #[cold]
     pub(super) fn report_recovery(&self) {
         if self.attempts > 1 {
@@ -183,7 +195,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes that an attempt of a whole record begins.
+    /// Opens an entry in the verdict log when an attempt at a whole record starts. The log is enabled only in tests
+    /// (feature `testing`).
     #[inline]
     pub(super) fn open_verdict(&mut self) {
         let Self { handle: ShardHandle { state: shard, .. }, record, verdict, .. } = self;
@@ -192,7 +205,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes what is known of the function that has failed the record, as its next attempt begins.
+    /// Updates the record's failure history with any successes that the breaker has seen since the record failed. Call
+    /// this when the next attempt starts.
     pub(super) fn refresh_history(&mut self) {
         let breaker = &self.handle.state.context.breaker;
         breaker.refresh_history(&mut self.history);
@@ -201,8 +215,10 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes that a step gives the delivery to its function. The code behind that step may treat the parts of a record
-    /// in different ways, so only the whole record shows that it works.
+    /// Records that `step` is passing ownership of the delivery to its user function.
+    ///
+    /// Does nothing for a part. Downstream code may treat the parts of a record differently, so only a whole record is
+    /// evidence that the function works.
     #[inline]
     pub(super) fn enter_call(&mut self, step: StepId) {
         if let DeliveryUnit::Whole(_) = self.record {
@@ -211,7 +227,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes that the delivery has passed the step that gave it away.
+    /// Reports the `owning_call`, if any, to the breaker as successful, because the delivery has passed that call's
+    /// step.
     #[inline]
     pub(super) fn leave_call(&mut self) {
         if let Some(call) = self.owning_call.take() {
@@ -219,7 +236,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes that the whole record has reached a resequencer or a fold, so that it has passed the program before that.
+    /// Reports to the breaker that the whole record has reached a resequencer or a fold. This counts as a success of
+    /// the user code upstream of that `stage`.
     #[inline]
     pub(super) fn on_stage_reached(&self, stage: ResequenceStage) {
         let context = &self.handle.state.context;
@@ -228,7 +246,7 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes that the whole record is acknowledged.
+    /// Reports the acknowledgement of a whole record to the breaker, if the breaker is waiting for a success.
     #[inline]
     pub(super) fn on_ack(&mut self) {
         if self.handle.state.context.breaker.awaits_success() {
@@ -236,11 +254,14 @@ impl DeliveredRecord {
         }
     }
 
+    /// Reports an acknowledgement to the breaker as a success of the owning call, of the function that failed the
+    /// record before, and of the code that settles by hand. This is the slow path of `on_ack`.
     #[cold]
     fn report_ack(&mut self) {
         self.leave_call();
         let context = &self.handle.state.context;
-        // The step that has failed the record may have been replaced by another one since.
+        // Credit the function that failed the record too: its step may have been replaced since, and would then never
+        // report a success.
         if let Some(history) = self.history {
             context
                 .on_sink_success(self.handle.state.serial, ObservedSuccess::Call(history.function, self.delivered_at));
@@ -248,13 +269,21 @@ impl DeliveredRecord {
         context.on_sink_success(self.handle.state.serial, ObservedSuccess::Ack(self.delivered_at));
     }
 
-    /// A nack by hand, or one of the library that no function has caused.
+    /// Nacks the delivery when the caller does not name the function that failed: either the user nacks by hand, or the
+    /// library nacks for its own reasons.
+    ///
+    /// A failure is attributed to the step of the `owning_call`, or else to the user code at the delivery's stage.
     pub(super) fn nack(&mut self, nack: Nack, reason: NackReason, location: RetryLocation) -> Disposition {
         let function = self.owning_call.map_or(UserFunction::Program(self.stage), |call| UserFunction::Step(call.step));
         self.nack_in_function(function, nack, reason, location)
     }
 
-    /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
+    /// Nacks the delivery as a failure of `function`, and returns what happens to the record. Every nack of a delivery
+    /// goes through this method.
+    ///
+    /// The method decides on a retry, exempts the attempt if the sink may be at fault, and reports the failure to the
+    /// watchdog. If `location` keeps the record in the caller's adapter, the delivery stays unsettled. Otherwise the
+    /// nack is forwarded to the shard or the split record.
     pub(super) fn nack_in_function(
         &mut self,
         function: UserFunction,
@@ -294,8 +323,8 @@ impl DeliveredRecord {
         if let Some(in_place) = in_place {
             return in_place;
         }
-        // The key of a rejected record goes on at once, and does not wait for the dead letter. But the position of the
-        // next record must not pass it.
+        // A rejected record releases its key immediately, without waiting for the dead letter. The exception is a sink
+        // in which the user stores positions: the next record's position must not pass the rejected record.
         let is_passable = self.handle.settings().position_sink != PositionSink::User;
         let settlement = self.settlement.take_if(|_| nack == Nack::Reject && is_passable);
         let disposition = self.forward_nack(effective_nack, decided, reason);
@@ -305,12 +334,13 @@ impl DeliveredRecord {
         disposition
     }
 
-    /// None for a whole record.
+    /// Returns the ID of this part within its record, or `None` for a whole record.
     pub(super) fn part_id(&self) -> Option<u64> {
         if let DeliveryUnit::Part(_, rank) = self.record { Some(rank.id()) } else { None }
     }
 
-    /// Reports a failed attempt.
+    /// Reports a failed attempt or a rejection to the watchdog, and resets `failure_scope`. Other kinds of nack are not
+    /// reported.
     fn report_to_watchdog(&mut self, nack: Nack, decided: Disposition, reason: &NackReason, location: RetryLocation) {
         let is_in_batch = mem::replace(&mut self.failure_scope, FailureScope::Record) == FailureScope::Batch;
         if nack.symptom().is_some() || nack == Nack::Reject {
@@ -327,7 +357,10 @@ impl DeliveredRecord {
         }
     }
 
-    /// What becomes of the record, if it waits with its holder.
+    /// Returns the record's disposition if the record stays with the adapter that holds it, or `None` if the nack must
+    /// be forwarded.
+    ///
+    /// `decided` is the result of `decide`, which does not consider whether this instance still holds the shard.
     fn in_place_disposition(&self, nack: Nack, decided: Disposition, location: RetryLocation) -> Option<Disposition> {
         let Self { handle: ShardHandle { state: shard, record_id, .. }, attempts, .. } = self;
         let disposition =
@@ -341,8 +374,11 @@ impl DeliveredRecord {
         (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
     }
 
-    /// Tells the breaker of a failure. If the attempt does not count, because the sink may be to blame (B2, B3),
-    /// returns the pause before the next one.
+    /// Reports a failure to the circuit breaker, and checks whether the attempt is exempt because the sink may be at
+    /// fault (B2, B3).
+    ///
+    /// Returns the delay before the next attempt if this attempt is exempt. Returns `None` if the attempt counts, or if
+    /// the nack is not a failed attempt.
     fn check_exemption(
         &mut self,
         function: UserFunction,
@@ -356,7 +392,8 @@ impl DeliveredRecord {
         if nack.requested_delay().is_some() && !settings.pause_on_outage {
             return None;
         }
-        // The breaker is not told of a shard that has left. But its dead letters may still be written.
+        // Failures of a revoked shard are not reported to the breaker. Its dead letters may still be written though, so
+        // exempt any failure that could be caused by an outage.
         if shard.assignment(record_id.generation()) == Assignment::Revoked {
             let is_in_doubt = settings.pause_on_outage || matches!(nack, Nack::Unavailable | Nack::TimedOut);
             return is_in_doubt.then_some(delay);
@@ -367,7 +404,7 @@ impl DeliveredRecord {
             context.breaker.on_skipping_acked_records();
         }
         let is_last_attempt = !decided.is_retry();
-        // Without a limit on attempts, counting them would only lengthen the pauses.
+        // Without `max_attempts`, counting the attempts would only lengthen the backoff.
         let blocks_end = settings.is_reliable && settings.retries.max_attempts.is_some() && shard.is_ending();
         let mut attempt = FailedAttempt {
             function,
@@ -379,7 +416,8 @@ impl DeliveredRecord {
             blocks_end,
             backoff: delay,
         };
-        // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
+        // The parts of a record count as one record towards an outage. Parts that a step retries in place keep separate
+        // histories, so that one part's failure does not make another part suspect.
         let exemption = match record {
             DeliveryUnit::Whole(_) => context.breaker.on_failure(attempt, history, reason),
             DeliveryUnit::Part(split, _) if location == RetryLocation::Step => {
@@ -418,7 +456,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Passes the duty on: that of a part to its record, and that of a record to its shard.
+    /// Forwards a nack from a part to its split record, or from a whole record to its shard, and returns what happens
+    /// to the record. Afterwards, dropping this delivery has no effect.
     fn forward_nack(&mut self, nack: Nack, decided: Disposition, reason: NackReason) -> Disposition {
         self.settled = true;
         let Self {
@@ -439,7 +478,7 @@ impl DeliveredRecord {
                 Disposition::Stale
             };
         }
-        // A record that waits must not keep its whole page in memory.
+        // Copy a record that has to wait, so that it does not keep its whole page in memory.
         let record = if nack == Nack::TooOld(TooOld::Skip) { RetainedRecord::clone(record) } else { record.detached() };
         let nacked = NackedRecord {
             record_id: *record_id,
@@ -457,19 +496,21 @@ impl DeliveredRecord {
     }
 }
 
-/// A record that was split. Its parts share it, and the last one to go settles it (A9). It tells the shard its stage
-/// under its own lock, so that the changes arrive in order.
+/// A record that was split into parts. The parts share it, and dropping the last part settles or nacks the record (A9).
+///
+/// Stage changes are reported to the shard while the `outcomes` lock is held, so that they arrive in order.
 pub(super) struct SplitRecord {
     pub(super) whole: DeliveredRecord,
-    /// The bytes of the record that each part stands for.
+    /// Each part's share of the record's size, in bytes.
     pub(super) bytes_per_part: usize,
-    /// A part has reached the sink. `Relaxed` suffices: only `drop` reads the flag, and the `Arc` orders the stores
-    /// of all parts before that.
+    /// Whether any part has reached the sink. `Relaxed` suffices: only `drop` reads the flag, and the `Arc` orders the
+    /// stores of all parts before that read.
     is_written: AtomicBool,
     pub(super) outcomes: Mutex<PartOutcomes>,
 }
 
 impl SplitRecord {
+    /// Wraps a `whole` record that is being split into `parts` parts, all of which start at the record's current stage.
     pub(super) fn new(whole: DeliveredRecord, parts: usize) -> Self {
         let mut outcomes = PartOutcomes { history: whole.history, ..PartOutcomes::default() };
         outcomes.stages.add(whole.stage, parts);
@@ -477,7 +518,10 @@ impl SplitRecord {
         Self { whole, bytes_per_part, is_written: false.into(), outcomes: outcomes.into() }
     }
 
-    /// Changes the open parts. Returns the stage of the record, or none if a part has failed or none is open.
+    /// Applies `update` to the stages of the open parts, and reports any change in the record's stage to the shard.
+    ///
+    /// Returns the record's stage, which is the minimum over its open parts. Returns `None` if a part has failed or no
+    /// part is open.
     pub(super) fn update_stages(&self, update: impl FnOnce(&mut PartStages)) -> Option<ResequenceStage> {
         let (whole, mut outcomes) = (&self.whole, lock(&self.outcomes));
         let before = outcomes.stages.min_stage();
@@ -492,7 +536,8 @@ impl SplitRecord {
         Some(stage)
     }
 
-    /// Notes that a part at this stage was nacked.
+    /// Records that a part at `stage` was nacked. If the record will be retried, its stage is reset, so that
+    /// resequencers wait for the redelivery.
     fn on_part_failed(&self, stage: ResequenceStage, part: FailedPart, settlement: Option<SettlementNotifier>) {
         let (whole, mut outcomes) = (&self.whole, lock(&self.outcomes));
         let is_retried = part.decided.is_retry();
@@ -505,15 +550,16 @@ impl SplitRecord {
         whole.handle.state.on_part_failed();
     }
 
-    /// Notes that a fold is about to take a part. Returns whether it is the last open one, or none if the record comes
-    /// again anyway.
+    /// Records that a fold is about to take a part. `stores_position` is `true` if a sink stores the fold's position.
+    ///
+    /// Returns whether this is the last open part, or `None` if the record will be redelivered anyway.
     pub(super) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let mut outcomes = lock(&self.outcomes);
         outcomes.is_folded |= stores_position && !outcomes.is_retried;
         (!outcomes.is_retried).then(|| outcomes.stages.open() == 1)
     }
 
-    /// How many parts are open. None if one has failed.
+    /// Returns the number of open parts, or `None` if a part has failed.
     pub(super) fn open_parts(&self) -> Option<usize> {
         let outcomes = lock(&self.outcomes);
         outcomes.worst_failure.is_none().then(|| outcomes.stages.open())

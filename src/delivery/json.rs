@@ -1,4 +1,4 @@
-//! JSON payloads, with the feature `json`.
+//! Decodes JSON payloads (feature `json`).
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -9,8 +9,10 @@ use crate::{
 };
 
 impl Delivery {
-    /// Decodes a JSON payload and keeps the duty to settle, with the feature `json`. A redelivery has the original
-    /// payload. A byte order mark is skipped.
+    /// Decodes the payload as JSON. Requires the `json` feature.
+    ///
+    /// You still have to settle the returned delivery. A redelivery has the original payload. A byte order mark is
+    /// skipped.
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;
@@ -34,8 +36,8 @@ impl Delivery {
     ///
     /// # Errors
     ///
-    /// The error of the decoder, together with the unchanged delivery. It says so if the payload is compressed, is not
-    /// UTF-8, or holds several values; [`payload`](crate::payload) has more decoders.
+    /// Returns the decoder's error together with the unchanged delivery. If the payload is compressed, is not UTF-8, or
+    /// contains several values, the error says so. See [`payload`](crate::payload) for more decoders.
     pub fn json<T: DeserializeOwned>(self) -> Result<Delivery<T>, TryMapError<Bytes, serde_json::Error>> {
         self.try_map(|payload| parse_single_value(payload))
     }

@@ -1,4 +1,4 @@
-//! The lease under which a record was delivered, for handlers that work for a long time.
+//! `LeaseToken` lets a long-running handler observe the lease under which its record was delivered.
 
 use std::{fmt, sync::Arc};
 
@@ -15,11 +15,14 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The lease under which a record was delivered: tells whether this instance still holds the shard. Cheap to clone; may
-/// outlive its delivery and the subscription. [`Delivery::lease`](crate::Delivery::lease) returns it.
+/// The lease under which a record was delivered. Use it to check whether this instance still holds the shard.
 ///
-/// A handler that works longer than the lease's time to live can stop when the shard has moved to another instance,
-/// which redelivers the record. Writes to other systems can carry [`epoch`](Self::epoch) as a fencing token.
+/// Returned by [`Delivery::lease`](crate::Delivery::lease). A token is cheap to clone, and may outlive its delivery and
+/// the subscription.
+///
+/// A handler that runs for longer than the lease's time to live can use the token to stop when the shard has moved to
+/// another instance, which redelivers the record. Writes to other systems can carry [`epoch`](Self::epoch) as a fencing
+/// token.
 ///
 /// ```
 /// use kinesis_stream::Delivery;
@@ -45,38 +48,43 @@ impl LeaseToken {
         Self { shard, epoch, ticket: record_id }
     }
 
-    /// The leased shard.
+    /// Returns the ID of the leased shard.
     #[must_use]
     pub fn shard(&self) -> &ShardId {
         &self.shard.id
     }
 
-    /// The epoch of the lease. Every take of the lease by any instance increases it, so of two holders of a
-    /// shard the later one has the higher epoch. It begins again at 1 if the lease row is lost: see
-    /// [`Delivery::epoch`](crate::Delivery::epoch).
+    /// Returns the epoch of the lease.
+    ///
+    /// The epoch increases each time any instance takes the lease, so a later owner of a shard has a higher epoch than
+    /// an earlier owner. It restarts at 1 if the lease row is lost: see [`Delivery::epoch`](crate::Delivery::epoch).
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Whether this instance holds the lease now: it has not released the lease, no other instance has taken it, and
-    /// the last renewal was sent less than the [time to live](crate::KinesisStream::lease_ttl) ago. During a hand-over,
-    /// while deliveries may still be settled, the lease is held.
+    /// Returns `true` if this instance currently holds the lease.
+    ///
+    /// This means that the instance has not released the lease, no other instance has taken it, and the last renewal
+    /// was sent less than the [time to live](crate::KinesisStream::lease_ttl) ago. The lease counts as held during a
+    /// hand-over, while deliveries may still be settled.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.held_until().is_some()
     }
 
-    /// Waits until this instance no longer holds the lease; returns at once if it does not hold it. A lease that was
-    /// not renewed for its time to live counts as lost, because another instance may hold the shard from then on.
+    /// Waits until this instance no longer holds the lease. Returns immediately if the lease is not held.
+    ///
+    /// A lease that was not renewed within its time to live counts as lost, because another instance may hold the shard
+    /// from then on.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: it changes nothing.
+    /// This method is cancel safe, because it changes no state.
     ///
     /// # Panics
     ///
-    /// Panics outside of a tokio runtime with timers enabled.
+    /// Panics if polled outside a tokio runtime with timers enabled.
     pub async fn lost(&self) {
         loop {
             let changed = self.shard.wait_for_change();
@@ -91,17 +99,20 @@ impl LeaseToken {
         }
     }
 
-    /// Whether it is time to flush: see [`leaving`](Self::leaving).
+    /// Returns `true` if it is time to flush your work for this shard. See [`leaving`](Self::leaving).
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.shard.assignment(self.ticket.generation()) != Assignment::Active
     }
 
-    /// Waits until it is time to flush and settle what you hold of this shard, because no new record follows: it is
-    /// handed over, the subscription closes, or its last record was delivered. At a hand-over or a close you have
-    /// [`drain_timeout`](crate::KinesisStream::drain_timeout) for that. The end of a shard is noticed within
-    /// [`renew_interval`](crate::KinesisStream::renew_interval). It also returns after a seek or a lost lease, when
-    /// settling has no effect any more.
+    /// Waits until it is time to flush and settle the records that you hold from this shard, because no new records
+    /// will follow.
+    ///
+    /// This happens when the shard is handed over, when the subscription closes, or when the shard's last record has
+    /// been delivered. During a hand-over or a close, you have [`drain_timeout`](crate::KinesisStream::drain_timeout)
+    /// to settle the records. The end of a shard is detected within
+    /// [`renew_interval`](crate::KinesisStream::renew_interval). The method also returns after a seek or a lost lease,
+    /// when settling no longer has any effect.
     ///
     /// ```
     /// # async fn flush() {}
@@ -113,7 +124,7 @@ impl LeaseToken {
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: it changes nothing.
+    /// This method is cancel safe, because it changes no state.
     pub async fn leaving(&self) {
         loop {
             let changed = self.shard.wait_for_change();
@@ -124,7 +135,7 @@ impl LeaseToken {
         }
     }
 
-    /// When the lease expires unless it is renewed. None if it is not held.
+    /// Returns the time at which the lease expires unless it is renewed, or `None` if the lease is not held.
     fn held_until(&self) -> Option<Instant> {
         self.shard.view().held_until(self.epoch).filter(|until| Instant::now() < *until)
     }

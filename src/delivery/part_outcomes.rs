@@ -1,4 +1,4 @@
-//! What the parts of a split record have said so far (A9): pure.
+//! Collects the outcomes of a split record's parts (A9). The logic is pure.
 
 use crate::{
     config::redelivery::NackReason,
@@ -15,16 +15,19 @@ use crate::{
 /// A part that was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FailedPart {
-    /// The attempts of the part, without the last attempt if that one does not count.
+    /// The part's attempt count, excluding the last attempt if that attempt was exempt.
     pub(super) attempts: u32,
     pub(super) nack: Nack,
-    /// What becomes of the record because of this part.
+    /// The disposition that this part's failure implies for the whole record.
     pub(super) decided: Disposition,
     pub(super) reason: NackReason,
 }
 
 impl FailedPart {
-    /// A reject outranks an attempt that counts, and that one an attempt that does not. Then the longest pause wins.
+    /// Returns a sort key that orders failures by severity. The most severe failure decides the record's outcome.
+    ///
+    /// A reject ranks highest. Next comes the higher attempt count, so a counted attempt outranks an exempt attempt,
+    /// then the longer requested delay, and finally a failure that has a reason.
     fn severity(&self) -> impl Ord + use<> {
         (
             self.nack == Nack::Reject,
@@ -38,20 +41,23 @@ impl FailedPart {
 /// The outcomes and the stages of the parts of one record.
 #[derive(Debug, Default)]
 pub(super) struct PartOutcomes {
-    /// None while no part has failed.
+    /// The most severe failure among the parts, or `None` if no part has failed.
     pub(super) worst_failure: Option<FailedPart>,
     pub(super) history: Option<FailureHistory>,
-    /// The history of the part that a step has last counted towards an outage, among those that it retries in place.
+    /// Among the parts that a step retries in place, the history of the part whose failure most recently counted
+    /// towards an outage.
     pub(super) last_counted: Option<FailureHistory>,
     pub(super) settlements: Vec<SettlementNotifier>,
     pub(super) stages: PartStages,
-    /// A part was nacked with attempts left.
+    /// Whether a part was nacked with attempts left, so that the record will be redelivered.
     pub(super) is_retried: bool,
-    /// A part is in a fold whose position is stored.
+    /// Whether a part is in a fold whose position is stored in a sink.
     pub(super) is_folded: bool,
 }
 
 impl PartOutcomes {
+    /// Records a nacked part, keeping only the most severe failure. The part's `settlement` notifier is kept until the
+    /// whole record has an outcome.
     pub(super) fn add_failure(&mut self, part: FailedPart, settlement: Option<SettlementNotifier>) {
         self.settlements.extend(settlement);
         if self.worst_failure.as_ref().is_none_or(|worst| part.severity() > worst.severity()) {

@@ -1,8 +1,8 @@
-//! Where the open parts of a split record are, and in which order they were made (A12): pure.
+//! Tracks the resequencing stages of a split record's open parts, and the order of the parts (A12). The logic is pure.
 
 use crate::state::progress::stage::ResequenceStage;
 
-/// How many open parts each stage has.
+/// Counts a split record's open (unsettled) parts at each stage.
 #[derive(Debug, Default)]
 pub(super) struct PartStages {
     open: usize,
@@ -12,6 +12,8 @@ pub(super) struct PartStages {
 }
 
 impl PartStages {
+    /// Adds `parts` open parts at `stage`. The count for the first stage is implicit: it is `open` minus the later
+    /// stages.
     pub(super) fn add(&mut self, stage: ResequenceStage, parts: usize) {
         self.open += parts;
         match self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
@@ -21,6 +23,7 @@ impl PartStages {
         }
     }
 
+    /// Removes one open part from `stage`, because the part has an outcome or is moving to another stage.
     pub(super) fn remove(&mut self, stage: ResequenceStage) {
         self.open -= 1;
         if let Some((_, count)) = self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
@@ -32,7 +35,7 @@ impl PartStages {
         self.open
     }
 
-    /// The stage of the record: that of its hindmost part. None if no part is open.
+    /// Returns the record's stage, which is the minimum stage of its open parts, or `None` if no part is open.
     pub(super) fn min_stage(&self) -> Option<ResequenceStage> {
         if self.open > self.later_stages.iter().map(|(_, count)| count).sum() {
             return Some(ResequenceStage::DELIVERED);
@@ -41,7 +44,9 @@ impl PartStages {
     }
 }
 
-/// The place of a part in its record: a range, which its own parts divide. So nested splits keep their order.
+/// The order of a part within its record.
+///
+/// A rank is a range of numbers. Splitting a part subdivides its range, so nested splits keep their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PartRank {
     first: u64,
@@ -49,13 +54,15 @@ pub(crate) struct PartRank {
 }
 
 impl PartRank {
+    /// The rank of an unsplit record, which spans the full range.
     pub(super) const WHOLE: Self = Self { first: 0, width: u64::MAX };
 
-    /// A number that tells the part from the other open parts of its record, and is the same in each delivery.
+    /// Returns an ID that is unique among the record's open parts, and stays the same across redeliveries.
     pub(super) fn id(self) -> u64 {
         self.first
     }
 
+    /// Divides this range into `parts` consecutive ranges of equal width, one for each new part.
     pub(super) fn divide(self, parts: usize) -> impl Iterator<Item = Self> {
         let width = self.width / (parts as u64).max(1);
         (0..parts).map(move |index| Self { first: self.first + index as u64 * width, width })

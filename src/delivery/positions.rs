@@ -1,5 +1,5 @@
-//! The positions that a sink may store together with some deliveries (Z4). This gathers the facts, and
-//! [`cover`](crate::position::sink::coverage) decides.
+//! Computes the positions that a sink may store together with a group of deliveries (Z4). This module gathers the
+//! facts, and [`coverage`](crate::position::sink::coverage) makes the decisions.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ use crate::{
     types::sink_position::SinkPosition,
 };
 
-/// For each shard and epoch of each stream, the last of these deliveries and the position, if there is one.
+/// Groups the deliveries by stream, shard and epoch. Returns the last delivery of each group, and the position that a
+/// sink may store for the group, if any.
 pub(crate) fn sink_positions<T>(deliveries: &[Delivery<T>]) -> Vec<(&Delivery<T>, Option<SinkPosition>)> {
     let mut leases = BTreeMap::<_, Vec<_>>::new();
     for run in deliveries.chunk_by(|one, next| one.handle().shares_generation(next.handle())) {
@@ -27,6 +28,12 @@ pub(crate) fn sink_positions<T>(deliveries: &[Delivery<T>]) -> Vec<(&Delivery<T>
     leases.into_values().filter_map(position_for_lease).collect()
 }
 
+/// Returns the last of `deliveries`, which share one shard and epoch, and the position that a sink may store with them.
+/// Returns `None` if `deliveries` is empty.
+///
+/// The position must not skip a record that has yet to reach the sink (Z4). Unless the batch is known to be exact, this
+/// function scans the shard's unsettled records and stops before the first record that the position may not pass. The
+/// position is `None` if no record can be covered.
 fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Option<SinkPosition>)> {
     deliveries.sort_by_key(|delivery| record_id_of(delivery));
     let last = *deliveries.last()?;
@@ -39,7 +46,8 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
     if batch.is_exact() {
         return Some((last, Some(last.unchecked_position())));
     }
-    // Earlier batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
+    // An unsettled record is in an earlier batch if it has passed the same resequencer. Without a resequencer, it is in
+    // an earlier batch if it is at or before the last exact position that the sink was given.
     let last_given = last.bypasses_resequencer().then(|| shard.last_exact_position());
     let is_ahead = |obstacle: &BlockingRecord| {
         let has_passed =
@@ -65,8 +73,11 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
     Some((last, position))
 }
 
-/// What has to be settled before a sink may store the position of a batch that has records of one generation in their
-/// order. The rest of a record that was cut by its keys comes in the next batches.
+/// Returns the first record that must be settled before a sink may store the position of this batch, or `None` if no
+/// record blocks the batch.
+///
+/// The `deliveries` must belong to one generation and be in shard order. A record whose parts were separated by key
+/// does not block the batch, because its remaining parts follow in later batches.
 pub(crate) fn blocking_record<T>(deliveries: &[Delivery<T>]) -> Option<BlockingRecord> {
     let (first, last) = deliveries.first().zip(deliveries.last())?;
     let shard = &last.handle().state;
@@ -94,14 +105,19 @@ fn record_id_of<T>(delivery: &Delivery<T>) -> RecordId {
     delivery.handle().record_id
 }
 
-/// The records of which all open parts are among these sorted deliveries, or of which one `stands_for_all`.
+/// Returns the IDs of the records that have all their open parts among `deliveries`, which must be sorted. A record is
+/// also included if its first delivery satisfies `counts_as_whole`.
 fn whole_records<T>(deliveries: &[&Delivery<T>], counts_as_whole: impl Fn(&Delivery<T>) -> bool) -> Vec<RecordId> {
     let records = deliveries.chunk_by(|one, next| record_id_of(one) == record_id_of(next));
     let whole = records.filter(|parts| counts_as_whole(parts[0]) || parts[0].open_parts() == Some(parts.len()));
     whole.map(|parts| record_id_of(parts[0])).collect()
 }
 
-/// How a batch sees each obstacle, if it holds these sorted records whole. Obstacles are asked for in their order.
+/// Returns a function that locates an unsettled record relative to a batch. The function must be called with records in
+/// ascending order.
+///
+/// `held` lists, in ascending order, the records that the batch holds with all their parts. `last` is the batch's last
+/// record, and `is_ahead` returns whether a record is in an earlier batch.
 fn obstacle_classifier(
     mut held: &[RecordId],
     last: RecordId,

@@ -1,4 +1,4 @@
-//! A delivered record with its payload.
+//! `Delivery`: a delivered record with its payload.
 
 use std::{
     fmt,
@@ -47,22 +47,23 @@ use crate::{
     util::{mutex::lock, redacted::HiddenPayload},
 };
 
-/// A delivered record, and the duty to settle it. `T` is the type of the payload: the record's bytes, or a
-/// [mapped](Self::map) value.
+/// A delivered record, which you are responsible for settling.
+///
+/// `T` is the payload type: the record's bytes, or a [mapped](Self::map) value.
 ///
 /// | call | meaning |
 /// |---|---|
 /// | [`commit().await`](Self::commit) | done; wait until the lease store holds the checkpoint |
-/// | [`ack()`](Self::ack) | done; the next checkpoint tells the store |
-/// | [`nack()`](Self::nack) | not done; redeliver after a pause |
+/// | [`ack()`](Self::ack) | done; the checkpoint is stored later |
+/// | [`nack()`](Self::nack) | not done; redeliver after a backoff |
 /// | [`nack_because(reason)`](Self::nack_because) | like `nack()`; a dead letter or an error states the reason |
-/// | [`nack_after(pause)`](Self::nack_after) | like `nack()`, with this pause |
-/// | [`unavailable(reason)`](Self::unavailable) | the sink is down: no attempt is spent, and delivery pauses |
-/// | [`reject(reason)`](Self::reject) | never to be done: a dead letter or an error, without another attempt |
-/// | drop | as [`on_drop`](crate::KinesisStream::on_drop) says: by default like `nack()` |
+/// | [`nack_after(pause)`](Self::nack_after) | like `nack()`, with the given delay |
+/// | [`unavailable(reason)`](Self::unavailable) | the sink is down: the attempt does not count, and delivery pauses |
+/// | [`reject(reason)`](Self::reject) | can never succeed: a dead letter or an error, without another attempt |
+/// | drop | determined by [`on_drop`](crate::KinesisStream::on_drop); like `nack()` by default |
 ///
-/// You may settle the deliveries of a shard in any order. The shard's checkpoint advances over the longest settled run
-/// from the front, so it never passes an unsettled record.
+/// You may settle the deliveries of a shard in any order. The shard's checkpoint advances over consecutive settled
+/// records, starting from the oldest, so it never passes an unsettled record.
 #[must_use = "dropping a delivery gives its record back for a redelivery; commit or ack it"]
 pub struct Delivery<T = Bytes> {
     payload: Payload<T>,
@@ -71,8 +72,8 @@ pub struct Delivery<T = Bytes> {
 
 /// The payload of a delivery.
 enum Payload<T> {
-    /// The bytes in the acker's record, where `T` is bytes. The first clone of those bytes allocates, so the delivery
-    /// clones them only on demand.
+    /// The original bytes, which are stored in the acker's record. `T` is `Bytes` in this case. The first clone of
+    /// these bytes allocates, so the delivery clones them only on demand.
     Original {
         view: fn(&Bytes) -> &T,
         clone: fn(&Bytes) -> T,
@@ -85,6 +86,10 @@ impl Payload<Bytes> {
 }
 
 impl<T> Payload<T> {
+    /// Borrows the payload. `original` is the payload of the acker's record.
+    ///
+    /// Accessing a payload shows that the program is still processing records, so this ends any pipeline teardown on
+    /// this thread (see `end_teardown`).
     fn view<'a>(&'a self, original: &'a Bytes) -> &'a T {
         end_teardown();
         match self {
@@ -93,6 +98,8 @@ impl<T> Payload<T> {
         }
     }
 
+    /// Returns the payload by value, cloning `original` if the payload was never mapped. Like `view`, this ends any
+    /// pipeline teardown on this thread.
     fn take(self, original: &Bytes) -> T {
         end_teardown();
         match self {
@@ -103,6 +110,7 @@ impl<T> Payload<T> {
 }
 
 impl Delivery {
+    /// Creates a delivery of a whole record with its original payload. `attempts` includes this delivery.
     #[inline]
     pub(crate) fn new(
         shard: Arc<Shard>,
@@ -117,7 +125,7 @@ impl Delivery {
         Self { payload: Payload::ORIGINAL, acker: Acker { delivered } }
     }
 
-    /// A redelivery of this record.
+    /// Creates the redelivery of a nacked record, with its attempt count incremented and its failure history preserved.
     pub(crate) fn from_nacked(shard: Arc<Shard>, epoch: u64, nacked: NackedRecord) -> Self {
         let NackedRecord { record_id, record, attempts, history, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
@@ -132,68 +140,74 @@ impl Delivery {
         delivery
     }
 
-    /// Gives up a record that is too old for its first delivery (A8).
+    /// Sets aside a record that exceeds `max_age` before its first delivery, as `action` specifies (A8).
     pub(crate) fn expire(mut self, action: TooOld, reason: NackReason) {
         self.acker.delivered.nack(Nack::TooOld(action), reason, RetryLocation::Stream);
     }
 }
 
 impl<T> Delivery<T> {
-    /// The payload.
+    /// Returns a reference to the payload.
     pub fn payload(&self) -> &T {
         self.payload.view(&self.acker.delivered.record.payload)
     }
 
-    /// The headers; empty if the producer set none.
+    /// Returns the record's headers, which are empty if the producer set none.
     pub fn headers(&self) -> &Headers {
         &self.acker.delivered.record.headers
     }
 
-    /// The partition key. `None` if the server distributes the records over the shards and the producer set no key.
+    /// Returns the partition key, or `None` if the server distributes the records over the shards and the producer set
+    /// no key.
     pub fn partition_key(&self) -> Option<&str> {
         self.acker.delivered.record.partition_key()
     }
 
-    /// The partition key as bytes, without a check for UTF-8.
+    /// Returns the partition key as bytes, without validating UTF-8.
     pub(crate) fn partition_key_bytes(&self) -> Option<&[u8]> {
         self.acker.delivered.record.partition_key.as_deref()
     }
 
-    /// The name of the stream that the record was read from.
+    /// Returns the name of the stream that the record was read from.
     pub fn stream(&self) -> &str {
         &self.acker.delivered.handle.state.context.stream
     }
 
-    /// The shard that the record was read from.
+    /// Returns the ID of the shard that the record was read from.
     pub fn shard(&self) -> &ShardId {
         &self.acker.delivered.handle.state.id
     }
 
-    /// The sequence number: the position of the record in its shard. The user records of one aggregated record share
-    /// it, so it identifies a record only together with the [`sub_sequence_number`](Self::sub_sequence_number).
+    /// Returns the sequence number, which is the record's position in its shard.
+    ///
+    /// All user records of an aggregated record share one sequence number, so it identifies a record only together with
+    /// the [`sub_sequence_number`](Self::sub_sequence_number).
     pub fn sequence_number(&self) -> &SequenceNumber {
         &self.acker.delivered.record.sequence_number
     }
 
-    /// The index of the record in its aggregated record, from 0. None for a plain record: see
+    /// Returns the zero-based index of the record within its aggregated record, or `None` for a plain record. See
     /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate).
     pub fn sub_sequence_number(&self) -> Option<u64> {
         Some(self.aggregated()?.sub_sequence_number)
     }
 
-    /// The sequence number and the sub-sequence number: the position that no other record of the shard has. A
-    /// checkpoint holds it. Store it in your own sink, and use it to recognize repeats.
+    /// Returns the sequence number and the sub-sequence number, which together are unique within the shard.
+    ///
+    /// This is the value that a checkpoint holds. Store it in your own sink, and use it to detect duplicates.
     pub fn extended_sequence_number(&self) -> ExtendedSequenceNumber {
         self.acker.delivered.record.extended_sequence_number()
     }
 
-    /// The explicit hash key that the producer set for this record in an aggregated one: a decimal number of 128 bits.
-    /// Kinesis does not return that of a plain record.
+    /// Returns the explicit hash key that the producer set for this record within an aggregated record, as a 128-bit
+    /// decimal number.
+    ///
+    /// Kinesis does not return the explicit hash key of a plain record.
     pub fn explicit_hash_key(&self) -> Option<&str> {
         self.aggregated()?.explicit_hash_key.as_deref()
     }
 
-    /// Whether the record came in a record that the Kinesis Producer Library aggregated.
+    /// Returns `true` if the record was extracted from an aggregated record of the Kinesis Producer Library.
     pub fn is_aggregated(&self) -> bool {
         self.aggregated().is_some()
     }
@@ -202,46 +216,53 @@ impl<T> Delivery<T> {
         self.acker.delivered.record.aggregated.as_deref()
     }
 
-    /// A position that starts reading *at* this record, also inside an aggregated one.
+    /// Returns a position that starts reading *at* this record, even if it is inside an aggregated record.
     pub fn position(&self) -> KinesisPosition {
         KinesisPosition::user_record(self.shard().clone(), self.extended_sequence_number())
     }
 
-    /// The approximate time at which Kinesis stored the record: see [`Record::arrived_at`].
+    /// Returns the approximate time at which Kinesis stored the record. See [`Record::arrived_at`].
     pub fn arrived_at(&self) -> Option<SystemTime> {
         system_time(self.acker.delivered.record.arrived_at?)
     }
 
-    /// How often this process has delivered the record, this delivery included: 1 for the first one. The count lives in
-    /// this process and lasts as long as the lease of the shard: after a restart, a seek or a change of the shard's
-    /// owner it starts at 1. Attempts during an [outage](Self::unavailable) do not count.
+    /// Returns how many times this process has delivered the record, including this delivery. The first delivery
+    /// returns 1.
+    ///
+    /// The count is local to this process and lasts as long as the shard's lease: it restarts at 1 after a restart, a
+    /// seek or a change of the shard's owner. Attempts during an [outage](Self::unavailable) do not count.
     pub fn attempt(&self) -> u32 {
         self.acker.delivered.attempts
     }
 
-    /// The epoch of the lease under which the record was delivered. Every change of owner increases it. A sink that
-    /// keeps the highest epoch of each shard can therefore fence an instance that has lost the shard: it rejects writes
-    /// with a lower epoch.
+    /// Returns the epoch of the lease under which the record was delivered.
     ///
-    /// Epochs count the takes of one lease row. They begin again at 1 if the row is lost: with
-    /// [`MemoryLeaseStore`](crate::MemoryLeaseStore) at every start of the process, otherwise only if a person deletes
-    /// rows. With [`resume_from`](crate::KinesisStream::resume_from) they grow in this case, too, because the library
-    /// learns the epoch that your sink holds. Without it, fence with a store that lasts, and delete the epochs of your
-    /// sink together with the rows.
+    /// Every change of owner increases the epoch. A sink that keeps the highest epoch of each shard can therefore fence
+    /// an instance that has lost the shard, by rejecting writes with a lower epoch.
+    ///
+    /// An epoch counts how many times one lease row has been taken, so it restarts at 1 if the row is lost. With
+    /// [`MemoryLeaseStore`](crate::MemoryLeaseStore), that happens every time the process starts. With other stores, it
+    /// happens only if someone deletes rows.
+    ///
+    /// With [`resume_from`](crate::KinesisStream::resume_from), epochs keep increasing even then, because the library
+    /// obtains the epoch that your sink holds. Without `resume_from`, use a persistent lease store for fencing, and
+    /// delete the epochs in your sink whenever you delete the rows.
     pub fn epoch(&self) -> u64 {
         self.acker.delivered.handle.epoch
     }
 
-    /// The position to store in your sink, in the transaction that writes the effect of this record: see
-    /// [`resume_from`](crate::KinesisStream::resume_from). A [part](Self::split) has the position of its whole record,
-    /// so do not store that: see [`Batch::sink_positions`](crate::Batch::sink_positions).
+    /// Returns the position to store in your sink, in the same transaction that writes the effect of this record. See
+    /// [`resume_from`](crate::KinesisStream::resume_from).
     ///
-    /// The position stands for all earlier records of the shard, so take it behind
+    /// A [part](Self::split) has the position of its whole record, so do not store the position of a part. See
+    /// [`Batch::sink_positions`](crate::Batch::sink_positions) instead.
+    ///
+    /// The position also covers all earlier records of the shard, so call this method downstream of
     /// [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard) or
-    /// [`resequence`](crate::DeliveryStreamExt::resequence). Elsewhere, an error in the log says once if a record comes
-    /// too late.
+    /// [`resequence`](crate::DeliveryStreamExt::resequence). If you call it elsewhere and a record arrives too late,
+    /// the library logs an error once.
     pub fn sink_position(&self) -> SinkPosition {
-        // A single delivery has no other position to fall back on, so a wrong one can only be reported.
+        // A single delivery has no other position to fall back on, so a wrong position can only be logged.
         let shard = &self.handle().state;
         if self.bypasses_resequencer() && shard.on_position_taken(self.handle().record_id) {
             shard.context.warn_of_late_record(&shard.id);
@@ -249,21 +270,23 @@ impl<T> Delivery<T> {
         self.unchecked_position()
     }
 
-    /// Whether the user stores its position, although it has passed no resequencer.
+    /// Returns `true` if the user stores positions in a sink, but this delivery has not passed a resequencer.
     pub(super) fn bypasses_resequencer(&self) -> bool {
         self.stage() == ResequenceStage::DELIVERED
             && self.handle().state.context.settings.position_sink == PositionSink::User
     }
 
-    /// The lease under which the record was delivered. Long work can ask it whether this instance still holds the
-    /// shard.
+    /// Returns the lease under which the record was delivered. Long-running work can use it to check whether this
+    /// instance still holds the shard.
     pub fn lease(&self) -> LeaseToken {
         self.acker.lease()
     }
 
-    /// A span for the work on this record, below the current one: `process`, with the fields that
-    /// [OpenTelemetry](https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/) gives to messaging, and
-    /// `epoch` and `attempt`. Its target is `kinesis_stream::trace`, its level INFO.
+    /// Creates a `tracing` span for the work on this record, as a child of the current span.
+    ///
+    /// The span is named `process`. It has the messaging fields defined by
+    /// [OpenTelemetry](https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/), plus `epoch` and
+    /// `attempt`. Its target is `kinesis_stream::trace` and its level is INFO.
     ///
     /// ```
     /// # use kinesis_stream::{Delivery, KinesisError};
@@ -282,7 +305,7 @@ impl<T> Delivery<T> {
     /// }
     /// ```
     ///
-    /// "Traces" in `docs/monitoring.md` shows how a trace goes on from the producer, through the headers.
+    /// See "Traces" in `docs/monitoring.md` for how to continue the producer's trace through the headers.
     pub fn span(&self) -> Span {
         let delivered = &self.acker.delivered;
         traces::process(
@@ -294,14 +317,17 @@ impl<T> Delivery<T> {
     }
 
     /// Settles the record and waits until the lease store holds a checkpoint that covers it, or until it is clear that
-    /// no checkpoint will cover it for now: [`Commit`] says which. Concurrent commits of one shard share one write.
+    /// no checkpoint will cover it for now.
+    ///
+    /// The returned [`Commit`] indicates which of these happened. Concurrent commits for the same shard share one
+    /// write.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Store`] if the lease store fails five times in a row. This takes about 1.5 seconds if the store
-    /// returns errors, and half a minute if it does not respond. The record stays settled, and the library keeps
-    /// retrying the write. So a service should go on after this error, as the example of
-    /// [`commit_all`](crate::commit_all) does, and not pass it on with `?`.
+    /// Returns [`KinesisError::Store`] if the lease store fails five times in a row. This takes about 1.5 seconds if
+    /// the store returns errors, and half a minute if it does not respond. The record stays settled, and the library
+    /// keeps retrying the write. A service should therefore continue after this error instead of propagating it with
+    /// `?`, as the example for [`commit_all`](crate::commit_all) shows.
     ///
     /// # Cancel safety
     ///
@@ -311,33 +337,39 @@ impl<T> Delivery<T> {
         self.acker.commit().await
     }
 
-    /// Settles the record without waiting. The next checkpoint covers it, at most
+    /// Settles the record without waiting.
+    ///
+    /// The next checkpoint covers the record, at most
     /// [`checkpoint_interval`](crate::KinesisStream::checkpoint_interval) after this record and all records before it
-    /// are settled. Needs no runtime.
+    /// are settled. This method does not require a runtime.
     pub fn ack(self) {
         self.acker.ack();
     }
 
-    /// Like [`ack`](Self::ack), for a record that you leave out. It did not reach your sink, so it does not end an
-    /// [outage](Self::unavailable).
+    /// Like [`ack`](Self::ack), but for a record that you leave out. The record did not reach your sink, so skipping it
+    /// does not end an [outage](Self::unavailable).
     pub fn skip(self) {
         self.acker.skip();
     }
 
-    /// Nacks the record: the library redelivers it after a pause that doubles with every attempt, from one second to
-    /// one minute unless [`retry_backoff`](crate::KinesisStream::retry_backoff) says otherwise. The other records of
-    /// its shard do not wait for it, so later records may arrive before it. This delivery counts as an attempt for
-    /// [`max_attempts`](crate::KinesisStream::max_attempts). Needs no runtime.
+    /// Nacks the record, so that the library redelivers it after a backoff.
+    ///
+    /// The backoff doubles with every attempt, from one second to one minute by default (see
+    /// [`retry_backoff`](crate::KinesisStream::retry_backoff)). The other records of the shard do not wait for the
+    /// redelivery, so later records may arrive first. This delivery counts as an attempt towards
+    /// [`max_attempts`](crate::KinesisStream::max_attempts). This method does not require a runtime.
     pub fn nack(self) {
         self.acker.nack();
     }
 
-    /// Like [`nack`](Self::nack), with a reason. When the record has used up its attempts, its
-    /// [dead letter](crate::KinesisStream::dead_letter) or [`KinesisError::AttemptsSpent`] states the reason of the
-    /// last attempt, cut to 1,024 bytes. The first failure of each reason is logged, so keep payloads out of it.
+    /// Like [`nack`](Self::nack), but with a reason.
     ///
-    /// The reason is formatted with `{:#}`, which prints the causes of an error of `anyhow` or `eyre`. Wrap any other
-    /// error in one of these to keep its [`source`](std::error::Error::source).
+    /// When the record has exhausted its attempts, its [dead letter](crate::KinesisStream::dead_letter) or
+    /// [`KinesisError::AttemptsSpent`] states the reason for the last attempt, truncated to 1,024 bytes. The first
+    /// failure with each reason is logged, so keep payloads out of the reason.
+    ///
+    /// The reason is formatted with `{:#}`, which prints the causes of an `anyhow` or `eyre` error. Wrap any other
+    /// error in one of these types to keep its [`source`](std::error::Error::source).
     ///
     /// ```
     /// # use kinesis_stream::Delivery;
@@ -353,24 +385,27 @@ impl<T> Delivery<T> {
         self.acker.nack_because(reason);
     }
 
-    /// Like [`nack`](Self::nack), with this pause before the redelivery instead of the usual one, for example the
-    /// `Retry-After` of an HTTP response. At most 24 h; a longer pause counts as 24 h. Zero redelivers at once. This
-    /// delivery counts as an attempt: if it was the last one, the pause has no effect.
+    /// Like [`nack`](Self::nack), but redelivers after `pause` instead of the usual backoff, for example to follow the
+    /// `Retry-After` header of an HTTP response.
     ///
-    /// The record holds the checkpoint of its shard until it is settled, so after a crash the records behind it are
+    /// The delay is capped at 24 hours, and zero redelivers immediately. This delivery counts as an attempt. If it was
+    /// the last attempt, `pause` has no effect.
+    ///
+    /// The record holds back its shard's checkpoint until it is settled, so after a crash the later records are
     /// redelivered as well.
     pub fn nack_after(self, pause: Duration) {
         self.acker.nack_after(pause);
     }
 
-    /// Nacks the record because your sink is unavailable. This spends no attempt, so an outage makes no dead letters.
-    /// Needs no runtime.
+    /// Nacks the record because your sink is unavailable.
     ///
-    /// The whole subscription then holds its records back and keeps its leases. It delivers one record as a probe,
-    /// after pauses that double from 0.1 s to at most 4 s, with jitter. The first acknowledgement ends the outage.
-    /// [`health`](crate::SubscriptionStats::health) shows the reason, cut to 1,024 bytes.
+    /// This does not count as an attempt, so an outage creates no dead letters. This method does not require a runtime.
     ///
-    /// If your handler cannot tell an outage from a poison record, set
+    /// The whole subscription then pauses delivery and keeps its leases. It delivers one record at a time as a probe,
+    /// with a jittered backoff that doubles from 0.1 s to at most 4 s. The first acknowledgement ends the outage.
+    /// [`health`](crate::SubscriptionStats::health) shows the reason, truncated to 1,024 bytes.
+    ///
+    /// If your handler cannot distinguish an outage from a poison record, set
     /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage).
     ///
     /// ```
@@ -388,17 +423,22 @@ impl<T> Delivery<T> {
         self.acker.unavailable(reason);
     }
 
-    /// Gives the record up at once, because no other attempt would help: it is malformed, or its subject is unknown.
-    /// This is what is called a poison record. It spends all its attempts, also if their number has no limit: the
-    /// record goes to the [`dead_letter`](crate::KinesisStream::dead_letter) stream, or without one the stream yields
-    /// [`KinesisError::AttemptsSpent`]. Both carry the record and the reason, cut to 1,024 bytes. Needs no runtime.
+    /// Rejects a poison record: a record that no retry would help, for example because it is malformed or its subject
+    /// is unknown.
     ///
-    /// The record is settled once its dead letter is written, or once the stream has yielded the error. In
-    /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) its key goes on at once.
+    /// This immediately exhausts all the record's attempts, even if their number is unlimited. The record goes to the
+    /// [`dead_letter`](crate::KinesisStream::dead_letter) stream. If none is configured, the subscription yields
+    /// [`KinesisError::AttemptsSpent`] instead. Both carry the record and the reason, truncated to 1,024 bytes. This
+    /// method does not require a runtime.
     ///
-    /// Without an effect if the record was superseded: after a seek, or when its shard has moved to another instance.
-    /// After the subscription began to close, the record stays unsettled and the next start delivers it again. With
-    /// [`resume_from`](crate::KinesisStream::resume_from) it still becomes a dead letter, and closing waits for that.
+    /// The record is settled once its dead letter is written, or once the subscription has yielded the error. In
+    /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key), the record's key continues immediately, unless you
+    /// use [`resume_from`](crate::KinesisStream::resume_from).
+    ///
+    /// Rejecting has no effect if the record was superseded, which happens after a seek or when its shard has moved to
+    /// another instance. If the subscription has started to close, the record stays unsettled and the next start
+    /// delivers it again. With [`resume_from`](crate::KinesisStream::resume_from), the record still becomes a dead
+    /// letter in that case, and the close waits for the write.
     ///
     /// ```
     /// # use kinesis_stream::{Delivery, KinesisError};
@@ -416,7 +456,9 @@ impl<T> Delivery<T> {
         self.acker.reject(reason);
     }
 
-    /// Converts the payload and keeps the duty to settle. A redelivery has the original payload.
+    /// Converts the payload with `map`.
+    ///
+    /// You still have to settle the returned delivery. A redelivery has the original payload.
     ///
     /// ```
     /// # use kinesis_stream::Delivery;
@@ -429,7 +471,9 @@ impl<T> Delivery<T> {
         Delivery { payload: Payload::Mapped(map(payload)), acker: self.acker }
     }
 
-    /// Decodes the payload and keeps the duty to settle. A redelivery has the original payload.
+    /// Converts the payload with a function that can fail, such as a decoder.
+    ///
+    /// You still have to settle the returned delivery. A redelivery has the original payload.
     ///
     /// ```
     /// # use kinesis_stream::Delivery;
@@ -444,7 +488,7 @@ impl<T> Delivery<T> {
     ///
     /// # Errors
     ///
-    /// The error of `map`, together with the unchanged delivery.
+    /// Returns the error of `map` together with the unchanged delivery.
     pub fn try_map<U, E>(self, map: impl FnOnce(&T) -> Result<U, E>) -> Result<Delivery<U>, TryMapError<T, E>> {
         match map(self.payload()) {
             Ok(payload) => Ok(Delivery { payload: Payload::Mapped(payload), acker: self.acker }),
@@ -452,15 +496,18 @@ impl<T> Delivery<T> {
         }
     }
 
-    /// Makes one delivery of each item: the `flat_map` of deliveries. Each of the deliveries that a record was split
-    /// into is called a *part*. The parts have the key, headers and position of the record, and go through every
-    /// adapter, into other tasks, or into different sinks.
+    /// Splits the delivery into one delivery for each item that `split` returns, like `flat_map`.
     ///
-    /// The record is settled once all parts are. If any part was rejected, the record is rejected; otherwise, if any
-    /// part was nacked, the record is nacked. **A redelivery repeats the whole record,** so also the parts that
-    /// succeeded, unless a [resequencer](crate::DeliveryStreamExt::resequence) has held them back.
-    /// [`process`](crate::Batches::process) retries a part alone. A record without parts is [skipped](Self::skip).
-    /// `commit` on a part returns [`Commit::Deferred`] while others are open or have failed.
+    /// Each resulting delivery is called a *part*. The parts have the record's key, headers and position. They can pass
+    /// through any adapter, move to other tasks, or go to different sinks.
+    ///
+    /// The record is settled once all its parts are settled. If any part was rejected, the record is rejected.
+    /// Otherwise, if any part was nacked, the record is nacked. **A redelivery repeats the whole record,** including
+    /// the parts that succeeded, unless a [resequencer](crate::DeliveryStreamExt::resequence) has held them back.
+    /// [`process`](crate::Batches::process) retries a failed part individually.
+    ///
+    /// A record without parts is [skipped](Self::skip). Calling `commit` on a part returns [`Commit::Deferred`] while
+    /// other parts are unsettled or have failed.
     ///
     /// ```
     /// # use kinesis_stream::Delivery;
@@ -470,17 +517,17 @@ impl<T> Delivery<T> {
     /// ```
     #[must_use]
     pub fn split<I: IntoIterator>(self, split: impl FnOnce(T) -> I) -> Vec<Delivery<I::Item>> {
-        // All items come first: if making one panics, the whole record is nacked.
+        // Collect all items before splitting the acker, so that a panic in the iterator nacks the whole record.
         let items: Vec<_> = split(self.payload.take(&self.acker.delivered.record.payload)).into_iter().collect();
         let parts = self.acker.split(items.len()).into_iter().zip(items);
         parts.map(|(acker, item)| Delivery { payload: Payload::Mapped(item), acker }).collect()
     }
 
-    /// Like [`split`](Self::split), with a decoder that can fail.
+    /// Like [`split`](Self::split), but with a decoder that can fail.
     ///
     /// # Errors
     ///
-    /// The error of `split`, together with the unchanged delivery.
+    /// Returns the error of `split` together with the unchanged delivery.
     pub fn try_split<I: IntoIterator, E>(
         self,
         split: impl FnOnce(&T) -> Result<I, E>,
@@ -488,7 +535,7 @@ impl<T> Delivery<T> {
         Ok(self.try_map(split)?.split(|items| items))
     }
 
-    /// Splits the delivery into the record and the duty to settle it.
+    /// Separates the delivery into its record and the [`Acker`] that settles it.
     pub fn into_parts(self) -> (Record<T>, Acker) {
         let Self { payload, acker } = self;
         let record = Record {
@@ -504,18 +551,20 @@ impl<T> Delivery<T> {
         (record, acker)
     }
 
-    /// The whole record, with its payload as Kinesis returned it.
+    /// Returns a copy of the whole record, with its payload as Kinesis returned it.
     fn original_record(&self) -> Record {
         let shard = &self.handle().state;
         self.acker.delivered.record.clone().into_record(Arc::clone(&shard.context.stream), shard.id.clone())
     }
 
-    /// The bytes of the record as Kinesis returned it, or a part's share of them.
+    /// Returns the size of the record in bytes, as Kinesis returned it. For a part, returns the part's share of that
+    /// size.
     pub(crate) fn bytes(&self) -> usize {
         self.acker.split_record().map_or_else(|| self.acker.delivered.record.bytes(), |split| split.bytes_per_part)
     }
 
-    /// How many deliveries of this record are not settled. None if one has failed.
+    /// Returns the number of unsettled parts of this delivery's record, or `None` if a part has failed. A whole record
+    /// counts as one part.
     pub(super) fn open_parts(&self) -> Option<usize> {
         self.acker.split_record().map(Arc::as_ref).map_or(Some(1), SplitRecord::open_parts)
     }
@@ -525,15 +574,16 @@ impl<T> Delivery<T> {
     }
 }
 
-// For the holders of records: see `step.rs`.
+// Methods for the adapters and sinks that hold deliveries. See `step.rs`.
 impl<T> Delivery<T> {
-    /// The handle of the delivery's shard and subscription.
+    /// Returns the handle to the delivery's shard and subscription.
     #[inline]
     pub(crate) fn handle(&self) -> &ShardHandle {
         &self.acker.delivered.handle
     }
 
-    /// The [position](Self::sink_position) of the delivery, only for comparisons.
+    /// Returns the delivery's [position](Self::sink_position) without checking whether the record is late, for example
+    /// for comparisons.
     pub(crate) fn unchecked_position(&self) -> SinkPosition {
         let delivered = &self.acker.delivered;
         delivered.handle.state.sink_position(
@@ -542,17 +592,18 @@ impl<T> Delivery<T> {
         )
     }
 
-    /// Whether the record was delivered before.
+    /// Returns `true` if the record was delivered before.
     pub(crate) fn is_redelivery(&self) -> bool {
         self.acker.delivered.is_redelivery
     }
 
-    /// Whether this is the first delivery of a record that an earlier owner has left among settled ones (A17).
+    /// Returns `true` if this is the first delivery of a record that an earlier owner left unsettled while it settled
+    /// later records (A17).
     pub(crate) fn is_new_inherited_unsettled(&self) -> bool {
         !self.is_redelivery() && self.handle().state.is_inherited_unsettled(self.handle().record_id)
     }
 
-    /// Whether the record is probably poison.
+    /// Returns `true` if the record's failure history suggests that it is a poison record.
     pub(crate) fn is_suspect(&self) -> bool {
         self.acker
             .delivered
@@ -560,7 +611,8 @@ impl<T> Delivery<T> {
             .is_some_and(|history| self.handle().state.context.breaker.is_suspected_poison(history))
     }
 
-    /// Notes that the record is probably poison, so that its failures spend attempts (B3).
+    /// Marks the record as probably poison in `step`, so that its failures count as attempts instead of being
+    /// attributed to an outage (B3).
     pub(crate) fn mark_suspect(&mut self, step: StepId) {
         let history = Some(FailureHistory::for_poison(step));
         match self.acker.split_record() {
@@ -569,7 +621,7 @@ impl<T> Delivery<T> {
         }
     }
 
-    /// The same delivery with another payload.
+    /// Replaces the payload, keeping the rest of the delivery.
     #[inline]
     pub(crate) fn with_payload<U>(self, payload: U) -> Delivery<U> {
         Delivery { payload: Payload::Mapped(payload), acker: self.acker }
@@ -579,12 +631,12 @@ impl<T> Delivery<T> {
         self.acker.split_record().is_some()
     }
 
-    /// Whether another part of the delivery's record was nacked.
+    /// Returns `true` if another part of the delivery's record was nacked.
     pub(crate) fn has_failed_sibling(&self) -> bool {
         self.open_parts().is_none()
     }
 
-    /// Orders the parts of a record.
+    /// Returns the rank that orders this delivery among the parts of its record.
     pub(crate) fn rank(&self) -> PartRank {
         self.acker.rank()
     }
@@ -593,14 +645,17 @@ impl<T> Delivery<T> {
         self.acker.delivered.stage
     }
 
-    /// Moves the delivery to the stage of a resequencer, or back to an earlier one.
+    /// Moves the delivery to a resequencer's stage, or back to an earlier stage. Returns whether its record is complete
+    /// and in order at that stage.
     #[inline]
     pub(crate) fn move_to_stage(&mut self, stage: ResequenceStage) -> StageArrival {
         self.acker.move_to_stage(stage)
     }
 
-    /// Notes that a fold is about to take it. Returns whether its record is whole then, or none if the record comes
-    /// again anyway.
+    /// Records that a fold is about to take this delivery. `stores_position` is `true` if a sink stores the fold's
+    /// position.
+    ///
+    /// Returns whether this delivery completes its record, or `None` if the record will be redelivered anyway.
     #[inline]
     pub(crate) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let context = &self.handle().state.context;
@@ -612,8 +667,9 @@ impl<T> Delivery<T> {
         Some(is_whole)
     }
 
-    /// Whether an earlier attempt of its record has reached the sink, of which it warns. Only the first delivery of an
-    /// attempt says so.
+    /// Returns `true`, and logs a warning, if an earlier attempt at this record has already reached the sink.
+    ///
+    /// The call clears the flag, so only the first delivery that is checked in each attempt returns `true`.
     #[inline]
     pub(crate) fn take_repeat_flag(&self) -> bool {
         let ShardHandle { state: shard, record_id, .. } = self.handle();
@@ -624,18 +680,20 @@ impl<T> Delivery<T> {
         repeats
     }
 
-    /// Notes that the delivery leaves the order of its shard.
+    /// Marks the delivery as taken out of shard order, which limits the position that a sink may store for its batch.
     pub(crate) fn mark_regrouped(&mut self) {
         self.acker.delivered.is_regrouped = true;
     }
 
-    /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
+    /// Nacks a record that no handler has received. The delivery does not count as an attempt.
     pub(crate) fn nack_unseen(self) {
         self.acker.nack_unseen();
     }
 
-    /// Nacks the delivery. If the record waits with its holder, returns the delivery, and the pause before its next
-    /// attempt.
+    /// Nacks the delivery as a failure of `step`.
+    ///
+    /// If `location` keeps the record in the caller's adapter, returns the delivery and the delay before its next
+    /// attempt. Returns `None` if the nack was forwarded to the shard or the split record.
     pub(crate) fn nack_in_place(
         mut self,
         step: StepId,
@@ -648,8 +706,10 @@ impl<T> Delivery<T> {
         (!self.acker.delivered.settled).then_some((self, delay))
     }
 
-    /// Begins the next attempt of a record that has waited with its holder. One that is too old by now goes to the
-    /// stream instead, which gives it up.
+    /// Starts the next attempt for a record that has waited in an adapter, and returns the delivery.
+    ///
+    /// Returns `None` if the record has exceeded `max_age` in the meantime. The record is then nacked, so that the
+    /// subscription sets it aside.
     pub(crate) fn redeliver_in_place(mut self, now: Instant) -> Option<Self> {
         let delivered = &mut *self.acker.delivered;
         if delivered.handle.state.context.check_max_age(delivered.record.arrived_at, now).is_some() {
@@ -666,8 +726,8 @@ impl<T> Delivery<T> {
         Some(self)
     }
 
-    /// Attaches a settlement, through which the watch learns the outcome of the record. A redelivery still has the
-    /// settlement of its first delivery.
+    /// Registers `watch` to be notified of the record's outcome, on behalf of the given key `queue`. A redelivery
+    /// reuses the entry of its first delivery.
     pub(crate) fn track_outcome(&mut self, watch: &OutcomeWatch, queue: u64) -> Arc<TrackedOutcome> {
         let record_key = self.handle().key();
         let part = self.rank().id();
@@ -678,11 +738,11 @@ impl<T> Delivery<T> {
 impl<T> TryFrom<&Delivery<T>> for DeadLetter {
     type Error = KinesisError;
 
-    /// The dead letter in a delivery of a dead-letter stream.
+    /// Parses the dead letter in a delivery from a dead-letter stream.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the record is no dead letter.
+    /// Returns [`KinesisError::Invalid`] if the record is not a dead letter.
     fn try_from(delivery: &Delivery<T>) -> Result<Self, KinesisError> {
         Self::try_from(&delivery.original_record())
     }
@@ -700,20 +760,21 @@ impl<T: fmt::Debug> fmt::Debug for Delivery<T> {
     }
 }
 
-/// The payload could not be decoded. The error holds the delivery, which you still have to settle; dropping the error
-/// drops the delivery.
+/// The error returned when a payload cannot be decoded.
+///
+/// The error holds the delivery, which you still have to settle. Dropping the error drops the delivery.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 #[error("stream {}, shard {}, sequence number {}: the payload cannot be decoded", delivery.stream(), delivery.shard(), delivery.sequence_number())]
 pub struct TryMapError<T, E> {
     /// The unchanged delivery.
     pub delivery: Delivery<T>,
-    /// The error of the decoder.
+    /// The decoder's error.
     pub source: E,
 }
 
-/// Shows the message of the decoder's error. Its own `Debug` may hold the whole payload, as that of `FromUtf8Error`
-/// does.
+/// Formats the decoder's error with `Display`, because its `Debug` output may contain the whole payload, as with
+/// `FromUtf8Error`.
 impl<T: fmt::Debug, E: fmt::Display> fmt::Debug for TryMapError<T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let source = format_args!("{}", self.source);
@@ -722,7 +783,7 @@ impl<T: fmt::Debug, E: fmt::Display> fmt::Debug for TryMapError<T, E> {
 }
 
 impl<T, E: fmt::Display> TryMapError<T, E> {
-    /// [Rejects](Delivery::reject) the delivery, with the error of the decoder as the reason.
+    /// [Rejects](Delivery::reject) the delivery, with the decoder's error as the reason.
     ///
     /// ```
     /// # use kinesis_stream::Delivery;

@@ -1,4 +1,5 @@
-//! What a publishing sink may know of the deliveries whose ackers it holds (P6).
+//! A publishing sink's view of the deliveries whose ackers it holds, which it needs in order to relay their records
+//! (P6).
 
 use std::sync::{Arc, Weak};
 
@@ -14,7 +15,7 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// Identifies a *source*: one generation of one shard.
+/// Identifies a *source* of relayed records: one generation of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SourceId {
     pub(crate) shard: usize,
@@ -28,12 +29,13 @@ impl SourceId {
     }
 }
 
-/// Where a delivery stands in its source.
+/// The position of a delivery within its source.
 #[derive(Clone, Debug)]
 pub(crate) struct SourceOffset {
     pub(crate) record_id: RecordId,
     pub(crate) rank: PartRank,
-    /// Each attempt at a record is split anew. None for a whole record.
+    /// The split record that this part belongs to, or `None` for a whole record. A record is split again in each
+    /// attempt, so the pointer also identifies the attempt.
     split: Option<Weak<SplitRecord>>,
 }
 
@@ -43,71 +45,74 @@ impl SourceOffset {
         Self { record_id: acker.delivered.handle.record_id, rank: acker.rank(), split }
     }
 
-    /// Whether both are parts of one attempt at a record.
+    /// Returns `true` if both deliveries are parts of the same record and the same attempt.
     pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
         matches!((&self.split, &other.split), (Some(one), Some(other)) if one.ptr_eq(other))
     }
 }
 
-/// Counts bytes that wait for this delivery against the bound of its subscription (A5), until the result is dropped.
+/// Counts `bytes` towards the limit on waiting records in the acker's subscription (A5), until the returned guard is
+/// dropped.
 pub(crate) fn count_waiting_bytes(acker: &Acker, bytes: usize) -> WaitingBytesGuard {
     acker.delivered.handle.state.returned_bytes.track_bytes(bytes)
 }
 
-/// The pause after a nack of this delivery (A7).
+/// Returns the backoff that would follow a nack of this delivery (A7).
 pub(crate) fn redelivery_delay(acker: &Acker) -> Duration {
     acker.delivered.handle.settings().retries.backoff(acker.delivered.attempts)
 }
 
-/// What decides who sends the records of a source.
+/// The state of a source, from which the publishing sink decides whether to send its records or leave them to another
+/// reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SourceStatus {
     pub(crate) validity: LeaseValidity,
     pub(crate) read_status: SourceReadStatus,
     pub(crate) restart_position: RestartPosition,
-    /// Whether a nacked record comes again in this generation.
+    /// Whether a nacked record would be redelivered in this generation.
     pub(crate) redelivers: bool,
 }
 
-/// What has become of the lease under which the records were delivered.
+/// The state of the lease under which the records were delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseValidity {
     Held,
-    /// Another instance may have taken the lease, or a renewal may still succeed (E3).
+    /// The lease has expired. Another instance may have taken it, or a renewal may still succeed (E3).
     Expired,
     Ended,
 }
 
-/// Whether the subscription runs, or what has ended it.
+/// Whether the subscription is running, or why it has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SourceReadStatus {
     Running,
-    /// The program or a signal has asked for a close.
+    /// The program or a signal has requested a close.
     Stopped,
     /// A bounded read has delivered all its records.
     Completed,
-    /// The subscription has failed or was dropped. The drop after `take` looks like that of a cancelled pipeline.
+    /// The subscription has failed or was dropped. A drop after `take` is indistinguishable from the drop of a
+    /// cancelled pipeline.
     Aborted,
 }
 
-/// Where the next start of the program reads.
+/// Where the program resumes reading after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestartPosition {
     AtCheckpoint,
-    /// The leases are in memory.
+    /// The leases are kept in memory, so no checkpoint survives a restart.
     WithoutCheckpoint,
     /// `start_at` overwrites the checkpoints (R6).
     Forced,
 }
 
-/// The lease of a source. It keeps neither the subscription nor its lease store alive.
+/// A weak handle to the lease of a source. It keeps neither the subscription nor its lease store alive.
 #[derive(Clone, Debug)]
 pub(crate) struct SourceLease {
     state: Weak<Shard>,
     generation: u64,
     pub(crate) shard: ShardId,
     epoch: u64,
-    /// The latest record that the sink has got.
+    /// The latest record of this source that the sink has received.
     latest: (RecordId, SequenceNumber),
 }
 
@@ -123,7 +128,7 @@ impl SourceLease {
         }
     }
 
-    /// Notes another record of the source.
+    /// Updates `latest` if the acker's record comes later in the source.
     pub(crate) fn update_latest(&mut self, acker: &Acker) {
         let record_id = acker.delivered.handle.record_id;
         if record_id > self.latest.0 {
@@ -131,39 +136,46 @@ impl SourceLease {
         }
     }
 
-    /// Whether the row shows a later owner that works on the records of this source. One that is past them may have
-    /// skipped them, as with `start_at`.
+    /// Returns `true` if the lease row shows a later owner that is working on the records of this source.
+    ///
+    /// An owner whose checkpoint is already past these records does not count, because it may have skipped them, for
+    /// example with `start_at`.
     pub(crate) fn has_successor_in(&self, row: &Lease) -> bool {
         let origin = row.checkpoint.as_ref().map(Checkpoint::origin);
         let checkpoint = origin.as_ref().and_then(Origin::record);
         let Some(checkpoint) = checkpoint.map(SequenceNumber::as_str) else { return false };
-        // The other reader's order of delivery is not known here, so this relies on the numbers of records growing.
+        // The other reader's delivery order is not available here, so this relies on sequence numbers increasing.
         let latest = self.latest.1.as_str();
         row.epoch > self.epoch && (checkpoint.len(), checkpoint) <= (latest.len(), latest)
     }
 
-    /// Whether the subscription or any of its deliveries of this shard still exists.
+    /// Returns `true` if the subscription, or any of its deliveries from this shard, still exists.
     pub(crate) fn is_alive(&self) -> bool {
         self.state.strong_count() > 0
     }
 
+    /// Returns the context of the source's subscription, or `None` if the shard's state has been dropped.
     pub(crate) fn subscription(&self) -> Option<Arc<SubscriptionContext>> {
         Some(Arc::clone(&self.state.upgrade()?.context))
     }
 
-    /// Whether this record is settled. The end of its generation does not settle it.
+    /// Returns `true` if the record is settled. Returns `false` once the generation has ended, because that does not
+    /// settle a record.
     pub(crate) fn is_settled(&self, record_id: RecordId) -> bool {
-        // In this order: the generation may end between the two questions.
+        // Check the assignment last: `is_open` is also false once the generation has ended, which may happen between
+        // the two checks.
         self.state
             .upgrade()
             .is_some_and(|shard| !shard.is_open(record_id) && shard.assignment(self.generation).allows_delivery())
     }
 
+    /// Returns a snapshot of the source's lease and subscription at `now`, or `None` if the shard's state has been
+    /// dropped.
     pub(crate) fn status(&self, now: Instant) -> Option<SourceStatus> {
         let shard = self.state.upgrade()?;
         let context = &shard.context;
         let lifecycle = &context.lifecycle;
-        // The course is read last, so that a lease which a close has released does not seem to be handed over.
+        // Read the close cause last, so that a lease released by a close is not mistaken for a hand-over.
         let redelivers = shard.assignment(self.generation).allows_delivery();
         let validity = match shard.view().held_until(self.epoch) {
             Some(_) if !lifecycle.can_settle() => LeaseValidity::Ended,

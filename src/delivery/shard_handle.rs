@@ -1,4 +1,4 @@
-//! What the holder of a record may ask of its shard and its subscription, and tell them.
+//! `ShardHandle` lets an adapter or a sink query a record's shard and subscription, and report events to them.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -28,7 +28,8 @@ use crate::{
     util::mutex::lock,
 };
 
-/// One generation of a shard, seen from one of its records. A clone has no duty to settle.
+/// A handle to one generation of a shard, tied to one of its records. Unlike an acker, a handle carries no
+/// responsibility for settling the record.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardHandle {
     pub(super) state: Arc<Shard>,
@@ -36,35 +37,36 @@ pub(crate) struct ShardHandle {
     pub(super) epoch: u64,
 }
 
-/// What a holder reports: for the statistics, the log, or later decisions.
+/// An event that an adapter or a sink reports for the statistics, the log, or later decisions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StepEvent<'a> {
-    /// A handler gets a batch that begins with the record.
+    /// A handler is called with a batch that starts with the handle's record.
     BatchStarted,
     BatchHalved,
-    /// The sink has refused so many items of one call for overload (B13).
+    /// The sink has refused this many items of one call because it is overloaded (B13).
     Overloaded(usize, &'a NackReason),
-    /// The record with this number has reached a step that keeps order after a later one (A16).
+    /// The record with this sequence number has reached an order-preserving step after a later record (A16).
     OutOfOrder(&'a SequenceNumber),
-    /// The sink has answered with success for all up to the record, and settles them later (Z4).
+    /// The sink has returned success for all records up to the handle's record, but still holds their deliveries and
+    /// settles them later (Z4).
     KeptBySink,
-    /// The sink has failed records up to this one, and has written others of their batch (Z4).
+    /// The sink has failed records up to the handle's record, but has written other records of the same batch (Z4).
     FailedInSink,
-    /// `max_in_flight` keeps batches of this size from filling (A5).
+    /// `max_in_flight` is too small for batches of this size to fill (A5).
     MaxInFlightTooSmall(usize),
-    /// Changes of key keep ending batches early (A11).
+    /// Batches keep ending early because the key changes (A11).
     SmallGroups,
-    /// More keys are active than this (A11).
+    /// The number of active keys exceeds this `max_groups` limit (A11).
     TooManyGroups(usize),
     /// A batch was written without a position (Z4).
     NoPosition,
-    /// A fold stays open for up to this long (L10).
+    /// A fold intentionally stays open for up to this long, which does not count towards a stall (L10).
     FoldWait(Duration),
-    /// Calls have outlasted the drain after the end of their input (L9).
+    /// Calls were cancelled because they outlasted the drain after their input ended (L9).
     CallsCancelled,
-    /// A step with so many slots keeps the last one from this shard (B10).
+    /// A step with this many slots withholds its last free slot from this shard (B10).
     SlotWithheld(usize),
-    /// `split_each` is dropped before the end of its input, and holds so many parts back (B11).
+    /// `split_each` was dropped before the end of its input, while holding back this many parts (B11).
     DroppedParts(usize),
 }
 
@@ -73,7 +75,7 @@ impl ShardHandle {
         &self.state.id
     }
 
-    /// Identifies the record.
+    /// Returns a key that identifies the record across shards.
     #[inline]
     pub(crate) fn key(&self) -> RecordKey {
         RecordKey { shard: self.state.serial, record_id: self.record_id }
@@ -84,61 +86,65 @@ impl ShardHandle {
         Arc::ptr_eq(&self.state, &other.state)
     }
 
-    /// Whether both handles have the same assignment, now and later.
+    /// Returns `true` if both handles belong to the same generation of the same shard, and therefore always have the
+    /// same assignment.
     #[inline]
     pub(crate) fn shares_generation(&self, other: &Self) -> bool {
         self.shares_shard(other) && self.record_id.shares_generation(other.record_id)
     }
 
-    /// Whether the shard is still this instance's.
+    /// Returns the generation's assignment, which determines what this instance may still do with its records.
     pub(crate) fn assignment(&self) -> Assignment {
         self.state.assignment(self.record_id.generation())
     }
 
-    /// Whether work has to wait for now: the shard is paused, or its lease has expired.
+    /// Returns `true` if work must wait for now, because the shard is paused or its lease has expired.
     pub(crate) fn is_suspended(&self) -> bool {
         self.status().is_suspended
     }
 
-    /// The assignment, and whether the shard is suspended, for the price of one lock.
+    /// Returns both the assignment and whether the shard is suspended, taking the lock only once.
     #[inline]
     pub(crate) fn status(&self) -> AssignmentStatus {
         self.state.assignment_status(self.record_id.generation())
     }
 
-    /// Whether the shard reads nothing until it gets its next turn to catch up (B10).
+    /// Returns `true` if the shard is not being read until it gets its next turn to catch up (B10).
     pub(crate) fn awaits_turn(&self) -> bool {
         self.state.awaits_turn.load(Ordering::Relaxed)
     }
 
-    /// Whether some step keeps the shard from delivering new records.
+    /// Returns `true` if any step is keeping the shard from delivering new records.
     #[inline]
     pub(crate) fn has_backpressure(&self) -> bool {
         self.state.backpressure.load(Ordering::Relaxed) > 0
     }
 
-    /// Gives the lease up, so that the shard is read again from its checkpoint.
+    /// Releases the lease, so that the shard is read again from its checkpoint.
     pub(crate) fn rewind(&self) {
         self.state.rewind(self.record_id.generation(), None);
     }
 
-    /// The first record that is neither settled nor at this stage.
+    /// Returns the first record that is unsettled and has not reached `stage`, if any. Fails if the generation has
+    /// ended.
     pub(crate) fn first_gap(&self, stage: ResequenceStage) -> Result<Option<BlockingRecord>, GenerationOver> {
         self.state.first_gap(self.record_id.generation(), stage)
     }
 
-    /// How far a position may go, if it passes these obstacles.
+    /// Returns how far a sink position may extend if it may pass the blocking records for which `passes` returns
+    /// `true`. Fails if the generation has ended.
     pub(crate) fn reach(&self, passes: impl FnMut(&BlockingRecord) -> bool) -> Result<PositionLimit, GenerationOver> {
         self.state.position_limit(self.record_id.generation(), passes)
     }
 
-    /// Tells the watchdog that the holder cannot go on until this record has arrived or is settled. Repeat the call for
-    /// as long as that lasts.
+    /// Reports to the watchdog that the adapter cannot continue until `record` arrives or is settled. Repeat the call
+    /// for as long as the wait lasts.
     pub(crate) fn report_wait(&self, record: &BlockingRecord, waiter: WaitingAdapter, now: Instant) {
         self.state.report_wait(record, waiter, now);
     }
 
-    /// Notes that a sink waits with its position, and ends the subscription if another one does, too (Z4).
+    /// Records that `sink` is waiting for earlier records before it stores a position. Ends the subscription with an
+    /// error if another sink is waiting too, because the two would wait for each other (Z4).
     pub(crate) fn register_waiting_sink(&self, sink: SinkId) {
         if self.state.register_waiting_sink(sink) {
             let problem = format!(
@@ -150,13 +156,14 @@ impl ShardHandle {
         }
     }
 
-    /// A call of this step that begins now.
+    /// Returns a `StepCall` for a call that `step` is starting. It holds the breaker's current tick, which orders the
+    /// call relative to failures.
     #[inline]
     pub(crate) fn start_call(&self, step: StepId) -> StepCall {
         StepCall { step, start_tick: self.state.context.breaker.current_tick() }
     }
 
-    /// Notes the success of a call, which may end an outage of its step (B2).
+    /// Reports a successful call to the breaker, which may end an outage of the call's step (B2).
     #[inline]
     pub(crate) fn on_call_success(&self, call: StepCall) {
         if self.state.context.breaker.awaits_success() {
@@ -164,13 +171,15 @@ impl ShardHandle {
         }
     }
 
-    /// Tells the watchdog of a failed call that began with the record, and after which the record is not nacked.
+    /// Reports a failed call to the watchdog, for a call that started with this record and does not lead to a nack.
     pub(crate) fn on_call_failure(&self, reason: &NackReason) {
         self.state.on_attempt_failed(self.record_id, &AttemptFailure::without_delay(reason), false);
     }
 
-    /// Takes a turn for a retry. During an outage only probes get one, and this returns the time of the next probe
-    /// (B2).
+    /// Checks whether the circuit breaker allows a retry at `now`.
+    ///
+    /// During an outage, a retry is allowed only as a probe, and uses that probe up. If the retry has to wait, the
+    /// error is the time of the next probe (B2).
     pub(crate) fn try_admit_retry(&self, now: Instant) -> Result<(), Instant> {
         let breaker = &self.state.context.breaker;
         match breaker.delivery_filter(now) {
@@ -181,23 +190,28 @@ impl ShardHandle {
         Ok(())
     }
 
-    /// Changes whenever a part of any record of the shard is nacked.
+    /// Returns a counter that changes whenever a part of any record in the shard is nacked.
     pub(crate) fn failed_part_count(&self) -> usize {
         self.state.failed_parts()
     }
 
-    /// Whether the record is being retried after [`StepEvent::FailedInSink`]. Only the first call says so.
+    /// Returns `true` if the record is being retried after [`StepEvent::FailedInSink`]. The call clears the flag, so
+    /// later calls return `false`.
     pub(crate) fn take_failed_in_sink(&self) -> bool {
         self.state.take_failed_in_sink(self.record_id)
     }
 
-    /// Notes that the sink holds this position, which may end a move (Z1).
+    /// Records that the sink has stored `position`. Positions of other shards are ignored.
+    ///
+    /// A seek or a reset overrides the sink's position only until the sink stores a newer position, so this may end the
+    /// override (Z1).
     pub(crate) fn on_position_stored(&self, position: &SinkPosition) {
         if position.shard() == self.id() {
             self.state.on_sink_position(self.record_id.generation(), position);
         }
     }
 
+    /// Forwards a step's event to the shard's statistics or state, the log, or the watchdog.
     pub(crate) fn report(&self, event: StepEvent<'_>) {
         let (shard, context) = (&self.state, &self.state.context);
         match event {
@@ -220,30 +234,31 @@ impl ShardHandle {
         }
     }
 
-    /// The settings of the subscription.
+    /// Returns the subscription's settings.
     #[inline]
     pub(crate) fn settings(&self) -> &Settings {
         &self.state.context.settings
     }
 
-    /// How many shards the subscription reads.
+    /// Returns the number of shards that the subscription reads.
     pub(crate) fn shard_count(&self) -> &ShardCount {
         &self.state.context.shard_count
     }
 
-    /// Tells the subscription that its deliveries reach a resequencer with this intake.
+    /// Registers the `intake` of a resequencer that the subscription's deliveries reach, so that the subscription can
+    /// check whether the sink still takes input (Z7). Does nothing unless a sink stores positions.
     pub(crate) fn register_intake(&self, intake: &SinkIntake) {
         if self.settings().position_sink != PositionSink::None {
             self.state.context.set_intake(intake.watch());
         }
     }
 
-    /// Whether the subscription runs or drains.
+    /// Returns `true` if deliveries can still be settled, because the subscription is running or draining.
     pub(crate) fn can_settle(&self) -> bool {
         self.state.context.lifecycle.can_settle()
     }
 
-    /// Whether the drain of a requested close has run out, and no delivery can be settled any more.
+    /// Returns `true` if the drain of a requested close has timed out, so that no delivery can be settled any more.
     pub(crate) fn is_drain_expired(&self) -> bool {
         let lifecycle = &self.state.context.lifecycle;
         !lifecycle.is_running()
@@ -251,46 +266,50 @@ impl ShardHandle {
             && lifecycle.close_request().is_some_and(|request| request.deadline <= Instant::now())
     }
 
-    /// A close waits while this has a token (B14).
+    /// Returns the tracker for parallel calls that are being polled. A close waits while any of its tokens exists
+    /// (B14).
     pub(crate) fn parallel_polls(&self) -> &TaskTracker {
         &self.state.context.pipeline.parallel_polls
     }
 
-    /// Whether the subscription has not been polled since its last item.
+    /// Returns `true` if the subscription has not been polled since it yielded its last item.
     pub(crate) fn awaits_next_poll(&self) -> bool {
         self.state.context.pipeline.awaits_next_poll.load(Ordering::Relaxed)
     }
 
-    /// Ends the subscription with this error, unless it closes already.
+    /// Ends the subscription with `error`, unless it is already closing.
     pub(crate) fn fail(&self, error: KinesisError) {
         if self.is_running() {
             self.state.context.fail(error);
         }
     }
 
-    /// Whether an error has ended the subscription.
+    /// Returns `true` if an error has ended the subscription.
     pub(crate) fn has_failed(&self) -> bool {
         self.state.context.fatal_error.get().is_some()
     }
 
-    /// Whether the subscription has not begun to close.
+    /// Returns `true` if the subscription has not started to close.
     #[inline]
     pub(crate) fn is_running(&self) -> bool {
         self.state.context.lifecycle.is_running()
     }
 
-    /// Notes that `split_each` splits this record, and so needs to know which shards later steps have stopped.
+    /// Records that the pipeline contains a `split_each`, so that downstream steps list the shards that they stop in
+    /// their `StoppedShards`.
     pub(crate) fn mark_split(&self) {
         self.state.context.pipeline.has_split_each.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that an error has overtaken parts of this record and of earlier ones.
+    /// Records that an error has overtaken parts of this record, and of earlier records, that `split_each` was holding
+    /// back.
     pub(crate) fn mark_overtaken_by_error(&self) {
         *lock(&self.state.last_before_error) = Some(self.record_id);
         self.state.context.pipeline.has_overtaken_parts.store(true, Ordering::Relaxed);
     }
 
-    /// Whether an error has [overtaken](Self::mark_overtaken_by_error) this record, which still has to be written (B1).
+    /// Returns `true` if an error has [overtaken](Self::mark_overtaken_by_error) this record, in which case the record
+    /// still has to be written (B1).
     pub(crate) fn is_overtaken_by_error(&self) -> bool {
         lock(&self.state.last_before_error).is_some_and(|last| self.record_id <= last)
     }
@@ -300,13 +319,14 @@ impl ShardHandle {
         Arc::ptr_eq(&self.state.context, &other.state.context)
     }
 
-    /// Whether the records exist only for this subscription, so that a sink has nothing to resume.
+    /// Returns `true` if the records exist only for this subscription, as in a test, so that a sink has no position to
+    /// resume from.
     pub(crate) fn is_ephemeral(&self) -> bool {
         self.state.context.service.is_ephemeral()
     }
 }
 
-/// For the sinks of the library.
+/// Methods for the built-in sinks.
 impl ShardHandle {
     pub(crate) fn stream(&self) -> &Arc<str> {
         &self.state.context.stream
@@ -316,18 +336,19 @@ impl ShardHandle {
         self.state.sink_key()
     }
 
-    /// Notes that the sink has stored this position with its records.
+    /// Records that the sink has committed `position` together with its records.
     pub(crate) fn on_sink_commit(&self, position: &SinkPosition) {
         self.on_sink_success();
         self.on_position_stored(position);
     }
 
-    /// Ends the failure of [`sink_denied`](Self::sink_denied).
+    /// Clears the failure that [`on_sink_denied`](Self::on_sink_denied) reported, because a write has succeeded.
     pub(crate) fn on_sink_success(&self) {
         self.state.clear_lasting_sink_failure();
     }
 
-    /// Notes a failed write that only a person can end. The health shows it, and the stream once it lasts (X2).
+    /// Reports a failed write that needs an operator to fix it. The health status shows the failure, and the
+    /// subscription yields a `Lasting` error if the failure persists (X2).
     pub(crate) fn on_sink_denied(&self, reason: impl std::fmt::Display) {
         let reason = NackReason::from_message(reason);
         self.state.on_lasting_sink_failure(|failures| self.state.sink_error(failures, &reason));

@@ -1,29 +1,32 @@
-//! The interface between the engine and whatever holds a record: the adapters and the sinks. They import nothing else
-//! of the engine, which `tests/integration/layers.rs` checks.
+//! The interface between the engine and the steps that hold records: the adapters and the sinks. Steps import nothing
+//! else from the engine, which `tests/integration/layers.rs` checks.
 //!
-//! A holder follows eight rules:
+//! A step that holds records follows eight rules:
 //!
-//! 1. **It keeps what no handler has seen in a [`Buffered`] or a [`BufferedDelivery`].** That counts the bytes of what
-//!    is pushed into it, and nacks the records without an attempt when it is dropped, whatever `on_drop` says. The
-//!    holder drops it before its source.
-//! 2. **It keeps a bounded read open** while it may still nack a record, and applies backpressure once it has enough
-//!    records of a shard. Both are part of a [`FlowControlHold`].
-//! 3. **It asks two questions before it starts work,** through the [`ShardHandle`] of the delivery: what the
-//!    [`Assignment`] is, and whether the shard is suspended. Nothing notifies it of a change, so it asks again on a
-//!    timer while it holds records. A record that has waited for a slot starts only if [`admit_start`] says so.
-//! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryLocation`], and learns whether the record stays with it.
-//!    What the sink refuses for overload always stays, for the pause that its [`OverloadBackoff`] gives.
-//! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::report_wait`],
-//!    and how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
-//! 6. **It polls its source also while it is full,** through a [`StepInput`]. If shards share one of its bounds, it
-//!    stops a shard by the rule of [`SharedLimitUsage`], and lets the others go on.
-//! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
-//!    and whether it has succeeded, failed or panicked. The function runs in a [cleared](poll_scope::cleared) scope.
-//!    [`guarded()`] does all that for a synchronous function.
-//! 8. **It cancels its calls and ends** once its [`StepInput`] is overdue, or the limit of its [`drain_policy`] has passed.
+//! 1. **Keep records that no handler has seen in a [`Buffered`] or a [`BufferedDelivery`].** These types count the
+//!    bytes of the records pushed into them. When dropped, they nack the records without using an attempt, regardless
+//!    of `on_drop`. Drop them before the step's source.
+//! 2. **Keep a bounded read open** while the step may still nack a record, and apply backpressure once the step has
+//!    enough records from a shard. A [`FlowControlHold`] does both.
+//! 3. **Check the shard before starting work.** The delivery's [`ShardHandle`] returns the [`Assignment`] and whether
+//!    the shard is suspended. There is no notification when these change, so check again on a timer while holding
+//!    records. A record that has waited for a slot starts only if [`admit_start`] allows it.
+//! 4. **Leave retry decisions to the engine.** The step passes a [`Nack`] and a [`RetryLocation`], and the result says
+//!    whether the step keeps the record. An item that the sink refuses as overloaded always stays in the step, for the
+//!    delay that its [`OverloadBackoff`] returns.
+//! 5. **Leave stall detection to the watchdog.** The step reports which record it is waiting for, through a
+//!    [`GapWatch`] or [`ShardHandle::report_wait`], and how long it holds records intentionally. The watchdog reports
+//!    stalls, and ends a wait that can never finish.
+//! 6. **Keep polling the source while full,** through a [`StepInput`]. If shards share one of the step's limits, use
+//!    [`SharedLimitUsage`] to decide which shard to stop, and let the other shards continue.
+//! 7. **Report each call to a user function** under the step's own [`StepId`]: when the [`StepCall`] started, and
+//!    whether it succeeded, failed or panicked. Run the function in a [cleared](poll_scope::with_cleared_scope) scope.
+//!    [`call_guarded`] does all of this for a synchronous function.
+//! 8. **Cancel all calls and end** once the [`StepInput`] reports that the drain has expired, or the timeout from the
+//!    [`drain_policy`] has passed.
 //!
-//! [`input`] is the only way from a step to its subscriptions. It speaks to them through the [`poll_scope`], keeps each
-//! as a [`source`], and asks the [`drain_policy`] how long to wait.
+//! [`input`] is the only path from a step to its subscriptions. It communicates with them through the [`poll_scope`],
+//! tracks each subscription in a [`source_subscription`], and gets its timeouts from the [`drain_policy`].
 
 mod buffered;
 mod drain_policy;

@@ -1,4 +1,4 @@
-//! Records that wait in an adapter, and what holding them means for their subscription.
+//! Containers for records that wait in an adapter, and the flow control that they apply to their subscription.
 
 use std::{
     mem,
@@ -11,8 +11,9 @@ use crate::{
     state::{context::SubscriptionContext, shard::Shard},
 };
 
-/// A batch or parts that no handler has seen. Dropping it nacks them without spending an attempt, whatever `on_drop`
-/// says, and then ends its hold.
+/// A batch, or a group of parts, that no handler has seen.
+///
+/// Dropping it nacks the records without using an attempt, regardless of `on_drop`, and then releases its `hold`.
 #[derive(Debug, Default)]
 pub(crate) struct Buffered<C: Default + IntoIterator<Item: Into<Acker>>> {
     pub(crate) records: C,
@@ -20,13 +21,14 @@ pub(crate) struct Buffered<C: Default + IntoIterator<Item: Into<Acker>>> {
 }
 
 impl<C: Default + IntoIterator<Item: Into<Acker>>> Buffered<C> {
-    /// Holds records without counting their bytes. That suits the rest of a record or a batch on which work has begun.
+    /// Wraps `records` without counting their bytes. Use this for the remainder of a record or batch on which work has
+    /// already started.
     #[inline]
     pub(crate) fn new(records: C) -> Self {
         Self { records, hold: FlowControlHold::default() }
     }
 
-    /// Takes the records out. The hold lasts until this is dropped.
+    /// Takes the records out. The `hold` stays in effect until `self` is dropped.
     #[inline]
     pub(crate) fn take(&mut self) -> C {
         mem::take(&mut self.records)
@@ -34,7 +36,7 @@ impl<C: Default + IntoIterator<Item: Into<Acker>>> Buffered<C> {
 }
 
 impl<T> Buffered<Vec<Delivery<T>>> {
-    /// Adds a delivery, which counts against `max_buffered_bytes`.
+    /// Adds a delivery, and counts its bytes towards `max_buffered_bytes`.
     #[inline]
     pub(crate) fn push(&mut self, delivery: Delivery<T>) {
         self.hold.count_bytes(&delivery);
@@ -50,24 +52,26 @@ impl<C: Default + IntoIterator<Item: Into<Acker>>> Drop for Buffered<C> {
     }
 }
 
-/// Like [`Buffered`], for one delivery. Most records of lagging shards pass through one, so it has no whole [`FlowControlHold`].
+/// Like [`Buffered`], but for a single delivery. Most records of lagging shards pass through this type, so it avoids
+/// the cost of a full [`FlowControlHold`].
 #[derive(Debug)]
 pub(crate) struct BufferedDelivery<T> {
-    /// None once it is taken. The bytes count and the read stays open until this is dropped.
+    /// The delivery, or `None` once it has been taken. Its bytes are counted, and a bounded read stays open, until the
+    /// `BufferedDelivery` is dropped.
     pub(crate) delivery: Option<Delivery<T>>,
     _bytes: WaitingBytesGuard,
     read: Option<OpenReadGuard>,
 }
 
 impl<T> BufferedDelivery<T> {
-    /// Counts the delivery against `max_buffered_bytes`.
+    /// Wraps the delivery, and counts its bytes towards `max_buffered_bytes`.
     #[inline]
     pub(crate) fn new(delivery: Delivery<T>) -> Self {
         let bytes = delivery.handle().state.returned_bytes.track_bytes(delivery.bytes());
         Self { delivery: Some(delivery), _bytes: bytes, read: None }
     }
 
-    /// See [`FlowControlHold::keep_read_open`].
+    /// Keeps a bounded read open until `self` is dropped. See [`FlowControlHold::keep_read_open`].
     #[inline]
     pub(crate) fn keep_read_open(&mut self) {
         self.read = self.delivery.as_ref().and_then(|delivery| OpenReadGuard::for_shard(delivery.handle()));
@@ -78,16 +82,20 @@ impl<T> Drop for BufferedDelivery<T> {
     #[inline]
     fn drop(&mut self) {
         if let Some(delivery) = self.delivery.take() {
-            // The value may hold a resource, so it is dropped before the record can be redelivered.
+            // The payload may hold a resource, so drop it before the record can be redelivered.
             Acker::from(delivery).nack_unseen();
         }
     }
 }
 
-/// What a holder asks of its subscription, until it drops this. A running handler and a fold have one without records.
+/// A guard for the flow control that a step applies to its subscription: counted bytes, backpressure, and keeping a
+/// bounded read open.
+///
+/// Dropping the guard releases all three. A running handler and a fold use a hold without buffering any records.
 #[derive(Debug, Default)]
 pub(crate) struct FlowControlHold {
-    /// The bytes of each run of records of one shard. Most holds have one run, which needs no allocation.
+    /// The byte counts of all runs before `last_run`, where a run is consecutive records from one shard. Most holds
+    /// have a single run, which needs no allocation.
     earlier_runs: Vec<WaitingBytesGuard>,
     last_run: Option<WaitingBytesGuard>,
     backpressure: Option<BackpressureGuard>,
@@ -95,7 +103,7 @@ pub(crate) struct FlowControlHold {
 }
 
 impl FlowControlHold {
-    /// A hold that only [keeps the read open](Self::keep_read_open).
+    /// Creates a hold that only [keeps the read open](Self::keep_read_open).
     #[inline]
     pub(crate) fn for_work(shard: &ShardHandle) -> Self {
         let mut hold = Self::default();
@@ -103,7 +111,7 @@ impl FlowControlHold {
         hold
     }
 
-    /// A bounded read does not end meanwhile, since a record may still be nacked (B6).
+    /// Keeps a bounded read from ending while this hold exists, because a record may still be nacked (B6).
     #[inline]
     pub(crate) fn keep_read_open(&mut self, shard: &ShardHandle) {
         if let Some(read) = OpenReadGuard::for_shard(shard) {
@@ -111,17 +119,19 @@ impl FlowControlHold {
         }
     }
 
-    /// The shard delivers no new records: they stay in their pages. Redeliveries continue. This also works through
-    /// other combinators (B1).
+    /// Stops the shard from delivering new records, which stay in their pages. Redeliveries continue. This works even
+    /// if other combinators lie between the step and the subscription (B1).
     pub(crate) fn apply_backpressure(&mut self, shard: &ShardHandle) {
         self.backpressure.get_or_insert_with(|| BackpressureGuard::new(shard, None));
     }
 
-    /// Applies backpressure that also holds back the parts in an earlier `split_each`. So the holder must be able to
-    /// lift it without getting the rest of a record.
+    /// Applies backpressure, and adds the shard to `stopped`, so that an upstream `split_each` also holds back the
+    /// shard's parts.
+    ///
+    /// The caller must therefore be able to lift the backpressure without receiving the remaining parts of a record.
     pub(crate) fn stop_shard(&mut self, shard: &ShardHandle, stopped: &StoppedShards) {
         self.backpressure.get_or_insert_with(|| {
-            // Only `split_each` needs the list, so other pipelines do not pay for it.
+            // Only `split_each` needs the list, so other pipelines skip the cost of maintaining it.
             let is_split = shard.state.context.pipeline.has_split_each.load(Ordering::Relaxed);
             BackpressureGuard::new(shard, is_split.then(|| stopped.clone()))
         });
@@ -131,13 +141,15 @@ impl FlowControlHold {
         self.backpressure = None;
     }
 
-    /// Whether the subscription waits for this hold to end: a shard is at `max_buffered_bytes`, or a bounded read has
-    /// nothing left to yield.
+    /// Returns `true` if the subscription is waiting for this hold to be released, because a shard has reached
+    /// `max_buffered_bytes` or a bounded read has nothing left to yield.
     pub(crate) fn blocks_subscription(&self) -> bool {
         self.earlier_runs.iter().chain(&self.last_run).any(WaitingBytesGuard::is_shard_full)
             || self.read.as_ref().is_some_and(|read| read.0.has_yielded_all())
     }
 
+    /// Counts the delivery's size towards its shard's waiting bytes. Consecutive deliveries from one shard share a
+    /// guard.
     #[inline]
     fn count_bytes<T>(&mut self, delivery: &Delivery<T>) {
         let (shard, bytes) = (&delivery.handle().state.returned_bytes, delivery.bytes());
@@ -147,6 +159,8 @@ impl FlowControlHold {
         }
     }
 
+    /// Starts a new run of records from `shard`, counting `bytes` for its first record. The previous run's bytes stay
+    /// counted.
     fn start_run(&mut self, shard: &ShardWaitingBytes, bytes: usize) {
         if let Some(earlier) = self.last_run.replace(shard.track_bytes(bytes)) {
             self.earlier_runs.push(earlier);
@@ -154,6 +168,7 @@ impl FlowControlHold {
     }
 }
 
+/// Keeps a shard from delivering new records. Dropping the shard's last guard wakes the shard.
 #[derive(Debug)]
 struct BackpressureGuard {
     shard: Arc<Shard>,
@@ -161,6 +176,8 @@ struct BackpressureGuard {
 }
 
 impl BackpressureGuard {
+    /// Applies backpressure to the shard. If `listed_in` is given, the shard is also added to that list until the guard
+    /// is dropped.
     fn new(shard: &ShardHandle, listed_in: Option<StoppedShards>) -> Self {
         shard.state.backpressure.fetch_add(1, Ordering::SeqCst);
         if let Some(stopped) = &listed_in {
@@ -186,12 +203,15 @@ impl Drop for BackpressureGuard {
 pub(crate) struct OpenReadGuard(Arc<SubscriptionContext>);
 
 impl OpenReadGuard {
-    /// None unless the read is bounded.
+    /// Keeps the shard's subscription open until the guard is dropped. Returns `None` unless the subscription is a
+    /// bounded read.
     #[inline]
     pub(crate) fn for_shard(shard: &ShardHandle) -> Option<Self> {
         Self::for_subscription(&shard.state.context)
     }
 
+    /// Keeps the subscription open until the guard is dropped, so that a nacked record can still be redelivered.
+    /// Returns `None` unless the subscription is a bounded read.
     #[inline]
     pub(super) fn for_subscription(context: &Arc<SubscriptionContext>) -> Option<Self> {
         context.settings.stop_at.as_ref()?;

@@ -1,65 +1,76 @@
-//! What the end or an error of its input means for a step (B9, L9): pure, with the time passed in.
+//! Decides how long a step keeps waiting after its input has ended or failed (B9, L9). The logic is pure: callers pass
+//! the time in.
 //!
-//! The end of the input means "finish what you have", however long that takes. Only a step that finishes nothing for
-//! `drain_timeout` cancels its calls, so that a call which hangs cannot keep the program from ending. A job, whose
-//! input states its length, gets more time. The archive has no such limit, and a step with slots has one only in a
-//! pipeline that ends in `handle`.
+//! When its input ends, a step finishes the items that it has, however long that takes. It cancels its calls only if it
+//! finishes nothing for `drain_timeout`, so that a hung call cannot keep the program from exiting. A job, meaning a
+//! pipeline whose input has a known length, gets more time. The archive has no such timeout, and a step with slots has
+//! the timeout only in a pipeline that ends in `handle`.
 
 use tokio::time::{Duration, Instant};
 
 use crate::config::timing::{MAX_WAIT_REPORT_GAP, UNSETTLED_LIMIT};
 
-/// What a step waits for, once its input or that of an earlier step has ended or failed.
+/// The reason why a step is still waiting after its own input, or an upstream step's input, has ended or failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DrainWait {
-    /// A step before `handle` waits for its calls or retries. The last failure may have been a timeout.
+    /// A step upstream of `handle` is waiting for its calls or retries. `has_timed_out` is `true` if the last failure
+    /// was a timeout.
     Calls { has_timed_out: bool },
-    /// `handle` waits for its calls. Further items may wait for a call, there or in an earlier step.
+    /// `handle` is waiting for its calls. `has_more` is `true` if further items may be waiting for a call, in `handle`
+    /// or in an upstream step.
     HandleCalls { has_more: bool },
-    /// `handle` has parts that wait for a retry. More time would only spend their attempts in an outage.
+    /// `handle` has parts that are waiting for a retry. During an outage, a longer timeout would only use up their
+    /// attempts.
     HandleRetries,
-    /// Items that an overloaded sink has refused wait in their slots.
+    /// Items that an overloaded sink has refused are waiting in their slots.
     OverloadedSink,
-    /// The items of a step with slots wait for a shard that is paused.
+    /// The items of a step with slots are waiting for a paused shard.
     PausedShard,
-    /// A later step is full.
+    /// A downstream step is full.
     LaterStep,
-    /// An earlier step of the library still has items, and judges its own wait.
+    /// An upstream step of this library still has items, and enforces its own timeout.
     EarlierStep,
-    /// A combinator of another crate, which may be working on many items without yielding one.
+    /// The step is waiting for a combinator from another crate, which may be working on many items without yielding
+    /// any.
     Combinator,
-    /// `process` or `process_chunks` waits for its calls. The subscription may be that of a bounded read.
+    /// `process` or `process_chunks` is waiting for its calls. `is_bounded` is `true` if the subscription is a bounded
+    /// read.
     Batches { is_bounded: bool },
-    /// `process` or `process_chunks` waits for its calls after an error, which may have ended the subscription.
+    /// `process` or `process_chunks` is waiting for its calls after an error. `can_settle` is `false` if the
+    /// subscription has ended, for example because of that error.
     BatchesAfterError { can_settle: bool },
 }
 
-/// What the program has said of one step.
+/// The properties of a step that determine its drain timeout.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DrainPolicy {
-    /// The input has stated its length, as after `take`. Its end is no request to stop.
+    /// Whether the input has a known maximum length, as after `take`. The end of such an input is not a request to
+    /// stop.
     pub(crate) has_known_length: bool,
-    /// How long a call may take.
+    /// The user's timeout for a single call, if any.
     pub(crate) call_timeout: Option<Duration>,
 }
 
 impl DrainPolicy {
-    /// How long the step may go without progress before it cancels its calls. None if it waits without a limit.
+    /// Returns how long the step may make no progress before it cancels its calls, or `None` if it waits indefinitely.
+    ///
+    /// `drain` is the subscription's `drain_timeout`, and `has_max_attempts` is `true` if `max_attempts` is set.
     pub(crate) fn progress_timeout(self, wait: DrainWait, drain: Duration, has_max_attempts: bool) -> Option<Duration> {
-        // A call within its timeout does not hang: the user has said that it may take so long.
+        // A call that is within the user's timeout is not hung, so wait at least that long.
         let base_timeout = drain.max(self.call_timeout.unwrap_or_default());
         match wait {
-            // Nothing says how long a call of this job takes. If a slow one were cancelled, each start would end at it.
+            // This job has no call timeout, so its calls may be slow. If a slow call were cancelled, every restart
+            // would stop at the same call.
             DrainWait::Calls { .. } | DrainWait::HandleCalls { has_more: true }
                 if self.has_known_length && self.call_timeout.is_none() =>
             {
                 Some(base_timeout.max(UNSETTLED_LIMIT))
             }
-            // The program has asked for a number of items, and must get them also after an outage. Calls that hang are
-            // the exception, unless `max_attempts` ends them.
+            // The program has requested a number of items, and must get them even after an outage. The exception is
+            // calls that keep timing out, unless `max_attempts` limits their retries.
             DrainWait::Calls { has_timed_out } if self.has_known_length && (has_max_attempts || !has_timed_out) => None,
             DrainWait::OverloadedSink if self.has_known_length => None,
-            // A job waits for its calls.
+            // A bounded read or an input of known length waits for its calls indefinitely.
             DrainWait::Batches { is_bounded } if is_bounded || self.has_known_length => None,
             DrainWait::Calls { .. }
             | DrainWait::Batches { .. }
@@ -75,12 +86,12 @@ impl DrainPolicy {
     }
 }
 
-/// The time for which a step has neither got nor finished an item.
+/// Measures how long a step has neither received nor finished an item.
 #[derive(Debug, Default)]
 pub(crate) struct NoProgressTimer {
-    /// How often earlier steps had been polled with their last items, at the last check.
+    /// How many times upstream steps had been polled while finishing their last items, as of the last check.
     pub(super) busy_polls: usize,
-    /// The last check, and the time that had counted by then.
+    /// The time of the last check, and the time without progress accumulated by then.
     last_check: Option<(Instant, Duration)>,
 }
 
@@ -90,13 +101,15 @@ impl NoProgressTimer {
         self.last_check = None;
     }
 
-    /// When to check again. None once the standstill has lasted for the `limit`.
+    /// Adds the time since the last check, and returns when to check again. Returns `None` once there has been no
+    /// progress for `limit`. Without a limit, the timer is reset and never expires.
     pub(super) fn check(&mut self, limit: Option<Duration>, now: Instant) -> Option<Instant> {
         let Some(limit) = limit else {
             self.reset();
             return Some(now + MAX_WAIT_REPORT_GAP);
         };
-        // A longer gap means that a later combinator has not polled the step, whose calls could not run then.
+        // Cap the time between two checks. A longer gap means that a downstream combinator did not poll the step, so
+        // its calls could not run.
         let elapsed =
             self.last_check.map_or(Duration::ZERO, |(at, elapsed)| elapsed + (now - at).min(MAX_WAIT_REPORT_GAP));
         self.last_check = Some((now, elapsed));
@@ -104,7 +117,7 @@ impl NoProgressTimer {
     }
 }
 
-/// How long `handle` has gone on after the end of its input.
+/// The state of the one-time warning that `handle` is still running long after its input has ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SlowDrainWarning {
     Inactive,
@@ -113,7 +126,8 @@ pub(crate) enum SlowDrainWarning {
 }
 
 impl SlowDrainWarning {
-    /// Notes that the input is open. It may have ended before, as the first stream of a `chain` does.
+    /// Cancels a pending warning, because the input is open. An input can be open again after it has ended, as when the
+    /// first stream of a `chain` ends.
     #[inline]
     pub(crate) fn reset(&mut self) {
         if let Self::PendingSince(_) = self {
@@ -121,7 +135,8 @@ impl SlowDrainWarning {
         }
     }
 
-    /// True once: at the first check that comes a `drain` after the first one.
+    /// Returns `true` exactly once, when the warning is due. The first call starts the timer, and the warning is due
+    /// `drain` later.
     pub(super) fn take_if_due(&mut self, drain: Duration, now: Instant) -> bool {
         match *self {
             Self::Inactive => *self = Self::PendingSince(now),

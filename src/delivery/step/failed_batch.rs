@@ -1,4 +1,5 @@
-//! Reports the failure of a whole batch, so that the log and the health blame none of its records in particular (L10).
+//! Reports the failure of a whole batch, so that neither the log nor the health status blames a particular record
+//! (L10).
 
 use foldhash::HashSet;
 
@@ -11,7 +12,8 @@ use crate::{
     },
 };
 
-/// Logs the failure of deliveries that are all about to be nacked for one reason. Their nacks then log nothing.
+/// Logs a single failure for deliveries that are all about to be nacked for the same reason, and suppresses the log
+/// lines of the individual nacks. Does nothing if the deliveries belong to a single record.
 pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &NackReason) {
     if !has_several_records(deliveries) {
         return;
@@ -22,7 +24,8 @@ pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &Nack
     }
 }
 
-/// Reports a failed call whose deliveries are not nacked, because each half of them gets another call.
+/// Reports a failed call to the log and the watchdog when the batch is being halved. The deliveries are not nacked,
+/// because each half gets another call.
 pub(crate) fn report_batch_halving<T>(deliveries: &[Delivery<T>], reason: &NackReason) {
     let Some(first) = deliveries.first() else { return };
     let is_in_batch = has_several_records(deliveries);
@@ -34,14 +37,15 @@ pub(crate) fn report_batch_halving<T>(deliveries: &[Delivery<T>], reason: &NackR
     first.handle().state.on_attempt_failed(first.handle().record_id, &failure, false);
 }
 
-/// False if the deliveries are one record, or the parts of one record.
+/// Returns `true` if the deliveries belong to more than one record. The parts of a record count as one record.
 fn has_several_records<T>(deliveries: &[Delivery<T>]) -> bool {
     deliveries.windows(2).any(|pair| pair[0].handle().key() != pair[1].handle().key())
 }
 
-/// Logs the range of the deliveries in the first of their shards that this instance still holds.
+/// Logs a failed batch with its range of sequence numbers. If the batch spans several shards, the range is taken from
+/// the first shard that this instance still holds.
 fn log_failed_range<T>(deliveries: &[Delivery<T>], reason: &NackReason) {
-    // The watchdog has its own advice for a nack without a reason.
+    // The watchdog logs its own advice for a nack without a reason.
     if !matches!(reason, NackReason::Because(_)) {
         return;
     }

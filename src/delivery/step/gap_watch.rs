@@ -1,7 +1,8 @@
-//! What an adapter does while it waits for a record that is still above it (A12).
+//! Helpers for an adapter that waits for a gap: a missing record that is still upstream (A12).
 //!
-//! What waits behind a gap counts towards the bounds, so it can stop the shard. But the missing record may wait for
-//! later ones, as a redelivery does that is alone in `chunks(64)`. So a stopped shard gets growing probes.
+//! The records that wait behind a gap count towards the shard's bounds, so they can stop the shard. But the missing
+//! record may itself be waiting for later records, for example if it is a redelivery that is alone in `chunks(64)`. To
+//! avoid a deadlock, a stopped shard may deliver probes: extra records, in groups of growing size.
 
 use tokio::time::{Duration, Instant};
 
@@ -17,21 +18,25 @@ use crate::{
     },
 };
 
-/// When to check again on what another task may settle: the longer nothing has changed, the later.
+/// Returns when to check again on a record that another task may settle. The interval grows with the time since the
+/// last change, `changed_at`.
 pub(crate) fn next_recheck(changed_at: Instant, now: Instant) -> Instant {
     now + (now - changed_at).clamp(MIN_RECHECK_INTERVAL, MAX_RECHECK_INTERVAL)
 }
 
-/// How long an adapter waits for other tasks once its source has ended. If the subscription still runs, the user has
-/// cut the stream off, and the missing record may never come.
+/// Returns how long an adapter waits for other tasks after its source has ended.
+///
+/// If the subscription is still running, the user has cut the stream off and the missing record may never arrive, so
+/// the wait is short.
 pub(crate) fn wait_after_input_end(shard: &ShardHandle) -> Duration {
     if shard.is_running() { STRAGGLER_WAIT } else { shard.settings().drain_timeout / 2 }
 }
 
-/// The probes for one gap after another.
+/// Reports an adapter's current gap to the watchdog, and schedules the probes for that gap.
 #[derive(Debug, Default)]
 pub(crate) struct GapWatch(Option<GapProbes>);
 
+/// The probe schedule for one gap.
 #[derive(Debug)]
 struct GapProbes {
     gap: RecordId,
@@ -41,9 +46,13 @@ struct GapProbes {
 }
 
 impl GapWatch {
-    /// Tells the watchdog that the gap is still there, and probes if it is time.
+    /// Reports to the watchdog that the adapter is still waiting for `gap`. If a probe is due and a bound has stopped
+    /// the shard, lets the shard deliver extra records.
+    ///
+    /// The probe size doubles each time, up to `MAX_PROBE_RECORDS`. At most `max_in_flight` extra records are admitted
+    /// per gap.
     pub(crate) fn report_wait(&mut self, shard: &ShardHandle, gap: &BlockingRecord, now: Instant) {
-        // While a later step is full or has stopped the shard, the missing record is held back on purpose.
+        // While a downstream step is full or has stopped the shard, the missing record is held back intentionally.
         if poll_scope::is_shard_held_back(shard) {
             return;
         }

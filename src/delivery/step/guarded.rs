@@ -1,4 +1,4 @@
-//! Calls of the user's functions, whose panic is a failure of the call (A15).
+//! Calls user functions and catches their panics, so that a panic counts as a failed call (A15).
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -22,7 +22,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// A panic that counts as a failure of its call.
+/// A panic that was caught and counts as a failure of its call.
 #[derive(Debug)]
 pub(crate) struct CaughtPanic {
     step: StepId,
@@ -30,7 +30,7 @@ pub(crate) struct CaughtPanic {
 }
 
 impl CaughtPanic {
-    /// Nacks the delivery of the call.
+    /// Nacks the delivery for which the function panicked, with the panic message as the reason.
     pub(crate) fn nack<T>(self, delivery: Delivery<T>) {
         nack_before_sink(delivery, |delivery| {
             drop(delivery.nack_in_place(self.step, Nack::Panicked, self.reason, RetryLocation::Stream));
@@ -38,7 +38,10 @@ impl CaughtPanic {
     }
 }
 
-/// Nacks a delivery that no sink has taken. Its next attempt is no repeat, even if it has the stage of a sink (Z4).
+/// Runs `nack` on a delivery that no sink has taken, and ensures that its next attempt is not treated as a repeat.
+///
+/// The delivery may already be at `ResequenceStage::SINK`, in which case a plain nack would flag the record as having
+/// reached the sink (Z4).
 pub(crate) fn nack_before_sink<T>(delivery: Delivery<T>, nack: impl FnOnce(Delivery<T>)) {
     let is_folded = delivery.acker.split_record().is_some_and(|split| lock(&split.outcomes).is_folded);
     let (shard, is_before_sink) = (delivery.handle().clone(), delivery.stage() == ResequenceStage::SINK && !is_folded);
@@ -48,7 +51,10 @@ pub(crate) fn nack_before_sink<T>(delivery: Delivery<T>, nack: impl FnOnce(Deliv
     }
 }
 
-/// Calls a synchronous function of a step, which borrows this delivery.
+/// Calls a step's synchronous user function, which borrows `delivery`, in a cleared poll scope.
+///
+/// A success is reported to the breaker. A panic is returned as a `CaughtPanic` unless it is fatal, in which case it is
+/// rethrown.
 #[inline]
 pub(crate) fn call_guarded<T, R>(
     step: StepId,
@@ -65,13 +71,17 @@ pub(crate) fn call_guarded<T, R>(
     }
 }
 
-/// The reason of a call that has panicked, for a delivery or for a batch up to `last`. Resumes a panic that goes on.
+/// Converts a caught panic into a nack reason, or rethrows the panic if it is fatal (A15).
+///
+/// `first` is the delivery of the call. For a batch, `first` and `last` are its first and last deliveries.
 #[cold]
 pub(crate) fn panic_reason<T>(first: &Delivery<T>, last: Option<&Delivery<T>>, panic: PanicPayload) -> NackReason {
     let last = last.filter(|last| last.handle().key() != first.handle().key()).map(Delivery::extended_sequence_number);
     handle_panic_in_shard(first.handle(), first.extended_sequence_number(), last, panic)
 }
 
+/// Passes a caught panic to `handle_panic`, which logs it and returns a nack reason, or rethrows it if it is fatal.
+/// `first` and `last` identify the call's records, and `last` is `None` for a single record.
 fn handle_panic_in_shard(
     shard: &ShardHandle,
     first: ExtendedSequenceNumber,
@@ -91,8 +101,10 @@ fn handle_panic_in_shard(
     )
 }
 
-/// Drops calls, or lets unwanted ones run out, while their subscription may still run. The deliveries that they drop
-/// are nacked without an attempt, whatever `on_drop` says.
+/// Runs `drop_calls`, which drops unfinished calls or polls calls whose results will be discarded, while their
+/// subscription may still be running.
+///
+/// Deliveries that are dropped meanwhile are nacked without using an attempt, regardless of `on_drop`.
 pub(crate) fn cancel_calls<R>(drop_calls: impl FnOnce() -> R) -> R {
     let outer = DROP_CONTEXT.replace(DropContext::Cancelling);
     let dropped = catch_unwind(AssertUnwindSafe(drop_calls));
@@ -100,8 +112,9 @@ pub(crate) fn cancel_calls<R>(drop_calls: impl FnOnce() -> R) -> R {
     dropped.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// The call of a function that owns its delivery. A panic drops the delivery before its message is known, so the nack
-/// is put off until the panic is caught.
+/// A call to a user function that owns its delivery.
+///
+/// A panic drops the delivery before the panic message is available, so the nack is deferred until the panic is caught.
 #[derive(Debug)]
 pub(crate) struct OwningCall {
     shard: ShardHandle,
@@ -109,18 +122,20 @@ pub(crate) struct OwningCall {
 }
 
 impl OwningCall {
-    /// Begins the call. From now on, a nack by hand is a failure of this step.
+    /// Starts the call. From this point, a manual nack of a whole record counts as a failure of `step`.
     #[inline]
     pub(crate) fn start<T>(step: StepId, delivery: &mut Delivery<T>) -> Self {
         delivery.acker.delivered.enter_call(step);
         Self { shard: delivery.handle().clone(), sequence_number: delivery.extended_sequence_number() }
     }
 
-    /// Runs a piece of the call. None if it has panicked.
+    /// Runs one synchronous piece of the call, such as a poll of its future. Returns `None` if it panics, after nacking
+    /// the deliveries that the panic dropped. A fatal panic is rethrown.
     #[inline]
     pub(crate) fn run<R>(&self, call: impl FnOnce() -> R) -> Option<R> {
         let outer = DROP_CONTEXT.get();
-        // A call that only runs out after an error of its pipeline must acknowledge nothing by a drop (B15).
+        // Keep `Cancelling`: a call that is only being run to completion after a pipeline error must not acknowledge a
+        // delivery by dropping it (B15).
         if outer != DropContext::Cancelling {
             DROP_CONTEXT.set(DropContext::CatchingPanic);
         }
@@ -129,7 +144,7 @@ impl OwningCall {
         match result {
             Ok(result) => {
                 if has_deferred_nacks {
-                    // The function has caught its panic itself.
+                    // The function caught its own panic, so the message is not available.
                     for mut acker in DEFERRED_ACKERS.take() {
                         acker.nack_dropped(true);
                     }
@@ -143,6 +158,8 @@ impl OwningCall {
         }
     }
 
+    /// Nacks the deliveries that were dropped during the panic, with the panic message as the reason. A fatal panic is
+    /// rethrown instead.
     #[cold]
     fn on_panic(&self, panic: PanicPayload) {
         let dropped = DEFERRED_ACKERS.take();

@@ -1,11 +1,13 @@
-//! How a step that is full keeps the steps before it moving, and still gets no new records (B11).
+//! Lets a full step keep its upstream steps running without receiving new records (B11).
 //!
-//! A future that is not polled keeps what it holds, such as a connection that the full step needs, while its timeout
-//! runs. So the full step goes on polling, and asks those that would begin new work to hold back: the subscription,
-//! `split_each`, and the library's steps with slots. The request travels in the [scope](super::poll_scope) of the poll.
+//! A future that is not polled keeps its resources, such as a connection that the full step needs, while its timeout
+//! keeps running. A full step therefore continues to poll its source, and requests a *hold-back* from everything
+//! upstream that would start new work: the subscription, `split_each`, and the library's steps with slots. The request
+//! is passed in the [poll scope](super::poll_scope).
 //!
-//! **The shards that a step has stopped travel with it.** `split_each` cannot ask the shard for its backpressure, as
-//! the subscription does: that of an earlier step would hold parts back from a later one that has room.
+//! **The poll scope also carries the shards that a step has stopped.** Unlike the subscription, `split_each` cannot use
+//! the shard's backpressure count. That count includes upstream steps, whose backpressure would hold parts back from a
+//! downstream step that has capacity.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -20,27 +22,31 @@ use foldhash::fast::RandomState;
 
 use crate::{delivery::shard_handle::ShardHandle, util::mutex::lock};
 
-/// How many items a step takes from the steps before it while it is full, at most. Then it stops polling them.
+/// The maximum number of items that a step takes from upstream while it is full. At this limit, the step stops polling
+/// its source.
 pub(crate) const MAX_WAITING_ITEMS: usize = 10_000;
 
-/// The side of the step that can be full. Dropping it lets the others go on.
+/// The hold-back state of a step that can become full. Dropping it wakes the upstream streams that have held back.
 #[derive(Debug, Default)]
 pub(super) struct HoldBack {
-    /// A combinator such as `select_all` polls a stream again only after the stream has woken it.
+    /// The wakers of the streams that have held back. A combinator such as `select_all` polls a stream again only after
+    /// that stream's waker is woken.
     wakers: Vec<Waker>,
     pub(super) stopped: StoppedShards,
 }
 
 impl HoldBack {
-    /// Keeps the waker of a stream that has held back. One that has the step's `own` waker is polled whenever the step
-    /// polls, and needs no wake.
+    /// Stores the waker of a stream that has held back, to be woken by `release`.
+    ///
+    /// A waker that matches `step_waker` is not stored, because its stream is polled whenever the step polls its
+    /// source.
     pub(super) fn wake_later(&mut self, waker: Waker, step_waker: &Waker) {
         if !waker.will_wake(step_waker) && !self.wakers.iter().any(|known| known.will_wake(&waker)) {
             self.wakers.push(waker);
         }
     }
 
-    /// Lets those go on who have held back.
+    /// Wakes all streams that have held back, so that they continue.
     #[inline]
     pub(super) fn release(&mut self) {
         if !self.wakers.is_empty() {
@@ -65,15 +71,16 @@ pub(crate) struct StoppedShards(Arc<StoppedShardsInner>);
 
 #[derive(Debug, Default)]
 struct StoppedShardsInner {
-    /// The holds of all shards, which spares each poll the lock.
+    /// The total number of holds on all shards. Lets a poll skip the lock if no shard is stopped.
     holds: AtomicUsize,
     by_serial: Mutex<HashMap<usize, ShardStop, RandomState>>,
 }
 
+/// The holds that stop one shard, and the wakers to wake when the last hold is removed.
 #[derive(Debug, Default)]
 struct ShardStop {
     holds: usize,
-    /// The items wait behind busy keys, so one with another key could start.
+    /// Whether the shard's items are waiting behind busy keys, so that an item with another key could still start.
     has_busy_keys: bool,
     wakers: Vec<Waker>,
 }
@@ -88,7 +95,7 @@ impl StoppedShards {
         !self.is_empty() && lock(&self.0.by_serial).contains_key(&shard.key().shard)
     }
 
-    /// Notes that the shard was stopped because its items wait behind busy keys.
+    /// Records that the shard was stopped because its items are waiting behind busy keys.
     pub(crate) fn mark_busy_keys(&self, shard: &ShardHandle) {
         if !self.is_empty()
             && let Some(stop) = lock(&self.0.by_serial).get_mut(&shard.key().shard)
@@ -97,7 +104,10 @@ impl StoppedShards {
         }
     }
 
-    /// False if the shard is not stopped.
+    /// Returns `true` if the shard is stopped for the caller, and then registers `waker` to be woken when the shard may
+    /// continue.
+    ///
+    /// A shard that was stopped because of busy keys does not count as stopped if the caller `has_other_keys`.
     pub(super) fn register_if_stopped(&self, shard: &ShardHandle, has_other_keys: bool, waker: &Waker) -> bool {
         let mut stops = lock(&self.0.by_serial);
         let Some(stop) = stops.get_mut(&shard.key().shard) else { return false };
@@ -110,11 +120,14 @@ impl StoppedShards {
         true
     }
 
+    /// Adds a hold on the shard with this serial number. The shard stays stopped until all its holds are removed.
     pub(super) fn add(&self, serial: usize) {
         self.0.holds.fetch_add(1, Relaxed);
         lock(&self.0.by_serial).entry(serial).or_default().holds += 1;
     }
 
+    /// Removes a hold on the shard with this serial number. Removing the last hold wakes the streams that are waiting
+    /// for the shard, after the lock is released.
     pub(super) fn remove(&self, serial: usize) {
         self.0.holds.fetch_sub(1, Relaxed);
         let mut wakers = Vec::new();

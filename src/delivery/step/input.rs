@@ -1,6 +1,8 @@
-//! The input of a step: polls it, holds it back, finds its subscriptions, and says when the step has to end.
+//! `StepInput` polls a step's source, requests hold-backs, discovers the subscriptions behind the source, and decides
+//! when the step must end.
 //!
-//! A step finds a subscription in the [scope](poll_scope) of a poll. Behind a channel, only a delivery names it.
+//! A step discovers a subscription through the [poll scope](poll_scope). The scope does not cross a channel, so behind
+//! a channel the step discovers a subscription only from its deliveries.
 
 use std::{
     mem,
@@ -32,22 +34,22 @@ use crate::{
     util::timer::Timer,
 };
 
-/// What a poll of a stream of deliveries returns.
+/// The result of polling a stream of deliveries.
 pub(crate) type DeliveryPoll<T, E> = Poll<Option<Result<Delivery<T>, E>>>;
 
-/// The side of one step that faces its source. The step owns the source, and polls it through this type.
+/// The input side of a step. The step owns its source, and polls it through this type.
 pub(crate) struct StepInput {
     pub(crate) role: StepRole,
     pub(crate) drain_policy: DrainPolicy,
     id: StepId,
     hold_back: HoldBack,
     sources: Vec<SourceSubscription>,
-    /// The input may be a channel that is still open, into which the program feeds further subscriptions.
+    /// Whether the input may be a channel that is still open, into which the program could feed further subscriptions.
     pub(crate) may_be_channel: bool,
     pub(crate) has_ended: bool,
-    /// The most items that may still come, by the length that the input has stated.
+    /// The maximum number of items that may still arrive, based on the input's size hint.
     max_remaining: usize,
-    /// The waker that the close of each source wakes.
+    /// The waker that is registered to be woken when any source closes.
     close_waker: Option<Waker>,
     pub(crate) no_progress: NoProgressTimer,
     pub(crate) slow_drain: SlowDrainWarning,
@@ -72,18 +74,23 @@ impl StepInput {
         }
     }
 
-    /// Notes the most items that the input will yield, if it states that.
+    /// Sets the maximum number of items that the input will yield, which is the upper bound of its `size_hint`, or
+    /// `None` if unknown.
     pub(crate) fn set_length(&mut self, length: Option<usize>) {
         self.drain_policy.has_known_length = length.is_some();
         self.max_remaining = length.unwrap_or(usize::MAX);
     }
 
-    /// The list into which the step enters the shards that it stops.
+    /// Returns the list to which the step adds the shards that it stops.
     pub(crate) fn stopped_shards(&self) -> &StoppedShards {
         &self.hold_back.stopped
     }
 
-    /// Polls the source with `f`, and asks it to hold back if the step `is_full`. The step notes an item or the end.
+    /// Runs `f`, which polls the source, within this step's poll scope, and adds any subscriptions that the poll
+    /// discovers.
+    ///
+    /// If the step `is_full`, the scope requests a hold-back from upstream. The caller must report the result with
+    /// `on_item` or `on_end`.
     #[inline]
     pub(crate) fn poll<R>(&mut self, is_full: bool, cx: &mut Context<'_>, f: impl FnOnce(&mut Context<'_>) -> R) -> R {
         if !is_full {
@@ -95,7 +102,7 @@ impl StepInput {
         let hold_back_guard =
             holds_back.then(|| poll_scope::hold_back(&mut self.hold_back, is_full.then_some(cx.waker())));
         let polled = f(cx);
-        // The drop of the whole `Option` would cost each record a call.
+        // Dropping the whole `Option` would cost a function call for each record.
         _ = hold_back_guard.map(drop);
         drop(poller_guard);
         if discovers && poll_scope::has_discovered() {
@@ -104,7 +111,8 @@ impl StepInput {
         polled
     }
 
-    /// Notes that an item of this shard has come.
+    /// Records that an item from `shard` has arrived. This counts as progress, and adds the shard's subscription to the
+    /// sources if it is new.
     #[inline]
     pub(crate) fn on_item(&mut self, shard: &ShardHandle) {
         self.no_progress.reset();
@@ -114,14 +122,15 @@ impl StepInput {
         }
     }
 
-    /// Notes that the step gets no more items.
+    /// Records that the input has ended, and logs a warning if a subscription was closed by a drop.
     pub(crate) fn on_end(&mut self) {
         self.has_ended = true;
         self.may_be_channel = false;
         self.sources.iter().for_each(SourceSubscription::warn_if_dropped);
     }
 
-    /// For the last step of a pipeline: counts a poll that has begun at this time, and ends now.
+    /// Adds the time since `started_at`, when the current poll started, to each subscription's busy time. Called by the
+    /// last step of a pipeline.
     pub(crate) fn record_busy_since(&self, started_at: Instant) {
         let nanos = u64::try_from(started_at.elapsed().as_nanos()).unwrap_or_default();
         for context in self.contexts() {
@@ -129,7 +138,8 @@ impl StepInput {
         }
     }
 
-    /// Notes whether the step lacks a slot from now on. Call this whenever the step waits.
+    /// Starts or stops measuring the time in which the step has no free slot. Call this whenever the step is about to
+    /// wait.
     #[inline]
     pub(crate) fn set_saturated(&mut self, is_saturated: bool) {
         for source in self.sources.iter_mut().filter(|source| source.saturation.is_some() != is_saturated) {
@@ -137,22 +147,26 @@ impl StepInput {
         }
     }
 
-    /// For a step that cannot see the shards of its items: says whether the bounded reads have to stay open (B6).
+    /// Sets whether all bounded reads among the sources must stay open (B6). Used by steps that cannot see which shards
+    /// their items belong to.
     pub(crate) fn keep_reads_open(&mut self, is_needed: bool) {
         for source in &mut self.sources {
             source.open_read = if is_needed { OpenReadGuard::for_subscription(&source.context) } else { None };
         }
     }
 
-    /// Tells the watchdog whether a call for a chunk runs (L10). Pass `None` between two calls.
+    /// Reports to the watchdog whether a call for a chunk is running, and with which limit (L10). Pass `None` between
+    /// two calls.
     pub(crate) fn watch_chunk_call(&mut self, call: Option<CallLimit>) {
         for source in self.sources.iter_mut().filter(|source| source.chunk_call.is_some() != call.is_some()) {
             source.chunk_call = call.map(|limit| WatchedChunkCall::start(&source.context, limit));
         }
     }
 
-    /// The `drain_timeout` of a close or a hand-over that waits for outcomes. The next shard that begins to drain or is
-    /// blocked wakes the caller (B16).
+    /// Returns the `drain_timeout` of a subscription in which a close or a hand-over is waiting for outcomes, or `None`
+    /// if no shard is draining.
+    ///
+    /// Also registers the caller to be woken when the next shard starts to drain or becomes blocked (B16).
     pub(crate) fn poll_drain(&mut self, cx: &Context<'_>) -> Option<Duration> {
         for source in &mut self.sources {
             source.listen_for_waiting_shards(cx);
@@ -163,18 +177,19 @@ impl StepInput {
         draining.map(|context| context.settings.drain_timeout)
     }
 
-    /// Whether a shard may be at its bound or its end, and wait for its records to be settled (B16).
+    /// Returns `true` if a shard may be blocked, meaning that it has reached its bound or its end and is waiting for
+    /// its records to be settled (B16).
     pub(crate) fn may_have_blocked_shards(&self) -> bool {
         self.contexts().any(|context| context.pipeline.waiting_shards.may_have_blocked())
     }
 
-    /// The blocked shards that may be waiting for a chunk of this many items.
+    /// Returns the blocked shards that may be waiting for an open chunk of `chunk_len` items.
     pub(crate) fn shard_waits(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
         self.contexts().flat_map(|context| context.pipeline.waiting_shards.waiting_for_chunk(chunk_len, now)).collect()
     }
 
-    /// For `process_chunks`: how long it waits for its calls once its input has ended, or `has_failed`. None if it
-    /// waits without a limit.
+    /// Returns how long `process_chunks` waits for its calls after its input has ended, or after an input error if
+    /// `has_failed` is set. Returns `None` if the step sets no timeout.
     pub(crate) fn final_chunks_timeout(&self, has_failed: bool) -> Option<Duration> {
         let drain = self.contexts().map(|context| context.settings.drain_timeout).max()?;
         if has_failed {
@@ -183,7 +198,7 @@ impl StepInput {
         }
         let is_requested = self.contexts().any(|context| context.lifecycle.close_request().is_some());
         let is_running = self.contexts().any(|context| context.lifecycle.is_running());
-        // A requested close has a deadline of its own.
+        // A requested close enforces its own deadline.
         if is_requested && !is_running {
             return None;
         }
@@ -191,25 +206,30 @@ impl StepInput {
         self.drain_policy.progress_timeout(DrainWait::Batches { is_bounded }, drain, false)
     }
 
-    /// Closes the subscriptions behind a channel after an error of the input. The step cannot hold them back, so they
-    /// would take the error for handled, and settle the record that it carries (Z7).
+    /// Closes the subscriptions behind a channel after the input has yielded an error.
+    ///
+    /// The step cannot hold these subscriptions back, so they would assume that the error was handled, and settle the
+    /// record that it carries (Z7).
     pub(crate) fn close_behind_channel(&self) {
         for source in self.sources.iter().filter(|source| !source.is_polled && source.context.lifecycle.is_running()) {
             source.context.close_because(&CloseCause::InputFailed);
         }
     }
 
+    /// Logs a warning that the step has cancelled its calls, through the most recently discovered subscription.
     pub(crate) fn warn_of_cancelled_calls(&self) {
         if let Some(source) = self.sources.last() {
             source.context.warn_of_cancelled_calls();
         }
     }
 
-    /// Whether a record was settled that only its error carries (A7).
+    /// Returns `true` if a subscription has settled a record that survives only in the error that carries it (A7).
     pub(crate) fn has_skipped_record(&self) -> bool {
         self.contexts().any(|context| context.pipeline.has_skipped_a_record.load(Relaxed))
     }
 
+    /// Adds the subscriptions that registered with this step in the poll scope to `sources`, and marks them as polled.
+    /// Since the step's polls reach a subscription, the input is not a channel.
     #[cold]
     fn add_discovered_sources(&mut self) {
         for context in poll_scope::take_discovered(self.id) {
@@ -221,9 +241,14 @@ impl StepInput {
         }
     }
 
+    /// Adds a subscription to `sources`, and informs it if the pipeline ends in `handle` or `process_chunks`.
+    ///
+    /// `is_polled` is `true` if the step's polls reach the subscription, and `false` if it was discovered from a
+    /// delivery.
     #[cold]
     fn add_source(&mut self, context: &Arc<SubscriptionContext>, is_polled: bool) {
-        // A sink may outlive any number of subscriptions. Only `handle` needs their reports.
+        // A sink may outlive any number of subscriptions, so remove closed subscriptions from the list. Only `handle`
+        // keeps them, because it needs their close reports.
         if self.role == StepRole::Handle {
             context.pipeline.ends_in_handle.store(true, Relaxed);
         } else {
@@ -240,7 +265,7 @@ impl StepInput {
         self.sources.iter().map(|source| &*source.context)
     }
 
-    /// The running subscriptions that `handle` will close once this step has ended (B9).
+    /// Returns the running subscriptions that `handle` will close once this step has ended (B9).
     fn contexts_feeding_handle(&self) -> impl Iterator<Item = &SubscriptionContext> {
         let feeds_handle = |source: &&SourceSubscription| {
             if self.role == StepRole::Handle { source.context.lifecycle.is_running() } else { source.feeds_handle() }
@@ -248,18 +273,22 @@ impl StepInput {
         self.sources.iter().filter(feeds_handle).map(|source| &*source.context)
     }
 
-    /// Whether a subscription still feeds `handle` through this step, and no earlier step has announced an end.
+    /// Returns `true` if the input has not ended, a subscription still feeds `handle` through this step, and no
+    /// upstream step has announced an end for that subscription.
     #[inline]
     pub(crate) fn is_open(&self) -> bool {
         !self.has_ended && self.contexts_feeding_handle().any(|context| !context.pipeline.input_end.is_announced())
     }
 
-    /// Whether an error has overtaken parts that `split_each` held back.
+    /// Returns `true` if an error has overtaken parts that `split_each` was holding back.
     pub(crate) fn has_overtaken_parts(&self) -> bool {
         self.contexts().any(|context| context.pipeline.has_overtaken_parts.load(Relaxed))
     }
 
-    /// Whether a function fails for every record (B3), after an end of the input that may be a request to stop.
+    /// Returns `true` if the end of the input may be a request to stop, and a function is failing for every record
+    /// (B3).
+    ///
+    /// The caller then treats failures as an outage, so that stopping does not turn good records into dead letters.
     pub(crate) fn is_stopping_in_outage(&self) -> bool {
         let must_retry = self.drain_policy.has_known_length && self.role != StepRole::Handle;
         !must_retry
@@ -267,19 +296,22 @@ impl StepInput {
             && self.contexts_feeding_handle().any(|context| context.breaker.fails_every_record())
     }
 
-    /// Tells the later steps up to `handle` that the input has ended, and how many items this step still has.
+    /// Announces to the downstream steps, up to `handle`, that this step's input has ended and that the step still has
+    /// this many `items`.
     pub(crate) fn announce_end(&mut self, items: usize) {
         for source in self.sources.iter_mut().filter(|source| self.role != StepRole::Handle && source.feeds_handle()) {
             source.announced_end = Some(InputEndGuard::new(&source.context.pipeline.input_end, items));
         }
     }
 
-    /// Whether a `handle` is polling this step, and so would notice an announcement at once.
+    /// Returns `true` if `handle` is currently polling this step, and would therefore see an
+    /// [announcement](Self::announce_end) immediately.
     pub(crate) fn is_polled_by_handle(&self) -> bool {
         poll_scope::is_polled_by_handle() && self.contexts_feeding_handle().next().is_some()
     }
 
-    /// Warns of the items that the step has given back because a record before them cannot be redelivered any more.
+    /// Logs a warning that the step has nacked `left` items, because an earlier record with the same key cannot be
+    /// redelivered after the end of the input.
     pub(crate) fn warn_of_blocked_items(&self, left: usize) {
         if let Some(context) = self.contexts_feeding_handle().next() {
             tracing::warn!(
@@ -290,15 +322,19 @@ impl StepInput {
         }
     }
 
-    /// Ready once a step whose input is not [open](Self::is_open) has made no progress for as long as its rule allows.
-    /// The step then has to give up its `items`, and a warning has said so (B9).
+    /// Returns `Ready` once a step whose input is not [open](Self::is_open) has made no progress for the timeout that
+    /// its drain policy sets for `wait`.
+    ///
+    /// The step must then abandon its `items`, the number of items that it still has. This method logs a warning about
+    /// them (B9).
     pub(crate) fn poll_progress_timeout(
         &mut self,
         mut wait: DrainWait,
         items: usize,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        // Without a drain, no `handle` waits for the step, or a close has begun, which has a deadline of its own.
+        // If no running subscription feeds `handle`, then either no `handle` is waiting for this step, or a close has
+        // started, which enforces its own deadline.
         let Some(drain) = self.contexts_feeding_handle().map(|context| context.settings.drain_timeout).max() else {
             return Poll::Pending;
         };
@@ -308,7 +344,8 @@ impl StepInput {
             .map(|context| context.pipeline.input_end.busy_polls())
             .fold(0, usize::wrapping_add);
         let is_unwatched = mem::replace(&mut self.no_progress.busy_polls, polls) == polls;
-        // No earlier step has been polled with items since the last check, so only `handle` is left to end the wait.
+        // No upstream step has been polled with items since the last check, so no upstream timeout is running and
+        // `handle` must end the wait.
         if wait == DrainWait::EarlierStep && is_unwatched && self.role == StepRole::Handle {
             wait = DrainWait::Combinator;
         }
@@ -321,7 +358,8 @@ impl StepInput {
             }
             ready!(self.timer.poll(at, cx));
         }
-        // The warning also counts the items of the earlier steps, which are given up with these.
+        // The warning also counts the items of upstream steps, which are abandoned too. Withdraw this step's items from
+        // the announced total, so that they are counted only once.
         self.announce_end(0);
         if let Some((context, left)) = self.remaining_items(items) {
             tracing::warn!(
@@ -334,9 +372,11 @@ impl StepInput {
         Poll::Ready(())
     }
 
+    /// Logs a warning that `handle` is still finishing its items although its input ended `drain` ago. `items` is the
+    /// number of items in this step.
     fn warn_of_slow_drain(&self, items: usize, drain: Duration) {
         let Some((context, left)) = self.remaining_items(items) else { return };
-        // An input that has reached its stated length has not ended at a request to stop.
+        // An input that has reached its known length was not ended by a request to stop, so it needs no warning.
         let is_complete = self.drain_policy.has_known_length && self.max_remaining <= left - items;
         if !is_complete {
             tracing::warn!(
@@ -347,15 +387,18 @@ impl StepInput {
         }
     }
 
-    /// The `items` of this step plus those of the earlier steps, and the subscription that has most of them.
+    /// Returns the subscription with the most unfinished items, and their count: this step's `items` plus the items
+    /// that upstream steps have announced. Returns `None` if no subscription feeds `handle`.
     fn remaining_items(&self, items: usize) -> Option<(&SubscriptionContext, usize)> {
         self.contexts_feeding_handle()
             .map(|context| (context, items + context.pipeline.input_end.pending_items()))
             .max_by_key(|(_, left)| *left)
     }
 
-    /// Whether the drain of a requested close has run out, no delivery can be settled any more, and no channel may
-    /// bring more. No call may be polled from then on: one that blocks its thread would put the end of the close off.
+    /// Returns `true` if the drain of a requested close has timed out, no delivery can be settled any more, and no
+    /// channel may supply more deliveries. After a signal, channels are ignored.
+    ///
+    /// No call may be polled from then on, because a call that blocks its thread would delay the end of the close.
     #[inline]
     pub(crate) fn is_drain_expired(&self) -> bool {
         if self.contexts().all(|context| context.lifecycle.is_running()) {
@@ -366,9 +409,11 @@ impl StepInput {
             && !self.contexts().any(|context| context.lifecycle.can_settle())
     }
 
-    /// Ready once the step has to cancel its work and end (L9): the subscriptions have closed
-    /// [past their drain](Self::is_drain_expired), and it `has_calls`, or some step still held deliveries. Without a
-    /// signal, an idle step goes on, because another subscription may follow.
+    /// Returns `Ready` once the step must cancel its work and end (L9).
+    ///
+    /// This is the case when all subscriptions have closed [past their drain](Self::is_drain_expired), and either this
+    /// step `has_calls` running or some step still held deliveries. An idle step ends only after a signal, because
+    /// otherwise another subscription may follow.
     pub(crate) fn poll_drain_expired(&mut self, has_calls: bool, cx: &mut Context<'_>) -> Poll<()> {
         let is_registered = self.close_waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
         if is_registered && self.contexts().all(|context| context.lifecycle.is_running()) {
@@ -382,12 +427,13 @@ impl StepInput {
         if self.poll_sources_closed(cx).is_pending() || !self.is_drain_expired() {
             return Poll::Pending;
         }
-        // The subscription has warned of the deliveries that it has left in hand.
+        // The subscription has already logged a warning about the deliveries that were still in flight.
         if self.sources.iter().filter_map(SourceSubscription::report).any(|report| !report.open.is_empty()) {
             return Poll::Ready(());
         }
         if !has_calls {
-            // No report counts the deliveries of a shard that has left, and the call for one of them may hang.
+            // Close reports omit the deliveries of shards that have already left this instance, and a call for such a
+            // delivery may hang.
             let mut requests = self.contexts().filter_map(|context| context.lifecycle.close_request());
             return if requests.any(|request| request.is_signal) { Poll::Ready(()) } else { Poll::Pending };
         }
@@ -395,14 +441,14 @@ impl StepInput {
         Poll::Ready(())
     }
 
-    /// Ready once all subscriptions are over.
+    /// Returns `Ready` once all subscriptions have finished closing.
     fn poll_sources_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let all_closed = self.sources.iter_mut().all(|source| source.poll_closed(cx).is_ready());
         if all_closed { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// For `handle`: ready once all subscriptions have closed, and no other one can follow. If the input `has_failed`,
-    /// this begins their close.
+    /// Returns `Ready` once all subscriptions have closed and no further subscription can follow. If the input
+    /// `has_failed`, this also starts closing them. Used by `handle`.
     pub(crate) fn poll_closed(&mut self, has_failed: bool, cx: &mut Context<'_>) -> Poll<()> {
         if has_failed {
             self.close(&CloseCause::InputFailed);
@@ -415,9 +461,10 @@ impl StepInput {
         }
     }
 
-    /// For `handle`: closes the subscriptions before it drops its pipeline. That drop acknowledges nothing.
+    /// Closes the subscriptions before `handle` drops its pipeline, and ensures that this drop acknowledges no
+    /// deliveries, even with `ack_on_drop()`.
     pub(crate) fn abandon(&mut self) {
-        // A panic may have kept the last poll from taking its answers.
+        // A panic may have kept the last poll from collecting the subscriptions that it discovered.
         self.add_discovered_sources();
         self.on_end();
         self.set_saturated(false);
@@ -426,13 +473,14 @@ impl StepInput {
         self.close(&CloseCause::HandleEnded);
     }
 
+    /// Starts closing all subscriptions that are still running.
     fn close(&self, cause: &CloseCause) {
         for context in self.contexts().filter(|context| context.lifecycle.is_running()) {
             context.close_because(cause);
         }
     }
 
-    /// For `handle`: the first failure of a subscription, once all have closed.
+    /// Waits until all subscriptions have closed, and returns the first failure among them, if any. Used by `handle`.
     pub(crate) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
         self.poll_sources_closed(cx).map(|()| self.sources.iter().try_for_each(SourceSubscription::outcome))
     }

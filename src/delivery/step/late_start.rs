@@ -1,8 +1,9 @@
-//! Whether a record that has waited may still start its call while its shard is leaving (B1).
+//! Decides whether a waiting record may still start its call while its shard is leaving this instance (B1).
 //!
-//! Keys advance at different speeds, and a checkpoint stops at the first gap. A nack of a record from before one that
-//! has begun makes the next holder repeat finished work. So gaps are filled, for half of the drain time; all later
-//! records are nacked. Behind a gap that stays, no call begins, because the next start would repeat it.
+//! Keys advance at different speeds, and a checkpoint stops at the first gap. Nacking a record that precedes an already
+//! started record would make the next owner repeat finished work. Records in such gaps are therefore still started
+//! during the first half of the drain, and all later records are nacked. No call starts after a gap that will remain,
+//! because the next start of the program would repeat that call.
 
 use foldhash::HashMap;
 use tokio::time::Instant;
@@ -17,17 +18,18 @@ use crate::{
     util::mutex::lock,
 };
 
-/// When a step asks whether a record may start.
+/// The point at which a step checks whether a record may start.
 pub(crate) enum StartPhase<'a> {
-    /// The record has waited, and now gets a slot of the step with these frontiers. The standing is that of its
-    /// shard right now.
+    /// The record has waited, and is getting a slot. Holds the step's frontiers and the current status of the record's
+    /// shard.
     SlotAcquired(&'a mut StartFrontiers, AssignmentStatus),
-    /// The call is polled for the first time, which comes late if other calls block the thread. The subscription
-    /// `was_running` if it had not begun to close when the call got its slot.
+    /// The call is being polled for the first time, which can be delayed if other calls block the thread. `was_running`
+    /// is `true` if the subscription had not started to close when the call got its slot.
     FirstPoll { was_running: bool },
 }
 
-/// Decides whether the call for this record starts, and notes the answer. After a no, the caller nacks the record.
+/// Returns whether the call for the handle's record may start, and records the decision. If the result is `false`, the
+/// caller must nack the record.
 #[inline]
 pub(crate) fn admit_start(shard: &ShardHandle, phase: StartPhase<'_>) -> bool {
     let starts = match phase {
@@ -48,13 +50,14 @@ pub(crate) fn admit_start(shard: &ShardHandle, phase: StartPhase<'_>) -> bool {
     starts
 }
 
-/// Nacks a delivery that gets no call.
+/// Nacks a delivery whose call will not start. The delivery does not count as an attempt.
 pub(crate) fn nack_unstarted<T>(delivery: Delivery<T>) {
     mark_unstarted(delivery.handle());
     delivery.nack_unseen();
 }
 
-/// After a request to close, the checkpoint cannot pass a record that is left without a call.
+/// Tracks the shard's earliest record that gets no call after a close was requested. The checkpoint cannot pass that
+/// record, so `admit_start` refuses the first poll of later calls.
 fn mark_unstarted(shard: &ShardHandle) {
     if shard.state.context.lifecycle.close_request().is_some() {
         let mut first = lock(&shard.state.first_unstarted);
@@ -62,10 +65,11 @@ fn mark_unstarted(shard: &ShardHandle) {
     }
 }
 
-/// How far the work of one step has begun in each shard, by serial number.
+/// The last record that one step has started in each shard, keyed by the shard's serial number.
 #[derive(Debug, Default)]
 pub(crate) struct StartFrontiers(HashMap<usize, StartFrontier>);
 
+/// The last started record of one shard, and the deadline for starting earlier records while the shard drains.
 #[derive(Debug)]
 struct StartFrontier {
     last_started: RecordKey,
@@ -73,7 +77,8 @@ struct StartFrontier {
 }
 
 impl StartFrontiers {
-    /// Treats this record as begun, so that it and the earlier ones of its shard count as gaps.
+    /// Treats `record` as started, so that it and all earlier records of its shard count as gaps that may be filled
+    /// during a drain.
     #[inline]
     pub(crate) fn advance_to(&mut self, record: RecordKey) {
         let frontier =
@@ -83,6 +88,8 @@ impl StartFrontiers {
         }
     }
 
+    /// Returns whether the handle's record may start under `assignment`. If the assignment allows new work, the record
+    /// always starts and advances the frontier.
     #[inline]
     fn admit(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
         if !assignment.allows_new_work() {
@@ -92,6 +99,10 @@ impl StartFrontiers {
         true
     }
 
+    /// Returns whether the handle's record may start although its shard is leaving this instance.
+    ///
+    /// The record starts only if it fills a gap before the frontier or was overtaken by an error, and only while the
+    /// shard is draining, for half of `drain_timeout` from the first such record (B1).
     #[cold]
     fn admit_while_leaving(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
         let record = shard.key();

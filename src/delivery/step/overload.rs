@@ -1,7 +1,7 @@
-//! An item that its sink refuses for overload (B13).
+//! Backoff for an item that its sink refuses because of overload (B13).
 //!
-//! **A refusal is no nack.** The attempt goes on after a pause, so neither the count of attempts nor the circuit
-//! breaker hears of a refusal. The watchdog, a counter and the log do.
+//! **A refusal is not a nack.** The same attempt continues after a backoff, so a refusal affects neither the attempt
+//! count nor the circuit breaker. It is reported only to the watchdog, the statistics and the log.
 
 use tokio::time::{Duration, Instant};
 
@@ -21,28 +21,31 @@ use crate::{
     },
 };
 
-/// The refusals of one item or batch in a row. The watchdog knows of them until this is dropped.
+/// The backoff state for consecutive refusals of one item or batch. The refusals stay registered with the watchdog
+/// until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct OverloadBackoff {
     shard: ShardHandle,
     id: OverloadId,
     since: Instant,
     initial_delay: Duration,
-    /// How many pauses there were.
+    /// The number of backoffs since the start or the last restart, which determines the length of the next backoff.
     backoff_count: u32,
     early_retry_at: Instant,
     reason: NackReason,
 }
 
-/// When a refused item gets its next call.
+/// The time at which a refused item is retried.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OverloadDelay {
     pub(crate) until: Instant,
-    /// From this time on, the success of another call may end the pause early.
+    /// From this time on, the success of another call may end the backoff early.
     pub(crate) early_retry_at: Instant,
 }
 
 impl OverloadBackoff {
+    /// Starts tracking the refusals of an item or batch from `shard`. Call `on_refusal` for each refusal, including the
+    /// first.
     pub(crate) fn start(shard: &ShardHandle, initial_delay: Duration, now: Instant) -> Self {
         let id = lock(&shard.state.context.watchdog.overloads).new_id(shard.state.serial);
         let early_retry_at = now + EARLY_RETRY_INTERVAL;
@@ -57,7 +60,10 @@ impl OverloadBackoff {
         }
     }
 
-    /// Notes a refusal that begins at the record `first`. `retry_after` is zero unless the sink has asked for a pause.
+    /// Records a refusal, reports it to the watchdog, and returns when to retry.
+    ///
+    /// `first` is the first refused record. `retry_after` is the delay that the sink requested, or zero if it requested
+    /// none.
     pub(crate) fn on_refusal(
         &mut self,
         first: &ShardHandle,
@@ -75,38 +81,41 @@ impl OverloadBackoff {
         OverloadDelay { until, early_retry_at: self.early_retry_at.max(now + requested) }
     }
 
-    /// Tells the watchdog that the pause still lasts. The spacing of a step can keep a batch beyond its own pause.
+    /// Reports to the watchdog that the backoff is still in progress. A step's spacing between retries can delay a
+    /// batch beyond its own backoff.
     pub(crate) fn extend_delay(&self, now: Instant) {
         lock(&self.shard.state.context.watchdog.overloads).extend_backoff(self.id, now);
     }
 
-    /// Makes the next pause as short as the first one.
+    /// Resets the backoff to its initial delay.
     pub(crate) fn restart_backoff(&mut self) {
         self.backoff_count = 0;
     }
 
-    /// Whether the refusals began at a record of the same shard as this record.
+    /// Returns `true` if `record` is from the same shard as the record at which the refusals started.
     pub(crate) fn is_for_shard(&self, record: &ShardHandle) -> bool {
         self.shard.shares_shard(record)
     }
 
-    /// Notes that a success has ended the pause early.
+    /// Records that another call's success has ended the backoff early. The next early retry is allowed after
+    /// `EARLY_RETRY_INTERVAL`.
     pub(crate) fn on_early_retry(&mut self, now: Instant) {
         self.early_retry_at = now + EARLY_RETRY_INTERVAL;
     }
 
-    /// Notes that the sink has accepted the item, or some of the batch.
+    /// Reports to the watchdog that the sink has accepted the item, or at least some items of the batch.
     pub(crate) fn on_accepted(self, now: Instant) {
         lock(&self.shard.state.context.watchdog.overloads).on_accepted(now - self.since, now);
     }
 
-    /// Whether the shard allows no further call for now: it is leaving or paused, or its lease is in doubt.
+    /// Returns `true` if no further call may start for now, because the shard is leaving or paused, or its lease has
+    /// expired.
     pub(crate) fn is_interrupted(&self) -> bool {
         let status = self.shard.status();
         status.is_suspended || !status.assignment.allows_new_work()
     }
 
-    /// Gives a refused delivery up if it exceeds `max_age` by now, and otherwise returns it.
+    /// Sets a refused delivery aside and returns `None` if it has exceeded `max_age`. Otherwise returns the delivery.
     pub(crate) fn expire_if_too_old<T>(&self, mut delivery: Delivery<T>, now: Instant) -> Option<Delivery<T>> {
         let delivered = &mut delivery.acker.delivered;
         let shard = &delivered.handle.state;
@@ -125,18 +134,23 @@ impl Drop for OverloadBackoff {
 }
 
 impl<T> Delivery<T> {
-    /// Whether the record exceeds `max_age`.
+    /// Returns `true` if the record is older than `max_age`.
     pub(crate) fn is_too_old(&self, now: Instant) -> bool {
         self.handle().state.context.check_max_age(self.acker.delivered.record.arrived_at, now).is_some()
     }
 
-    /// Takes the current attempt back, for a refused item that is retried together with failed ones.
+    /// Decrements the attempt count of a refused item that is retried together with failed items. The retry increments
+    /// the count again, so the refusal uses no attempt.
     pub(crate) fn refund_attempt(&mut self) {
         self.acker.delivered.attempts = self.attempt().saturating_sub(1);
     }
 }
 
-/// The `nth` pause in a row. The items that were `asked` to wait for one time must not all come back at once.
+/// Returns the jittered backoff after the `nth` consecutive refusal, which is at least the delay that the sink
+/// `requested`.
+///
+/// The requested delay gets jitter too, so that items that were given the same delay are not all retried at the same
+/// time.
 fn jittered_delay(initial: Duration, nth: u32, requested: Duration, jitter: &Jitter) -> Duration {
     let backoff = jitter.equal_jitter(exponential_backoff(initial, MAX_OVERLOAD_BACKOFF, nth));
     let spread = (requested / 10).min(MAX_OVERLOAD_BACKOFF);

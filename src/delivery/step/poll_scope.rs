@@ -1,16 +1,17 @@
-//! All that travels through the user's combinators during one poll.
+//! Thread-local state that steps and subscriptions exchange through the user's combinators during one poll.
 //!
-//! `Poll` has no room for it, and combinators of other crates stand between the steps. So it travels in thread-locals,
-//! as tokio's budget does, and passes neither a channel nor [a function that a step calls](cleared).
+//! `Poll` cannot carry this state, and combinators from other crates sit between the steps. The state is therefore kept
+//! in thread-locals, like tokio's cooperative scheduling budget. It crosses neither a channel nor [a user function that
+//! a step calls](with_cleared_scope).
 //!
-//! | towards | what | why |
+//! | direction | state | purpose |
 //! |---|---|---|
-//! | the source | who asks | An idle subscription has no delivery that names it, and still holds leases (B9, L9). |
-//! | the source | hold back, stopped shards | A step wants no new work to begin: see [`HoldBack`]. |
-//! | the source | linger | A step holds records on purpose, which is no stall (L10). |
-//! | the sink | subscriptions | Each answers the nearest step that asks, which passes the answer on. |
-//! | the sink | wakers | Those who have held back are woken once the step has room. |
-//! | the sink | flush | No more items come until those that were yielded are settled. |
+//! | upstream | polling step | An idle subscription holds leases, but yields no delivery to identify it (B9, L9). |
+//! | upstream | hold-back, stopped shards | A step requests that no new work starts. See [`HoldBack`]. |
+//! | upstream | linger | A step holds records intentionally, which is not a stall (L10). |
+//! | downstream | subscriptions | Each registers with the nearest polling step, which forwards it downstream. |
+//! | downstream | wakers | Streams that have held back are woken once the step has capacity. |
+//! | downstream | flush | No more items will arrive until the items already yielded are settled. |
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,10 +29,11 @@ use crate::{
     state::{context::SubscriptionContext, progress::stage::StepId},
 };
 
-/// How many requests to flush this process has made.
+/// The number of flush requests made in this process, which gives each request a unique, increasing number.
 static FLUSH_COUNTER: AtomicU64 = AtomicU64::new(0);
 
-// The asker stands apart because it changes for each record, and the lists because their destructor slows access.
+// `POLLING_STEP` is separate from `SCOPE` because it changes for each record. `SCOPE_LISTS` is separate because a
+// destructor slows down access to a thread-local.
 thread_local! {
     static POLLING_STEP: Cell<Option<PollingStep>> = const { Cell::new(None) };
     static SCOPE: Cell<PollScope> = const { Cell::new(PollScope::EMPTY) };
@@ -39,13 +41,13 @@ thread_local! {
     static SCOPE_LISTS: RefCell<ScopeLists> = RefCell::default();
 }
 
-/// What the steps that are polling on this thread say to their sources, besides who asks.
+/// The state that the steps currently polling on this thread pass upstream, apart from their identity (`PollingStep`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct PollScope {
     is_held_back: bool,
-    /// How many of the last [`ScopeLists::stopped`] are those of these steps.
+    /// How many entries at the end of [`ScopeLists::stopped`] belong to these steps.
     stopped_lists: u32,
-    /// The sum of the times for which they hold items on purpose.
+    /// The total time for which these steps intentionally hold items.
     linger: Duration,
 }
 
@@ -53,32 +55,35 @@ impl PollScope {
     const EMPTY: Self = Self { is_held_back: false, stopped_lists: 0, linger: Duration::ZERO };
 }
 
+/// The parts of the poll scope that need heap allocation.
 #[derive(Default)]
 struct ScopeLists {
     stopped: Vec<StoppedShards>,
-    /// The subscriptions that have answered, each with the step that has yet to take the answer.
+    /// The subscriptions that have registered, each with the step that has yet to collect it.
     discovered: Vec<(StepId, Arc<SubscriptionContext>)>,
     held_wakers: Vec<Waker>,
 }
 
-/// What a step has to do with the subscriptions behind its input.
+/// How a step interacts with the subscriptions behind its input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepRole {
-    /// The step only collects items, and leaves the subscriptions to the steps behind it.
+    /// The step only collects items, and leaves discovering the subscriptions to downstream steps.
     Collector,
-    /// The step fills chunks, and finds the subscriptions only to learn when a shard waits for a chunk.
+    /// The step fills chunks, and discovers the subscriptions only to detect when a shard is waiting for a chunk.
     ChunkFiller,
-    /// The step has work to cancel or to announce, so it finds the subscriptions.
+    /// The step discovers the subscriptions because it has work to cancel or to announce.
     Worker,
-    /// The step is `try_for_each_chunk`, for whose calls a subscription drains if a combinator drops it.
+    /// The step is `try_for_each_chunk`. If a combinator drops a subscription, the subscription still drains for this
+    /// step's calls.
     ForEachChunk,
     /// The step is `process_chunks`, which also settles the records.
     ProcessChunks,
-    /// The step is `handle`, which also closes them.
+    /// The step is `handle`, which also closes the subscriptions.
     Handle,
 }
 
-/// Who wants to know the subscriptions: a step, and the last one of those that are polling it.
+/// Identifies the innermost step that is polling its source, and the last (most downstream) step in the same chain of
+/// polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PollingStep {
     step: StepId,
@@ -87,7 +92,7 @@ struct PollingStep {
     last_role: StepRole,
 }
 
-/// Undoes a change of the scope when it is dropped, also at a panic.
+/// A guard that undoes a change to the scope when it is dropped, including during a panic.
 struct RestoreOnDrop<F: FnMut()>(F);
 
 impl<F: FnMut()> Drop for RestoreOnDrop<F> {
@@ -97,7 +102,8 @@ impl<F: FnMut()> Drop for RestoreOnDrop<F> {
     }
 }
 
-/// Asks the subscriptions that are polled to answer this step, until the result is dropped.
+/// Makes `step` the polling step until the returned guard is dropped. Subscriptions that are polled meanwhile register
+/// with this step.
 #[inline]
 pub(super) fn enter_step(step: StepId, role: StepRole) -> impl Drop {
     let outer = POLLING_STEP.get();
@@ -108,8 +114,10 @@ pub(super) fn enter_step(step: StepId, role: StepRole) -> impl Drop {
     RestoreOnDrop(move || POLLING_STEP.set(outer))
 }
 
-/// Shows the shards that a step has stopped, until the result is dropped. A step that is `full` gives its waker: it
-/// also asks to hold back, and collects the wakers of those who do.
+/// Exposes the shards that `step` has stopped to upstream streams, until the returned guard is dropped.
+///
+/// A full step passes its waker as `waker_if_full`. The scope then also requests a hold-back, and dropping the guard
+/// moves the wakers of the streams that held back into `step`.
 #[inline]
 pub(super) fn hold_back(step: &mut HoldBack, waker_if_full: Option<&Waker>) -> impl Drop {
     let (outer, has_stops) = (SCOPE.get(), !step.stopped.is_empty());
@@ -125,7 +133,7 @@ pub(super) fn hold_back(step: &mut HoldBack, waker_if_full: Option<&Waker>) -> i
             SCOPE_LISTS.with_borrow_mut(|lists| lists.stopped.pop());
         }
         let Some(step_waker) = waker_if_full else { return };
-        // Dropping a waker may drop its task, and with it another step. So the lists are not borrowed meanwhile.
+        // Dropping a waker may drop its task, and with it another step, so do not keep the lists borrowed meanwhile.
         let pop = |lists: &mut ScopeLists| {
             if lists.held_wakers.len() > outer_waker_count { lists.held_wakers.pop() } else { None }
         };
@@ -135,10 +143,10 @@ pub(super) fn hold_back(step: &mut HoldBack, waker_if_full: Option<&Waker>) -> i
     })
 }
 
-/// Runs code of the user's outside of the pipeline's scope: it may read subscriptions of its own.
+/// Runs user code outside the pipeline's poll scope, because that code may read unrelated subscriptions.
 #[inline]
 pub(crate) fn with_cleared_scope<R>(run: impl FnOnce() -> R) -> R {
-    // The last step of a pipeline has nothing to clear, and calls this for each record.
+    // Fast path: the last step of a pipeline calls this for each record, and has nothing to clear.
     let has_scope = POLLING_STEP.get().is_some() || SCOPE.get() != PollScope::EMPTY;
     let _scope = has_scope.then(clear);
     let last_flush = LAST_FLUSH.get();
@@ -146,6 +154,7 @@ pub(crate) fn with_cleared_scope<R>(run: impl FnOnce() -> R) -> R {
     run()
 }
 
+/// Clears the polling step and the scope, and returns a guard that restores both.
 fn clear() -> impl Drop {
     let (poller, outer) = (POLLING_STEP.take(), SCOPE.replace(PollScope::EMPTY));
     RestoreOnDrop(move || {
@@ -154,25 +163,26 @@ fn clear() -> impl Drop {
     })
 }
 
-/// The side of a subscription: whom it has answered last.
+/// A subscription's record of the step with which it last registered.
 #[derive(Debug, Default)]
 pub(crate) struct StepRegistration(Option<PollingStep>);
 
 impl StepRegistration {
-    /// Introduces the subscription to the steps that poll it, if those are new ones. Call this at each poll.
+    /// Registers the subscription with the steps that are polling it, unless they are the same as last time. Call this
+    /// on each poll.
     #[inline]
     pub(crate) fn register(&mut self, context: &Arc<SubscriptionContext>) {
         if let Some(poller) = POLLING_STEP.get().filter(|poller| self.0 != Some(*poller)) {
             self.0 = Some(poller);
-            // The first item may be an error that carries a record (Z7).
+            // Set these flags before the first item, which may be an error that carries a record (Z7).
             context.pipeline.ends_in_handle.fetch_or(poller.is_for_handle, Relaxed);
             context.pipeline.ends_in_process_chunks.fetch_or(poller.last_role == StepRole::ProcessChunks, Relaxed);
             SCOPE_LISTS.with_borrow_mut(|lists| lists.discovered.push((poller.step, Arc::clone(context))));
         }
     }
 
-    /// Whether the `handle`, `process_chunks` or `try_for_each_chunk` that reads the subscription is polling its input
-    /// right now.
+    /// Returns `true` if the `handle`, `process_chunks` or `try_for_each_chunk` that reads this subscription is
+    /// currently polling its input.
     pub(crate) fn is_polled_by_terminal_step(&self) -> bool {
         let pollers = self.0.zip(POLLING_STEP.get());
         pollers.is_some_and(|(known, poller)| {
@@ -182,12 +192,14 @@ impl StepRegistration {
     }
 }
 
+/// Returns `true` if a subscription has registered on this thread and is waiting for `take_discovered`.
 #[inline]
 pub(super) fn has_discovered() -> bool {
     SCOPE_LISTS.with_borrow(|lists| !lists.discovered.is_empty())
 }
 
-/// Takes the subscriptions that have answered this step, and passes them on to the step that polls it.
+/// Takes the subscriptions that have registered with `step`, and forwards them to the downstream step that is polling
+/// `step`, if any.
 pub(super) fn take_discovered(step: StepId) -> Vec<Arc<SubscriptionContext>> {
     SCOPE_LISTS.with_borrow_mut(|ScopeLists { discovered, .. }| {
         let contexts: Vec<_> =
@@ -199,18 +211,19 @@ pub(super) fn take_discovered(step: StepId) -> Vec<Arc<SubscriptionContext>> {
     })
 }
 
+/// Returns `true` if `handle` is among the steps that are currently polling on this thread.
 #[inline]
 pub(super) fn is_polled_by_handle() -> bool {
     POLLING_STEP.get().is_some_and(|poller| poller.is_for_handle)
 }
 
-/// Whether a later step is full.
+/// Returns `true` if a downstream step is full.
 #[inline]
 pub(crate) fn is_held_back() -> bool {
     SCOPE.get().is_held_back
 }
 
-/// Like [`is_held_back`], and wakes the caller once that step has room again.
+/// Like [`is_held_back`], but also wakes the caller once the full step has capacity again.
 #[inline]
 pub(crate) fn poll_held_back(cx: &Context<'_>) -> bool {
     if is_held_back() {
@@ -219,31 +232,36 @@ pub(crate) fn poll_held_back(cx: &Context<'_>) -> bool {
     is_held_back()
 }
 
-/// Whether a later step is full, or has stopped this shard.
+/// Returns `true` if a downstream step is full or has stopped this shard.
 #[inline]
 pub(crate) fn is_shard_held_back(shard: &ShardHandle) -> bool {
     is_held_back() || any_later_step(|stopped| stopped.contains(shard))
 }
 
-/// Whether a later step has stopped this shard. Wakes the caller once that step lets the shard go on. Busy keys do not
-/// stop a caller that `has_other_keys`.
+/// Returns `true` if a downstream step has stopped this shard, and then wakes the caller once that step lets the shard
+/// continue.
+///
+/// A stop that is caused by busy keys does not apply to a caller that `has_other_keys`.
 pub(crate) fn poll_stopped(shard: &ShardHandle, has_other_keys: bool, cx: &Context<'_>) -> bool {
     any_later_step(|stopped| stopped.register_if_stopped(shard, has_other_keys, cx.waker()))
 }
 
+/// Returns `true` if `has_stopped` holds for the stopped-shards list of any downstream step in the current scope.
 #[inline]
 fn any_later_step(has_stopped: impl Fn(&StoppedShards) -> bool) -> bool {
     let stops = SCOPE.get().stopped_lists as usize;
     stops > 0 && SCOPE_LISTS.with_borrow(|lists| lists.stopped[lists.stopped.len() - stops..].iter().any(has_stopped))
 }
 
-/// What counts of a wait that the user has set. Kinesis may keep a record for only a day, so a longer wait means that
-/// the user has set no limit.
+/// Returns how much of a user-configured `wait` counts as intentional: all of it up to 24 hours, and otherwise zero.
+///
+/// Kinesis may retain a record for only a day, so a longer wait means that the user has set no limit.
 pub(crate) fn intended_wait(wait: Duration) -> Duration {
     if wait <= Duration::from_hours(24) { wait } else { Duration::ZERO }
 }
 
-/// Says that the caller holds its items for up to this long, until the result is dropped.
+/// Declares to upstream streams that the caller intentionally holds its items for up to `wait`, until the returned
+/// guard is dropped.
 #[inline]
 pub(crate) fn linger(wait: Duration) -> impl Drop {
     let outer = SCOPE.get();
@@ -251,33 +269,37 @@ pub(crate) fn linger(wait: Duration) -> impl Drop {
     RestoreOnDrop(move || SCOPE.set(outer))
 }
 
-/// For how long the later steps together hold an item on purpose.
+/// Returns the total time for which the downstream steps intentionally hold an item.
 #[inline]
 pub(crate) fn total_linger() -> Duration {
     SCOPE.get().linger
 }
 
-/// Asks the later steps to yield what they hold. The subscription keeps the number of its request, by which a step
-/// behind merged streams knows whose it is.
+/// Requests that the downstream steps yield the items that they hold.
+///
+/// The subscription stores the number of the request, so that a step downstream of merged streams can determine which
+/// subscription made it.
 pub(crate) fn request_flush(context: &SubscriptionContext) {
     LAST_FLUSH.set(FLUSH_COUNTER.fetch_add(1, Relaxed) + 1);
     context.pipeline.flush_request.store(LAST_FLUSH.get(), Relaxed);
 }
 
-/// Sees the requests to flush within one poll.
+/// Detects the flush requests that are made during one poll.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FlushRequests(u64);
 
 impl FlushRequests {
+    /// Starts watching for flush requests. Call this before polling the source.
     pub(crate) fn from_now() -> Self {
         Self(FLUSH_COUNTER.load(Relaxed))
     }
 
+    /// Returns `true` if a flush was requested on this thread since `from_now`.
     pub(crate) fn any(self) -> bool {
         LAST_FLUSH.get() > self.0
     }
 
-    /// Whether the subscription of this shard has made one of them.
+    /// Returns `true` if this shard's subscription has requested a flush since `from_now`.
     pub(crate) fn includes(self, shard: &ShardHandle) -> bool {
         (self.0 + 1..=LAST_FLUSH.get()).contains(&shard.state.context.pipeline.flush_request.load(Relaxed))
     }

@@ -1,4 +1,4 @@
-//! One subscription behind the input of a step, and how far its close has come (B9, L9).
+//! Tracks one subscription behind a step's input, and the progress of its close (B9, L9).
 
 use std::{
     pin::Pin,
@@ -23,23 +23,24 @@ use crate::{
     util::stopwatch::StopwatchGuard,
 };
 
-/// `Sync`, as the streams are that keep one.
+/// A boxed future that is `Sync`, because the streams that store it are `Sync`.
 type SyncBoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
 
-/// A subscription that a step has found.
+/// A subscription that a step has discovered behind its input.
 pub(super) struct SourceSubscription {
     pub(super) context: Arc<SubscriptionContext>,
     report: MaybeDone<SyncBoxFuture<Arc<CloseReport>>>,
-    /// Completes when the drain of a requested close ends.
+    /// Completes when the drain of a requested close reaches its deadline.
     pub(super) drain_expiry: Fuse<SyncBoxFuture<()>>,
-    /// The step's polls reach the subscription. Otherwise its input may be a mere chunk of the deliveries.
+    /// Whether the step's polls reach the subscription. If not, the step's input may be only a subset of the
+    /// subscription's deliveries.
     pub(super) is_polled: bool,
     pub(super) announced_end: Option<InputEndGuard>,
-    /// Set while the step lacks a slot.
+    /// Measures the time in which the step has no free slot. `None` at other times.
     pub(super) saturation: Option<StopwatchGuard>,
     pub(super) open_read: Option<OpenReadGuard>,
     pub(super) chunk_call: Option<WatchedChunkCall>,
-    /// None until the step first [listens](Self::listen_for_waiting_shards).
+    /// The step's waker for waiting shards. `None` until the step first [listens](Self::listen_for_waiting_shards).
     listener: Option<Arc<AtomicWaker>>,
 }
 
@@ -62,22 +63,24 @@ impl SourceSubscription {
         }
     }
 
-    /// Wakes the caller when the next shard begins to drain or is blocked (B16).
+    /// Registers the caller to be woken when the next shard starts to drain or becomes blocked (B16).
     pub(super) fn listen_for_waiting_shards(&mut self, cx: &Context<'_>) {
         let listener = self.listener.get_or_insert_with(|| self.context.pipeline.waiting_shards.listen());
         listener.register(cx.waker());
     }
 
-    /// Whether the subscription runs, and the step stands between it and a `handle`.
+    /// Returns `true` if the subscription is running, and the step lies between the subscription and a `handle`.
     pub(super) fn feeds_handle(&self) -> bool {
         self.is_polled && self.context.lifecycle.is_running() && self.context.pipeline.ends_in_handle.load(Relaxed)
     }
 
-    /// None until the subscription is over.
+    /// Returns the close report, or `None` until `poll_closed` has returned `Ready`.
     pub(super) fn report(&self) -> Option<&Arc<CloseReport>> {
         if let MaybeDone::Done(report) = &self.report { Some(report) } else { None }
     }
 
+    /// Returns `Ready` once the subscription has finished closing. If a combinator dropped the subscription and
+    /// deliveries were given back, also logs a warning.
     pub(super) fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.report.poll_unpin(cx));
         if let (Some(CloseCause::InputMovedOn), Some(report)) = (self.context.lifecycle.cause(), self.report()) {
@@ -86,21 +89,27 @@ impl SourceSubscription {
         Poll::Ready(())
     }
 
-    /// Warns if a drop has closed the subscription under the step, which cannot settle its records any more.
+    /// Logs a warning if the subscription was closed by a drop while the step was using it, because the step cannot
+    /// settle its records any more.
     pub(super) fn warn_if_dropped(&self) {
         if let Some(&CloseCause::Dropped { unsettled }) = self.context.lifecycle.cause() {
             self.context.warn_of_dropped_subscription(unsettled);
         }
     }
 
-    /// Whether the subscription has closed only because the input is done with it, and has left no call that hangs.
+    /// Returns `true` if the subscription closed only because the input was done with it, and left no hung call.
+    /// Another subscription may then follow, as in a `chain`.
+    ///
+    /// That is the case if a bounded read reached its stop, or if a combinator dropped the subscription without a close
+    /// request and no delivery was left in flight.
     pub(super) fn is_exhausted(&self) -> bool {
         let Some(report) = self.report() else { return false };
         let is_dropped = matches!(self.context.lifecycle.cause(), Some(CloseCause::InputMovedOn));
         report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.close_request().is_none()
     }
 
-    /// Fails if the subscription has ended without its work done and stored.
+    /// Returns an error if the subscription failed, if a checkpoint may not have been stored, or if a bounded read that
+    /// must reach its stop is incomplete.
     pub(super) fn outcome(&self) -> Result<(), KinesisError> {
         if let Some(error) = self.context.fatal_error.get() {
             return Err(error.clone());

@@ -1,4 +1,5 @@
-//! A step that retries in place has its own attempts (A14). They must not count against the sink behind it.
+//! Keeps a separate attempt count for a step that retries in place (A14). These attempts must not count against the
+//! downstream sink.
 
 use crate::{
     config::redelivery::NackReason,
@@ -7,14 +8,15 @@ use crate::{
 };
 
 impl<T> Delivery<T> {
-    /// Tells the watchdog of a failed call that began with this delivery, and after which it is not nacked.
+    /// Reports a failed call to the watchdog, for a call that started with this delivery and does not lead to a nack.
     pub(crate) fn on_call_failure(&self, reason: &NackReason) {
         let failure = AttemptFailure { part: self.acker.delivered.part_id(), ..AttemptFailure::without_delay(reason) };
         self.handle().state.on_attempt_failed(self.handle().record_id, &failure, false);
     }
 
-    /// Tells the watchdog that a call has succeeded for a part that may have failed in the same step. The failures of a
-    /// whole record end when it is settled.
+    /// Reports to the watchdog that a call has succeeded for a part that may have failed in the same step before.
+    ///
+    /// Does nothing for a whole record, whose failures are cleared when it is settled.
     pub(crate) fn on_part_recovered(&self) {
         if let Some(part) = self.acker.delivered.part_id() {
             self.handle().state.on_part_recovered(self.handle().record_id, part);
@@ -22,22 +24,22 @@ impl<T> Delivery<T> {
         }
     }
 
-    /// Gives jitter to the pause that follows a failure of this delivery (A7).
+    /// Adds jitter to the backoff that follows a failure of this delivery (A7).
     pub(crate) fn enable_jitter(&mut self) {
         self.acker.delivered.backoff_kind = BackoffKind::Jittered;
     }
 }
 
-/// What the earlier calls for a delivery in one step have left for its next call.
+/// The state that a step carries from one call for a delivery to the next.
 #[derive(Debug, Default)]
 pub(crate) struct StepRetryState {
-    /// Set once a call has failed.
+    /// The delivery's original attempt state. Set once a call has failed.
     pub(crate) saved_attempts: Option<SavedAttempts>,
-    /// Set if the sink has refused the last call.
+    /// The overload backoff. Set if the sink refused the last call.
     pub(crate) overload: Option<OverloadBackoff>,
 }
 
-/// What a delivery was when its first call in a step failed.
+/// A delivery's attempt count and failure history from before its first failure in a step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SavedAttempts {
     attempts: u32,
@@ -46,8 +48,10 @@ pub(crate) struct SavedAttempts {
 }
 
 impl SavedAttempts {
-    /// Saves the delivery's count of attempts and its failures. Call this before the nack. A failure elsewhere
-    /// does not make the delivery suspect in this step.
+    /// Saves the delivery's attempt count and failure history. Call this before the first nack in the step.
+    ///
+    /// The delivery's history is cleared, so that a failure elsewhere does not make it suspect in this step. The record
+    /// is also detached from its page, because it is about to wait.
     pub(crate) fn save<T>(delivery: &mut Delivery<T>) -> Self {
         delivery.acker.detach_from_page();
         let delivered = &mut *delivery.acker.delivered;
@@ -55,7 +59,8 @@ impl SavedAttempts {
         Self { attempts: delivered.attempts, is_redelivery: delivered.is_redelivery, history }
     }
 
-    /// Restores the saved state of the delivery. Call this once a retry has succeeded.
+    /// Reports the recovery to the watchdog and the breaker, and restores the delivery's saved state. Call this once a
+    /// retry has succeeded.
     pub(crate) fn restore<T>(self, delivery: &mut Delivery<T>) {
         if delivery.is_part() {
             delivery.on_part_recovered();

@@ -1,4 +1,4 @@
-//! How a step tells the watchdog of calls that may hang (L10).
+//! Guards with which a step reports calls that may hang to the watchdog (L10).
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::{
     state::{context::SubscriptionContext, shard::Shard, watchdog::chunk_calls::CallLimit},
 };
 
-/// A step runs calls without a timeout for a shard, until it drops this.
+/// A guard that exists while a step runs calls without a timeout for a shard.
 #[derive(Debug)]
 pub(crate) struct WatchedCalls(Arc<Shard>);
 
@@ -17,6 +17,7 @@ impl WatchedCalls {
         Self(Arc::clone(&shard.state))
     }
 
+    /// Records that a call has ended, which shows the watchdog that the shard's calls are making progress.
     #[inline]
     pub(crate) fn on_call_end(&self) {
         self.0.calls.on_call_ended();
@@ -29,7 +30,7 @@ impl Drop for WatchedCalls {
     }
 }
 
-/// A step runs a call for a chunk of this subscription, until it drops this.
+/// A guard that exists while a step runs a call for a chunk from this subscription.
 #[derive(Debug)]
 pub(super) struct WatchedChunkCall {
     context: Arc<SubscriptionContext>,
