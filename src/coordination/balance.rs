@@ -1,23 +1,24 @@
-//! Which leases to request from other instances, so that all instances have about the same share. Pure, with the time
-//! passed in.
+//! Chooses the leases to request from other instances, so that all instances have about the same share. The logic is
+//! pure: callers pass the time in.
 //!
-//! There is no leader. Every instance reads the same rows and applies the same rule to itself. A request marks the row,
-//! so the next instance that reads it counts the shard for the instance that asked.
+//! There is no leader. Every instance reads the same rows and applies the same rules to itself. A request is written to
+//! the lease row, so any instance that reads the row afterwards counts the shard toward the requester's share.
 //!
-//! **How the shares become even.** While another instance holds at least two leases more than this one, this one asks
-//! the instance with the most for its first shard. A requested shard counts for the instance that asked. All instances
-//! choose in the same order, so two that ask at the same time meet on one row, where the condition lets one of them
-//! through. A difference of one moves nothing, so the fleet comes to rest, and a new instance costs as many moves as it
-//! gets shards.
+//! **Balancing by lease count.** While another instance holds at least two more leases than this instance, this
+//! instance requests the first shard of the instance with the most leases. A requested shard counts toward the
+//! requester. All instances choose in the same order, so two concurrent requests target the same row, where the
+//! conditional write lets only one succeed. A difference of one lease moves nothing, so the fleet converges, and adding
+//! an instance causes only as many moves as the new instance receives shards.
 //!
-//! **Across streams** (E7). A difference of one does move a shard if its owner has at least two leases more in all
-//! streams together. That leaves the stream as even as it was, so it never undoes the first rule, also not that of an
-//! instance which knows only the first. An instance counts the streams that it reads: all of its own leases, and at
-//! most all of another's. So each such move makes the totals more even, and the fleet comes to rest.
+//! **Across streams** (E7). A difference of one lease does move a shard if its owner has at least two more leases
+//! summed over all streams. Such a move leaves the stream as even as before, so it never conflicts with the first rule,
+//! even if some instances apply only the first rule. An instance sums over the streams that it reads, so it counts all
+//! of its own leases and never overcounts a peer's. Each such move therefore makes the totals more even, and the fleet
+//! converges.
 //!
-//! **By throughput** (E8). A shard moves if its owner's load in all streams exceeds, by a margin, what this instance
-//! would have with it. Each move lowers the sum of the squared loads, so the fleet comes to rest. A shard that is
-//! hotter than a whole share ends up alone on its instance and stays there. No two shards are swapped.
+//! **By throughput** (E8). A shard moves if its owner's load, summed over all streams, exceeds by a margin the load
+//! that this instance would have after the move. Each move lowers the sum of the squared loads, so the fleet converges.
+//! A shard whose load exceeds a whole share ends up alone on its instance and stays there. Shards are never swapped.
 
 use std::{
     cmp::Reverse,
@@ -43,42 +44,48 @@ pub(crate) struct HeldShard<'a> {
     pub(crate) load: u64,
 }
 
-/// Whether an instance requested the shard.
+/// The state of the hand-over request for a held shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HandOverRequest<'a> {
     None,
     By(&'a str),
-    /// The shard cannot move here: its owner was asked and does not release it, or this instance could not read it now.
+    /// The shard cannot move to this instance: its owner did not release it on request, or this instance could not read
+    /// it at present.
     Unmovable,
 }
 
-/// What is made even.
+/// The quantity that balancing evens out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BalanceBy {
     Leases,
-    /// With a margin in percent.
+    /// Balances by load. The value is the margin, in percent.
     Load(u64),
 }
 
-/// The load of a shard with this weight. An idle shard costs a little, too, which spreads idle shards evenly and keeps
-/// single records from moving them. A row can hold anything, so the weight has a bound that no shard reaches.
+/// Converts the weight stored in a lease row to the shard's load.
+///
+/// Every shard has a small base load, which spreads idle shards evenly and keeps a few records from triggering a move.
+/// A row can contain any value, so the weight is capped at a level that no real shard reaches.
 pub(crate) fn load_from_weight(weight: u64) -> u64 {
     512 + weight.min(1 << 30)
 }
 
-/// The shares of one stream, as one instance sees them.
+/// Every instance's share of one stream, as seen by this instance.
 #[derive(Clone, Debug)]
 pub(crate) struct Balance<'a> {
     me: &'a str,
     shares: BTreeMap<&'a str, LeaseShare>,
-    /// The shards that may be requested of each owner, with their loads.
+    /// For each owner, the shards that this instance may request, with their loads.
     movable: BTreeMap<&'a str, BTreeMap<&'a ShardId, u64>>,
-    /// The shares of the other streams together.
+    /// Each instance's share, summed over the other streams.
     other_streams: &'a LeaseShares,
 }
 
 impl<'a> Balance<'a> {
-    /// `me` holds or is about to hold `own`, besides what it has requested of `held`.
+    /// Computes every instance's share from the `held` shards.
+    ///
+    /// `own` is the share that the instance `me` holds or is about to hold, excluding the shards in `held` that it has
+    /// requested.
     pub(crate) fn new(me: &'a str, own: LeaseShare, held: &[HeldShard<'a>], other_streams: &'a LeaseShares) -> Self {
         let mut balance = Self { me, shares: BTreeMap::from([(me, own)]), movable: BTreeMap::new(), other_streams };
         for held in held {
@@ -96,7 +103,8 @@ impl<'a> Balance<'a> {
         balance
     }
 
-    /// Moves shards to this instance until it has its share or `max_leases`. Returns those that it must request.
+    /// Reassigns shards to this instance until it has its fair share or `max_leases` leases. Returns the reassigned
+    /// shards, which the caller must request from their owners.
     pub(crate) fn rebalance(&mut self, measure: BalanceBy, max_leases: usize) -> Vec<&'a ShardId> {
         let mut to_request = Vec::new();
         while let Some((owner, shard)) = self.next_move(measure, max_leases) {
@@ -109,7 +117,8 @@ impl<'a> Balance<'a> {
         to_request
     }
 
-    /// The shard to request first, and its owner. None if this instance has its share.
+    /// Returns the owner and id of the next shard to request, or `None` if this instance has its fair share or has
+    /// reached `max_leases`.
     pub(crate) fn next_move(&self, measure: BalanceBy, max_leases: usize) -> Option<(&'a str, &'a ShardId)> {
         match measure {
             _ if self.shares[self.me].leases >= max_leases => None,
@@ -118,7 +127,7 @@ impl<'a> Balance<'a> {
         }
     }
 
-    /// All instances with a share in any stream, and the leases of this one.
+    /// Returns all instances with a share in any stream, and this instance's lease count over all streams.
     pub(crate) fn members(&self) -> (BTreeSet<Arc<str>>, usize) {
         let here = self.shares.keys().map(|owner| Arc::from(*owner));
         (here.chain(self.other_streams.keys().cloned()).collect(), self.total_share(self.me).leases)
@@ -128,14 +137,21 @@ impl<'a> Balance<'a> {
         self.shares.into_iter().map(|(owner, share)| (owner.into(), share)).collect()
     }
 
+    /// Returns the share of `owner`, summed over this stream and the other streams.
     fn total_share(&self, owner: &str) -> LeaseShare {
         self.shares[owner] + self.other_streams.get(owner).copied().unwrap_or_default()
     }
 
+    /// Returns the owner and id of the next shard to request when balancing by lease count.
+    ///
+    /// An owner qualifies if it has at least two more leases than this instance in this stream, or one more in this
+    /// stream and at least two more over all streams (E7). The qualifying owner with the most leases gives up its first
+    /// movable shard.
     fn next_move_by_leases(&self) -> Option<(&'a str, &'a ShardId)> {
         let counts = |owner| (self.shares[owner].leases, self.total_share(owner).leases);
         let (mine, my_total) = counts(self.me);
-        // A shard that a weighing instance took for the totals would move on by load, and come back for the totals.
+        // An instance that has a load in any stream ignores the lease totals. Otherwise it would take a shard to even
+        // out the totals, lose the shard to balancing by load, and request it again.
         let compares_totals = self.total_share(self.me).load == 0;
         let has_more =
             |(leases, total)| leases >= mine + 2 || compares_totals && leases > mine && total >= my_total + 2;
@@ -143,7 +159,11 @@ impl<'a> Balance<'a> {
         first_shards.filter(|(owner, _)| has_more(counts(owner))).min_by_key(|(owner, _)| Reverse(counts(owner)))
     }
 
-    /// Of the busiest owner that can give a shard, the one that comes closest to half the difference.
+    /// Returns the owner and id of the next shard to request when balancing by load.
+    ///
+    /// A shard qualifies if its owner's load exceeds, by more than `margin` percent, the load that this instance would
+    /// have after the move. Picks the busiest owner with such a shard, and then the shard whose load is closest to half
+    /// the difference between the two instances.
     fn next_move_by_load(&self, margin: u64) -> Option<(&'a str, &'a ShardId)> {
         let mine = self.total_share(self.me).load;
         let best = self.movable.iter().filter_map(|(owner, shards)| {
@@ -156,12 +176,14 @@ impl<'a> Balance<'a> {
     }
 }
 
-/// What this instance requested and has not received yet, with the epoch of the row and since when.
+/// The shards that this instance has requested and not yet received, each with its row's epoch and the time when the
+/// request was first observed.
 #[derive(Debug, Default)]
 pub(crate) struct PendingHandOvers(BTreeMap<ShardId, (u64, Instant)>);
 
 impl PendingHandOvers {
-    /// Records the open requests in all rows.
+    /// Replaces the pending requests with the requests by `me` that `rows` show. A request keeps its age, minus the
+    /// `unobserved` time, while its row's epoch is unchanged.
     pub(crate) fn observe(&mut self, rows: &[Lease], me: &Arc<str>, unobserved: UnobservedTime, now: Instant) {
         let open = rows.iter().filter(|row| row.wanted_by.as_ref() == Some(me) && row.owner.as_ref() != Some(me));
         let requests = open.map(|row| {
@@ -176,12 +198,12 @@ impl PendingHandOvers {
         self.0.is_empty()
     }
 
-    /// Whether an owner may still release a shard within this time after the request.
+    /// Returns whether any request is younger than `timeout`, so that its owner may still release the shard.
     pub(crate) fn has_pending(&self, timeout: Duration, now: Instant) -> bool {
         self.0.values().any(|(_, since)| now < *since + timeout)
     }
 
-    /// Whether the owner had this long to release the shard and did not.
+    /// Returns whether the request for `shard` has been pending for at least `timeout`.
     pub(crate) fn is_overdue(&self, shard: &ShardId, timeout: Duration, now: Instant) -> bool {
         self.0.get(shard).is_some_and(|(_, since)| now >= *since + timeout)
     }

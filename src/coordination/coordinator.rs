@@ -1,16 +1,16 @@
-//! The coordinator: the task that makes the calls which the [`planner`](super::planner) asks for, and tells it what
-//! happens.
+//! The coordinator task, which performs the actions of the [`planner`](super::planner) and feeds results and events
+//! back to it.
 //!
 //! **When the subscription's tasks end, the subscription ends.** If a lease store panics or the runtime shuts down, the
-//! stream yields a fatal error and nobody is left waiting.
+//! stream yields a fatal error, so no caller waits forever.
 //!
-//! This file is the loop. The calls are in:
+//! This file contains the event loop. The calls to Kinesis and the lease store are in:
 //!
-//! - [`listing`]: the shards of the stream.
-//! - [`opener`]: taking a lease or moving a shard, and starting its reader.
-//! - [`requests`]: asking for shards, and deleting rows.
-//! - [`seek`]: the service's time for the position of a seek.
-//! - [`trial`]: one read by an instance that could not read.
+//! - [`listing`]: lists the stream's shards.
+//! - [`opener`]: takes a lease or repositions a shard, and starts the shard's reader.
+//! - [`requests`]: requests shards from their owners, and deletes rows.
+//! - [`seek`]: resolves a seek's position against the service's clock.
+//! - [`read_probe`]: tests whether an instance whose reads failed can read again.
 
 use std::{
     collections::BTreeSet,
@@ -55,17 +55,18 @@ mod requests;
 mod seek;
 mod unconfirmed_takes;
 
-/// How many calls on the lease store, or for first iterators, are in flight at once. The service limits both per shard
-/// or table, and this number reaches no limit per account.
+/// The maximum number of concurrent calls to the lease store, or for first iterators. The service limits both kinds of
+/// call per shard or table, and this number stays below all per-account limits.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// Tells `subscribe` that the first pass is done, or why the subscription cannot start.
+/// Sends the result that `subscribe` or a seek is waiting for. For `subscribe`, `Ok` means that the first pass is done,
+/// and an error explains why the subscription cannot start.
 pub(crate) type ReplySender = oneshot::Sender<Result<(), KinesisError>>;
 
-/// A call that runs while the coordinator waits for other events, too.
+/// An optional call in flight, which the coordinator polls concurrently with its other event sources.
 type InFlight<T> = Option<BoxFuture<'static, T>>;
 
-/// The state of the task.
+/// The state of the coordinator task.
 struct Coordinator {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -73,10 +74,10 @@ struct Coordinator {
     opener: ShardOpener,
     start_info: StreamStartInfo,
     seeks: mpsc::UnboundedReceiver<SeekRequest>,
-    /// `subscribe`, or the seek under way.
+    /// The reply channel of the waiting `subscribe` call, or of the seek in progress.
     pending_reply: Option<ReplySender>,
     listing: InFlight<ListingResult>,
-    /// What the pages of that listing have shown.
+    /// The shards seen so far on the pages of the listing in flight.
     sightings: Sightings,
     table_read: InFlight<Result<Leases, StoreError>>,
     first_read: FirstTableRead,
@@ -89,7 +90,7 @@ impl Drop for Coordinator {
     }
 }
 
-/// Starts the coordinator. It sends `ready` when the first pass is done.
+/// Spawns the coordinator task. The task sends the result of the startup on `ready` when the first pass is done.
 pub(crate) fn start(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -119,6 +120,8 @@ pub(crate) fn start(
 }
 
 impl Coordinator {
+    /// Performs the planner's actions and feeds it inputs until the subscription closes. Then cleans up takes with an
+    /// unknown result, and withdraws this instance's hand-over requests.
     async fn run(mut self) {
         let _end_guard = FailSubscriptionOnDrop(Arc::clone(&self.context));
         loop {
@@ -128,7 +131,7 @@ impl Coordinator {
             let Some(input) = self.next_input().await else { break };
             self.handle_input(input);
         }
-        // A caller that still waits learns of the close from its dropped channel.
+        // Drop the reply channel, so that a caller that is still waiting sees the close.
         self.pending_reply = None;
         self.opener.release_unconfirmed().await;
         if self.planner.has_requests() {
@@ -136,7 +139,8 @@ impl Coordinator {
         }
     }
 
-    /// None if the subscription closes.
+    /// Waits for the next event for the planner, while driving the calls in flight. Returns `None` if the subscription
+    /// is closing.
     async fn next_input(&mut self) -> Option<PlannerInput> {
         let (context, is_idle) = (Arc::clone(&self.context), self.planner.is_idle());
         loop {
@@ -175,6 +179,8 @@ impl Coordinator {
         }
     }
 
+    /// Passes `input` to the planner, with a snapshot of this instance's local state, and publishes the stream's
+    /// updated lease shares to the sibling subscriptions (E7).
     fn handle_input(&mut self, input: PlannerInput) {
         let (shards, health, now) = (self.shards.all(), &self.context.read_health, Instant::now());
         let siblings = self.context.siblings();
@@ -201,6 +207,8 @@ impl Coordinator {
         });
     }
 
+    /// Executes one action of the planner. Listings, table reads and read probes are only started here, and
+    /// `next_input` drives them. All other calls are awaited.
     async fn perform(&mut self, action: PlannerAction) {
         let context = &self.context;
         match action {
@@ -234,7 +242,8 @@ impl Coordinator {
                 self.shards.all().iter().for_each(|shard| shard.clear_reader_gave_up());
             }
             PlannerAction::UpdateReadyShards(ready) => {
-                // The rows show what became of earlier takes, and this pass makes those again that are still needed.
+                // The rows show whether the earlier unconfirmed takes were applied. This pass repeats any take that is
+                // still needed.
                 self.opener.unconfirmed.resolve(ready.iter().filter_map(|(_, row)| row.as_ref()));
                 let without_row = ready.iter().filter(|(_, row)| row.is_none());
                 self.opener.shards_without_row = without_row.map(|(listed, _)| listed.id.clone()).collect();
@@ -285,11 +294,13 @@ impl Coordinator {
         }
     }
 
-    /// Until when the open deliveries of a shard that leaves now may be settled.
+    /// Returns the deadline for settling the deliveries in flight of a shard that starts to drain now.
     fn drain_deadline(&self) -> Instant {
         Instant::now() + self.context.settings.drain_timeout
     }
 
+    /// Starts to drain the shard of `row`, so that its lease is released for `requester` (E5). Counts and logs the
+    /// hand-over if this call started it.
     fn hand_over(&self, row: &Lease, requester: &str) {
         let (shard, epoch) = (&row.key.shard, row.epoch);
         if self
@@ -297,7 +308,7 @@ impl Coordinator {
             .get(shard)
             .is_some_and(|shard| shard.leave(LeaveReason::HandOver { epoch, until: self.drain_deadline() }))
         {
-            // The rest of its page is no longer here, so the stream may have more to read.
+            // The undelivered rest of the shard's page is discarded, so a bounded read may have more to read.
             self.context.events.set_finishing(false);
             self.context.gauges.leases_handed_over.fetch_add(1, Ordering::Relaxed);
             tracing::info!(
@@ -306,11 +317,14 @@ impl Coordinator {
         }
     }
 
+    /// Sends `result` to the waiting `subscribe` call or seek, if there is one.
     fn reply(&mut self, result: Result<(), KinesisError>) {
-        // It fails only if the caller dropped its future.
+        // Sending fails only if the caller dropped its future.
         let _ = self.pending_reply.take().map(|caller| caller.send(result));
     }
 
+    /// Applies the decision made after a startup pass: lets `subscribe` return, logs the store error before a retry, or
+    /// fails `subscribe` with that error and waits for the close.
     async fn apply_start_decision(&mut self, decision: StartDecision) {
         let mut errors = self.context.ongoing_failures().into_iter().map(|failing| failing.error);
         match (decision, errors.find(|error| matches!(error, KinesisError::Store { .. }))) {
@@ -320,12 +334,15 @@ impl Coordinator {
                 self.reply(Err(KinesisError::Store { stream, shard, action, source: source.into_start_failure() }));
                 self.context.lifecycle.wait_closing().await;
             }
-            // A forced start waits for the listing, or the failure has ended since.
+            // There is no store error to report: a forced start is waiting for the listing, or the failure has cleared
+            // since the decision.
             (StartDecision::Retry | StartDecision::Failed, _) => {}
         }
     }
 }
 
+/// Reads the subscription's lease rows, and records the success or reports the failure. Also logs any repeated warnings
+/// that are due.
 async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) -> Result<Leases, StoreError> {
     context.warnings.log_repeats(Some(&context.stream));
     let rows = endpoints(&context).scope(context.read_leases(consistency)).await;
@@ -336,11 +353,11 @@ async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) 
     rows
 }
 
-/// Waits for the call, if one is under way.
+/// Awaits `call` and clears it. Never completes if no call is in flight.
 ///
 /// # Cancel safety
 ///
-/// Cancel safe: the next call continues with the same one.
+/// Cancel safe: the future stays in `call`, so the next invocation resumes it.
 async fn await_in_flight<T>(call: &mut InFlight<T>) -> T {
     let Some(in_flight) = call else { return pending().await };
     let result = in_flight.await;

@@ -1,4 +1,4 @@
-//! When the renewer must check which shard next. Pure, with the time passed in.
+//! Tracks when the renewer must next check each shard. The logic is pure: callers pass the time in.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::types::id::ShardId;
 
-/// At most one due time per shard. Taking the shards that are due costs the same however many others there are.
+/// A priority queue with at most one due time per shard. Removing the due shards does not scan the other shards.
 #[derive(Debug, Default)]
 pub(super) struct DueQueue {
     by_shard: HashMap<ShardId, Instant, RandomState>,
@@ -15,7 +15,7 @@ pub(super) struct DueQueue {
 }
 
 impl DueQueue {
-    /// Sets when the shard is due, and forgets its earlier due time. With none it is not due at all.
+    /// Sets the due time of `shard`, replacing any previous due time. `None` removes the shard from the queue.
     pub(super) fn set(&mut self, shard: &ShardId, at: Option<Instant>) {
         let before = match at {
             Some(at) if self.by_shard.get(shard) == Some(&at) => return,
@@ -30,12 +30,12 @@ impl DueQueue {
         }
     }
 
-    /// The earliest due time.
+    /// Returns the earliest due time.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Removes and returns the shards that are due by this time.
+    /// Removes and returns the shards that are due at or before `deadline`.
     pub(super) fn take_due(&mut self, deadline: Instant) -> Vec<ShardId> {
         let mut taken = Vec::new();
         while let Some(first) = self.by_time.pop_first() {

@@ -1,16 +1,16 @@
-//! Which leases of other instances have expired: those whose row did not change for a lease's time to live, measured on
-//! this process's monotonic clock (E3). Pure, with the time passed in.
+//! Detects expired leases of other instances (E3). A lease has expired if its row has not changed for the lease's time
+//! to live (TTL), measured on this process's monotonic clock. The logic is pure: callers pass the time in.
 //!
-//! **No store has a clock.** Every write moves a counter in the row. An observer considers a lease dead when the
-//! counter has not moved for a time to live on the observer's own monotonic clock.
+//! **Expiry does not use a clock in the store.** Every write increments a counter in the row. An observer considers a
+//! lease expired when the counter has not changed for one TTL on the observer's own monotonic clock.
 //!
-//! **Why an owner stops before another instance can take over.** The owner counts from the sending time of its last
-//! successful write. Every observer counts from when it saw the row move, which is never earlier. So the owner stops
-//! delivering first, as long as both clocks run at the same speed. Where they do not, the epoch in every write still
+//! **An owner stops before another instance can take over.** The owner counts the TTL from when it sent its last
+//! successful write. Every observer counts from when it saw the row change, which is never earlier. So the owner stops
+//! delivering first, as long as both clocks run at the same speed. If they do not, the epoch in every write still
 //! protects the row.
 //!
-//! **Only time in which the observer could look counts.** While the lease store is away, no owner can renew. An
-//! observer that counted this time would find every lease expired after an outage. See [`TableReadTracker`].
+//! **Only time in which the observer could read the table counts.** While the lease store is unavailable, no owner can
+//! renew. An observer that counted this time would find every lease expired after an outage. See [`TableReadTracker`].
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,15 +21,15 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The longest time to live of another owner that counts.
+/// The cap on the TTL that another owner declares in its row.
 const MAX_PEER_TTL: Duration = Duration::from_hours(1);
 
-/// The reads of the lease table that succeeded.
+/// Tracks successful reads of the lease table, to decide how much of the time between them counts toward lease expiry.
 ///
-/// Less than two renewal intervals between two of them is normal and counts in full. If there is more, at least one
-/// read failed or took long. Then one interval counts, so that a dead owner is still noticed where many reads fail.
-/// More than three intervals, and more than half a time to live, are an outage: no row is known to have stood still
-/// since before.
+/// A gap of less than two renewal intervals between reads is normal, and counts in full. A longer gap means that at
+/// least one read failed or was slow. Only one interval of it counts, which still detects a dead owner when many reads
+/// fail. A gap of more than three intervals and more than half a TTL is an outage, and restarts the expiry timer of
+/// every row.
 #[derive(Debug)]
 pub(crate) struct TableReadTracker {
     interval: Duration,
@@ -37,23 +37,25 @@ pub(crate) struct TableReadTracker {
     last_response_at: Option<Instant>,
 }
 
-/// What does not count of the time between two reads of the lease table.
+/// The time between two reads of the lease table that does not count toward lease expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UnobservedTime {
     /// This part of the time between the reads does not count.
     Partial(Duration),
-    /// Neither the time between the reads nor the time before them counts.
+    /// The gap was an outage: neither the time between the reads nor any earlier time counts.
     Outage,
 }
 
 impl TableReadTracker {
-    /// For an instance that reads the leases once per `interval`, and whose leases live for `ttl`.
+    /// Creates a tracker for an instance that reads the leases once per `interval`, and whose leases live for `ttl`.
     pub(crate) fn new(interval: Duration, ttl: Duration) -> Self {
         Self { interval, outage_threshold: (3 * interval).max(ttl / 2), last_response_at: None }
     }
 
-    /// Notes a read that succeeded, and returns what does not count of the time since the last one. The time that a
-    /// read takes is time in which the observer looks: a large table is slow to read, and its owners can still renew.
+    /// Records a successful read, and returns how much of the time since the previous read does not count.
+    ///
+    /// The duration of the read itself counts as observed time: a large table is slow to read, but owners can still
+    /// renew their leases.
     pub(crate) fn record_read(&mut self, requested_at: Instant, received_at: Instant) -> UnobservedTime {
         let last = self.last_response_at.replace(received_at);
         let gap = last.map_or(Duration::ZERO, |last| requested_at.saturating_duration_since(last));
@@ -68,7 +70,8 @@ impl TableReadTracker {
 }
 
 impl UnobservedTime {
-    /// The time from which to count what began at `since` and has gone on until `now`.
+    /// Returns the start time of a timer that has run from `since` to `now`, moved forward to exclude the unobserved
+    /// time. An outage restarts the timer at `now`.
     pub(crate) fn adjust_start(self, since: Instant, now: Instant) -> Instant {
         match self {
             Self::Partial(time) => (since + time).min(now),
@@ -77,37 +80,38 @@ impl UnobservedTime {
     }
 }
 
-/// The last state of each row, and since when the row has been in it.
+/// Tracks the last observed state of each lease row, and how long the row has been unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryTracker {
     seen: BTreeMap<ShardId, ObservedLease>,
-    /// When the rows were asked for: a slow answer shows them as they were at any time since.
+    /// When the last read was requested. A slow response may show the rows as they were at any time since then.
     requested_at: Option<Instant>,
 }
 
+/// The last observed state of one lease row.
 #[derive(Debug)]
 struct ObservedLease {
     state: Seen,
     owner: Option<Arc<str>>,
     wanted_by: Option<Arc<str>>,
-    /// The time to live that the owner named.
+    /// The TTL that the owner declared in the row.
     ttl: Option<Duration>,
     unchanged_since: Instant,
-    /// When the row was first seen in this state. Unlike `since`, this leaves in the time in which nobody looked.
+    /// When the row was first seen in this state. Unlike `unchanged_since`, this is not adjusted for unobserved time.
     changed_at: Instant,
-    /// The holder has written to the row while this instance watched.
+    /// Whether this instance has observed a write by the lease's owner.
     is_alive: bool,
 }
 
-/// How long a lease lives without a write: the longer one of the observer's time to live and the owner's. A row can
-/// hold anything, so the owner's has a bound.
+/// Returns how long a lease lives without a write: the longer of the observer's TTL and the owner's TTL. A row can
+/// contain any value, so the owner's TTL is capped at [`MAX_PEER_TTL`].
 pub(crate) fn effective_ttl(owner_ttl: Option<Duration>, observer_ttl: Duration) -> Duration {
     owner_ttl.map_or(observer_ttl, |owner_ttl| owner_ttl.min(MAX_PEER_TTL).max(observer_ttl))
 }
 
 impl ObservedLease {
-    /// Whether the owner has written nothing since. Another instance's request for the shard moves the counter once; it
-    /// does not show that the owner lives.
+    /// Returns whether the owner has not written to `row` since this observation. A hand-over request by another
+    /// instance increments the counter once, but does not show that the owner is alive.
     fn is_unchanged(&self, row: &Lease) -> bool {
         let request_writes = u64::from(self.wanted_by != row.wanted_by);
         self.owner == row.owner
@@ -117,7 +121,7 @@ impl ObservedLease {
 }
 
 impl ExpiryTracker {
-    /// The rows that are observed next were asked for at this time.
+    /// Sets the time at which the rows for the next call to `observe` were requested.
     pub(crate) fn set_requested_at(&mut self, at: Instant) {
         self.requested_at = Some(at);
     }
@@ -141,36 +145,38 @@ impl ExpiryTracker {
         self.seen = seen.collect();
     }
 
-    /// Whether the lease has expired: its row has not changed for the time to live of this instance, and for that of
-    /// its owner.
+    /// Returns whether the lease has expired: its row has been unchanged for both this instance's `ttl` and the owner's
+    /// TTL.
     pub(crate) fn is_expired(&self, shard: &ShardId, ttl: Duration, now: Instant) -> bool {
         let now = self.observed_until(now);
         self.seen.get(shard).is_some_and(|last| now >= last.unchanged_since + effective_ttl(last.ttl, ttl))
     }
 
-    /// Whether the holder of the lease has written to its row while this instance watched. Of one that never did,
-    /// nobody knows whether it still runs.
+    /// Returns whether this instance has observed a write by the lease's owner. If it has not, the owner may be either
+    /// alive or dead.
     pub(crate) fn is_known_alive(&self, shard: &ShardId) -> bool {
         self.seen.get(shard).is_some_and(|last| last.is_alive)
     }
 
-    /// Whether the row has not changed for this long.
+    /// Returns whether the row has been unchanged for at least `time`, excluding unobserved time.
     pub(crate) fn is_unchanged_for(&self, shard: &ShardId, time: Duration, now: Instant) -> bool {
         let now = self.observed_until(now);
         self.seen.get(shard).is_some_and(|last| now >= last.unchanged_since + time)
     }
 
-    /// Whether the row is as it was this long ago, whether or not its owner could write meanwhile.
+    /// Returns whether the row has been unchanged for at least `duration`, including outages in which its owner may
+    /// have been unable to write.
     pub(crate) fn is_unchanged_with_outages(&self, shard: &ShardId, duration: Duration, now: Instant) -> bool {
         self.seen.get(shard).is_some_and(|last| self.observed_until(now) >= last.changed_at + duration)
     }
 
-    /// The time up to which the rows are known to stand still: when they were asked for.
+    /// Returns the latest time at which the rows are known to have been unchanged: when the last read was requested,
+    /// but no later than `now`.
     pub(crate) fn observed_until(&self, now: Instant) -> Instant {
         self.requested_at.map_or(now, |requested_at| requested_at.min(now))
     }
 
-    /// When the next lease of another instance expires after `now`, if no row changes until then.
+    /// Returns the earliest time after `now` at which another instance's lease expires, assuming that no row changes.
     pub(crate) fn next_expiry(&self, me: &str, ttl: Duration, now: Instant) -> Option<Instant> {
         let peer_leases = self.seen.values().filter(|last| last.owner.as_deref().is_some_and(|owner| owner != me));
         peer_leases.map(|last| last.unchanged_since + effective_ttl(last.ttl, ttl)).filter(|at| *at > now).min()

@@ -1,7 +1,7 @@
-//! Reports a lease table that a subscription has never read (L4).
+//! Logs an error if a subscription has never managed to read its lease table (L4).
 //!
-//! A read that times out does not fail the start, because the table may only be large. But until a read succeeds, the
-//! program runs and delivers nothing.
+//! A read that times out does not fail the start, because the table may just be large. But until a read succeeds, the
+//! program runs without delivering any records.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use tokio::time::{Duration, Instant};
 
 use crate::{lease::Endpoints, state::context::SubscriptionContext};
 
-/// How long the table may stay unread before the log has an error.
+/// How long the table may stay unread before an error is logged.
 pub(crate) const UNREAD_TABLE_THRESHOLD: Duration = Duration::from_secs(50);
 
-/// How far a subscription is with its first successful read of the leases.
+/// The state of a subscription's first successful read of the lease table. `DueAt` holds the time at which the error is
+/// logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstTableRead {
     NotStarted,
@@ -21,12 +22,14 @@ pub(super) enum FirstTableRead {
 }
 
 impl FirstTableRead {
+    /// Starts the timer for the error when the first read starts. Later calls have no effect.
     pub(super) fn start(&mut self, now: Instant) {
         if *self == Self::NotStarted {
             *self = Self::DueAt(now + UNREAD_TABLE_THRESHOLD);
         }
     }
 
+    /// Returns when to log the error, or `None` if the timer is not running.
     pub(super) fn due_at(self) -> Option<Instant> {
         match self {
             Self::DueAt(at) => Some(at),
@@ -35,7 +38,8 @@ impl FirstTableRead {
     }
 }
 
-/// The endpoints of a subscription. Its store adds its own [during](Endpoints::scope) a read.
+/// Returns the subscription's endpoints, with the Kinesis endpoint filled in. The lease store adds its own endpoint
+/// during a read that runs inside [`Endpoints::scope`].
 pub(crate) fn endpoints(context: &SubscriptionContext) -> Arc<Endpoints> {
     let endpoints = Arc::clone(&context.siblings().endpoints);
     if let Some(kinesis) = context.service.endpoint() {
@@ -44,6 +48,7 @@ pub(crate) fn endpoints(context: &SubscriptionContext) -> Arc<Endpoints> {
     endpoints
 }
 
+/// Logs the error that the lease table has not been read since the start, with the store's endpoint if it is known.
 pub(crate) fn log_unread_table(context: &SubscriptionContext) {
     let endpoint = context.siblings().endpoints.store.get().map(String::as_str);
     tracing::error!(

@@ -1,13 +1,13 @@
-//! Which shards may be read: the order that splits and merges impose (H1, H5, H6). Pure: a listing and the lease rows
-//! go in, a verdict on each shard comes out.
+//! Decides which shards may be read, given the order that splits and merges impose (H1, H5, H6). The logic is pure: it
+//! maps a listing and the lease rows to a [`ShardReadiness`] for each shard.
 //!
-//! A shard is read after every parent that the stream still lists. The parent's row tells whether it was read to its
-//! end. Children do not wait for two kinds of parents without a row: those that this consumer passed over
-//! ([`ShardReadiness::Skipped`]), and those whose row was deleted, which a checkpoint of a descendant shows.
+//! A shard is read only after every parent that the stream still lists. The parent's row shows whether the parent was
+//! read to its end. Children do not wait for a parent without a row if this consumer skipped the parent
+//! ([`ShardReadiness::Skipped`]), or if the parent's row was deleted, which a descendant's checkpoint implies.
 //!
-//! **A shard that is passed over stays passed over.** Under LATEST, a shard that was closed before the subscription
-//! began, and of whose line nothing was ever read, has nothing to offer. The first listing decides this once. If that
-//! listing arrives only after `subscribe` has returned, no shard is passed over and LATEST becomes a time.
+//! **A skipped shard stays skipped.** Under LATEST, a shard has no records to deliver if it was closed before the
+//! subscription started and nothing in its lineage was ever read. This is decided once, from the first listing. If that
+//! listing arrives only after `subscribe` has returned, no shard is skipped and LATEST is replaced with a timestamp.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,13 +24,13 @@ use crate::{
 /// How far the consumer has read a shard that has a lease row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseProgress {
-    /// The shard is to be read from its oldest record, so its row says nothing about its ancestors.
+    /// The shard is to be read from its oldest record, so its row implies nothing about its ancestors.
     NotStarted,
     /// There is a checkpoint before the end of the shard.
     Started,
     /// The end of the shard is stored.
     Ended,
-    /// The row is malformed, so nobody can tell.
+    /// The row is malformed, so the progress is unknown.
     Unreadable,
 }
 
@@ -44,7 +44,7 @@ impl From<Option<&Checkpoint>> for LeaseProgress {
     }
 }
 
-/// What to do with a listed shard.
+/// Whether a listed shard may be read, and if not, why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ShardReadiness {
     /// The shard may be read. Where it opens without a checkpoint depends on its ancestry.
@@ -55,34 +55,40 @@ pub(crate) enum ShardReadiness {
     Done,
     /// The shard's row is malformed. The shard is not read, and its children wait.
     Unreadable,
-    /// The shard was closed before the subscription began, no instance ever read it or an ancestor of it, and the plan
-    /// is to read new records only: it has nothing to offer (H5). Its children are no children in the sense of R6, even
-    /// if some of them have checkpoints by now: those without a checkpoint still open at the tip.
+    /// The shard has no records to deliver (H5): it was closed before the subscription started, no instance ever read
+    /// it or any of its ancestors, and the subscription reads new records only.
+    ///
+    /// The rules for child shards (R5) do not apply to its children. A child without a checkpoint still opens at the
+    /// tip, even if other children have checkpoints by then.
     Skipped,
 }
 
-/// The shards of the first complete listing of a subscription. All others appeared later.
+/// The shards in a subscription's first complete listing. Any other shard appeared later.
 #[derive(Clone, Debug)]
 pub(crate) struct InitialShards {
-    /// For each shard, whether it is passed over if it is unread: it was closed, and the plan would open it at the tip.
-    /// This is decided once. A shard that closes later was open when the subscription began, so its records since then
-    /// must be read.
+    /// For each shard, whether it is skipped if it has never been read: it was closed, and the start position would
+    /// open it at the tip.
+    ///
+    /// This is decided once. A shard that closes later was open when the subscription started, so the records that it
+    /// received since then must be read.
     skip_if_unread: BTreeMap<ShardId, bool>,
-    /// The shards among them of whose ancestors the consumer had no lease.
+    /// The initial shards for which the consumer had no lease row of any ancestor.
     new_lineages: BTreeSet<ShardId>,
-    /// The consumer had leases of shards that the first listing lacks. So a shard whose parents nobody knows any more
-    /// may descend from one of them.
+    /// Whether the consumer had lease rows for shards that are missing from the first listing. If so, a shard with
+    /// unknown parents may descend from one of these shards.
     has_unlisted_rows: bool,
 }
 
 impl InitialShards {
+    /// Records the `listed` shards, and decides for each whether `start` skips it if it has never been read.
     pub(crate) fn new<'a>(start: &ResolvedStart, listed: impl IntoIterator<Item = &'a ListedShard>) -> Self {
         let shards =
             listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.skips_if_closed(&shard.id)));
         Self { skip_if_unread: shards.collect(), new_lineages: BTreeSet::new(), has_unlisted_rows: false }
     }
 
-    /// Enters the first listing alone, and the shards that had rows then.
+    /// Determines which shards start a new lineage. `first_listing` must contain only listed shards, no inferred
+    /// shards. `rows` is the set of shards that had lease rows at that time.
     pub(crate) fn with_rows(mut self, first_listing: &[ListedShard], rows: &BTreeSet<&ShardId>) -> Self {
         let listed: BTreeSet<&ShardId> = first_listing.iter().map(|shard| &shard.id).collect();
         self.has_unlisted_rows = !rows.is_subset(&listed);
@@ -97,7 +103,8 @@ impl InitialShards {
         self
     }
 
-    /// `is_below_read`: the consumer has read a parent of the shard.
+    /// Returns the [`Ancestry`] of a ready shard, which determines where it opens without a checkpoint.
+    /// `is_parent_read` is whether the consumer has read any of the shard's parents.
     fn ancestry(&self, shard: &ShardId, is_parent_read: bool) -> Ancestry {
         match (is_parent_read || !self.skip_if_unread.contains_key(shard), self.new_lineages.contains(shard)) {
             (false, _) => Ancestry::Root,
@@ -114,12 +121,12 @@ impl InitialShards {
 /// The parents of every listed shard.
 type ParentMap<'a> = BTreeMap<&'a ShardId, &'a [ShardId]>;
 
-/// A verdict on every listed shard.
+/// Returns the readiness of every listed shard.
 ///
-/// `known` holds the progress of every row, including rows of shards that are no longer listed.
+/// `row_progress` holds the progress of every row, including rows of shards that are no longer listed.
 ///
-/// Nearly linear in shards and parents. If the parents of a listing form a circle, the edge that closes it is ignored,
-/// so that no shard waits without an end.
+/// Runs in nearly linear time in the number of shards and parents. If the listing's parent links form a cycle, the edge
+/// that closes the cycle is ignored, so that no shard waits forever.
 pub(crate) fn classify_shards<'a>(
     listed: impl IntoIterator<Item = &'a ListedShard>,
     row_progress: &BTreeMap<ShardId, LeaseProgress>,
@@ -140,7 +147,8 @@ pub(crate) fn classify_shards<'a>(
             Some(LeaseProgress::Ended) => ShardReadiness::Done,
             Some(LeaseProgress::Unreadable) => ShardReadiness::Unreadable,
             None if initial.skips_unread(id) && parent_progress.unread.is_empty() && !parent_progress.is_any_read => {
-                // If a descendant may have a checkpoint, the others open at their oldest record rather than at the tip.
+                // A descendant with an unreadable row may have a checkpoint. `Done` then makes the other descendants
+                // open at their oldest record instead of at the tip.
                 if with_unreadable_descendant.contains(id) { ShardReadiness::Done } else { ShardReadiness::Skipped }
             }
             None if with_read_descendant.contains(id) => ShardReadiness::Done,
@@ -154,16 +162,19 @@ pub(crate) fn classify_shards<'a>(
     readiness
 }
 
-/// How far the parents of one shard were read.
+/// How far a shard's parents have been read.
 struct ParentProgress {
     /// Listed parents that must be read first.
     unread: BTreeSet<ShardId>,
-    /// At least one parent was read: to its end, or until the stream removed it.
+    /// Whether at least one parent was read, either to its end or until it was removed from the stream.
     is_any_read: bool,
 }
 
 impl ParentProgress {
-    /// A listed parent has its verdict before its children do, except on an edge that closes a circle.
+    /// Summarizes the progress of the parents of shard `id`.
+    ///
+    /// Shards are classified parents first, so `readiness` already contains every listed parent, except across an edge
+    /// that closes a cycle. An unlisted parent counts as read if it has a row, or if `has_unlisted_rows` is set.
     fn for_shard(
         id: &ShardId,
         parents: &ParentMap<'_>,
@@ -189,8 +200,9 @@ impl ParentProgress {
     }
 }
 
-/// The shards that have a descendant with such a row. If a descendant has a checkpoint, a shard without a row counts as
-/// read (H6).
+/// Returns all shards that have a descendant whose row progress satisfies `predicate`.
+///
+/// For example, a shard without a row counts as read if a descendant has a checkpoint (H6).
 fn ancestors_of_matching<'a>(
     parents_first: &[&'a ShardId],
     parents: &ParentMap<'a>,

@@ -1,25 +1,26 @@
-//! The decisions of the coordinator, without calls, locks or a clock: [`PlannerInput`]s and the time go in, and [`Action`]s
-//! come out.
+//! The coordinator's decisions, as a state machine without I/O, locks or a clock: it takes [`PlannerInput`]s and the
+//! current time, and produces [`PlannerAction`]s.
 //!
-//! **No leader and no messages.** Instances see each other only in the lease rows, which each instance reads once per
-//! renewal interval. One *pass* reads the rows, opens shards, and then asks for shards and deletes stale rows.
+//! **No leader and no messages.** Instances see each other only through the lease rows, which each instance reads once
+//! per renewal interval. A *pass* reads the rows, opens shards, and then requests shards from other instances and
+//! deletes stale rows.
 //!
-//! **Each part decides from the store, not from memory.** Whether a shard is ready, waits for its parents, is done or
-//! is passed over follows from the listing and the lease rows as they are.
+//! **Decisions are based on the store, not on remembered state.** Whether a shard is ready, waits for its parents, is
+//! done or is skipped follows from the current listing and lease rows.
 //!
-//! **A listing runs in parallel with everything else,** so one that hangs delays neither leases nor known shards; only
-//! the first pass waits for it. Only a listing that shows something new triggers a pass.
+//! **A listing runs concurrently with everything else,** so a listing that hangs delays neither leases nor known
+//! shards. Only the first pass waits for it. A listing triggers a pass only if it shows something new.
 //!
-//! Read [`io`] first, then this file. What the planner knows is in [`stream`], [`table`] with [`ownership`], and
-//! [`resets`]. A [`pass`] looks at all of it through a [`scene`], and asks:
+//! Read [`io`] first, then this file. The planner's state is in [`stream`], [`table`] with [`ownership`], and
+//! [`resets`]. A [`pass`] reads that state through a [`pass_context`], and uses these modules to decide:
 //!
-//! - [`takes`]: which shards to open, and where.
-//! - [`sharing`]: which shards to hand over, and which to ask for.
+//! - [`takes`]: which shards to open, and at which positions.
+//! - [`rebalancer`]: which shards to hand over, and which to request.
 //! - [`first_start`]: where a shard without a row opens under `latest` and `ago`.
 //! - [`removed`]: which shards and rows no longer belong to the stream.
-//! - [`unreadable`], [`namesake`] and [`unowned`]: what to say about shards that nobody reads.
-//! - [`schedule`] and [`pass_limiter`]: when to list, and how soon a requested pass may follow.
-//! - [`rest`]: whether a cheaper read is enough.
+//! - [`unreadable`], [`name_collision`] and [`unowned`]: when to report shards that no instance reads.
+//! - [`schedule`] and [`pass_limiter`]: when to list the shards, and how soon a requested pass may start.
+//! - [`activity`]: whether a cheaper, eventually consistent read is enough.
 //! - [`start_decision`]: whether `subscribe` returns, waits or fails.
 
 use std::{
@@ -78,31 +79,34 @@ mod takes;
 mod unowned;
 mod unreadable;
 
-/// How long `subscribe` waits for Kinesis: for the first listing and the first iterators (L5). What comes later opens
-/// at the same moment, too.
+/// How long `subscribe` waits for the first listing and the first iterators from Kinesis (L5). A shard that opens later
+/// still starts at the position where it would have opened on time.
 const FIRST_PASS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A shard whose reader gave up is tried again after the next listing, at most this much later.
+/// A shard whose reader gave up is retried after the next listing, which is scheduled within this delay.
 const GIVE_UP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The longest pause between two passes while `subscribe` or a seek waits. The store has its own retries below this.
+/// The maximum interval between two passes while `subscribe` or a seek is waiting. The lease store's own retries come
+/// in addition.
 const URGENT_PASS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The bounds of the quicker reads of the table while this instance awaits shards: the shortest renewal interval that
-/// can be set, and the default one.
+/// The minimum interval between table reads while this instance awaits a hand-over. It equals the shortest renewal
+/// interval that can be configured.
 const MIN_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The maximum interval between table reads while this instance awaits a hand-over. It equals the default renewal
+/// interval.
 const MAX_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How far `subscribe` is.
+/// The progress of the subscription's startup. `subscribe` returns when the phase becomes `Running`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartupPhase {
     AwaitsListing,
-    /// The planner has made passes since this time.
+    /// The first pass started at this time, and `subscribe` is still waiting.
     Starting(Instant),
     Running,
 }
 
-/// Where the subscription begins.
+/// The stream and the start positions with which a planner is created.
 #[derive(Debug)]
 pub(crate) struct PlannerStart {
     /// When the stream was created, in Unix milliseconds.
@@ -111,7 +115,10 @@ pub(crate) struct PlannerStart {
     pub(crate) forced: Option<ResolvedStart>,
 }
 
-/// See the module.
+/// The state machine that decides which shards this instance opens, requests and hands over.
+///
+/// The coordinator feeds it events with [`handle`](Self::handle), and executes the actions from
+/// [`poll_action`](Self::poll_action).
 #[derive(Debug)]
 pub(crate) struct Planner {
     state: PlannerState,
@@ -119,11 +126,11 @@ pub(crate) struct Planner {
     phase: StartupPhase,
     pass: PassState,
     pass_info: PassInfo,
-    /// A shard ended, or a listing showed something new, since the last pass began.
+    /// Whether a shard ended, or a listing showed something new, since the last pass started.
     has_new_shards: bool,
-    /// The last pass asked for shards.
+    /// Whether the last pass requested shards from other instances.
     has_requested: bool,
-    /// How many shards had ended here at the last input.
+    /// How many shards this instance had read to their end, as of the last input.
     locally_ended_count: usize,
     rebalancer: Rebalancer,
     activity: FleetActivity,
@@ -138,7 +145,7 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
-    /// A planner whose first action is a listing.
+    /// Creates a planner whose first action is to list the shards.
     pub(crate) fn new(identity: SubscriptionIdentity, settings: Settings, starts: PlannerStart, now: Instant) -> Self {
         let mut planner = Self {
             started_at: now,
@@ -169,44 +176,48 @@ impl Planner {
         planner
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the coordinator to perform, if any.
     pub(crate) fn poll_action(&mut self) -> Option<PlannerAction> {
         self.actions.pop_front()
     }
 
-    /// When the planner needs [`PlannerInput::Timeout`].
+    /// Returns the time at which the coordinator must send [`PlannerInput::Timeout`], or `None` if no timer is needed.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let pass = if let PassState::Due(at) | PassState::AwaitsListing(_, at) = self.pass { Some(at) } else { None };
         pass.into_iter().chain(self.listings.due_at()).min()
     }
 
-    /// Whether the planner takes requests for a listing or a pass now.
+    /// Returns whether startup is complete and no pass is in progress, so that the planner accepts requests for a
+    /// listing or a pass.
     pub(crate) fn is_idle(&self) -> bool {
         self.phase == StartupPhase::Running && matches!(self.pass, PassState::Due(_))
     }
 
-    /// Whether the planner takes a seek now.
+    /// Returns whether the planner accepts a seek: it is idle, and no other seek is in progress.
     pub(crate) fn may_seek(&self) -> bool {
         self.is_idle() && !self.resets.is_seeking()
     }
 
-    /// Whether rows may hold a request of this instance.
+    /// Returns whether any lease row may contain a hand-over request by this instance.
     pub(crate) fn has_requests(&self) -> bool {
         self.has_requested || self.state.table.has_requests()
     }
 
-    /// The shares of the stream after the last pass, with what that has asked for.
+    /// Returns every instance's share of the stream after the last pass, including the shards which that pass
+    /// requested.
     pub(crate) fn shares(&self) -> &LeaseShares {
         &self.rebalancer.shares
     }
 
-    /// Enters an input.
+    /// Processes `input`, and queues the resulting actions for [`poll_action`](Self::poll_action). `local` is a
+    /// snapshot of this instance's state at `now`.
     pub(crate) fn handle(&mut self, input: PlannerInput, local: &LocalState, now: Instant) {
         self.state.stream.shards.add_children(&local.children, now);
         local.sightings.iter().for_each(|(shard, at)| self.state.stream.shards.record_sighting(shard, *at));
         self.state.stream.reopened.extend(local.unfinished_in_sink.iter().cloned());
         self.has_new_shards |= !local.unfinished_in_sink.is_empty();
-        // A pass under way may see an end before the request for a listing arrives.
+        // Start the eager period here too, because a pass in progress may see that a shard has ended before the request
+        // for a listing arrives.
         let ended_here = local.count(ShardView::ended_here);
         if ended_here > mem::replace(&mut self.locally_ended_count, ended_here) {
             self.listings.extend_eager_period(now);
@@ -242,7 +253,7 @@ impl Planner {
             PassState::AwaitsListing(leases, until) if is_listing || now >= until => {
                 self.apply_rows(leases, local, now);
             }
-            // Rows that are about to come are younger than the event.
+            // A pass is in progress, and the rows that it is about to receive are newer than this input.
             pass => self.pass = pass,
         }
     }
@@ -253,7 +264,10 @@ impl Planner {
         self.actions.push_back(PlannerAction::ListShards);
     }
 
-    /// Returns whether a pass should follow: the listing showed something new, or something waited for it.
+    /// Applies the result of a listing, and schedules the next listing. Resets all shard state if the stream was
+    /// recreated.
+    ///
+    /// Returns whether a pass should follow, because the listing showed something new or other work was waiting for it.
     fn on_listing(
         &mut self,
         ListingResult { started_at, created, shards }: ListingResult,
@@ -277,7 +291,8 @@ impl Planner {
             self.listings.on_success(now);
             self.state.stream.apply_listing(shards, (started_at, now), local);
         }
-        // The end of a shard must not wait for a slow lease table (H2).
+        // Mark closed shards immediately instead of in the next pass, so that a slow lease table does not delay the end
+        // of a shard (H2).
         let closed = self.state.stream.shards.takeable().filter(|shard| shard.closed);
         self.actions.push_back(PlannerAction::ApplyListing(closed.map(|shard| shard.id.clone()).collect()));
         self.listings.schedule_next(self.state.stream.shards.is_empty() || self.awaits_child_shards(local, now), now);
@@ -293,10 +308,13 @@ impl Planner {
         removed::shards_to_look_up(self.state.context(local), &self.resets)
     }
 
+    /// Returns whether a shard recently ended on this instance and no listing has shown its children yet.
     fn awaits_child_shards(&self, local: &LocalState, now: Instant) -> bool {
         !self.state.settings.is_scripted && self.listings.is_eager(now) && self.state.stream.lacks_child_shards(local)
     }
 
+    /// Starts a seek to `target`, and a pass that plans it. The seek fails immediately with `NotHeld` if `target` names
+    /// a shard that this instance cannot reposition.
     fn on_seek(&mut self, target: ResolvedStart, local: &LocalState, now: Instant) {
         if let Some(shard) = target.named_shard().filter(|shard| !local.view(shard).can_reposition()) {
             let error = KinesisError::NotHeld { stream: Arc::clone(&self.state.identity.stream), shard: shard.clone() };
@@ -309,7 +327,9 @@ impl Planner {
         self.start_pass(now);
     }
 
-    /// Begins the pass that is due at `at`, or one that is wanted. Shards that can be read now never wait.
+    /// Starts a pass if `due_at` has been reached or a pass is requested, and otherwise schedules it.
+    ///
+    /// Requested passes are rate limited, unless there are new shards to read, which never wait.
     fn start_pass_if_due(&mut self, mut due_at: Instant, is_pass_requested: bool, now: Instant) {
         match self.phase {
             StartupPhase::AwaitsListing if is_pass_requested || now >= due_at => {
@@ -327,6 +347,7 @@ impl Planner {
         if now >= due_at { self.start_pass(now) } else { self.pass = PassState::Due(due_at) }
     }
 
+    /// Starts a pass by queuing a read of the lease table, which is eventually consistent if the fleet is idle (E9).
     fn start_pass(&mut self, now: Instant) {
         let triggered_at = if self.phase == StartupPhase::Running { now } else { self.listings.completed_at() };
         let consistency = self.activity.consistency();
@@ -335,7 +356,8 @@ impl Planner {
         self.actions.push_back(PlannerAction::ReadRows(consistency));
     }
 
-    /// Ends the pass if these rows, which may be stale, show that there is still nothing to do. Else it begins anew.
+    /// Handles the result of an eventually consistent read (E9). Ends the pass if the rows, which may be stale, show
+    /// that there is still nothing to do. Otherwise restarts the pass with a consistent read.
     fn on_eventual_read(&mut self, leases: Leases, local: &LocalState, now: Instant) {
         if self.activity == FleetActivity::Idle && self.state.table.has_same_owners(&leases) {
             self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);
@@ -348,7 +370,8 @@ impl Planner {
         self.start_pass(now);
     }
 
-    /// Whether a pass over the last rows would do nothing.
+    /// Returns whether a full pass over the last rows would do nothing: the fleet is in a steady state, and there is no
+    /// shard to open, request or look up.
     fn has_nothing_to_do(&mut self, local: &LocalState) -> bool {
         let (ctx, mut takes) = (self.state.context(local), TakePlan::default());
         let is_steady = self.phase == StartupPhase::Running && self.resets.is_idle() && activity::is_steady_state(ctx);
@@ -359,6 +382,10 @@ impl Planner {
             && self.shards_to_look_up(local).is_empty()
     }
 
+    /// Continues the pass with the result of the table read, or ends the pass if the read failed.
+    ///
+    /// If the read took at least a renewal interval and some shard has not been listed recently, the pass first waits
+    /// up to one interval for a fresh listing.
     fn on_rows(&mut self, rows: Result<Leases, StoreError>, local: &LocalState, now: Instant) {
         let (shards, interval) = (&self.state.stream.shards, self.state.settings.renew_interval);
         let is_stale = || shards.takeable().any(|shard| !shards.was_seen_recently(&shard.id, now));
@@ -387,6 +414,11 @@ impl Planner {
         }
     }
 
+    /// Records freshly read rows, checks them for problems, and continues the pass with shard lookups if any are
+    /// needed. Also initializes the stream state, once the first listing has arrived.
+    ///
+    /// The pass ends early if the rows suggest that the stream was recreated, or show that this process must yield to
+    /// another process with the same owner id (E4).
     fn apply_rows(&mut self, leases: Leases, local: &LocalState, now: Instant) {
         self.pass_info.follows_listing = self.listings.take_ended();
         self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);
@@ -406,7 +438,8 @@ impl Planner {
         let collision_error = self.name_collision.check(ctx);
         self.actions.push_back(PlannerAction::SetHeldBackError(unreadable::held_back_error(ctx).or(collision_error)));
         self.actions.extend(self.unreadable.reports(ctx));
-        // A listing older than the pass says nothing about a row that appeared since.
+        // A listing from before this pass proves nothing about a shard whose row appeared since, so such a shard counts
+        // as missing only from `now`.
         let listed_at =
             Some(self.listings.completed_at()).filter(|at| *at >= self.pass_info.triggered_at).unwrap_or(now);
         let was_open = self.state.stream.is_initialized();
@@ -428,7 +461,8 @@ impl Planner {
         }
     }
 
-    /// The part of a pass that follows the lookups: it leaves removed shards, hands shards over, and opens shards.
+    /// Runs the stage of a pass that follows the lookups: stops reading removed shards, hands over requested shards,
+    /// and opens shards.
     fn act_on_rows(&mut self, local: &LocalState, now: Instant) {
         self.actions.push_back(removed::store_ends_action(self.state.context(local)));
         let defers_losses = removed::defers_losses(self.state.context(local), &self.resets);
@@ -445,11 +479,14 @@ impl Planner {
         self.open_shards(local, now);
     }
 
+    /// Returns the readiness of every known shard, taking pending resets into account. Returns `None` until the stream
+    /// state is initialized.
     fn readiness(&self, local: &LocalState) -> Option<ReadinessMap> {
         self.state.stream.readiness(&self.state.table, local, self.resets.progress_overrides(self.state.context(local)))
     }
 
-    /// Opens the shards that are ready, and the first ones of a reset.
+    /// Queues the steps that open the ready shards and write the first rows of a reset. Also updates the gauges and the
+    /// shards' readiness.
     fn open_shards(&mut self, local: &LocalState, now: Instant) {
         let (ctx, mut takes, mut seen) = (self.state.context(local), TakePlan::default(), Vec::new());
         if self.state.stream.is_initialized() {
@@ -489,6 +526,8 @@ impl Planner {
         self.queue_open_steps(steps);
     }
 
+    /// Queues an `Open` action for `steps`. During startup, sets each reader's deadline for its first iterator (L5).
+    /// Logs every checkpoint that a reset overwrites.
     fn queue_open_steps(&mut self, mut steps: Vec<OpenStep>) {
         let deadline = (self.phase != StartupPhase::Running).then(|| self.started_at + FIRST_PASS_TIMEOUT);
         for step in &mut steps {
@@ -502,7 +541,8 @@ impl Planner {
         self.actions.push_back(PlannerAction::Open(steps));
     }
 
-    /// Enters what became of the steps, and opens the shards of a reset whose parents are done now.
+    /// Records the outcomes of the open steps, and queues the reset writes whose parents are now written. If there are
+    /// no further steps, continues the pass with rebalancing.
     fn on_opened(&mut self, outcomes: Vec<(OpenStep, OpenOutcome)>, local: &LocalState, now: Instant) {
         let has_outcomes = !outcomes.is_empty();
         self.pass_info.has_unconfirmed_take |=
@@ -529,7 +569,8 @@ impl Planner {
         if steps.is_empty() { self.rebalance_and_clean_up(local, now) } else { self.queue_open_steps(steps) }
     }
 
-    /// The part of a pass that follows the takes.
+    /// Runs the last stage of a pass, after the takes. Requests leases, starts a read probe if one is due, checks
+    /// whether a bounded read is complete, and cleans up after removed shards.
     fn rebalance_and_clean_up(&mut self, local: &LocalState, now: Instant) {
         let PassState::Opening(requestable) = &self.pass else { return };
         let ctx = self.state.context(local);
@@ -571,11 +612,12 @@ impl Planner {
         self.actions.push_back(PlannerAction::EndPass);
     }
 
-    /// Answers those who wait, and sets the time of the next pass.
+    /// Completes a waiting seek or `subscribe` call if its result is known, and schedules the next pass.
     fn on_pass_ended(&mut self, local: &LocalState, now: Instant) {
         self.actions
             .extend(self.resets.take_seek_result(&self.state.identity.stream, now).map(PlannerAction::CompleteSeek));
-        // A lease may have expired meanwhile, because takes need time.
+        // Search from the time of the table read instead of `now`, because takes are slow and a lease may have expired
+        // during the pass.
         let expires = self.state.table.next_expiry(self.state.table.read_at.max(self.pass_info.rows_requested_at));
         let interval = self.read_interval() * self.activity.interval_multiplier(self.state.context(local));
         let mut next =
@@ -601,6 +643,8 @@ impl Planner {
         self.pass = PassState::Due(next);
     }
 
+    /// Marks the startup as complete. If no listing has arrived yet, adapts the start positions to a late listing, in
+    /// which a closed shard may contain records from after the start.
     fn finish_startup(&mut self) {
         self.phase = StartupPhase::Running;
         if !self.state.stream.is_listed() {
@@ -609,8 +653,11 @@ impl Planner {
         self.resets.mark_listed_late();
     }
 
-    /// How soon to read the leases again: after a renewal interval, or earlier while a seek waits or others are about
-    /// to release shards to this instance. An owner with a short time to live soon takes a released shard back.
+    /// Returns the interval until the next read of the lease table.
+    ///
+    /// This is the renewal interval, or less while a seek is waiting or this instance awaits a hand-over. In the latter
+    /// case the interval follows the shortest TTL of the other owners, because an owner with a short TTL soon takes a
+    /// released shard back.
     fn read_interval(&self) -> Duration {
         let others = self.state.table.rows().filter(|row| !self.state.table.has_my_owner_id(row));
         let others_ttl = others

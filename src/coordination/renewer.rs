@@ -1,27 +1,29 @@
 //! The task that renews this instance's leases, stores checkpoints and releases leases, whether or not the user polls
-//! the subscription. `LeaseTerm::due_store_op` decides which call is due; this task makes it.
+//! the subscription. `LeaseTerm::due_store_op` decides which call is due, and this task makes the call.
 //!
-//! **The renewer keeps a queue of due times, one per shard.** A busy shard is due at a time that differs from the
-//! others', and checking all shards each time would cost shards times shards. Once per round the renewer still checks
-//! all of them, because an `ack` notifies nobody.
+//! **The renewer keeps a queue with one due time per shard.** Busy shards become due at different times, so checking
+//! all shards each time would be quadratic in the number of shards. The renewer still scans all shards once per round,
+//! because an `ack` does not wake it.
 //!
-//! **One write at a time for each shard; the newest watermark wins.** So the writes of a shard keep their order. A
-//! commit makes the write due at once; an ack waits for the checkpoint interval. A checkpoint write counts as a
-//! renewal.
+//! **Each shard has at most one write in flight, which carries its newest watermark.** So a shard's writes stay in
+//! order. A commit makes the write due immediately, while an ack waits for the checkpoint interval. A checkpoint write
+//! counts as a renewal.
 //!
-//! **Renewals are spread over the interval, and few are under way at once,** so that many leases do not hit the store
-//! in one moment. The same bound holds for the last checkpoints and the releases when a subscription closes. Only a
-//! call for a lease whose renewal is late by half an interval goes out at once: a slow store must not cost a lease.
+//! **Renewals are spread over the interval, and their concurrency is bounded,** so that many leases do not hit the
+//! store at the same time. The same bound applies to the final checkpoints and the releases when a subscription closes.
+//! A call bypasses the bound only if its lease's renewal is late by half an interval, because a slow store must not
+//! cause the loss of a lease.
 //!
-//! **A close has one deadline** (L9). Once the drain and a margin are over, the renewer abandons its calls and the
-//! coordinator's, and reports what is not stored. Shortly before that, the writes that still wait all go out.
+//! **A close has a single deadline** (L9). Once the drain and a margin have elapsed, the renewer abandons its own calls
+//! and the coordinator's, and reports the shards whose state was not stored. Shortly before that, all writes that are
+//! still waiting are sent, regardless of the bound.
 //!
-//! **It also sends the notes of a sink that stores positions,** beside those writes, so that a sink that hangs costs
-//! no lease. `SinkPositionTracker` decides which is due.
+//! **The renewer also sends position updates to a sink that stores positions.** They run concurrently with the lease
+//! writes, so that a hung sink does not cause the loss of a lease. `SinkPositionTracker` decides which update is due.
 //!
-//! **Failed calls on the store are retried after 100 ms, doubling to 1 s;** each attempt is abandoned after one renewal
-//! interval. A waiting commit gets the error after five failures in a row. The record stays settled and the renewer
-//! keeps retrying.
+//! **Failed store calls are retried with a backoff of 100 ms, doubling up to 1 s.** Each attempt times out after one
+//! renewal interval. A waiting commit receives the error after five consecutive failures. The record stays settled, and
+//! the renewer keeps retrying.
 
 use std::{
     collections::BTreeSet,
@@ -62,36 +64,38 @@ use crate::{
     util::{timer::sleep_until_some, truncate::truncate},
 };
 
-/// How many renewals, and writes for leases that are being given up, are under way at once, unless they are late.
+/// The maximum number of *bounded* calls in flight: renewals, and writes for leases that are being given up. Late calls
+/// may exceed the limit.
 const MAX_BOUNDED_CALLS: usize = 96;
 
-/// A call that is done: its shard, the call, when it was sent, and the response of the store.
+/// A completed store call: its shard, the operation, when it was sent, and the store's response.
 type StoreResponse = (Arc<Shard>, InFlightOp, Instant, Result<Write, StoreError>);
 
-/// Makes the store calls that the shards say are due, and gives each shard the result.
+/// Makes each shard's store calls when they are due, and passes the results back to the shard.
 pub(crate) struct LeaseRenewer {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     in_flight: FuturesUnordered<BoxFuture<'static, Box<StoreResponse>>>,
-    /// Each ends with its shard.
+    /// The position updates in flight to the sink. Each future resolves to its shard.
     position_updates: FuturesUnordered<BoxFuture<'static, Arc<Shard>>>,
-    /// When to check single shards between the rounds.
+    /// When to check individual shards between the scans of all shards.
     due: DueQueue,
-    /// How many of the calls in flight are bounded ones.
+    /// How many of the calls in flight count toward [`MAX_BOUNDED_CALLS`].
     bounded_in_flight: usize,
-    /// Shards whose call waits until fewer are in flight.
+    /// The shards whose next call is waiting until fewer bounded calls are in flight.
     waiting: BTreeSet<ShardId>,
-    /// From when on no call waits for others, because the deadline of the close is near.
+    /// The time from which [`MAX_BOUNDED_CALLS`] is ignored, because the deadline of the close is near.
     unbounded_from: Option<Instant>,
     report: CloseReport,
 }
 
-/// Starts the renewer as a task.
+/// Spawns the renewer task.
 pub(crate) fn start(context: Arc<SubscriptionContext>, shards: Arc<Shards>, coordinator: JoinHandle<()>) {
     tokio::spawn(run(context, shards, coordinator));
 }
 
-/// The renewer. It ends the subscription once `coordinator` has ended and every lease is released, or at the deadline.
+/// Returns the future that runs the renewer. During a close, the future ends the subscription once `coordinator` has
+/// exited and every lease is released, or at the close's deadline.
 pub(crate) fn run(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -115,6 +119,8 @@ pub(crate) fn run(
 }
 
 impl LeaseRenewer {
+    /// Maintains the leases until the subscription starts to close, then releases them and finishes the subscription.
+    /// If that takes longer than the drain plus `CLOSE_MARGIN`, aborts the coordinator and finishes anyway (L9).
     async fn run(mut self, coordinator: JoinHandle<()>) {
         let context = Arc::clone(&self.context);
         let _exit_guard = RenewerExitGuard { context: Arc::clone(&context), shards: Arc::clone(&self.shards) };
@@ -130,14 +136,15 @@ impl LeaseRenewer {
             () = self.release_all(&mut coordinator) => return self.finish(),
             () = context.lifecycle.wait_drain_end() => {}
         }
-        // The margin counts from now, so a runtime that was blocked at the end of the drain still stores checkpoints.
+        // The margin counts from now, so that checkpoints are still stored if the runtime was blocked when the drain
+        // ended.
         self.unbounded_from = Some(Instant::now() + FINAL_WRITES_DELAY);
         _ = timeout(CLOSE_MARGIN, self.release_all(&mut coordinator)).await;
         abort.abort();
         self.finish();
     }
 
-    /// Leaves all shards, and works until their leases are released.
+    /// Drains all shards, and keeps making store calls until the coordinator has exited and all leases are released.
     ///
     /// # Cancel safety
     ///
@@ -146,7 +153,8 @@ impl LeaseRenewer {
         let until = self.context.lifecycle.wait_closing().await;
         if !coordinator.is_terminated() {
             self.drain_all(until);
-            // Once the coordinator has ended, in whatever way, it takes no more leases.
+            // The coordinator may still take leases until it exits, for whatever reason. So wait for it, and then drain
+            // again.
             select! {
                 biased;
                 _ = coordinator => {}
@@ -155,29 +163,30 @@ impl LeaseRenewer {
         }
         self.drain_all(until);
         self.work_until(|shards| !shards.all().iter().any(|shard| shard.view().is_held())).await;
-        // A cancelled call that still computes would write after those of the program's next subscription (B14).
+        // Wait for cancelled parallel calls that are still running. Otherwise their writes could follow the writes of
+        // the program's next subscription (B14).
         self.context.pipeline.parallel_polls.close();
         self.context.pipeline.parallel_polls.wait().await;
     }
 
-    /// Stops reading every shard. Open deliveries may be settled until then.
+    /// Stops reading every shard. Deliveries in flight may still be settled before `until`.
     fn drain_all(&self, until: Instant) {
         for shard in self.shards.all() {
             shard.leave(LeaveReason::Drain { until });
         }
     }
 
-    /// Makes the calls that are due, until no call is in flight and the shards are done.
+    /// Runs the event loop that makes the due store calls, until no store call is in flight and `done` returns `true`.
     async fn work_until(&mut self, done: impl Fn(&Shards) -> bool) {
         let context = Arc::clone(&self.context);
         let mut scan_interval = interval(context.settings.round_interval());
         scan_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // With a call in flight it cannot be done. Testing that first spares checking every shard after each call.
+        // Test `in_flight` first, because `done` may visit every shard and the loop runs after each call.
         while !(self.in_flight.is_empty() && done(&self.shards)) {
             select! {
                 biased;
-                // Rounds go before responses: a busy user can produce responses without an end, and renewals depend on
-                // the rounds.
+                // Scans take priority over responses: a busy pipeline can produce an endless stream of responses, and
+                // renewals depend on the scans.
                 _ = scan_interval.tick() => self.scan_all_shards(),
                 Some(response) = self.in_flight.next() => self.on_response(*response),
                 Some(shard) = self.position_updates.next() => self.dispatch(&shard),
@@ -187,7 +196,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Checks the shards that asked for a write at once.
+    /// Dispatches the calls of `shards`, which woke the renewer to request an immediate write.
     fn dispatch_woken(&mut self, shards: &BTreeSet<ShardId>) {
         for shard_id in shards {
             if let Some(shard) = self.shards.get(shard_id) {
@@ -196,7 +205,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Checks the shards that are due, or will be within a few milliseconds.
+    /// Dispatches the calls of the shards that are due now or within `TIMER_SLACK`.
     fn dispatch_due(&mut self) {
         for shard_id in self.due.take_due(Instant::now() + TIMER_SLACK) {
             if let Some(shard) = self.shards.get(&shard_id) {
@@ -205,7 +214,8 @@ impl LeaseRenewer {
         }
     }
 
-    /// Checks every shard: it finds acks, which notify nobody, and new leases.
+    /// Checks every shard for a due call. This periodic scan picks up acks, which do not wake the renewer, and newly
+    /// taken leases.
     fn scan_all_shards(&mut self) {
         let now = Instant::now();
         for shard in self.shards.all() {
@@ -214,7 +224,8 @@ impl LeaseRenewer {
         }
     }
 
-    /// Starts the call that is due for this shard, if there is one.
+    /// Starts the shard's position update and store call, if they are due. If no store call is due, or the call must
+    /// wait for [`MAX_BOUNDED_CALLS`], schedules the shard's next check instead.
     fn dispatch(&mut self, shard: &Arc<Shard>) {
         let now = Instant::now();
         if let Some((generation, update)) = shard.next_position_update(now) {
@@ -247,7 +258,8 @@ impl LeaseRenewer {
         );
     }
 
-    /// Applies the response to a call, and starts the next call for its shard.
+    /// Applies the response to a store call, and starts the shard's next call. If the call was bounded, gives its
+    /// capacity to a waiting shard.
     fn on_response(&mut self, (shard, op, sent_at, result): StoreResponse) {
         if result.is_ok() {
             self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
@@ -256,7 +268,7 @@ impl LeaseRenewer {
             Ok(Write::Applied(())) => self.on_write_applied(&shard, &op, sent_at),
             Ok(Write::Refused(row)) => self.on_write_refused(&shard, &op, row),
             Err(error) => {
-                // The coordinator reports an unreadable row, and does so less often.
+                // Unreadable rows are reported by the coordinator, at a lower rate.
                 if shard.on_store_failure(&op, &error, Instant::now()) && error.kind() != StoreErrorKind::UnreadableRow
                 {
                     shard.report_store_failure(op.store_op.description(), error);
@@ -276,6 +288,9 @@ impl LeaseRenewer {
         }
     }
 
+    /// Records a successful write in the shard. After storing a shard's end, wakes the coordinator to start the
+    /// children. After a release, ends the lease term, and requests a pass if the sink holds a higher epoch than the
+    /// released lease, so that the lease is taken again with a higher epoch.
     fn on_write_applied(&mut self, shard: &Shard, op: &InFlightOp, sent_at: Instant) {
         if !shard.on_store_success(op, sent_at) {
             return;
@@ -295,7 +310,11 @@ impl LeaseRenewer {
         }
     }
 
-    /// The lease belongs to another instance now.
+    /// Handles a write that the store refused, which means that this instance has lost the lease. `row` is the current
+    /// row, if it exists.
+    ///
+    /// Ends the lease term and reports `LeaseLost`, or fails the subscription with `DuplicateOwner` if another process
+    /// took the lease under the same owner id (E4). A refused release is not reported.
     fn on_write_refused(&mut self, shard: &Shard, op: &InFlightOp, row: Option<Lease>) {
         if !shard.is_held_under(&op.held) {
             return;
@@ -319,7 +338,8 @@ impl LeaseRenewer {
         }
     }
 
-    /// Retires a shard. While the subscription closes, its open deliveries go into the report.
+    /// Ends the shard's lease term. If the subscription is closing, first adds the shard's unsettled deliveries to the
+    /// close report.
     fn retire_shard(&mut self, shard: &Shard) {
         if !self.context.lifecycle.is_running() {
             shard.report_unsettled(&mut self.report);
@@ -327,6 +347,8 @@ impl LeaseRenewer {
         shard.end_lease_term();
     }
 
+    /// Completes the close report and ends the subscription with it. Shards whose leases are still held are reported as
+    /// unsaved.
     fn finish(mut self) {
         for shard in self.shards.all().into_iter().filter(|shard| shard.view().is_held()) {
             self.report.unsaved.push(shard.id.clone());
@@ -338,8 +360,8 @@ impl LeaseRenewer {
     }
 }
 
-/// Ends the subscription when its renewer ends in any way. So nobody is left waiting if a lease store panics or the
-/// runtime shuts down.
+/// Ends the subscription when the renewer exits for any reason, so that no caller waits forever if a lease store panics
+/// or the runtime shuts down.
 struct RenewerExitGuard {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -371,6 +393,8 @@ impl Drop for RenewerExitGuard {
     }
 }
 
+/// Writes a position update to the shard's sink, and records the result in the shard. Returns the shard, so that the
+/// renewer can dispatch its next call.
 async fn send_position_update(shard: Arc<Shard>, generation: u64, update: PositionUpdate) -> Arc<Shard> {
     if let Some(calls) = SinkCalls::for_shard(&shard) {
         shard.on_position_update_result(generation, &update, calls.update_position(&update).await);
@@ -378,7 +402,7 @@ async fn send_position_update(shard: Arc<Shard>, generation: u64, update: Positi
     shard
 }
 
-/// Makes one call on the store.
+/// Sends `op` to the lease store as a release, a checkpoint or a renewal, with a timeout.
 async fn call_store(context: &SubscriptionContext, op: &InFlightOp) -> Result<Write, StoreError> {
     let renewal = Renewal::default().with_weight(op.weight).with_quiet(op.mark.clone());
     let (name, renewal) = match &op.store_op {

@@ -1,15 +1,16 @@
-//! The shards of a stream, combined from several listings. Pure, with the time passed in.
+//! Tracks the shards of a stream, combined from several listings. The logic is pure: callers pass the time in.
 //!
-//! **Why several listings are combined.** A listing is eventually consistent. A shard that one listing lacks still
-//! exists. A shard that a parent's last page names exists before any listing shows it, and so does the parent of a new
+//! **Listings are combined because they are eventually consistent.** A shard that is missing from one listing may still
+//! exist. A shard that its parent's last page names exists before any listing shows it, and so does the parent of a new
 //! shard.
 //!
-//! **When a shard is removed.** One listing lacks it and the service denied that this shard exists (H6). Or two
-//! complete listings at least 10 s apart lack it, and no [`LookupResult`] has found it in between. Until then the shard stays
-//! here unchanged and its children wait for it.
+//! **Removing shards.** A shard is removed if it is missing from one listing and Kinesis has reported it as not found
+//! (H6). It is also removed if it is missing from two complete listings at least 10 s apart, and no lookup has found it
+//! in between (see [`LookupResult`]). Until then, the shard stays in the list unchanged, and its children wait for it.
 //!
 //! **Inferred shards.** A shard can be known before any listing shows it: from its lease row, or as the parent of a
-//! listed shard. It can be read once a listing, the last page of its parent or a lookup has shown that it exists.
+//! listed shard. Such a shard can be read once a listing, its parent's last page or a lookup has confirmed that it
+//! exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +18,19 @@ use tokio::time::{Duration, Instant};
 
 use crate::{kinesis::ListedShard, lease::Lease, position::Checkpoint, types::id::ShardId};
 
-/// How far apart two listings that lack a shard must be for the shard to count as removed.
+/// A shard counts as removed if it is missing from two listings that are at least this far apart.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// What Kinesis has answered about a shard that a listing lacks.
+/// The result of looking up, in Kinesis, a shard that is missing from a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LookupResult {
     Found,
     NotFound,
-    /// Kinesis refuses the call, as when a consumer with enhanced fan-out lacks the permission.
+    /// Kinesis refused the call, for example because a consumer with enhanced fan-out has no permission for it.
     Refused,
 }
 
-/// See the module.
+/// The known shards of a stream, merged from listings, lookups, parents' last pages and lease rows.
 #[derive(Debug, Default)]
 pub(crate) struct ShardList {
     shards: BTreeMap<ShardId, KnownShard>,
@@ -38,28 +39,31 @@ pub(crate) struct ShardList {
     change_count: u64,
 }
 
+/// A shard in the [`ShardList`], with the evidence for its existence.
 #[derive(Debug)]
 struct KnownShard {
     shard: ListedShard,
     source: ShardSource,
-    /// When a listing, the last page of its parent or a lookup last showed it. None for an inferred shard.
+    /// When a listing, the parent's last page or a lookup last showed the shard. `None` for an inferred shard.
     seen_at: Option<Instant>,
-    /// When the first of the consecutive listings that lack it was done. A lookup that finds it resets this.
+    /// When the first of the consecutive listings that omit the shard completed. A lookup that finds the shard resets
+    /// this field.
     missing_since: Option<Instant>,
 }
 
-/// Where the description of a shard comes from.
+/// Where the description of a shard came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ShardSource {
-    /// A listing, or the last page of its parent.
+    /// A listing, or the last page of the shard's parent.
     Kinesis,
-    /// Its lease row.
+    /// The shard's lease row.
     Row,
-    /// A new child names it, so its own parents are unknown. It is probably new too, and about to be listed.
+    /// A new child names the shard as a parent, so the shard's own parents are unknown. The shard is probably new too,
+    /// and about to be listed.
     Child,
-    /// As `Child`, after a lookup has found it.
+    /// Like `Child`, but a lookup has found the shard.
     ChildAndLookup,
-    /// As `Child`, in the first listing. Such a parent has usually expired long ago.
+    /// Like `Child`, but the child is in the first listing. Such a parent has usually expired long ago.
     FirstListingChild,
 }
 
@@ -68,7 +72,8 @@ impl KnownShard {
         Self { shard, source: ShardSource::Kinesis, seen_at: Some(seen_at), missing_since: None }
     }
 
-    /// A shard that only its lease row or its children show.
+    /// Creates an entry for a shard that is known only from its lease row or its children. The shard is assumed to be
+    /// closed.
     fn inferred(id: &ShardId, parents: &[ShardId], source: ShardSource, missing_since: Instant) -> Self {
         let shard = ListedShard { id: id.clone(), parents: parents.to_vec(), closed: true, hash_keys: None };
         Self { shard, source, seen_at: None, missing_since: Some(missing_since) }
@@ -83,41 +88,42 @@ impl KnownShard {
 #[derive(Debug)]
 pub(crate) struct RemovedShard {
     pub(crate) shard: ShardId,
-    /// The shard was never listed: only its row or its children showed it.
+    /// Whether the shard was never listed, and was known only from its row or its children.
     pub(crate) was_inferred: bool,
-    /// If a lookup has removed the shard, the time from which the listings alone would have removed it.
+    /// If a lookup removed the shard, the earliest time at which the listings alone would have removed it. A deferred
+    /// `ShardGone` is yielded at this time.
     pub(crate) report_at: Option<Instant>,
 }
 
 impl ShardList {
-    /// Every shard that was not removed, by id.
+    /// Returns every shard that has not been removed, in order of id.
     pub(crate) fn shards(&self) -> impl Iterator<Item = &ListedShard> {
         self.shards.values().map(|known| &known.shard)
     }
 
-    /// The shards that can be read. An inferred shard is not among them: its children wait for it, but nothing reads
-    /// it.
+    /// Returns the shards that can be read. This excludes inferred shards, which are not read although their children
+    /// wait for them.
     pub(crate) fn takeable(&self) -> impl Iterator<Item = &ListedShard> {
         self.shards.values().filter(|known| !known.is_inferred()).map(|known| &known.shard)
     }
 
-    /// The shards that only a lease row or a child shows.
+    /// Returns the shards that are known only from a lease row or a child.
     pub(crate) fn inferred(&self) -> impl Iterator<Item = &ListedShard> {
         self.shards.values().filter(|known| known.is_inferred()).map(|known| &known.shard)
     }
 
-    /// The shards that the last listing lacks, and that no lookup has found since.
+    /// Returns the shards that are missing from the last listing and that no lookup has found since.
     pub(crate) fn missing(&self) -> impl Iterator<Item = &ShardId> {
         self.shards.iter().filter(|(_, known)| known.missing_since.is_some()).map(|(id, _)| id)
     }
 
-    /// The shards that only their children describe, so that their parents are unknown.
+    /// Returns the shards that only their children describe, and whose own parents are therefore unknown.
     pub(crate) fn with_unknown_parents(&self) -> impl Iterator<Item = &ShardId> {
         let is_named_by_child = |known: &KnownShard| !matches!(known.source, ShardSource::Kinesis | ShardSource::Row);
         self.shards.iter().filter(move |(_, known)| is_named_by_child(known)).map(|(id, _)| id)
     }
 
-    /// What is known of this shard.
+    /// Returns the description of `shard`, if the shard is known and has not been removed.
     pub(crate) fn get(&self, shard: &ShardId) -> Option<&ListedShard> {
         self.shards.get(shard).map(|known| &known.shard)
     }
@@ -126,18 +132,19 @@ impl ShardList {
         self.shards.contains_key(shard)
     }
 
-    /// Whether the shard is among the [`takeable`](Self::takeable) ones.
+    /// Returns whether `shard` is [`takeable`](Self::takeable).
     pub(crate) fn is_takeable(&self, shard: &ShardId) -> bool {
         self.shards.get(shard).is_some_and(|known| !known.is_inferred())
     }
 
-    /// Whether the shard existed and was removed. A shard that was never seen may just be newer than the last listing.
+    /// Returns whether `shard` existed and was removed. A shard that was never seen does not count, because it may just
+    /// be newer than the last listing.
     pub(crate) fn is_removed(&self, shard: &ShardId) -> bool {
         self.removed.contains(shard) && !self.contains(shard)
     }
 
-    /// Whether the shard was seen so recently that no instance can consider it removed yet. A removed shard may have
-    /// had a row that was deleted.
+    /// Returns whether `shard` was seen so recently that no instance can consider it removed yet. Otherwise a missing
+    /// lease row may mean that the shard was finished and its row deleted.
     pub(crate) fn was_seen_recently(&self, shard: &ShardId, now: Instant) -> bool {
         self.shards
             .get(shard)
@@ -145,7 +152,8 @@ impl ShardList {
             .is_some_and(|seen_at| now < seen_at + REMOVAL_GRACE_PERIOD)
     }
 
-    /// Counts the shards that appeared, were closed or were removed. While the number stays the same, nothing is new.
+    /// Returns a counter that increases whenever a listing shows that a shard appeared, was closed or was removed. An
+    /// unchanged value means that the listings showed nothing new.
     pub(crate) fn change_count(&self) -> u64 {
         self.change_count
     }
@@ -154,16 +162,19 @@ impl ShardList {
         self.shards.is_empty()
     }
 
-    /// A page of a listing under way showed the shard at this time.
+    /// Records that a page of the listing in flight showed `shard` at time `at`. Has no effect on unknown or inferred
+    /// shards.
     pub(crate) fn record_sighting(&mut self, shard: &ShardId, at: Instant) {
         if let Some(known) = self.shards.get_mut(shard) {
             known.seen_at = known.seen_at.map(|seen_at| seen_at.max(at));
         }
     }
 
-    /// Applies a complete listing that was made between these two times, and returns the shards that it proves removed.
-    /// Each shard comes with the time when its page came.
-    /// `denied` tells whether the service denied that this shard exists.
+    /// Applies a complete listing that ran from `started_at` to `finished_at`, and returns the shards that it proves
+    /// removed.
+    ///
+    /// Each shard in `listing` comes with the time when its page arrived. `is_not_found` returns whether Kinesis has
+    /// reported a shard as not found.
     pub(crate) fn apply_listing(
         &mut self,
         listing: Vec<(ListedShard, Instant)>,
@@ -178,7 +189,7 @@ impl ShardList {
                 missing.remove(&known.shard.id).filter(|previous| previous.source == ShardSource::Kinesis)
             {
                 self.change_count += u64::from(previous.shard.closed != known.shard.closed);
-                // Its parent may have named it while the listing was under way.
+                // The parent's last page may have named the shard while the listing was in flight.
                 known.seen_at = known.seen_at.max(previous.seen_at);
             } else {
                 self.change_count += 1;
@@ -209,22 +220,23 @@ impl ShardList {
         for (id, lookup) in lookups {
             let Some(known) = self.shards.get_mut(&id) else { continue };
             let is_removed = match lookup {
-                // The last listing may still show the parents of a new shard as open. So the shard is read only if
-                // another listing lacks it too.
+                // The last listing may still show the parents of a new shard as open. So the shard stays inferred, and
+                // is read only if it is missing from another listing too.
                 LookupResult::Found if known.source == ShardSource::Child => {
                     known.source = ShardSource::ChildAndLookup;
                     known.missing_since = None;
                     false
                 }
                 LookupResult::Found => {
-                    // An inferred shard has only been assumed to be closed.
+                    // For an inferred shard, `closed` was only an assumption.
                     let is_listed_as_closed = known.source == ShardSource::Kinesis && known.shard.closed;
                     known.shard.closed = is_listed_as_closed || parents.contains(&id);
                     known.seen_at = Some(now);
                     known.missing_since = None;
                     false
                 }
-                // Kinesis may deny a new shard for a moment, and a listed shard after the stream was recreated.
+                // Remove only inferred shards that are not new. Kinesis may briefly report a new shard as not found,
+                // and does so for a listed shard after the stream was recreated.
                 LookupResult::NotFound => {
                     known.is_inferred() && matches!(known.source, ShardSource::Row | ShardSource::FirstListingChild)
                 }
@@ -240,7 +252,8 @@ impl ShardList {
         removed
     }
 
-    /// Adds the parents that the `first` listing, made at that time, names and lacks, unless they have `rows`.
+    /// Adds, as inferred shards, the parents that `first_listing` names but does not contain, except for the shards in
+    /// `rows`, which have lease rows. `listed_at` is the time of that listing.
     pub(crate) fn add_unlisted_parents(
         &mut self,
         first_listing: &[ListedShard],
@@ -253,13 +266,15 @@ impl ShardList {
         }
     }
 
-    /// Forgets the parents that the first listing lacks and that are not `needed`, as if it had not named them.
+    /// Forgets the parents that were missing from the first listing and are not in `needed`, as if the listing had
+    /// never named them.
     pub(crate) fn forget_unlisted_parents(&mut self, needed: &[ShardId]) {
         let needed: BTreeSet<&ShardId> = needed.iter().collect();
         self.shards.retain(|id, known| known.source != ShardSource::FirstListingChild || needed.contains(id));
     }
 
-    /// Adds the parents of new shards: the listings missed those that they did not show.
+    /// Adds the `parents` of new shards as inferred shards, unless they are already known or removed. The listings must
+    /// have missed such parents.
     fn add_parents(&mut self, parents: impl IntoIterator<Item = ShardId>, now: Instant) {
         for id in parents {
             if !self.removed.contains(&id) {
@@ -270,7 +285,7 @@ impl ShardList {
         }
     }
 
-    /// Adds shards that the last page of their parent named, before any listing shows them.
+    /// Adds child shards that their parent's last page named, before any listing shows them.
     pub(crate) fn add_children(&mut self, children: &[ListedShard], now: Instant) {
         for shard in children {
             if self.shards.get(&shard.id).is_none_or(|known| known.source != ShardSource::Kinesis) {
@@ -280,8 +295,11 @@ impl ShardList {
         }
     }
 
-    /// Adds the shards of rows that the first listing, made at that time, lacks: it may have missed them. A shard that
-    /// was not read to its end although a child of it was read had been removed before, so it is not added.
+    /// Adds the unknown shards in `rows` as inferred shards that are missing since `listed_at`, because the listing may
+    /// have missed them.
+    ///
+    /// Skips a shard that was not read to its end although one of its children was read. Such a shard must have been
+    /// removed earlier.
     pub(crate) fn add_from_rows(&mut self, rows: &[&Lease], listed_at: Instant) {
         let read = rows.iter().filter(|row| !matches!(row.checkpoint, None | Some(Checkpoint::Since(_))));
         let with_read_child: BTreeSet<&ShardId> = read.flat_map(|row| &row.parents).collect();
@@ -291,7 +309,7 @@ impl ShardList {
         }
     }
 
-    /// Adds the shards of rows that exist and are malformed, if the first listing, made at that time, lacks them.
+    /// Adds the unknown `shards`, whose rows are malformed, as inferred shards that are missing since `listed_at`.
     pub(crate) fn add_unreadable<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>, listed_at: Instant) {
         for id in shards {
             self.shards.entry(id.clone()).or_insert_with(|| KnownShard::inferred(id, &[], ShardSource::Row, listed_at));

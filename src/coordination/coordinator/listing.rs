@@ -1,12 +1,11 @@
-//! Listing the shards, looking up those that a listing lacks, and checking whether the stream is still the same.
+//! Lists the shards, looks up shards that are missing from a listing, and checks whether the stream was recreated.
 //!
-//! **A shard that ends during a listing triggers another listing,** because the one under way was requested before the
-//! end. Two kinds of children need no listing: those that the last page of the parent named, and those whose other
-//! parents ended earlier.
+//! **A shard that ends during a listing triggers another listing,** because the listing in flight was requested before
+//! the shard ended. A child needs no listing if its parent's last page named it, or if its other parents ended earlier.
 //!
-//! **Checking the stream's creation time is done on request, not as a routine.** A refused position, a shard that is
-//! not found and an expired iterator each request it. The next listing then calls DescribeStreamSummary as well; one
-//! such call answers any number of failures in a row.
+//! **The stream's creation time is checked on request, not routinely.** A refused position, a shard that is not found
+//! and an expired iterator each request the check. The next listing then also calls DescribeStreamSummary, and that
+//! single call covers any number of consecutive failures.
 
 use std::sync::{Arc, Mutex};
 
@@ -29,11 +28,13 @@ use crate::{
     util::mutex::lock,
 };
 
-/// How long a pass waits for all its lookups. It opens no shard meanwhile, and `subscribe` waits only 5 s (L5).
+/// How long a pass waits for all its lookups. The pass opens no shard in the meantime, and `subscribe` waits only 5 s
+/// (L5).
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks Kinesis whether it has these shards. A shard has no result if its call fails transiently or takes too long, and
-/// the next pass asks again.
+/// Checks whether each of `shards` exists in Kinesis, by requesting an iterator for it.
+///
+/// A shard is omitted from the result if its call fails transiently or times out. The next pass looks it up again.
 pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, LookupResult)> {
     let look_up = |shard: ShardId| async move {
         let Err(failure) = context.service.get_shard_iterator(&context.stream, &shard, &Origin::Latest).await else {
@@ -50,7 +51,8 @@ pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>)
     lookups.take_until(timeout(LOOKUP_TIMEOUT, context.lifecycle.wait_closing())).collect().await
 }
 
-/// Lists the shards, and checks the stream's creation time first if a failed call requested that. Reports a failure.
+/// Lists the shards, and reports the error if the listing fails. Fetches the stream's creation time first if a failed
+/// call has requested a stream check.
 pub(super) async fn list(
     context: Arc<SubscriptionContext>,
     sightings: Sightings,
@@ -69,7 +71,10 @@ pub(super) async fn list(
     ListingResult { started_at, created, shards: shards.ok() }
 }
 
-/// When the stream was created. A failure of this call is not reported: the listing that follows reports it.
+/// Returns the stream's creation time in Unix milliseconds, or `None` if it is unavailable.
+///
+/// If the call fails, the check is requested again. The error is not reported here, because the listing that follows
+/// reports it.
 async fn fetch_creation_time(context: &SubscriptionContext) -> Option<i64> {
     let described = context.service.describe(&context.stream).await;
     if described.is_err() {
@@ -78,6 +83,8 @@ async fn fetch_creation_time(context: &SubscriptionContext) -> Option<i64> {
     described.ok()?.created_at
 }
 
+/// Lists all shards. Fails with `StreamGone` if both the listing and a describe call find that the stream does not
+/// exist, and with `List` for any other failure.
 async fn list_or_detect_deletion(
     context: &SubscriptionContext,
     sightings: &Sightings,
@@ -97,10 +104,10 @@ async fn list_or_detect_deletion(
     Err(KinesisError::List { stream, source: failure })
 }
 
-/// The shards that the pages of a listing under way have shown, each with the time when its page came.
+/// The shards seen so far by the listing in flight, each with the time when its page arrived.
 pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
 
-/// All shards of the stream, page by page.
+/// Fetches every page of the listing, and adds each page's shards to `sightings` as the page arrives.
 async fn list_all_pages(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, ServiceFailure> {
     let mut pages = ListingPages::default();
     loop {

@@ -1,16 +1,18 @@
-//! Opening shards: taking their leases or moving them, and starting their readers.
+//! Opens shards: takes their leases or repositions them, and starts their readers.
 //!
-//! **A take is one conditional write** on the row as it was last seen; it raises the epoch. From the sending time of
-//! each successful write, the lease is valid for its time to live. After that the instance delivers nothing of the
-//! shard until a renewal succeeds. The renewer makes all further writes, also for a shard that is not read.
+//! **A take is a single conditional write** that requires the row to be as it was last seen, and raises the epoch. The
+//! lease is valid for its TTL, counted from when the last successful write was sent. After that, the instance delivers
+//! no records of the shard until a renewal succeeds. The renewer makes all later writes, even for a shard that is not
+//! read.
 //!
-//! **The first iterator is fetched before `subscribe` or a seek returns,** so the tip of a shard is that very time. A
-//! reader that begins later opens at the row's time, which is a little earlier.
+//! **The first iterator is fetched before `subscribe` or a seek returns,** so `latest` means the shard's tip at exactly
+//! that time. A reader that starts later opens at the timestamp in the lease row, which is slightly earlier.
 //!
-//! **Before closing, a take without a response is repeated once** (L9). While the subscription runs, its next read of
-//! the lease table shows what became of the take. On closing there is no next read, and a lease that was taken after
-//! all would stand idle for its time to live. The second take is either applied, or refused with the row that shows the
-//! first one. The instance releases the lease in both cases, and a write that is still on its way arrives too late.
+//! **A take without a response is repeated once on close** (L9). While the subscription runs, the next read of the
+//! lease table shows whether the take was applied. On close there is no next read, so a lease that was in fact taken
+//! would stay unused for its TTL. The repeated take is either applied, or refused with a row that shows the first take.
+//! The instance releases the lease in both cases, and if the first write is still in transit, its condition no longer
+//! holds when it arrives.
 
 use std::{
     collections::BTreeSet,
@@ -52,19 +54,19 @@ use crate::{
     util::clock::DualInstant,
 };
 
-/// How many throttled calls for the iterator of a seek are retried before its shard stays where it is. All shards of
-/// the stream ask at once.
+/// How many times a throttled call for a seek's iterator is retried before the shard keeps its old position. All shards
+/// of the stream make this call at the same time.
 const MAX_THROTTLED_RETRIES: u32 = 10;
 
-/// See the module.
+/// Executes the planner's `OpenStep`s: takes leases, sets start positions and starts readers.
 pub(super) struct ShardOpener {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     pages_sender: mpsc::UnboundedSender<PageStream>,
     pub(super) unconfirmed: UnconfirmedTakes,
-    /// The shards whose last take has failed, and that this instance still tries to take.
+    /// The shards whose last take failed and that this instance is still trying to take.
     failed_takes: BTreeSet<ShardId>,
-    /// The shards that are ready and have no row, as of this pass.
+    /// The shards that are ready to be read and have no lease row, as of the current pass.
     pub(super) shards_without_row: BTreeSet<ShardId>,
 }
 
@@ -84,7 +86,8 @@ impl ShardOpener {
         }
     }
 
-    /// Makes the steps. Those that have not begun when the subscription closes are left out.
+    /// Executes `steps` concurrently, and returns each step with its outcome. Steps that have not started when the
+    /// subscription closes are skipped, and omitted from the result.
     pub(super) async fn open_all(&mut self, mut steps: Vec<OpenStep>) -> Vec<(OpenStep, OpenOutcome)> {
         for step in steps.iter_mut().filter(|step| step.purpose == OpenPurpose::Resume && step.acks.is_none()) {
             step.acks = step.take.as_ref().and_then(|take| self.unconfirmed.acks_for(take));
@@ -103,7 +106,8 @@ impl ShardOpener {
                 self.failed_takes.insert(step.shard.id.clone());
             }
         }
-        // Each pass repeats the takes that are still wanted. Only a shard without a row may wait for a listing first.
+        // Every pass repeats the takes that are still needed, so clear an earlier failure that did not recur. The
+        // exception is a shard without a row, whose take may be waiting for a listing.
         for id in failed_before {
             if self.shards_without_row.contains(&id) {
                 self.failed_takes.insert(id);
@@ -116,6 +120,7 @@ impl ShardOpener {
         outcomes.into_iter().flatten().map(|(step, outcome, _)| (step, outcome)).collect()
     }
 
+    /// Executes one step: takes the lease if necessary, then opens the shard at the step's position.
     async fn open(&self, step: &OpenStep) -> OpenOutcome {
         let shard = self.shards.get_or_insert(&self.context, &step.shard.id);
         shard.update_from_listing(&step.shard, None);
@@ -124,7 +129,8 @@ impl ShardOpener {
         {
             return outcome;
         }
-        // A take is never abandoned for a close, and the renewer releases all that was taken. All else can be.
+        // A close never cancels a take, so that the renewer releases every lease that was taken. The rest of the step
+        // can be cancelled.
         select! {
             biased;
             _ = self.context.lifecycle.wait_closing() => OpenOutcome::Interrupted,
@@ -132,6 +138,10 @@ impl ShardOpener {
         }
     }
 
+    /// Sends `take` to the lease store, and starts the shard's lease term if the take is applied.
+    ///
+    /// Returns the step's final outcome as `Err` if the take is refused or fails, or if the row's checkpoint differs
+    /// from the checkpoint that the step resumes from.
     async fn take_lease(&self, shard: &Shard, take: &Take, step: &OpenStep) -> Result<(), OpenOutcome> {
         let sent = DualInstant::now();
         let lease = match self.context.call_store_with_timeout("take", self.context.store.take(take)).await {
@@ -149,7 +159,8 @@ impl ShardOpener {
         self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
         self.context.pipeline.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
         shard.start_lease_term(&lease, step.acks.as_ref(), sent.adjusted_for_suspension());
-        // Somebody changed the checkpoint and not the counter. The next pass plans with the new one.
+        // The checkpoint was changed without incrementing the row's counter, so the take still succeeded. Release the
+        // lease: the next pass plans with the new checkpoint.
         if step.purpose == OpenPurpose::Resume && lease.checkpoint.as_ref() != Some(&step.position.checkpoint) {
             shard.leave(LeaveReason::Drain { until: Instant::now() });
             return Err(OpenOutcome::Interrupted);
@@ -157,6 +168,11 @@ impl ShardOpener {
         Ok(())
     }
 
+    /// Opens a shard whose lease this instance holds: starts a generation at the step's position, starts a reader if
+    /// the step has one, and waits for the row writes that the step requires.
+    ///
+    /// To reposition a shard that is already being read, fetches the new iterator first, so that a failure leaves the
+    /// shard at its old position.
     async fn open_held(&self, shard: &Arc<Shard>, step: &OpenStep) -> OpenOutcome {
         let mut opened_source = None;
         if let (None, Some(_), OpenPurpose::Reset(deadline)) = (&step.take, &step.reader, step.purpose) {
@@ -179,21 +195,25 @@ impl ShardOpener {
             return OpenOutcome::Interrupted;
         };
         if step.purpose == OpenPurpose::TentativeInitial {
-            // The take has not stored the place. The renewer keeps trying if this takes longer.
+            // The take did not store the start position, so wait for the renewer to store it. The renewer keeps
+            // retrying after the timeout.
             let stored = opened.progress.wait_for(|stored| stored.is_start_stored.then_some(()));
             let _ = timeout(self.context.settings.renew_interval, stored).await;
         }
         if let Some((opening, plan)) = opened.opening.clone().zip(step.reader.clone()) {
             let reader = self.build_reader(shard, opening, (step, plan), opened_source).await;
-            // It fails only if the subscription was dropped, and then no one needs the pages.
+            // Sending fails only if the subscription was dropped, and then the pages are not needed.
             let _ = self.pages_sender.send(page_stream(reader));
         }
         self.wait_until_stored(opened, step.purpose).await
     }
 
-    /// Finds the place for a shard that is being read, which stays where it is if there is none. None if the reader can
-    /// find it later as well: with enhanced fan-out the service may refuse it for some seconds, and only the tip and
-    /// the number of a record cannot wait.
+    /// Opens a read source at `origin` for a shard that is already being read, and retries throttled calls. On an
+    /// error, the shard keeps its old position.
+    ///
+    /// Returns `None` if opening is left to the reader. With enhanced fan-out, the service may refuse a new
+    /// subscription for a few seconds, so only the origins that cannot wait are opened here: the tip and a sequence
+    /// number.
     async fn open_seek_source(
         &self,
         shard: &Shard,
@@ -205,7 +225,8 @@ impl ShardOpener {
         let mut throttles = 0;
         loop {
             match read_source::open(&self.context, &shard.id, origin, INITIAL_SILENCE_TIMEOUT).await {
-                // A shard is in use while the subscription that it still reads from is younger than some seconds.
+                // `NotReady`: the shard is in use while its current fan-out subscription is less than a few seconds
+                // old.
                 Err(failure)
                     if matches!(failure.kind(), FailureKind::Throttled | FailureKind::NotReady)
                         && throttles < MAX_THROTTLED_RETRIES =>
@@ -218,8 +239,10 @@ impl ShardOpener {
         }
     }
 
-    /// The reader of a step. Unless it is `placed` or `subscribe` waits, its own task fetches the first iterator, so
-    /// that a slow call delays no other shard.
+    /// Builds the reader for a step, and logs any warning about its start position.
+    ///
+    /// The reader uses `opened_source` if there is one. Otherwise the first iterator is fetched here only while
+    /// `subscribe` is waiting. Later, the reader's own task fetches it, so that a slow call delays no other shard.
     async fn build_reader(
         &self,
         shard: &Arc<Shard>,
@@ -261,7 +284,8 @@ impl ShardOpener {
         reader
     }
 
-    /// Waits until the row holds the place of a reset, and a little for the release of a lease that is not needed.
+    /// Waits until the lease row stores the position of a reset, and returns the step's outcome. If the shard is not
+    /// going to be read, also waits up to one renewal interval for its lease to be released.
     async fn wait_until_stored(
         &self,
         OpenedGeneration { opening, progress }: OpenedGeneration,
@@ -280,19 +304,22 @@ impl ShardOpener {
             }
         }
         if opening.is_none() {
-            // The renewer keeps trying if this takes longer.
+            // The progress closes when the lease is released. The renewer keeps retrying after the timeout.
             let _ = timeout(self.context.settings.renew_interval, progress.wait_for(|_| None::<()>)).await;
         }
         OpenOutcome::Done
     }
 
-    /// Repeats each take without a response once, which shows who has the lease, and releases it.
+    /// Repeats each take that got no response, to find out who holds the lease, and releases the lease if this instance
+    /// does. Called once, on close (L9).
     pub(super) async fn release_unconfirmed(&mut self) {
         let unconfirmed = self.unconfirmed.drain(Instant::now(), self.context.settings.lease_ttl);
         let this = &*self;
         stream::iter(unconfirmed).for_each_concurrent(MAX_CONCURRENT_CALLS, |take| this.retake_and_release(take)).await;
     }
 
+    /// Repeats a take that got no response. If either attempt was applied, starts a lease term and drains the shard
+    /// immediately, so that the renewer releases the lease.
     async fn retake_and_release(&self, SentTake { take, acks, .. }: SentTake) {
         let sent = DualInstant::now();
         let lease = match self.context.call_store_with_timeout("take", self.context.store.take(&take)).await {

@@ -1,9 +1,10 @@
-//! What an instance does that reaches the lease store and could not read from Kinesis (R10): see
+//! Read probes, for an instance that can reach the lease store but failed to read from Kinesis (R10). See
 //! [`read_health`](crate::state::service::read_health).
 //!
-//! **A trial is one small read of a shard that another instance holds.** With enhanced fan-out, it first asks whether
-//! the service would accept a subscription. Without trials, an instance without leases would never learn that it can
-//! read again, since a healthy fleet leaves no lease free. A trial needs no lease, because its records are dropped.
+//! **A read probe is one small read of a shard that another instance holds.** With enhanced fan-out, the probe first
+//! checks whether the service would accept a subscription. Without probes, an instance with no leases could never
+//! detect that it can read again, because a healthy fleet leaves no lease free. A probe needs no lease, because its
+//! records are discarded.
 
 use std::sync::Arc;
 
@@ -23,22 +24,23 @@ use crate::{
 /// Users filter logs by target, so the target does not follow the path of this module.
 const LOG_TARGET: &str = "kinesis_stream::coordination::coordinator::trial";
 
-/// After this time without an answer, a trial read has failed.
+/// A read probe fails if it gets no response within this time.
 const READ_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a trial showed.
+/// The result of a successful read probe.
 enum ReadProbeOutcome {
-    /// A read was good.
+    /// A read succeeded.
     ReadSucceeded,
-    /// The service would accept a subscription. That says nothing about its events.
+    /// The service would accept a subscription. This does not prove that the subscription's events would arrive.
     RequestAccepted,
 }
 
-/// Makes a trial read of this shard.
+/// Runs a read probe on `shard`, and records the result in the subscription's read health. After a success, requests a
+/// pass, so that the instance can take leases again.
 pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
     let outcome = match timeout(READ_PROBE_TIMEOUT, probe_shard(&context, &shard)).await {
         Ok(Ok(outcome)) => Ok(outcome),
-        // The service answered. A reader does not fail on this either (R9).
+        // A throttled call did reach the service. Readers do not count throttling as a failure either (R9).
         Ok(Err(failure)) if failure.kind() == FailureKind::Throttled => Ok(ReadProbeOutcome::RequestAccepted),
         Ok(Err(failure)) => Err(ErrorChain(&failure).to_string()),
         Err(_) => Err(format!("no answer within {READ_PROBE_TIMEOUT:?}")),
@@ -55,8 +57,10 @@ pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
     context.wakeups.request_pass();
 }
 
-/// Tries what a reader would do. A real subscription would take the shard from the instance that reads it, so with
-/// enhanced fan-out this only asks.
+/// Makes the calls that a reader would make, and discards the records.
+///
+/// With enhanced fan-out, a real subscription would take the shard away from the instance that reads it, so this makes
+/// a dry run instead. If the dry run fails and `or_polling` is set, falls back to a polling read.
 async fn probe_shard(context: &SubscriptionContext, shard: &ShardId) -> Result<ReadProbeOutcome, ServiceFailure> {
     if let Some(current_consumer) = context.fan_out_consumer.get() {
         let mut subscribe_check = context.service.subscribe_dry_run(&current_consumer.arn, shard).await;
@@ -64,7 +68,8 @@ async fn probe_shard(context: &SubscriptionContext, shard: &ShardId) -> Result<R
             .as_ref()
             .is_err_and(|failure| matches!(failure.kind(), FailureKind::NotFound | FailureKind::ConsumerNotFound));
         if is_missing {
-            // Readers look for a consumer that was registered again. This instance has none.
+            // The fan-out consumer may have been registered again. Readers normally detect that, but this instance has
+            // no readers.
             match consumer::refresh(context, &current_consumer).await {
                 Ok(true) => {
                     if let Some(new) = context.fan_out_consumer.get() {
@@ -82,7 +87,7 @@ async fn probe_shard(context: &SubscriptionContext, shard: &ShardId) -> Result<R
     }
     let response = context.service.get_shard_iterator(&context.stream, shard, &Origin::Latest).await?;
     context.service.read(&context.stream, &response.iterator, 1).await?;
-    // Readers still try enhanced fan-out first.
+    // With enhanced fan-out, a successful poll proves less, because readers still try to subscribe first.
     Ok(if context.fan_out_consumer.get().is_some() {
         ReadProbeOutcome::RequestAccepted
     } else {

@@ -1,4 +1,5 @@
-//! The writes on rows that this instance does not hold: requests for shards (E5), and ends and deletions (H6).
+//! Writes to lease rows that this instance does not hold: hand-over requests (E5), and the shard ends and row deletions
+//! for removed shards (H6).
 
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -12,16 +13,17 @@ use crate::{
     util::truncate::truncate,
 };
 
-/// How often a request is made or taken back whose row changes meanwhile. Its owner writes once per renewal or
-/// checkpoint.
+/// The maximum number of attempts to make or withdraw a request while the row keeps changing. The owner changes the row
+/// with every renewal or checkpoint.
 const MAX_WRITE_ATTEMPTS: u32 = 5;
 
-/// Requests these leases.
+/// Requests a hand-over of the lease in each of `rows`, concurrently.
 pub(super) async fn request_leases(context: &SubscriptionContext, rows: Vec<Lease>) {
     stream::iter(rows).for_each_concurrent(MAX_CONCURRENT_CALLS, |row| request_lease(context, row)).await;
 }
 
-/// Requests one lease, also if its owner renews it meanwhile.
+/// Writes a hand-over request into `row`, and retries if the owner only renewed the lease in the meantime. Failures are
+/// only logged.
 async fn request_lease(context: &SubscriptionContext, mut row: Lease) {
     let shard_id = row.key.shard.clone();
     for _ in 0..MAX_WRITE_ATTEMPTS {
@@ -47,12 +49,12 @@ async fn request_lease(context: &SubscriptionContext, mut row: Lease) {
             }
         }
     }
-    // The next pass requests it again if the fleet is still uneven.
+    // The next pass requests the shard again if the fleet is still unbalanced.
     tracing::debug!(shard = %shard_id, "the row changed, so the shard was not requested");
 }
 
-/// Takes back what this instance asked for and did not get, because it closes. A shard that its owner releases from
-/// now on is free for all at once.
+/// Withdraws all pending hand-over requests of this instance when it closes. A shard that its owner releases afterwards
+/// is then immediately free for any instance, instead of being reserved for this instance.
 pub(super) async fn withdraw_all(context: &SubscriptionContext) {
     let rows = match context
         .call_store_with_timeout("read_leases", context.store.read_leases(&context.consumer, &context.stream))
@@ -67,10 +69,12 @@ pub(super) async fn withdraw_all(context: &SubscriptionContext) {
     stream::iter(requested).for_each_concurrent(MAX_CONCURRENT_CALLS, |row| withdraw_request(context, row)).await;
 }
 
+/// Removes this instance's hand-over request from `row`, and retries while the row changes but still holds the request.
+/// Failures are only logged.
 async fn withdraw_request(context: &SubscriptionContext, mut row: Lease) {
     for _ in 0..MAX_WRITE_ATTEMPTS {
         match context.call_store_with_timeout("withdraw_ask", context.store.withdraw_ask(&row.key, row.seen())).await {
-            // The owner wrote meanwhile.
+            // The owner wrote to the row in the meantime, so retry with the newer row.
             Ok(Write::Refused(Some(newer))) if newer.wanted_by == row.wanted_by => row = newer,
             Ok(Write::Applied(()) | Write::Refused(_)) => return,
             Err(error) => {
@@ -83,8 +87,10 @@ async fn withdraw_request(context: &SubscriptionContext, mut row: Lease) {
     }
 }
 
-/// Stores the end of each of these shards that Kinesis denies. One that only the listings lack must still be read.
-/// After a failure, the next start reports the shard again.
+/// Stores `SHARD_END` in each of `rows` whose shard Kinesis reports as not found (H6).
+///
+/// A shard that is merely missing from the listings must still be read, so each shard is looked up first. Failures are
+/// ignored: the next start then reports the lost shard again.
 pub(super) async fn store_shard_ends(context: &SubscriptionContext, rows: Vec<Lease>) {
     let end = |row: Lease| async move {
         let lookup = context.service.get_shard_iterator(&context.stream, &row.key.shard, &Origin::Latest);
@@ -104,7 +110,7 @@ pub(super) async fn store_shard_ends(context: &SubscriptionContext, rows: Vec<Le
     stream::iter(rows).for_each_concurrent(MAX_CONCURRENT_CALLS, end).await;
 }
 
-/// Deletes these rows. The pass after the next listing tries again where that fails.
+/// Deletes `rows` concurrently. A failed deletion is retried by the pass that follows the next listing.
 pub(super) async fn delete_rows(context: &SubscriptionContext, rows: Vec<Lease>) {
     let delete = |row: Lease| async move {
         if let Err(error) = context.call_store_with_timeout("delete", context.store.delete(&row.key, row.seen())).await

@@ -1,4 +1,4 @@
-//! The positions of a start and of a seek, by the service's clock (R6, A6).
+//! Resolves the positions of a start and of a seek against the service's clock (R6, A6).
 
 use tokio::{
     sync::oneshot,
@@ -17,37 +17,39 @@ use crate::{
     util::clock,
 };
 
-/// How long a seek waits for the service's time.
+/// How long a seek waits for the call that fetches the service's time.
 const SERVICE_TIME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A position to move to, and the channel for the result.
+/// A request to seek to `position`, with the channel for its result.
 #[derive(Debug)]
 pub(crate) struct SeekRequest {
     pub(crate) position: KinesisPosition,
     pub(crate) done: oneshot::Sender<Result<(), KinesisError>>,
 }
 
-/// The stream as it was when the subscription began.
+/// The stream's creation time and the service's clock, captured when the subscription started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StreamStartInfo {
-    /// When the stream was created.
+    /// When the stream was created, in Unix milliseconds.
     created: Option<i64>,
     present: ServiceNow,
-    /// When `present` was noted.
+    /// When `present` was captured.
     captured_at: Instant,
 }
 
 impl StreamStartInfo {
-    /// A stream that was created at this time, in Unix milliseconds.
+    /// Captures `present` as the service's current time. `created` is the stream's creation time, in Unix milliseconds.
     pub(crate) fn new(present: ServiceNow, created: Option<i64>) -> Self {
         Self { created, present, captured_at: Instant::now() }
     }
 
-    /// The present by the service's clock, as far as it is known without a call.
+    /// Estimates the service's current time without a call, by advancing the captured time on the local clock.
     pub(crate) fn present(&self) -> ServiceNow {
         self.present.advanced_by(self.captured_at.elapsed())
     }
 
+    /// Resolves the initial position (`latest` by default) and the forced start, if any, against the service's time at
+    /// the start of the subscription.
     pub(super) fn planner_start(
         &self,
         StartSettings { forced, initial, is_initial_ago }: StartSettings,
@@ -61,10 +63,11 @@ impl StreamStartInfo {
         }
     }
 
-    /// The position of a seek. A time that is slightly ahead becomes the service's present, and is waited for.
+    /// Resolves the position of a seek. A timestamp slightly in the future is clamped to the service's current time,
+    /// and the call waits until that time has certainly passed.
     ///
-    /// Only a position that depends on the present is worth a call: a host that was suspended knows no more than a time
-    /// that the service has passed.
+    /// Fetches the service's time only if the position depends on it. The local estimate is not enough in that case:
+    /// after the host was suspended, the estimate is only a lower bound.
     pub(super) async fn resolve_seek(
         self,
         context: &SubscriptionContext,
@@ -86,7 +89,8 @@ impl StreamStartInfo {
         if !wait.is_zero() {
             sleep(wait).await;
         }
-        // No time that was counted on: a clock that runs fast would move the tip past records.
+        // Use only a time that the service reported, not an extrapolation: a fast local clock would put the tip too
+        // late and skip records.
         let confirmed_time = ServiceNow::new(context.service_clock.last_reported(), clock::unix_millis()).at_least;
         Ok(ResolvedStart::new(position, false, tip_timestamp(confirmed_time)))
     }

@@ -1,4 +1,5 @@
-//! Takes without a response: which of them a close repeats (L9), and which acks they have inherited (A17). Pure.
+//! Tracks takes that got no response: which takes a close must repeat (L9), and which remembered acks they inherited
+//! (A17). The logic is pure.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +10,20 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A take, with the acks of the last owner.
+/// A take that was sent, with the acks that the previous owner stored in the row.
 pub(super) struct SentTake {
     pub(super) take: Take,
     pub(super) acks: Option<QuietMark>,
     pub(super) sent_at: Instant,
 }
 
-/// See the module.
+/// The takes that got no response, and that the lease store may or may not have applied.
 #[derive(Default)]
 pub(super) struct UnconfirmedTakes {
-    /// The takes since the leases were read last.
+    /// The unconfirmed takes sent since the lease table was last read.
     sent: Vec<SentTake>,
-    /// The epoch that an applied take has left, and its acks. The mark in the row is invalid under that epoch.
+    /// For each take that turned out to be applied, the epoch that it produced and the acks that it inherited. The acks
+    /// are kept here because the mark in the row is not valid under the new epoch.
     inherited_acks: BTreeMap<ShardId, (u64, QuietMark)>,
 }
 
@@ -30,7 +32,10 @@ impl UnconfirmedTakes {
         self.sent.push(take);
     }
 
-    /// Forgets the takes, but keeps the acks of those that these rows show to be applied, until the next owner comes.
+    /// Checks the unconfirmed takes against freshly read `rows`, and then forgets the takes.
+    ///
+    /// If a row shows that its take was applied, the take's inherited acks are kept until the lease gets its next
+    /// owner.
     pub(super) fn resolve<'a>(&mut self, rows: impl Iterator<Item = &'a Lease>) {
         for row in rows {
             let shard = &row.key.shard;
@@ -44,22 +49,25 @@ impl UnconfirmedTakes {
         self.sent.clear();
     }
 
-    /// The acks for a take that directly follows an applied one.
+    /// Returns the inherited acks for `take`, if it directly follows an unconfirmed take that was applied.
     pub(super) fn acks_for(&self, take: &Take) -> Option<QuietMark> {
         let (epoch, acks) = self.inherited_acks.get(&take.key.shard)?;
         (*epoch == take.seen?.epoch).then(|| acks.clone())
     }
 
-    /// The takes that a close repeats. An expired take of a missing row is left out: another instance may have ended
-    /// the shard and deleted its row since, and the take would create it again.
+    /// Removes all unconfirmed takes, and returns the takes that a close must repeat.
+    ///
+    /// Omits a take that would create its row and is older than `lease_ttl`. Another instance may have finished the
+    /// shard and deleted its row since then, and repeating the take would recreate the row.
     pub(super) fn drain(&mut self, now: Instant, lease_ttl: Duration) -> Vec<SentTake> {
         self.sent.drain(..).filter(|sent| sent.take.seen.is_some() || now - sent.sent_at <= lease_ttl).collect()
     }
 }
 
-/// Whether the row is as this take leaves it, apart from a request of another instance. One with further writes may be
-/// renewed by another process with the same owner id (E4). Before that process's first write, the row cannot tell the
-/// two takes apart.
+/// Returns whether `row` is exactly as `take` would leave it, apart from a hand-over request by another instance.
+///
+/// A row with further writes does not match, because another process with the same owner id may be renewing it (E4).
+/// Until that process's first write, its take is indistinguishable from `take`.
 pub(super) fn is_applied_in(take: &Take, row: &Lease) -> bool {
     let before = take.seen.unwrap_or(Seen::new(0, 0));
     let writes = 1 + u64::from(row.wanted_by.is_some());

@@ -1,12 +1,13 @@
-//! Fewer and cheaper reads of the table while the fleet is at rest (E9).
+//! Makes reads of the lease table cheaper and less frequent while the fleet is idle (E9).
 //!
-//! **A stale read decides nothing.** Once passes have found nothing to do for two TTLs, a routine pass becomes a
-//! *glance*: an eventually consistent read that only confirms that there is still nothing to do. If it shows anything
-//! else, a consistent read and a whole pass follow at once.
+//! **No decision is based on a stale read.** Once passes have found nothing to do for two TTLs, a routine pass makes
+//! only an eventually consistent read, to confirm that there is still nothing to do. If that read shows anything else,
+//! a consistent read and a full pass follow immediately.
 //!
-//! **Four owners keep watch.** They glance once per renewal interval, so a free or expired lease is taken as soon as in
-//! a fleet that never rests. The others glance a third as often. Every instance finds its own rank in the rows, and a
-//! watcher has no other duty or right. The order is that of a hash, because names tend to sort by availability zone.
+//! **Four owners act as watchers.** They read the table once per renewal interval, so a free or expired lease is taken
+//! as quickly as in a busy fleet. The other instances read a third as often. Every instance computes its own rank from
+//! the rows, and a watcher has no other special role. Owners are ranked by a hash of their id, because ids tend to sort
+//! by availability zone.
 
 use std::collections::BTreeSet;
 
@@ -20,12 +21,14 @@ use crate::{
     state::shard::ShardView,
 };
 
+/// How many owners keep reading the table at every renewal interval while the fleet is idle.
 const WATCHER_COUNT: usize = 4;
 
-/// The renewal intervals between two glances of an instance that does not keep watch. A lease lives at least as long.
+/// The number of renewal intervals between two reads by an idle instance that is not a watcher. A lease's TTL is at
+/// least this long.
 const IDLE_INTERVAL_MULTIPLIER: u32 = 3;
 
-/// For how long there has been nothing to do.
+/// Tracks how long passes have found nothing to do. The fleet counts as `Idle` after two TTLs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum FleetActivity {
     #[default]
@@ -35,7 +38,7 @@ pub(super) enum FleetActivity {
 }
 
 impl FleetActivity {
-    /// Enters whether a pass has left nothing to do.
+    /// Updates the state after a pass. Any pass with work left resets the state to `Busy`.
     pub(super) fn record_pass(&mut self, has_nothing_to_do: bool, settings: &Settings, now: Instant) {
         *self = match *self {
             _ if !has_nothing_to_do => Self::Busy,
@@ -45,18 +48,21 @@ impl FleetActivity {
         };
     }
 
-    /// How the next pass reads the rows.
+    /// Returns the consistency for the next read of the lease table.
     pub(super) fn consistency(self) -> Consistency {
         if self == Self::Idle { Consistency::Eventual } else { Consistency::Strong }
     }
 
-    /// The renewal intervals until the next routine pass.
+    /// Returns the number of renewal intervals until the next routine pass.
     pub(super) fn interval_multiplier(self, ctx: PassContext<'_>) -> u32 {
         if self == Self::Idle && !is_watcher(ctx) { IDLE_INTERVAL_MULTIPLIER } else { 1 }
     }
 }
 
-/// Under `max_leases` every instance keeps watch, because the first four may have no room.
+/// Returns whether this instance reads the table at every interval even while the fleet is idle, because its owner id
+/// has one of the [`WATCHER_COUNT`] lowest hashes.
+///
+/// With `max_leases`, every instance is a watcher, because the first four may have no capacity for another lease.
 fn is_watcher(PassContext { table, settings, .. }: PassContext<'_>) -> bool {
     let owners: BTreeSet<&str> =
         table.rows().filter(|row| !row.is_foreign).filter_map(|row| row.owner.as_deref()).collect();
@@ -65,7 +71,8 @@ fn is_watcher(PassContext { table, settings, .. }: PassContext<'_>) -> bool {
     settings.max_leases < usize::MAX || lower_ranked.count() < WATCHER_COUNT
 }
 
-/// Whether every lease is renewed by an owner who keeps it, and nothing fails or waits to be tidied up.
+/// Returns whether the fleet is in a steady state: every held lease is being renewed and is not requested, nothing is
+/// failing, and no cleanup is pending. A bounded read is never in a steady state.
 pub(super) fn is_steady_state(ctx: PassContext<'_>) -> bool {
     let PassContext { stream, table, local, settings, .. } = ctx;
     let is_steady = |row: &Lease| {

@@ -1,11 +1,13 @@
-//! What the lease rows say about the consumer's first start, from which `latest` and `ago` count (R5). Pure.
+//! Derives the time of the consumer's first start from the lease rows. `latest` and `ago` count from that time (R5).
+//! The logic is pure.
 //!
-//! The first start writes its time into the row of every shard, and a row keeps that time until the shard has a record.
-//! If one row is missing at a later start, opening its shard at the tip would skip a backlog. So the shard opens at the
-//! time that another row still has, or else at its oldest record.
+//! The first start writes its time into every shard's row, and a row keeps that time until the shard has a record. If a
+//! row is missing at a later start, opening its shard at the tip would skip a backlog. So the shard opens at the time
+//! that another row still holds, or else at its oldest record.
 //!
 //! **While an instance has such rows left to write, its other rows keep the time in the mark `began/1`.** Otherwise the
-//! first records of busy shards would erase the time, and an instance that joins just then would read old records.
+//! first records of busy shards would overwrite the time, and an instance that joined at that point would read old
+//! records.
 
 use super::io::{OpenPurpose, OpenStep};
 use crate::{
@@ -13,18 +15,19 @@ use crate::{
     position::Checkpoint,
 };
 
-/// When the consumer first started, as far as the rows tell.
+/// When the consumer first started, according to the lease rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstStart {
     /// No row has a checkpoint, so this start is the first.
     Now,
-    /// The first start began to read at this time, in Unix milliseconds.
+    /// The first start read from this time, in Unix milliseconds.
     At(i64),
-    /// No row has the time any more.
+    /// The consumer has started before, but no row still holds the time.
     Unknown,
 }
 
 impl FirstStart {
+    /// Finds the earliest start time that `rows` hold, either in a `began/1` mark or as a timestamp checkpoint.
     pub(super) fn from_rows(rows: &[&Lease]) -> Self {
         if rows.iter().all(|row| row.checkpoint.is_none()) {
             return Self::Now;
@@ -33,7 +36,7 @@ impl FirstStart {
         for row in rows {
             let marks = marks(row);
             times.extend(marks.started_at);
-            // The time in a row that was repositioned is that of the reset.
+            // The timestamp in a repositioned row comes from the reset, not from the first start.
             if marks.reposition.is_none() {
                 times.extend(row.checkpoint.as_ref().and_then(Checkpoint::time));
             }
@@ -42,13 +45,13 @@ impl FirstStart {
     }
 }
 
-/// The time of the first start, if one of these steps is to write it into a row.
+/// Returns the time of the first start, if any of `steps` writes that time into a row as its initial checkpoint.
 pub(super) fn time_to_store(steps: &[OpenStep]) -> Option<i64> {
     let initial_steps = steps.iter().filter(|step| step.purpose == OpenPurpose::Initial);
     earliest(initial_steps.filter_map(|step| step.position.checkpoint.time()))
 }
 
-/// The earliest time other than 0, which stands for the oldest record, as in the row of a child shard.
+/// Returns the earliest of `times`, ignoring 0. That value stands for the oldest record, as in a child shard's row.
 fn earliest(times: impl IntoIterator<Item = i64>) -> Option<i64> {
     times.into_iter().filter(|time| *time > 0).min()
 }

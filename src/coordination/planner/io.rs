@@ -1,4 +1,4 @@
-//! What goes into the planner, and what comes out.
+//! The planner's inputs and actions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,26 +25,26 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Something that happened.
+/// An event that the coordinator passes to the planner.
 #[derive(Debug)]
 pub(crate) enum PlannerInput {
-    /// The time of [`poll_timeout`](super::Planner::poll_timeout) has come.
+    /// The time returned by [`poll_timeout`](super::Planner::poll_timeout) has been reached.
     Timeout,
-    /// Another task asks for a pass over the rows.
+    /// Another task requested a pass over the lease rows.
     PassRequested,
-    /// A shard ended, or the service denied one.
+    /// A listing was requested, for example because a shard ended or Kinesis reported a shard as not found.
     ListingRequested { shard_ended: bool },
-    /// The user asks for a seek. [`Action::CompleteSeek`] answers it.
+    /// The user requested a seek. The planner replies with [`PlannerAction::CompleteSeek`].
     Seek(ResolvedStart),
-    /// The result of [`Action::ListShards`].
+    /// The result of [`PlannerAction::ListShards`].
     Listed(ListingResult),
-    /// The result of [`Action::ReadRows`].
+    /// The result of [`PlannerAction::ReadRows`].
     RowsRead(Result<Leases, StoreError>),
-    /// The results of [`Action::LookUp`]. A shard is missing if its call has failed and is worth repeating.
+    /// The results of [`PlannerAction::LookUp`]. A shard is omitted if its call failed and is worth retrying.
     LookedUp(Vec<(ShardId, LookupResult)>),
-    /// The results of [`Action::Open`]. A step is missing if the subscription closes.
+    /// The results of [`PlannerAction::Open`]. A step is omitted if the subscription closed before the step started.
     Opened(Vec<(OpenStep, OpenOutcome)>),
-    /// All actions up to [`Action::EndPass`] are done.
+    /// All actions up to [`PlannerAction::EndPass`] have been performed.
     PassEnded,
 }
 
@@ -52,30 +52,32 @@ pub(crate) enum PlannerInput {
 #[derive(Debug)]
 pub(crate) struct ListingResult {
     pub(crate) started_at: Instant,
-    /// When the stream was created. None if nothing requested the check, or if the service did not say.
+    /// When the stream was created. `None` if no stream check was requested, or if the service did not return the time.
     pub(crate) created: Option<i64>,
-    /// Each shard, and when its page came. None if the listing failed.
+    /// Each shard, with the time when its page arrived. `None` if the listing failed.
     pub(crate) shards: Option<Vec<(ListedShard, Instant)>>,
 }
 
-/// What this instance knows of itself at the time of an input.
+/// A snapshot of this instance's local state, taken for each planner input.
 #[derive(Debug, Default)]
 pub(crate) struct LocalState {
     pub(crate) shards: BTreeMap<ShardId, ShardView>,
-    /// The shards that the last pages of their parents named since the input before.
+    /// The child shards named by their parents' last pages since the previous input.
     pub(crate) children: Vec<ListedShard>,
-    /// The shards whose end the sink was found to lack since the input before, each with the epoch of its row.
+    /// The shards whose end was found to be missing from the sink since the previous input, each with its row's epoch.
     pub(crate) unfinished_in_sink: Vec<(ShardId, u64)>,
-    /// The shards that a listing under way has shown since the input before.
+    /// The shards seen by the listing in flight since the previous input, each with the time when its page arrived.
     pub(crate) sightings: Vec<(ShardId, Instant)>,
-    /// If this instance could not read: how long a lease must have stood free before it takes it (R10).
+    /// How long a lease must have been free before this instance takes it. Set only while this instance is unable to
+    /// read (R10).
     pub(crate) take_delay: Option<Duration>,
     pub(crate) is_read_probe_due: bool,
-    /// The shares of the other streams of this consumer that this instance reads, together (E7).
+    /// Each instance's share, summed over the consumer's other streams that this instance reads (E7).
     pub(crate) other_streams: LeaseShares,
-    /// The time from which their routine passes count their interval.
+    /// The common origin from which the subscriptions to all these streams schedule their routine passes, so that they
+    /// can share table reads. `None` if there is only one stream.
     pub(crate) schedule_origin: Option<Instant>,
-    /// The work that fails at present.
+    /// The kinds of work that are currently failing, each with how it can recover.
     pub(crate) failures: Vec<(SubscriptionWork, Recovery)>,
 }
 
@@ -89,56 +91,57 @@ impl LocalState {
     }
 }
 
-/// Something for the coordinator to do. It does them in order.
+/// An action for the coordinator to perform. The coordinator performs actions in order.
 #[derive(Debug)]
 pub(crate) enum PlannerAction {
     ListShards,
     ReadRows(Consistency),
-    /// Ask Kinesis whether it has these shards, which the last listing lacks.
+    /// Check whether these shards, which are missing from the last listing, exist in Kinesis.
     LookUp(Vec<ShardId>),
-    /// Keep the time of the consumer's first start in the held rows, or stop keeping it (R5).
+    /// Keep the time of the consumer's first start in the held rows, or stop keeping it if `None` (R5).
     KeepFirstStart(Option<i64>),
-    /// Take or move these shards, concurrently.
+    /// Take or reposition these shards, concurrently.
     Open(Vec<OpenStep>),
-    /// Ask the holders of these rows for their shards.
+    /// Request a hand-over from the owner of each of these rows.
     RequestLeases(Vec<Lease>),
     DeleteRows(Vec<Lease>),
-    /// Store the end of these shards, which are gone.
+    /// Store `SHARD_END` in these rows, whose shards are gone from the stream.
     StoreShardEnds(Vec<Lease>),
-    /// Read this shard once, which shows whether this instance can read again.
+    /// Read this shard once, to test whether this instance can read again.
     ProbeRead(ShardId),
-    /// List at once, and ask when the stream was created.
+    /// List the shards immediately, and fetch the stream's creation time.
     CheckStream,
-    /// Forget all about every shard: the stream was recreated.
+    /// Discard the state of every shard, because the stream was recreated.
     ResetAllShards,
-    /// A listing has ended, and these shards are closed. Shards whose readers gave up may be taken again.
+    /// A listing has ended: mark these shards as closed, and allow shards whose readers gave up to be taken again.
     ApplyListing(Vec<ShardId>),
-    /// The given shards are ready to be read. Each comes with its row, if it has one.
+    /// Record that these shards are ready to be read. Each shard comes with its lease row, if it has one.
     UpdateReadyShards(Vec<(ListedShard, Option<Lease>)>),
-    /// The given shards are read to their end, and a child of each is ready or done.
+    /// Record that these shards have been read to their end, and that each has a child that is ready or done.
     MarkFinishedParents(BTreeSet<ShardId>),
-    /// Stop reading a shard that left the stream.
+    /// Stop reading a shard that was removed from the stream.
     Leave(ShardId),
-    /// Hand the shard of this row over to the instance that asks for it.
+    /// Hand this row's shard over to the named instance, which requested it.
     HandOver(Lease, Arc<str>),
     Forget(ShardId),
     Report(Option<ShardId>, KinesisError),
-    /// Report a loss that a subscription which is not tolerant yields only at this time.
+    /// Report a loss. Unless the subscription is tolerant, it does not yield the error before the given time.
     ReportDeferred(Instant, KinesisError),
-    /// The error about a shard that its lease row holds back, if there is one.
+    /// Set or clear the error about a shard that cannot be read because of its lease row.
     SetHeldBackError(Option<KinesisError>),
     Fail(KinesisError),
     UpdateGauges(FleetGauges),
-    /// No call of this work is made, so no success would end an old failure.
+    /// Clear any recorded failure of this kind of work. No such calls are being made, so no success would ever clear
+    /// it.
     ClearFailure(SubscriptionWork),
-    /// Whether a bounded read has read everything.
+    /// Set whether a bounded read has read all its records.
     SetAllRead(bool),
     CompleteSeek(Result<(), KinesisError>),
     EndPass,
     ApplyStartDecision(StartDecision),
 }
 
-/// See [`UpdateGauges`](crate::state::context::gauges::UpdateGauges).
+/// New values for the subscription's [`Gauges`](crate::state::context::gauges::Gauges), computed by each pass.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FleetGauges {
     pub(crate) awaited: usize,
@@ -146,7 +149,7 @@ pub(crate) struct FleetGauges {
     pub(crate) has_live_peers: bool,
 }
 
-/// What `subscribe` does after a pass of the start.
+/// Whether `subscribe` returns, waits for another pass or fails, as decided after each startup pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartDecision {
     Started,
@@ -154,65 +157,68 @@ pub(crate) enum StartDecision {
     Failed,
 }
 
-/// Opening one shard at one place.
+/// The plan for opening one shard at one position.
 #[derive(Debug)]
 pub(crate) struct OpenStep {
     pub(crate) shard: ListedShard,
-    /// None if this instance holds the lease already.
+    /// The write that takes the lease. `None` if this instance already holds the lease.
     pub(crate) take: Option<Take>,
     pub(crate) position: OpeningPosition,
-    /// The move that the row records.
+    /// The last reposition recorded in the lease row.
     pub(crate) last_move: Option<RepositionMark>,
-    /// The settled records after the checkpoint, as the last owner has listed them (A17).
+    /// The records after the checkpoint that the previous owner listed as settled (A17).
     pub(crate) acks: Option<QuietMark>,
     pub(crate) purpose: OpenPurpose,
-    /// None if only the row is written, and the lease is released again.
+    /// How to start the reader. `None` if the step only writes the row and then releases the lease.
     pub(crate) reader: Option<ReaderPlan>,
 }
 
 /// Why a shard is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenPurpose {
-    /// To continue at the checkpoint of the shard's row.
+    /// The shard continues at the checkpoint in its row.
     Resume,
-    /// The shard's row has no checkpoint.
+    /// The shard's row has no checkpoint, so the shard opens at the initial position.
     Initial,
-    /// The shard's row has no checkpoint, and gets one that counts from this start. A sink of the user's may know the
-    /// shard from an earlier one, so the take stores no checkpoint, and the first write a tentative one.
+    /// The shard's row has no checkpoint, and the initial position is relative to this start. A custom sink may hold a
+    /// position for the shard from an earlier start, so the take stores no checkpoint, and the first write stores a
+    /// tentative checkpoint.
     TentativeInitial,
-    /// A seek or a forced start. The step is done once the row holds the place, and has failed at this time.
+    /// A seek or a forced start. The step succeeds once the row stores the position, and fails at the given deadline.
     Reset(Instant),
 }
 
-/// How a reader begins.
+/// The parameters with which a shard's reader starts.
 #[derive(Clone, Debug)]
 pub(crate) struct ReaderPlan {
-    /// What the answer of the sink decides, if there is a sink.
+    /// Whether the sink's position determines where the reader starts, if there is a sink.
     pub(crate) sink: SinkClaimMode,
-    /// No record behind the place arrived before this time (R14).
+    /// No record after the start position arrived before this time (R14).
     pub(crate) quiet_until: Option<i64>,
-    /// When a bounded read has stopped at the checkpoint (H7).
+    /// The time at which a bounded read stopped at the checkpoint (H7).
     pub(crate) stopped_at: Option<i64>,
-    /// `subscribe` has not returned, and waits for the first iterator until this time (L5).
+    /// Set while `subscribe` has not returned: the deadline until which it waits for the first iterator (L5).
     pub(crate) startup_deadline: Option<Instant>,
-    /// Without a checkpoint, the shard opens at its oldest record instead of at the consumer's first start (R5).
+    /// Whether the time of the consumer's first start is unknown, so that a shard without a checkpoint opens at its
+    /// oldest record instead (R5).
     pub(crate) is_first_start_unknown: bool,
 }
 
-/// What became of a step.
+/// The result of an [`OpenStep`].
 #[derive(Debug)]
 pub(crate) enum OpenOutcome {
     Done,
-    /// Another instance wrote to the row first. `is_taken`: it has taken the lease.
+    /// The take was refused, because another instance wrote to the row first. `is_taken` is whether that instance took
+    /// the lease.
     Refused {
         is_taken: bool,
     },
-    /// The take failed or was abandoned, so the store may have applied it.
+    /// The take failed or timed out, so the store may or may not have applied it.
     Unconfirmed(StoreError),
-    /// The lease ended before the row held the place.
+    /// The lease ended, or the subscription closed, before the step was complete.
     Interrupted,
-    /// The row does not hold the place in time.
+    /// The position was not stored in the row before the deadline.
     CheckpointNotStored(StoreError),
-    /// The shard has no iterator at the place, and stays where it was.
+    /// No iterator could be fetched for the new position, so the shard keeps its old position.
     IteratorFailed(ServiceFailure),
 }

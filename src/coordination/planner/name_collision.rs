@@ -1,7 +1,8 @@
-//! Lease rows that a live instance holds for another stream of the same name, as in another region (H7).
+//! Detects lease rows that a live instance holds for another stream of the same name, for example in another region
+//! (H7).
 //!
-//! Nobody reads those shards of this stream. The instances of a stream that was created again hold such rows too, but
-//! only until they notice, or their leases expire.
+//! No instance reads the affected shards of this stream. The instances of a recreated stream also hold such rows, but
+//! only until they notice the recreation or their leases expire.
 
 use tokio::time::Instant;
 
@@ -14,11 +15,11 @@ use crate::{
 /// Users filter logs by target, so the target does not follow the path of this module.
 const LOG_TARGET: &str = "kinesis_stream::coordination::planner::namesake";
 
-/// The cause that looks like a recreated stream, and its cure.
+/// Advice for error messages: a name collision looks like a recreated stream, and this text explains the fix.
 pub(super) const ADVICE: &str = "if streams of this name in several regions or accounts share the lease table, they \
                                  overwrite each other's checkpoints: subscribe to all but one by their ARNs";
 
-/// See the module.
+/// Tracks how long a live instance has held rows for another stream of the same name, and whether the error was logged.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum NameCollisionCheck {
     #[default]
@@ -28,7 +29,8 @@ pub(super) enum NameCollisionCheck {
 }
 
 impl NameCollisionCheck {
-    /// Enters the rows. Returns the error for the health, once such a row has outlasted two times to live.
+    /// Checks the latest rows for a name collision. Once a collision has lasted for two TTLs, logs it once, and returns
+    /// the error for the health status for as long as the collision lasts.
     pub(super) fn check(
         &mut self,
         PassContext { stream, table, settings, .. }: PassContext<'_>,

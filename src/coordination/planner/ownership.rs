@@ -1,22 +1,23 @@
-//! Which of the rows under this instance's owner id are its own (E4). Pure, with the time passed in.
+//! Determines which of the rows with this instance's owner id belong to this process (E4). The logic is pure: callers
+//! pass the time in.
 //!
-//! Two processes may run under one owner id, against the rules: for example, one was stopped and taken for dead.
+//! Two processes must not share an owner id, but it can happen, for example if a stopped process was presumed dead and
+//! replaced. The other process is then called a *duplicate*.
 //!
-//! **An instance decides whether a lease is its own by comparing epochs, not owner ids.** No two takes make the same
-//! epoch. Its own rows are those that it found at its first read of the table (left by an earlier process under the
-//! same id) and those that its own takes made. Any other row under its owner id belongs to a twin, a second process
-//! with the same id, and the instance treats it like any other owner's row: it waits until the lease expires. So a
-//! process that was stopped, and was replaced meanwhile, takes nothing from its replacement before it learns that it
-//! was fenced.
+//! **Ownership is decided by epoch, not by owner id.** No two takes produce the same epoch. An instance owns the rows
+//! with its id that it found at its first read of the table (left by an earlier process with the same id), and the rows
+//! that its own takes wrote. Any other row with its id belongs to a duplicate, and is treated like any other owner's
+//! row: the instance waits until the lease expires. So a process that was stopped and replaced takes no lease from its
+//! replacement before it detects that it was fenced.
 //!
-//! **How two twins end.** Two processes that hold nothing of each other would live on side by side. So the one that
-//! does not hold the first shard stops with `DuplicateOwner`.
+//! **One of two duplicates stops.** Two processes that never take each other's leases would otherwise both run forever.
+//! So the process that does not hold the first shard stops with `DuplicateOwner`.
 //!
-//! **The one case that an epoch does not decide** is a take whose response was lost; see `opener.rs`. If its write
-//! arrives late, the row looks like one of a twin. Nobody renews it, so it expires after a time to live. The same holds
-//! for a row of an earlier process under the same id, if the first read of the table missed it or its last write came
-//! later. Only a row that lives for twice as long shows a twin. Each row counts alone: two such takes, one after the
-//! other, show none.
+//! **The epoch is inconclusive for a take whose response was lost;** see `opener.rs`. If the write is applied late, the
+//! row appears to belong to a duplicate. No process renews that row, so it expires after one TTL. The same holds for a
+//! row of an earlier process with the same id, if the first read of the table missed the row or its last write arrived
+//! later. Therefore only a row that stays alive for two TTLs proves a duplicate. Each row is timed separately, so two
+//! such takes in sequence do not prove a duplicate.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,17 +29,19 @@ use crate::{
     types::id::ShardId,
 };
 
-/// See the module.
+/// Tracks the lease epochs that belong to this process, to distinguish its rows from the rows of another process with
+/// the same owner id.
 #[derive(Debug, Default)]
 pub(super) struct EpochOwnership {
     by_shard: BTreeMap<ShardId, OwnedEpochs>,
     has_adopted: bool,
-    /// The live rows under this owner id with their epochs, and since when every read of the table has shown them.
+    /// The unexpired rows with this owner id, each with its epoch and the time since which every table read has shown
+    /// it.
     rows_with_my_id: BTreeMap<ShardId, (u64, Instant)>,
 }
 
-/// The epochs of one shard's row that are this instance's own: before its last take, and after it. Until the take has a
-/// response, both are.
+/// The epochs of one shard's row that belong to this process: before its last take, and after it. Both count unless the
+/// take is known to have been refused.
 #[derive(Debug)]
 struct OwnedEpochs {
     before_take: Option<u64>,
@@ -46,7 +49,8 @@ struct OwnedEpochs {
 }
 
 impl EpochOwnership {
-    /// At the first read of the table, adopts the rows that an earlier process left under this owner id.
+    /// Adopts the rows that an earlier process left under the owner id `me`. Only the first call, for the first read of
+    /// the table, has an effect.
     pub(super) fn adopt(&mut self, rows: &[Lease], me: &Arc<str>) {
         if !self.has_adopted {
             self.has_adopted = true;
@@ -56,7 +60,7 @@ impl EpochOwnership {
         }
     }
 
-    /// Records that a take was sent.
+    /// Records that `take` was sent, so the epoch that it produces belongs to this process.
     pub(super) fn on_take_sent(&mut self, take: &Take) {
         let seen = take.seen.map_or(0, |seen| seen.epoch);
         let before_take = self.owns_epoch(&take.key.shard, seen).then_some(seen);
@@ -66,19 +70,19 @@ impl EpochOwnership {
         );
     }
 
-    /// Records that the take was refused.
+    /// Records that `take` was refused, so the epoch that it would have produced does not belong to this process.
     pub(super) fn on_take_refused(&mut self, take: &Take) {
         if let Some(owned) = self.by_shard.get_mut(&take.key.shard) {
             owned.after_take = None;
         }
     }
 
-    /// Forgets a shard that left the stream.
+    /// Forgets a shard that was removed from the stream.
     pub(super) fn forget(&mut self, shard: &ShardId) {
         self.by_shard.remove(shard);
     }
 
-    /// Whether a row under this owner id is this instance's own.
+    /// Returns whether `row`, which must have this instance's owner id, belongs to this process.
     pub(super) fn owns(&self, row: &Lease) -> bool {
         self.owns_epoch(&row.key.shard, row.epoch)
     }
@@ -87,19 +91,21 @@ impl EpochOwnership {
         self.by_shard.get(shard).is_some_and(|owned| [owned.before_take, owned.after_take].contains(&Some(epoch)))
     }
 
-    /// Whether a twin took the shard after this instance did.
+    /// Returns whether `row`, which must have this instance's owner id, has a newer epoch than this process's last
+    /// take. If so, a duplicate process has taken the shard.
     pub(super) fn is_overtaken(&self, row: &Lease) -> bool {
         let newest = self.by_shard.get(&row.key.shard).and_then(|owned| owned.after_take.max(owned.before_take));
         newest.is_some_and(|newest| newest < row.epoch)
     }
 
-    /// Checks the rows under this owner id whose owner is alive. Returns the row of a twin to which this instance
-    /// yields.
+    /// Returns a row of a duplicate process to which this process must yield, if there is one. `alive` contains the
+    /// unexpired rows with this instance's owner id.
     ///
-    /// Both processes see the same rows, and the one that holds the first row continues. A process that was overtaken
-    /// learns it from the row, so this decides between two that have taken nothing from each other.
+    /// Both processes see the same rows, and the process that holds the lowest shard id continues. A process whose
+    /// lease was taken by the other detects that with `is_overtaken`, so this function decides between two processes
+    /// that have taken no leases from each other.
     ///
-    /// The rows were read at `now`, and show the table as it was at `observed_until` or later.
+    /// The rows were received at `now`, and show the table as it was at `observed_until` or later.
     pub(super) fn find_winning_duplicate<'a>(
         &mut self,
         alive: impl Iterator<Item = &'a Lease>,
@@ -114,8 +120,9 @@ impl EpochOwnership {
         };
         self.rows_with_my_id = alive.iter().map(|row| (row.key.shard.clone(), (row.epoch, since(row)))).collect();
         let shard = |row: &&'a Lease| &row.key.shard;
-        // Leases that two twins keep taking from each other decide nothing.
-        // The own ones count a little earlier, so that two twins never yield to each other.
+        // Count only rows that kept their epoch for two TTLs, which excludes leases that the two processes keep taking
+        // from each other. This process's own rows count slightly earlier, so that both processes never yield at the
+        // same time.
         let is_renewed = |row: &&Lease| {
             let (ttl, (_, since)) = (effective_ttl(row.ttl, ttl), self.rows_with_my_id[&row.key.shard]);
             let head_start = if self.owns(row) { ttl / 3 } else { Duration::ZERO };

@@ -9,33 +9,36 @@ use crate::{
     types::id::ShardId,
 };
 
-/// How far the pass is.
+/// The stage of the current pass.
 #[derive(Debug)]
 pub(super) enum PassState {
-    /// The next one begins at this time.
+    /// No pass is in progress. The next pass starts at this time.
     Due(Instant),
     Reading(Consistency),
-    /// The rows took so long that the last listing is out of date for a shard without a row. Without waiting for
-    /// another one, a table that is always slow could miss the young listings again and again.
+    /// The table read was so slow that the last listing is too old to take a shard without a row. The pass keeps the
+    /// rows and waits for another listing, until the given time. Otherwise, with a table that is always slow, every
+    /// pass could find the listing too old.
     AwaitsListing(Leases, Instant),
-    /// Kinesis is being asked about shards that the last listing lacks.
+    /// The pass is looking up shards that are missing from the last listing.
     LookingUp,
-    /// Shards are being opened. These are the ones that this instance would take from others.
+    /// The pass is opening shards. The set contains the shards that this instance may request from other instances.
     Opening(BTreeSet<ShardId>),
     Ending,
 }
 
-/// What the last pass, or the one under way, has met.
+/// Facts about the pass in progress, or about the last pass.
 #[derive(Debug)]
 pub(super) struct PassInfo {
-    /// When the pass was triggered, and when it asked for the rows.
+    /// When the pass was triggered. During startup, this is when the last listing completed.
     pub(super) triggered_at: Instant,
+    /// When the pass requested the lease rows.
     pub(super) rows_requested_at: Instant,
-    /// A listing ended since the pass before.
+    /// Whether a listing has ended since the previous pass.
     pub(super) follows_listing: bool,
-    /// A take has no response.
+    /// Whether a take in this pass got no response.
     pub(super) has_unconfirmed_take: bool,
-    /// A row had changed and may still be free.
+    /// Whether a take was refused although the lease may still be free or a reset still needs the row, so that another
+    /// pass should follow soon.
     pub(super) needs_retry: bool,
 }
 

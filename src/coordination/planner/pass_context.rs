@@ -1,4 +1,4 @@
-//! All that a decision of one pass may look at.
+//! The read-only state on which the decisions of a pass are based.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::{
     types::id::ShardId,
 };
 
-/// What the planner knows between two inputs.
+/// The state that the planner keeps between inputs and exposes through a [`PassContext`].
 #[derive(Debug)]
 pub(super) struct PlannerState {
     pub(super) identity: SubscriptionIdentity,
@@ -36,7 +36,7 @@ impl PlannerState {
     }
 }
 
-/// See the module.
+/// A read-only view of the planner's state, combined with the instance's local state for the current input.
 #[derive(Clone, Copy)]
 pub(super) struct PassContext<'a> {
     pub(super) identity: &'a SubscriptionIdentity,
@@ -47,13 +47,14 @@ pub(super) struct PassContext<'a> {
 }
 
 impl PassContext<'_> {
-    /// The take of a row as it was seen. It stores `place` in the same step, if that is a time.
+    /// Builds the conditional write that takes the lease of `shard`, provided that its row is still as last seen. If
+    /// `checkpoint` is a timestamp, the same write stores it.
     pub(super) fn build_take(&self, shard: &ListedShard, checkpoint: Option<&Checkpoint>) -> Take {
         let SubscriptionIdentity { consumer, stream, owner } = self.identity;
         let row = self.table.row(&shard.id);
         let since = if let Some(Checkpoint::Since(millis)) = checkpoint { Some(*millis) } else { None };
-        // A row that the KCL has no progress in can say LATEST. If the KCL continued there after this library, it would
-        // miss records.
+        // A row in which the KCL has made no progress can hold the checkpoint LATEST. Clear it, because the KCL would
+        // miss records if it resumed from there after this library.
         let forgets_checkpoint = since.is_some() || self.stream.checkpoint(self.table, &shard.id).is_none();
         Take::new(LeaseKey::new(Arc::clone(consumer), Arc::clone(stream), shard.id.clone()), Arc::clone(owner))
             .with_ttl(Some(self.settings.lease_ttl))
@@ -66,7 +67,8 @@ impl PassContext<'_> {
             .with_epoch_above(self.local.view(&shard.id).sink_epoch())
     }
 
-    /// What the readers weigh against the answers of a sink.
+    /// Builds a snapshot of all shards and their rows. Readers compare it with the sink's positions to decide where to
+    /// resume (Z1).
     pub(super) fn family(&self) -> LineageSnapshot {
         let Self { stream, table, local, settings, .. } = *self;
         let member = |shard: &ShardId| {
@@ -93,10 +95,11 @@ impl PassContext<'_> {
         }
     }
 
-    /// Whether a bounded read has read all that this instance should read. A shard at its stop counts as at its tip.
+    /// Returns whether a bounded read has read everything that this instance is responsible for. A shard that has
+    /// reached its stop position counts as being at its tip.
     ///
-    /// The stream then ends once it has delivered everything. It waits for dead letters, also for one under way: if
-    /// that failed during the drain, its record would start over at the next start.
+    /// The stream then ends once it has delivered all records. It also waits for dead letters, including any in flight:
+    /// if such a write failed during the drain, its record would start over at the next start.
     pub(super) fn is_all_read(&self, readiness: &ReadinessMap) -> bool {
         let Self { table, local, .. } = self;
         let is_incoming = |row: &Lease| {
@@ -107,13 +110,15 @@ impl PassContext<'_> {
         };
         let is_read = |(shard, shard_readiness): (_, &ShardReadiness)| match shard_readiness {
             ShardReadiness::Skipped => true,
-            // The rows can show an end before its write returns, and only then are the children looked for.
+            // The rows can show a shard's end before the write returns, and the search for its children starts only
+            // after that.
             ShardReadiness::Done => !local.view(shard).is_held(),
-            // Above it is a shard that is ready or unreadable, and that one decides. If that one stopped, nothing below
-            // it is read. But another instance may have reopened the parent of a shard that is being read.
+            // An ancestor is ready or unreadable, and determines the result: if that ancestor has stopped, its
+            // descendants are not read. But this shard may already be being read, if another instance has reopened its
+            // parent.
             ShardReadiness::WaitsForParents(_) => !local.view(shard).counts_toward_max_leases(),
             ShardReadiness::Ready(_) => local.view(shard).is_at_tip() || table.is_held_by_live_peer(shard),
-            // Nobody can tell how far it was read.
+            // The shard's progress is unknown.
             ShardReadiness::Unreadable => false,
         };
         !table.rows().any(is_incoming) && readiness.iter().all(is_read)

@@ -1,20 +1,20 @@
-//! How soon a pass that an event asks for may follow the last one. Pure, with the time passed in.
+//! Rate limits the passes that events request. The logic is pure: callers pass the time in.
 //!
-//! Each pass reads all lease rows. A few requested passes start at once, so that the children of an ended shard start
-//! at once (H4). Where many shards ask again and again, for example because all their reads are refused, the passes
-//! keep a distance.
+//! Each pass reads all lease rows. A short burst of requested passes runs without delay, so that the children of an
+//! ended shard start immediately (H4). If many shards keep requesting passes, for example because all their reads are
+//! refused, the passes are spaced out.
 
 use tokio::time::{Duration, Instant};
 
-/// How many requested passes may follow each other at once.
+/// How many requested passes may run back to back without a delay.
 const MAX_BURST: u32 = 4;
 
-/// See the module.
+/// A rate limiter that allows a burst of [`MAX_BURST`] requested passes, and then one pass per `interval`.
 #[derive(Debug)]
 pub(super) struct PassRateLimiter {
-    /// The distance between two of many.
+    /// The interval between passes once the burst is used up.
     interval: Duration,
-    /// When as many passes will be due at this distance as were made.
+    /// The time at which the full burst is available again. Each pass moves it forward by `interval`.
     used_until: Instant,
 }
 
@@ -23,11 +23,11 @@ impl PassRateLimiter {
         Self { interval, used_until: now }
     }
 
-    /// Counts a pass that was asked for, if it may start now.
+    /// Acquires a permit for a requested pass, if the rate limit allows a pass at `now`.
     ///
     /// # Errors
     ///
-    /// Returns the time at which the pass may start, if it may not start now.
+    /// Returns the earliest time at which the pass may start, if that is later than `now`.
     pub(super) fn try_acquire(&mut self, now: Instant) -> Result<(), Instant> {
         let used_until = self.used_until.max(now);
         let burst_window = self.interval * (MAX_BURST - 1);

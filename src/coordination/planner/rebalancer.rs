@@ -1,20 +1,20 @@
-//! Requesting leases from other instances, and handing over the shards that they requested (E5).
+//! Requests leases from other instances, and hands over the shards that other instances requested (E5).
 //!
-//! **An instance asks only for shards that it would take at once** if the owner released them. A shard that it has not
-//! listed, or does not consider ready, counts for its owner and stays there. Otherwise an instance that cannot list its
-//! shards would have shards handed over to it and would leave them unread.
+//! **An instance requests only shards that it would take immediately** if the owner released them. A shard that the
+//! instance has not listed, or does not consider ready, counts toward its owner's share and does not move. Otherwise an
+//! instance that cannot list the shards would receive hand-overs and leave the shards unread.
 //!
 //! **A shard moves only when its owner releases it.** The owner stops reading, waits for the deliveries in flight (at
 //! most `drain_timeout`), stores the checkpoint and releases the lease. Records settled by then are not redelivered.
 //!
-//! **If the owner is dead, its lease expires as it would without the request.** The request moves the row's counter
-//! once, and `expiry` does not take that for a sign of life. If the owner lives and ignores the request, the request
-//! expires after `drain_timeout` plus a time to live, and the instance asks for another shard.
+//! **If the owner is dead, its lease expires as it would without the request.** The request increments the row's
+//! counter once, and `expiry` does not treat that as a write by the owner. If the owner is alive and ignores the
+//! request, the request times out after `drain_timeout` plus one TTL, and the instance requests another shard.
 //!
-//! **Weights count only if every owner writes them** (E8). An instance that counts shards would ask back what the
-//! others move by weight. An imbalance of weights must last before a shard moves, unless an instance has just joined or
-//! left, or this one has just gained or lost a shard. It is then evened out to well within the margin, so that noise
-//! does not reach the margin again.
+//! **Weights are used only if every owner writes them** (E8). Otherwise an instance that balances by lease count would
+//! request back the shards that the others move by weight. A load imbalance must persist before a shard moves, unless
+//! an instance has just joined or left, or this instance has just gained or lost a shard. The loads are then evened out
+//! to well within the trigger margin, so that noise does not trigger another move.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -28,11 +28,12 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The margin at which loads count as uneven, and the one to which they are then evened out.
+/// Loads count as uneven when they differ by more than this margin.
 const TRIGGER_MARGIN: BalanceBy = BalanceBy::Load(20);
+/// Uneven loads are evened out to within this margin.
 const TARGET_MARGIN: BalanceBy = BalanceBy::Load(10);
 
-/// The hand-over of every shard that another instance requested.
+/// Returns a `HandOver` action for each row with this instance's owner id that another instance has requested.
 pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = PlannerAction> {
     table.rows().filter(|row| table.has_my_owner_id(row)).filter_map(|row| {
         let requester = row.wanted_by.as_ref().filter(|requester| **requester != table.me)?;
@@ -40,26 +41,30 @@ pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = PlannerActi
     })
 }
 
-/// The shares of the stream.
+/// Decides which leases to request, and keeps the resulting shares of the stream.
 #[derive(Debug, Default)]
 pub(super) struct Rebalancer {
-    /// After the last pass, with what that has asked for.
+    /// Every instance's share after the last pass, including the shards which that pass requested.
     pub(super) shares: LeaseShares,
     imbalance: ImbalanceTracker,
 }
 
-/// Whether an imbalance of loads is more than noise.
+/// Distinguishes a lasting load imbalance from noise.
 #[derive(Debug, Default)]
 struct ImbalanceTracker {
-    /// Since when every pass has found this instance below its share.
+    /// The time since which every pass has found this instance below its fair share.
     since: Option<Instant>,
-    /// The instances at the last pass and the leases of this one, and when either last changed.
+    /// The set of instances and this instance's lease count, as of the last pass. `changed_at` is when either last
+    /// changed.
     members: (BTreeSet<Arc<str>>, usize),
     changed_at: Option<Instant>,
 }
 
 impl ImbalanceTracker {
-    /// Enters a pass. Returns whether shards should move.
+    /// Records the state seen by a pass, and returns whether shards should move.
+    ///
+    /// Shards move if the loads have been uneven for two `window`s, or if they are uneven and `members` changed within
+    /// the last `window`.
     fn should_rebalance(
         &mut self,
         is_uneven: bool,
@@ -76,7 +81,8 @@ impl ImbalanceTracker {
 }
 
 impl Rebalancer {
-    /// The rows whose leases this instance needs for the fleet to be even.
+    /// Returns the rows whose leases this instance should request to balance the fleet, and updates `shares`. Only
+    /// shards in `requestable` are chosen.
     pub(super) fn leases_to_request(&mut self, ctx: PassContext<'_>, requestable: &BTreeSet<ShardId>) -> Vec<Lease> {
         let PassContext { table, local, settings, .. } = ctx;
         let max_leases = if table.take_delay(local).is_some() { 0 } else { settings.max_leases };
@@ -87,8 +93,8 @@ impl Rebalancer {
         for held in &mut held {
             held.load = load(held.shard);
         }
-        // Under this owner id, `held` contains only the leases that others requested, and those of a twin. Some may
-        // have been released since the rows were read.
+        // For this owner id, `held` contains only the leases that other instances requested and the leases of a
+        // duplicate process. Some of them may have been released since the rows were read.
         let handed_over: BTreeSet<&ShardId> =
             held.iter().filter(|held| *held.owner == *table.me).map(|held| held.shard).collect();
         let own =
@@ -107,8 +113,10 @@ impl Rebalancer {
     }
 }
 
-/// Who holds the shard of a row, or is about to. For this instance's own shards, the row counts only if another
-/// instance requested the shard: the instance knows the others better from its own state.
+/// Determines from `row` who holds its shard, or is about to, and whether the shard can be requested.
+///
+/// Returns `None` if the row counts toward no instance's share. That includes this instance's own shards unless another
+/// instance has requested them, because the caller counts these shards from the more accurate local state.
 fn held_shard<'a>(ctx: PassContext<'_>, row: &'a Lease, requestable: &BTreeSet<ShardId>) -> Option<HeldShard<'a>> {
     let (table, shard, me) = (ctx.table, &row.key.shard, &*ctx.table.me);
     if row.is_ended() || !row.is_of_stream(ctx.stream.created) || table.is_expired(shard) {
@@ -119,10 +127,11 @@ fn held_shard<'a>(ctx: PassContext<'_>, row: &'a Lease, requestable: &BTreeSet<S
             (owner, HandOverRequest::Unmovable)
         }
         (Some(owner), Some(requester)) => (owner, HandOverRequest::By(requester)),
-        // Other instances count the rows of a twin for this owner id (E4). If this one did not, shards could move for
-        // ever, and no twin would keep a lease for long enough to be noticed.
+        // Exclude only this process's own rows. Other instances count the rows of a duplicate process toward this owner
+        // id (E4). If this instance did not, shards could move forever, and neither process would keep a lease long
+        // enough to be detected.
         (Some(owner), None) if owner == me && table.ownership.owns(row) => return None,
-        // Another program knows no requests, and may fail on a row that changed.
+        // Other clients, such as the KCL, ignore hand-over requests, and may fail if their row changes.
         (Some(owner), None) if requestable.contains(shard) && !row.is_foreign => (owner, HandOverRequest::None),
         (Some(owner), None) => (owner, HandOverRequest::Unmovable),
         (None, Some(requester)) if requester != me => (requester, HandOverRequest::By(requester)),

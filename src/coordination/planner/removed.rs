@@ -1,10 +1,12 @@
-//! Shards and rows that no longer belong to the stream (H6, H7).
+//! Handles shards and rows that no longer belong to the stream (H6, H7).
 //!
-//! **When a row is deleted.** The row of an ended shard is deleted only once the shard is gone (two complete listings
-//! at least 10 s apart lack it, or the service says so) and each of its children has a checkpoint.
+//! **Deleting rows.** The row of an ended shard is deleted only once the shard is gone and each of its children has a
+//! checkpoint. A shard is gone if it is missing from two complete listings at least 10 s apart, or if Kinesis reports
+//! it as not found.
 //!
-//! **When Kinesis is asked.** A listing lacks both a shard that has expired and a shard that it has merely missed. If
-//! the consumer may still need records of such a shard, a lookup tells the two apart before any shard is opened.
+//! **Looking up shards.** A shard can be missing from a listing because it has expired, or because the listing is
+//! incomplete. If the consumer may still need the shard's records, a lookup distinguishes the two cases before any
+//! shard is opened.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,7 +18,7 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The shards that the last listing lacks, and of which the consumer may still need records.
+/// Returns the shards that are missing from the last listing and whose records the consumer may still need.
 pub(super) fn shards_to_look_up(ctx: PassContext<'_>, resets: &PendingResets) -> Vec<ShardId> {
     let PassContext { stream, table, local, settings, .. } = ctx;
     if stream.shards.missing().next().is_none() {
@@ -25,7 +27,7 @@ pub(super) fn shards_to_look_up(ctx: PassContext<'_>, resets: &PendingResets) ->
     let readiness = stream.readiness(table, local, resets.progress_overrides(ctx)).unwrap_or_default();
     let is_needed = |shard: &&ShardId| match readiness.get(*shard) {
         Some(ShardReadiness::Ready(_) | ShardReadiness::WaitsForParents(_)) => true,
-        // A sink may lack the end of a shard without a row (Z1), and a reset reads finished shards again.
+        // A sink may be missing the end of a shard that has no row (Z1), and a reset reads finished shards again.
         Some(ShardReadiness::Skipped) => settings.resumes_from_sink() || resets.has_unplanned(),
         Some(ShardReadiness::Done) => resets.has_unplanned(),
         Some(ShardReadiness::Unreadable) | None => false,
@@ -33,10 +35,11 @@ pub(super) fn shards_to_look_up(ctx: PassContext<'_>, resets: &PendingResets) ->
     stream.shards.missing().filter(is_needed).cloned().collect()
 }
 
-/// Whether the subscription yields the losses that a lookup has found only later (H6).
+/// Returns whether the `ShardGone` errors for shards that a lookup found to be lost are deferred (H6). They are
+/// deferred if any ready shard is not a child of a lost shard.
 ///
-/// A loss normally precedes the records of the lost shard's children. But a job that exits at the error must first get
-/// the records of the other shards, or they expire too. A bounded read has its own rule for that (H7).
+/// The error normally precedes the records of the lost shard's children. But a job that exits on the error must first
+/// receive the other shards' records, or these records expire too. A bounded read has its own rule for this case (H7).
 pub(super) fn defers_losses(ctx: PassContext<'_>, resets: &PendingResets) -> bool {
     let PassContext { stream, table, local, settings, .. } = ctx;
     if stream.removed.is_empty() || settings.stop_at.is_some() {
@@ -51,7 +54,11 @@ pub(super) fn defers_losses(ctx: PassContext<'_>, resets: &PendingResets) -> boo
     ready.any(|shard| !shard.parents.iter().any(|parent| lost.contains(parent)))
 }
 
-/// What to do about a shard that was removed from the stream. None until a later pass shows whether its owner lives.
+/// Returns the actions for a shard that was removed from the stream: stop reading it, and report `ShardGone` if it was
+/// opened but not read to its end. With `defers_loss`, the report may be delayed.
+///
+/// Returns `None` if another instance holds the lease and it is not yet known whether that instance is alive. A later
+/// pass then decides.
 pub(super) fn removal_actions(
     ctx: PassContext<'_>,
     removed: &RemovedShard,
@@ -68,7 +75,7 @@ pub(super) fn removal_actions(
     }
     let was_opened = removed.was_inferred || has_other_owner || view.was_opened();
     let is_unread = row.is_some_and(|row| row.is_of_stream(stream.created) && !row.is_ended());
-    // An owner that lives reports the loss itself.
+    // A live owner reports the loss itself.
     let loss = (was_opened && is_unread && !table.is_held_by_live_peer(shard)).then(|| {
         let error = KinesisError::ShardGone { stream: Arc::clone(&ctx.identity.stream), shard: shard.clone() };
         tracing::error!(error = %ErrorChain(&error), "a shard is gone");
@@ -80,24 +87,29 @@ pub(super) fn removal_actions(
     Some(loss.into_iter().chain([PlannerAction::Leave(shard.clone())]).collect())
 }
 
-/// Ends the unread rows of the shards that were gone before this instance began, so that no later start reports them.
-/// This goes before their errors, at which the program may exit.
+/// Returns the action that stores `SHARD_END` for unfinished shards that were gone before this instance started, so
+/// that later starts do not report them again.
+///
+/// The action must precede the shards' `ShardGone` errors, on which the program may exit.
 pub(super) fn store_ends_action(PassContext { stream, table, .. }: PassContext<'_>) -> PlannerAction {
     let rows = stream.removed.iter().filter(|gone| gone.was_inferred).filter_map(|gone| table.row(&gone.shard));
     let free = rows.filter(|row| !table.has_other_owner(row) || table.is_expired(&row.key.shard));
     let unread = free.filter(|row| row.is_of_stream(stream.created) && !row.is_ended());
-    // A row without a creation time may be of an older stream. If this stream has yet to reach its id, an end in that
-    // row would skip a future shard.
+    // A row without a creation time may belong to an older stream. If this stream has not reached the row's shard id
+    // yet, storing `SHARD_END` there would skip a future shard.
     let is_past =
         |row: &&Lease| row.stream_created.is_some() || stream.shards.takeable().any(|listed| listed.id > row.key.shard);
     PlannerAction::StoreShardEnds(unread.filter(is_past).cloned().collect())
 }
 
-/// The rows of ended shards that were removed from the stream, once every child has a checkpoint, and the rows of an
-/// older stream whose shards this stream does not have. Its other rows follow once all root shards have begun: a child
-/// may wait long for its take, and each start until then would report the recreation.
+/// Returns the lease rows that can be deleted:
 ///
-/// While a row is unreadable there are none: its shard may be the child that still depends on another row.
+/// - The row of an ended shard that was removed from the stream, once every child has a checkpoint.
+/// - A row of an older stream, if its lease can be taken and this stream has no shard with its id.
+/// - Any other row of an older stream whose lease can be taken, once all root shards have a checkpoint. A child may not
+///   be taken for a long time, and until then every start would report that the stream was recreated.
+///
+/// Returns no rows while any row is unreadable, because its shard may be a child that still depends on another row.
 pub(super) fn stale_rows(PassContext { stream, table, .. }: PassContext<'_>) -> Vec<Lease> {
     if !table.unreadable.is_empty() {
         return Vec::new();
@@ -106,7 +118,8 @@ pub(super) fn stale_rows(PassContext { stream, table, .. }: PassContext<'_>) -> 
     let known = table.rows().map(|row| (&row.key.shard, &row.parents));
     let unread = listed.chain(known).filter(|(child, _)| table.row(child).is_none_or(|row| row.checkpoint.is_none()));
     let needed: BTreeSet<&ShardId> = unread.flat_map(|(_, parents)| parents).collect();
-    // A parent that nobody knows may descend from any row. Without that row, its children would open at `latest`.
+    // An unknown parent may descend from the shard of any row. If that row were deleted, the parent's children would
+    // open at `latest`.
     let is_lineage_known = needed.iter().all(|parent| stream.shards.contains(parent) || table.row(parent).is_some());
     let mut roots =
         stream.shards.shards().filter(|root| !root.parents.iter().any(|parent| stream.shards.contains(parent)));
@@ -124,8 +137,11 @@ pub(super) fn stale_rows(PassContext { stream, table, .. }: PassContext<'_>) -> 
     table.rows().filter(is_stale).cloned().collect()
 }
 
-/// The shards that left the stream and have no row any more. Every round walks all known shards, and a stream that is
-/// often resharded would leave ever more of them.
+/// Returns the shards whose local state can be dropped: they were removed from the stream, are not held, and have no
+/// row.
+///
+/// Every round of the renewer visits all known shards, and their number would grow without bound on a stream that is
+/// often resharded.
 pub(super) fn shards_to_forget(PassContext { stream, table, local, .. }: PassContext<'_>) -> Vec<ShardId> {
     let has_row = |shard| table.row(shard).is_some() || table.unreadable_row(shard).is_some();
     let gone = local.shards.iter().filter(|(shard, view)| stream.shards.is_removed(shard) && !view.is_held());

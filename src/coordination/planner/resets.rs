@@ -1,11 +1,11 @@
-//! The rows that a seek or a forced start has still to write (R6, A6).
+//! Tracks the lease rows that a *reset*, which is a seek or a forced start, still has to write (R6, A6).
 //!
-//! **Parents first.** A row is written once those of its parents are. So a child that any instance finds moved is below
-//! a parent that is open again, and waits for it.
+//! **Parents are written first.** A row is written only after its parents' rows. So any instance that sees a
+//! repositioned child also sees that its parent is open again, and makes the child wait for the parent.
 //!
-//! **A row that a live peer holds is not written,** nor are the unread rows below it: these are the peer's backlog. A
-//! forced start waits for two times to live whether an owner turns out to be dead (E5), and a seek until it has seen
-//! the owner write.
+//! **A row that a live peer holds is not written,** nor are the rows of its unread descendants, which are the peer's
+//! backlog. A forced start waits up to two TTLs in case an owner turns out to be dead (E5). A seek waits until it has
+//! observed a write by the owner.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,66 +36,68 @@ use crate::{
     types::id::ShardId,
 };
 
-/// How long a seek waits for the first listing, and how long for its iterators and writes. `subscribe` waits as long
-/// for the rows of a forced start.
+/// How long a seek waits for the first listing, and then again for its iterators and writes. `subscribe` waits equally
+/// long for the rows of a forced start.
 pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who asks for a reset.
+/// The operation that requested a reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResetCause {
-    /// `start_at`. It waits for owners until this time, and repeats failed writes without a limit.
+    /// `start_at`. The reset waits until this time for other owners' leases to expire, and retries failed writes
+    /// without limit.
     ForcedStart(Instant),
-    /// A seek, which fails at this time.
+    /// A seek, which fails at this deadline.
     Seek(Instant),
 }
 
-/// One row to write.
+/// The pending write of a new position into one lease row.
 #[derive(Debug)]
 struct RowReset {
     cause: ResetCause,
     position: OpeningPosition,
-    /// The row when the reset was planned.
+    /// The row as it was when the reset was planned.
     original_row: Option<Lease>,
     has_peer_held_ancestor: bool,
-    /// The change waits for another instance or a person, or is below a row that does.
+    /// Whether this write, or an ancestor's write, is waiting for another instance or for an operator.
     is_blocked: bool,
-    /// Why the last write of the row failed.
+    /// The error from the last failed write to the row.
     error: Option<StoreError>,
 }
 
-/// What becomes of a change whose parents are done.
+/// The next step for a row whose parents' rows have been written.
 enum RowResetStep {
     Write,
     Wait,
-    /// The shard belongs to another instance.
+    /// Leave the row unchanged, because the shard belongs to another instance.
     Skip,
     Fail(StoreError),
 }
 
-/// The seek under way.
+/// The state of the seek in progress.
 #[derive(Debug)]
 struct SeekProgress {
     target_shard: Option<ShardId>,
     failed: BTreeSet<ShardId>,
     iterator_failures: BTreeMap<ShardId, ServiceFailure>,
     store_error: Option<StoreError>,
-    /// An error about the seek as a whole.
+    /// An error that applies to the whole seek instead of to individual shards.
     error: Option<KinesisError>,
 }
 
-/// See the module.
+/// The seek and the forced start that are in progress, with the lease rows that they still have to write.
 #[derive(Debug, Default)]
 pub(super) struct PendingResets {
-    /// Resets that wait until shards and rows are known.
+    /// Resets that cannot be planned until the shards and rows are known.
     unplanned: Vec<(ResolvedStart, ResetCause)>,
     rows: BTreeMap<ShardId, RowReset>,
-    /// The changes that were sent since the rows were read, and the progress of those that are done.
+    /// The writes sent since the rows were last read. The value is the shard's new progress if the write succeeded.
     sent: BTreeMap<ShardId, Option<LeaseProgress>>,
     seek: Option<SeekProgress>,
 }
 
 impl PendingResets {
-    /// With the position of `start_at`, which waits for the owners of its shards until this time.
+    /// Creates the state, with a pending forced start if `forced` holds the position of `start_at`. The forced start
+    /// waits until `until` for other owners' leases to expire.
     pub(super) fn new(forced: Option<ResolvedStart>, until: Instant) -> Self {
         Self {
             unplanned: forced.map(|target| (target, ResetCause::ForcedStart(until))).into_iter().collect(),
@@ -103,7 +105,7 @@ impl PendingResets {
         }
     }
 
-    /// Begins a seek. None may be under way.
+    /// Starts a seek to `target`. No other seek may be in progress.
     pub(super) fn start_seek(&mut self, target: ResolvedStart, now: Instant) {
         let (target_shard, failed, iterator_failures) =
             (target.named_shard().cloned(), BTreeSet::new(), BTreeMap::new());
@@ -111,12 +113,12 @@ impl PendingResets {
         self.unplanned.push((target, ResetCause::Seek(now + RESET_TIMEOUT)));
     }
 
-    /// Whether nothing is left of any seek or forced start.
+    /// Returns whether no seek or forced start is in progress.
     pub(super) fn is_idle(&self) -> bool {
         self.unplanned.is_empty() && self.rows.is_empty() && self.sent.is_empty() && self.seek.is_none()
     }
 
-    /// Whether a seek or a forced start has yet to choose its shards.
+    /// Returns whether a seek or a forced start has not selected its shards yet.
     pub(super) fn has_unplanned(&self) -> bool {
         !self.unplanned.is_empty()
     }
@@ -125,29 +127,33 @@ impl PendingResets {
         self.seek.is_some()
     }
 
-    /// Whether the seek under way has rows left to write.
+    /// Returns whether the seek in progress still has rows to write.
     pub(super) fn is_writing_seek(&self) -> bool {
         let planned = self.rows.values().map(|reset| &reset.cause);
         self.unplanned.iter().map(|(_, cause)| cause).chain(planned).any(|cause| matches!(cause, ResetCause::Seek(_)))
     }
 
-    /// Whether rows are left to write that wait for nobody else.
+    /// Returns whether a reset is still unplanned, or has rows to write that are not blocked on another instance or an
+    /// operator.
     pub(super) fn is_writing(&self) -> bool {
         !self.unplanned.is_empty() || self.rows.values().any(|reset| !reset.is_blocked)
     }
 
-    /// `subscribe` returns. A forced start that is not planned yet will see a later listing.
+    /// Adapts an unplanned forced start to a listing that arrives after `subscribe` has returned. A shard that is
+    /// closed in that listing may contain records from after the start.
     pub(super) fn mark_listed_late(&mut self) {
         self.unplanned.iter_mut().for_each(|(target, _)| *target = target.clone().for_late_listing());
     }
 
-    /// The stream was recreated: a forced start does not apply to the new one, and a seek fails.
+    /// Discards all resets because the stream was recreated. A forced start does not apply to the new stream, and a
+    /// seek fails with `StreamRecreated`.
     pub(super) fn on_stream_recreated(&mut self, stream: &Arc<str>) {
         let error = Some(KinesisError::StreamRecreated { stream: Arc::clone(stream) });
         *self = Self { seek: self.seek.take().map(|seek| SeekProgress { error, ..seek }), ..Self::default() };
     }
 
-    /// The rows could not be read. A seek that has moved nothing yet fails with this error.
+    /// Handles a failed read of the lease table. A seek that has not been planned yet, and so has repositioned nothing,
+    /// fails with `error`.
     pub(super) fn on_table_read_failure(&mut self, error: KinesisError) {
         let unplanned = self.unplanned.pop_if(|(_, cause)| matches!(cause, ResetCause::Seek(_)));
         if let Some(seek) = self.seek.as_mut().filter(|_| unplanned.is_some()) {
@@ -155,14 +161,16 @@ impl PendingResets {
         }
     }
 
-    /// Enters the rows of a new pass.
+    /// Updates the resets for the freshly read rows of a new pass: plans the unplanned resets, and drops the writes for
+    /// removed shards.
     pub(super) fn start_pass(&mut self, ctx: PassContext<'_>) {
         self.sent.clear();
         self.rows.retain(|shard, _| ctx.stream.shards.contains(shard));
         for (target, cause) in mem::take(&mut self.unplanned) {
             self.plan(&target, cause, ctx);
         }
-        // A silent owner writes or expires within its time to live, which may be longer than a seek has.
+        // Extend a seek's deadline while an owner has not been seen to write. That owner renews or expires within its
+        // TTL, which may be longer than the seek's timeout.
         let is_silent = |shard| ctx.table.holder(shard) == LeaseHolder::Peer && !ctx.table.is_held_by_live_peer(shard);
         if self.rows.keys().any(is_silent) {
             for reset in self.rows.values_mut() {
@@ -173,12 +181,15 @@ impl PendingResets {
         }
     }
 
+    /// Computes the new position of every shard that a reset to `target` affects, and adds a pending write for each
+    /// row. A row that already holds `SHARD_END` is not written again with `SHARD_END`. A seek's timeout restarts here.
     fn plan(&mut self, target: &ResolvedStart, cause: ResetCause, ctx: PassContext<'_>) {
         let PassContext { stream, table, .. } = ctx;
         let cause =
             if let ResetCause::Seek(_) = cause { ResetCause::Seek(table.read_at + RESET_TIMEOUT) } else { cause };
         let is_ended = |shard| stream.checkpoint(table, shard).is_some_and(Checkpoint::is_end);
-        // The listing may have missed a shard that its row shows. At a start, an ended one has most likely expired.
+        // Include shards that are known only from their rows, because the listing may have missed them. A forced start
+        // excludes ended shards, which have most likely expired.
         let missed =
             stream.shards.inferred().filter(|shard| matches!(cause, ResetCause::Seek(_)) || !is_ended(&shard.id));
         let missed = missed.map(|shard| StreamShard::new(&shard.id, &shard.parents, is_ended(&shard.id)));
@@ -206,8 +217,11 @@ impl PendingResets {
         }
     }
 
-    /// The first places of these shards and of the ancestors that they wait for, where there is no checkpoint. Once a
-    /// shard has one, its ancestors without a row would count as read (H6).
+    /// Returns the initial positions of the shards in `to_visit`, and of the ancestors that they wait for, if they have
+    /// no checkpoint and no pending reset.
+    ///
+    /// These rows must be written too: once a shard has a checkpoint, its ancestors without a row would count as read
+    /// (H6).
     fn initial_positions(
         &self,
         mut to_visit: Vec<ShardId>,
@@ -232,13 +246,16 @@ impl PendingResets {
         positions
     }
 
-    /// Whether a reset has a claim on the row, or has written it in this pass.
+    /// Returns whether a reset still has to write the shard's row, or has sent a write for it in this pass.
     pub(super) fn contains(&self, shard: &ShardId) -> bool {
         self.rows.contains_key(shard) || self.sent.contains_key(shard)
     }
 
-    /// What is newer than the rows. Children wait for a shard whose row is still to be written, and a place that is not
-    /// written yet says nothing about the ancestors (H6).
+    /// Returns the shard progress that overrides the last rows read when readiness is computed.
+    ///
+    /// A row written in this pass has its new progress. A row that is still to be written never counts as ended, so its
+    /// children wait. Its new position is not used yet, because an unwritten position implies nothing about the shard's
+    /// ancestors (H6).
     pub(super) fn progress_overrides<'a>(
         &'a self,
         ctx: PassContext<'a>,
@@ -251,7 +268,10 @@ impl PendingResets {
         written.chain(self.rows.keys().map(unended))
     }
 
-    /// The rows to write now, each with its place and the time at which the write has failed.
+    /// Returns the rows to write now, each with its new position and the deadline for the write.
+    ///
+    /// Visits the pending rows parents first, and holds back a row until its parents are written. Also drops the rows
+    /// that belong to other instances, and fails the rows that a seek cannot write.
     pub(super) fn due_writes(
         &mut self,
         ctx: PassContext<'_>,
@@ -296,6 +316,8 @@ impl PendingResets {
         due
     }
 
+    /// Drops the pending write for a shard that belongs to another instance. If the seek in progress names that shard,
+    /// the seek fails with `NotHeld`.
     fn skip_peer_shard(&mut self, shard: &ShardId, ctx: PassContext<'_>) {
         self.rows.remove(shard);
         if let Some(seek) = self.seek.as_mut().filter(|seek| seek.target_shard.as_ref() == Some(shard)) {
@@ -304,6 +326,8 @@ impl PendingResets {
         }
     }
 
+    /// Drops the pending write for `shard`, and records the shard as failed in the seek in progress. Returns that seek,
+    /// if there is one, so that the caller can add the error.
     fn mark_failed(&mut self, shard: &ShardId) -> Option<&mut SeekProgress> {
         self.rows.remove(shard);
         let seek = self.seek.as_mut()?;
@@ -317,7 +341,10 @@ impl PendingResets {
         }
     }
 
-    /// Enters what became of a step, also of one that was no part of a reset.
+    /// Records the outcome of an open step. Ignores a step whose shard is not part of a reset.
+    ///
+    /// A failed write stays pending and is retried, except that a seek gives up on a shard whose iterator could not be
+    /// fetched.
     pub(super) fn on_open_outcome(&mut self, shard: &ShardId, outcome: OpenOutcome) {
         let Some(reset) = self.rows.get_mut(shard) else { return };
         let done = matches!(outcome, OpenOutcome::Done).then(|| LeaseProgress::from(Some(&reset.position.checkpoint)));
@@ -332,7 +359,8 @@ impl PendingResets {
         }
     }
 
-    /// The result of the seek, once all its rows are written or its time is over.
+    /// Ends the seek and returns its result, once all its rows are written or its deadline has passed. Returns `None`
+    /// if the seek is still in progress, or if there is no seek.
     pub(super) fn take_seek_result(&mut self, stream: &Arc<str>, now: Instant) -> Option<Result<(), KinesisError>> {
         let is_overdue = |cause: &ResetCause| matches!(cause, ResetCause::Seek(until) if now >= *until);
         let timeout_error = || StoreError::new(format!("the rows were not written within {RESET_TIMEOUT:?}"));
@@ -351,6 +379,11 @@ impl PendingResets {
 }
 
 impl RowReset {
+    /// Decides whether to write this row now, wait, skip it or fail, based on who holds the lease and on what has
+    /// happened to the row since the reset was planned.
+    ///
+    /// A forced start waits only until its deadline, and then skips the row. A seek keeps waiting, and its deadline is
+    /// enforced by `take_seek_result`.
     fn next_step(&self, shard: &ShardId, PassContext { stream, table, local, .. }: PassContext<'_>) -> RowResetStep {
         let (ResetCause::ForcedStart(deadline) | ResetCause::Seek(deadline)) = self.cause;
         let is_start = matches!(self.cause, ResetCause::ForcedStart(_));
@@ -364,12 +397,13 @@ impl RowReset {
         match (table.holder(shard), table.unreadable_row(shard)) {
             (_, Some(_)) if is_start => wait,
             (_, Some(row)) => RowResetStep::Fail(row.error.clone()),
-            // An owner that has stored the end is about to release the lease.
+            // Wait if the owner may be dead. Also wait if it has stored the shard's end, because it is about to release
+            // the lease.
             (LeaseHolder::Peer, _) if may_be_dead || checkpoint.is_some_and(Checkpoint::is_end) => wait,
             (LeaseHolder::Peer | LeaseHolder::Reserved, _) => RowResetStep::Skip,
             _ if local.view(shard).is_held() => RowResetStep::Write,
             _ if self.has_peer_held_ancestor && is_unread => RowResetStep::Skip,
-            // A live instance has released it or read it since.
+            // A live instance has released or read the shard since the reset was planned.
             _ if row.is_some_and(|row| had_other_owner && row.owner.is_none() || self.was_read_since(row, table)) => {
                 RowResetStep::Skip
             }
@@ -378,7 +412,8 @@ impl RowReset {
         }
     }
 
-    /// Whether another instance has settled records of the shard since the reset was planned, or has replayed it.
+    /// Returns whether another instance has settled records of the shard, or replayed the shard to its end, since the
+    /// reset was planned.
     fn was_read_since(&self, row: &Lease, table: &LeaseTable) -> bool {
         let (epoch, checkpoint) =
             self.original_row.as_ref().map_or((0, None), |row| (row.epoch, row.checkpoint.as_ref()));
@@ -387,7 +422,7 @@ impl RowReset {
         row.epoch > epoch && (is_settled && row.checkpoint.as_ref() != checkpoint || is_replayed)
     }
 
-    /// When a write that begins now has failed.
+    /// Returns the deadline for a write that starts at `now`.
     fn write_deadline(&self, ctx: PassContext<'_>, now: Instant) -> Instant {
         match self.cause {
             ResetCause::ForcedStart(_) => now + ctx.settings.renew_interval,
@@ -397,6 +432,8 @@ impl RowReset {
 }
 
 impl SeekProgress {
+    /// Converts a finished seek into its result. An error for the whole seek takes precedence over a store error, and a
+    /// store error over a failure to fetch an iterator.
     fn into_result(self, stream: &Arc<str>) -> Result<(), KinesisError> {
         let (stream, shards) = (Arc::clone(stream), self.failed.into_iter().collect());
         match (self.error, self.store_error, self.iterator_failures.into_values().next()) {

@@ -1,30 +1,32 @@
-//! When to list the shards next, and when to read the rows. Pure, with the time passed in.
+//! Schedules shard listings and reads of the lease table. The logic is pure: callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 
-/// How soon to repeat a listing that failed before any shard was known, or that does not show the children of an ended
-/// shard yet.
+/// The delay before repeating a listing that failed while no shard was known, or that does not show the children of an
+/// ended shard yet.
 const EAGER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The end of an interval that begins now, or of the one under way if all count from `cadence` (E7).
+/// Returns the first time after `now` that is a whole number of `interval`s after `origin`, or `now + interval` if
+/// there is no origin. Subscriptions with the same origin thus read the table at the same time (E7).
 pub(super) fn next_aligned_tick(origin: Option<Instant>, interval: Duration, now: Instant) -> Instant {
     let elapsed_nanos = origin.and_then(|origin| (now - origin).as_nanos().checked_rem(interval.as_nanos()));
     now + interval.saturating_sub(Duration::from_nanos_u128(elapsed_nanos.unwrap_or(0)))
 }
 
-/// The state of the listings.
+/// Decides when the next listing is due.
 #[derive(Debug)]
 pub(super) struct ListingSchedule {
-    /// Between two routine listings.
+    /// The interval between routine listings.
     interval: Duration,
     state: ListingState,
-    /// Until then, a listing that lacks the children of an ended shard is repeated after [`EAGER_INTERVAL`].
+    /// Until this time, a listing that does not show the children of an ended shard is repeated after
+    /// [`EAGER_INTERVAL`].
     eager_until: Instant,
-    /// When the last complete listing was done.
+    /// When the last successful listing completed.
     completed_at: Instant,
-    /// A listing ended, complete or not, since the last pass.
+    /// Whether a listing has ended, successfully or not, since the last pass.
     ended_since_pass: bool,
-    /// The last pass left out shards that no recent listing shows.
+    /// Whether the last pass could not take some shards because no recent listing showed them.
     is_needed: bool,
 }
 
@@ -34,13 +36,14 @@ enum ListingState {
         due: Instant,
     },
     InFlight {
-        /// Another listing was requested meanwhile: this one was sent before the reason for it.
+        /// Whether another listing was requested in the meantime. The listing in flight predates the reason for that
+        /// request.
         needs_repeat: bool,
     },
 }
 
 impl ListingSchedule {
-    /// The first listing is due at once.
+    /// Creates a schedule whose first listing is due immediately.
     pub(super) fn new(interval: Duration, now: Instant) -> Self {
         Self {
             interval,
@@ -52,7 +55,7 @@ impl ListingSchedule {
         }
     }
 
-    /// When the next listing is due. None while one is in flight.
+    /// Returns when the next listing is due, or `None` while a listing is in flight.
     pub(super) fn due_at(&self) -> Option<Instant> {
         match self.state {
             ListingState::Waiting { due } => Some(due),
@@ -64,20 +67,20 @@ impl ListingSchedule {
         matches!(self.state, ListingState::InFlight { .. })
     }
 
-    /// A listing begins.
+    /// Records that a listing has started.
     pub(super) fn on_started(&mut self) {
         self.state = ListingState::InFlight { needs_repeat: false };
     }
 
-    /// Lists at this time at the latest.
+    /// Moves the next listing forward to `at` if it is due later. Has no effect while a listing is in flight.
     pub(super) fn schedule_by(&mut self, at: Instant) {
         if let ListingState::Waiting { due } = &mut self.state {
             *due = at.min(*due);
         }
     }
 
-    /// A shard ended or was denied: lists at once, or again at once if a listing is in flight. Listings stay eager for
-    /// one interval.
+    /// Requests a listing, for example because a shard ended or was not found. The listing is due immediately, or as
+    /// soon as the listing in flight ends. Also extends the eager period.
     pub(super) fn request(&mut self, now: Instant) {
         self.extend_eager_period(now);
         self.state = match self.state {
@@ -86,12 +89,15 @@ impl ListingSchedule {
         };
     }
 
+    /// Extends the eager period to one listing interval from `now`. In that period, a listing that does not show the
+    /// children of an ended shard is repeated after [`EAGER_INTERVAL`].
     pub(super) fn extend_eager_period(&mut self, now: Instant) {
         self.eager_until = now + self.interval;
     }
 
-    /// Enters whether a pass left out shards that no recent listing shows. Then a listing is due at once, unless one is
-    /// in flight or the pass followed one.
+    /// Records whether a pass needs a fresh listing (`is_needed`), because it could not take shards that no recent
+    /// listing showed. If so, a listing is due immediately, unless a listing is in flight or the pass directly followed
+    /// a listing.
     pub(super) fn record_stale_sightings(&mut self, is_needed: bool, follows_listing: bool, now: Instant) {
         self.is_needed = is_needed;
         if is_needed && !follows_listing && !self.is_in_flight() {
@@ -99,13 +105,13 @@ impl ListingSchedule {
         }
     }
 
-    /// A complete listing was done.
+    /// Records that a listing completed successfully.
     pub(super) fn on_success(&mut self, now: Instant) {
         self.completed_at = now;
     }
 
-    /// A listing ended, complete or not, and the next one is scheduled. `eagerly` says that this one showed no shard,
-    /// or lacks the children of an ended shard.
+    /// Schedules the next listing after a listing has ended, successfully or not. `retry_soon` shortens the delay, and
+    /// is set if no shard is known yet or the children of an ended shard are missing.
     pub(super) fn schedule_next(&mut self, retry_soon: bool, now: Instant) {
         let due = match self.state {
             ListingState::InFlight { needs_repeat: true } => now,
@@ -116,22 +122,23 @@ impl ListingSchedule {
         self.ended_since_pass = true;
     }
 
-    /// Whether the children of an ended shard may be missing because it ended a short time ago.
+    /// Returns whether the eager period is active: a shard ended so recently that listings may not show its children
+    /// yet.
     pub(super) fn is_eager(&self, now: Instant) -> bool {
         now < self.eager_until
     }
 
-    /// Whether the next pass should follow the listing at once.
+    /// Returns whether a pass should follow the listing immediately.
     pub(super) fn is_awaited(&self, now: Instant) -> bool {
         self.is_eager(now) || self.is_needed
     }
 
-    /// When the last complete listing was done. Before any, it is the start.
+    /// Returns when the last successful listing completed, or when the schedule was created if there has been none.
     pub(super) fn completed_at(&self) -> Instant {
         self.completed_at
     }
 
-    /// Whether a listing ended since the last call.
+    /// Returns whether a listing has ended since the last call, and clears the flag.
     pub(super) fn take_ended(&mut self) -> bool {
         std::mem::take(&mut self.ended_since_pass)
     }

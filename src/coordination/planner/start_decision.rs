@@ -1,23 +1,26 @@
-//! What the first pass does if the lease store cannot be used.
+//! Decides whether `subscribe` returns, waits or fails when the lease store fails during startup.
 //!
-//! **Without leases nothing is read, so `subscribe` waits until the leases were read.** A store that cannot work as it
-//! is set up fails the start at once: a missing table, a denied call. Other failures are repeated for a minute, and
-//! then fail it. A read that takes too long holds the start for a few seconds only (L5): the table may be large, and
-//! the shards open later, at the same moment.
+//! **No shard can be read without a lease, so `subscribe` waits until the leases have been read.** A store that cannot
+//! work as configured, for example because the table is missing or access is denied, fails the start immediately. Other
+//! failures are retried for a minute, and then fail the start. A slow read delays the start for only a few seconds
+//! (L5), because the table may just be large. The shards then open later, at the positions where they would have opened
+//! on time.
 
 use std::time::Duration;
 
 use super::io::StartDecision;
 use crate::error::work::{Recovery, SubscriptionWork};
 
-/// How long the first pass repeats a read of the leases that fails.
+/// How long the startup retries a failing read of the lease table.
 const FAILING_READ_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// After this time it no longer repeats a read that takes too long. A read may be under way at that time.
+/// How long the startup retries a read of the lease table that times out. A read that is in flight at that point may
+/// extend the wait.
 const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Judges the failures of a pass of the start: pure. `is_slow`: the read of the leases took too long. `waited`: the
-/// time since the first one began.
+/// Decides how `subscribe` continues, given the `failures` that are ongoing after a startup pass.
+///
+/// `is_slow` is whether the read of the lease table took too long. `waited` is the time since the first pass started.
 pub(super) fn decide(
     failures: impl IntoIterator<Item = (SubscriptionWork, Recovery)>,
     is_slow: bool,
@@ -35,7 +38,7 @@ pub(super) fn decide(
                 decision = StartDecision::Failed;
             }
             (SubscriptionWork::ReadLeases, _) => decision = StartDecision::Retry,
-            // A take that failed is repeated by the next pass, and the other shards are read meanwhile.
+            // The next pass retries a failed take, and the other shards are read in the meantime.
             _ => {}
         }
     }

@@ -1,8 +1,8 @@
-//! What this instance knows of the stream: which one it is, its shards, and where new ones begin.
+//! The planner's view of the stream: its identity, its shards, and where shards without a checkpoint open.
 //!
-//! **How the library recognises another stream under the same name.** Each lease row carries the stream's creation
-//! time. If it differs by more than its precision, the instance takes the row and discards its checkpoint. A call that
-//! is refused in a way that a recreated stream would explain makes the coordinator check.
+//! **Detecting another stream with the same name.** Each lease row carries the stream's creation time. If that time
+//! differs from this stream's by more than its precision, the instance takes the row and discards its checkpoint. The
+//! coordinator checks the creation time whenever a call fails in a way that a recreated stream would explain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,34 +21,38 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A verdict on every shard.
+/// The readiness of every known shard.
 pub(super) type ReadinessMap = BTreeMap<ShardId, ShardReadiness>;
 
-/// See the module. It is replaced whole when the stream is recreated.
+/// The stream's creation time, known shards and start position. The whole value is replaced when the stream is
+/// recreated.
 #[derive(Debug)]
 pub(super) struct StreamState {
     /// When the stream was created, in Unix milliseconds.
     pub(super) created: Option<i64>,
     /// Where shards without a checkpoint open.
     pub(super) start: ResolvedStart,
-    /// None before the opening, and if `start` does not depend on it.
+    /// When the consumer first started. `None` before initialization, and if `start` does not depend on the first
+    /// start.
     pub(super) first_start: Option<FirstStart>,
     pub(super) shards: ShardList,
-    /// Shards that listings proved removed since the last pass. The rows tell whether the stream must report them.
+    /// The shards found to be removed since the last pass. Their rows determine whether the subscription must report a
+    /// loss.
     pub(super) removed: Vec<RemovedShard>,
-    /// The shards that other instances held at the opening (E5).
+    /// The shards that other instances held at initialization (E5).
     pub(super) held_by_others: BTreeSet<ShardId>,
-    /// The shards whose end the sink lacks (Z1). Each counts as unread until its row has a higher epoch than this one.
+    /// The shards whose end is missing from the sink (Z1). Each counts as unread until its row's epoch exceeds the
+    /// epoch stored here.
     pub(super) reopened: BTreeMap<ShardId, u64>,
     phase: DiscoveryPhase,
 }
 
-/// How far the opening of the subscription is.
+/// The progress of initialization, which needs a listing and then a read of the lease table.
 #[derive(Debug)]
 enum DiscoveryPhase {
     /// No complete listing has shown a shard yet.
     Unlisted,
-    /// The first complete listing is done. The lease rows were not read since.
+    /// The first complete listing has arrived, and the lease rows have not been read since.
     Listed(Vec<ListedShard>),
     Initialized(InitialShards),
 }
@@ -72,12 +76,13 @@ impl StreamState {
         !matches!(self.phase, DiscoveryPhase::Unlisted)
     }
 
-    /// Whether shards and rows are known.
+    /// Returns whether both the shards and the lease rows are known.
     pub(super) fn is_initialized(&self) -> bool {
         matches!(self.phase, DiscoveryPhase::Initialized(_))
     }
 
-    /// Enters a complete listing that was made between these two times.
+    /// Applies a complete listing, and adds the shards that it proves removed to `removed`. `times` holds when the
+    /// listing started and when it finished.
     pub(super) fn apply_listing(
         &mut self,
         listed: Vec<(ListedShard, Instant)>,
@@ -90,15 +95,18 @@ impl StreamState {
         self.removed.extend(self.shards.apply_listing(listed, times, |shard| local.view(shard).is_not_found()));
     }
 
-    /// Decides the opening when shards and rows are known for the first time. Shards that have a row and are not listed
-    /// count as missing since `listed_at`. Returns whether that shows rows of an older stream.
+    /// Determines the start position and the initial shards, the first time that both a listing and the lease rows are
+    /// available. Does nothing at any other time.
+    ///
+    /// Shards that have a row but are not listed count as missing since `listed_at`. Returns whether this call found
+    /// rows of an older stream.
     pub(super) fn initialize(&mut self, table: &LeaseTable, settings: &Settings, listed_at: Instant) -> bool {
         let DiscoveryPhase::Listed(first_listing) = &self.phase else { return false };
         let (rows, foreign): (Vec<&Lease>, Vec<&Lease>) = table.rows().partition(|row| row.is_of_stream(self.created));
         if !foreign.is_empty() {
             self.start = ResolvedStart::RECREATED;
         }
-        // A sink that stores positions has its own record of the first start (Z1).
+        // A sink that stores positions keeps its own record of the first start (Z1).
         if self.start.counts_from_first_start() && !settings.resumes_from_sink() {
             let first_start = FirstStart::from_rows(&rows);
             self.start = match first_start {
@@ -113,7 +121,8 @@ impl StreamState {
         self.shards.add_unreadable(unreadable(), listed_at);
         let others = rows.iter().filter(|row| table.has_other_owner(row)).map(|row| &row.key.shard);
         self.held_by_others = others.chain(unreadable()).cloned().collect();
-        // The rows may show shards as closed that were open when the subscription began, so the first listing decides.
+        // Use the first listing, because the rows may show shards as closed that were open when the subscription
+        // started.
         let known = rows.iter().map(|row| &row.key.shard).collect();
         self.shards.add_unlisted_parents(first_listing, &known, listed_at);
         let initial = InitialShards::new(&self.start, first_listing.iter().chain(self.shards.inferred()));
@@ -121,19 +130,20 @@ impl StreamState {
         !foreign.is_empty()
     }
 
-    /// Adds the shards that other instances have rows of and that this one has not listed yet.
+    /// Adds the shards that have a lease row but that this instance has not listed yet, as inferred shards.
     pub(super) fn add_unlisted(&mut self, table: &LeaseTable) {
         let is_present = |row: &&Lease| row.is_of_stream(self.created) && !self.shards.is_removed(&row.key.shard);
         let rows: Vec<&Lease> = table.rows().filter(is_present).collect();
         self.shards.add_from_rows(&rows, table.read_at);
     }
 
-    /// The checkpoint of a shard, unless it is of an older stream.
+    /// Returns the checkpoint in the shard's row, unless the row belongs to an older stream.
     pub(super) fn checkpoint<'a>(&self, table: &'a LeaseTable, shard: &ShardId) -> Option<&'a Checkpoint> {
         table.row(shard).filter(|row| row.is_of_stream(self.created))?.checkpoint.as_ref()
     }
 
-    /// The verdicts by the rows, and by what is known to be `newer` than they are. None before the opening.
+    /// Returns the readiness of every known shard, or `None` before initialization. The progress in `overrides` is
+    /// newer than the rows in `table`, and takes precedence.
     pub(super) fn readiness<'a>(
         &'a self,
         table: &'a LeaseTable,
@@ -143,7 +153,7 @@ impl StreamState {
         let DiscoveryPhase::Initialized(initial) = &self.phase else { return None };
         let rows = table.rows().filter(|row| row.is_of_stream(self.created));
         let rows = rows.map(|row| (&row.key.shard, LeaseProgress::from(row.checkpoint.as_ref())));
-        // This instance knows the shards that it reads itself.
+        // If this instance is reading a shard, the shard's progress is known even though its row is malformed.
         let malformed = table.unreadable.iter().map(|row| &row.key.shard);
         let malformed = malformed.map(|shard| {
             (shard, if local.view(shard).can_reposition() { LeaseProgress::Started } else { LeaseProgress::Unreadable })
@@ -160,8 +170,8 @@ impl StreamState {
         Some(readiness)
     }
 
-    /// Makes each new shard with unknown parents wait for the closed shards that are being read, since any of them may
-    /// be its ancestor (H1). Its own descendants are not among them, because they wait for it.
+    /// Makes each new shard with unknown parents wait for all closed shards that are ready, because any of them may be
+    /// its ancestor (H1). The shard's own descendants are never ready, because they wait for it.
     fn hold_back_unknown_lineage(&self, readiness: &mut ReadinessMap, table: &LeaseTable) {
         let is_ready = |shard: &ShardId| matches!(readiness.get(shard), Some(ShardReadiness::Ready(_)));
         let unknown = self.shards.with_unknown_parents().filter(|shard| is_ready(shard) && table.row(shard).is_none());
@@ -179,7 +189,8 @@ impl StreamState {
         }
     }
 
-    /// The shards with a child that is ready or done. They hold no watermark back any more (B8).
+    /// Returns the shards that have a child that is ready or done. Such shards no longer hold back the subscription's
+    /// watermarks (B8).
     pub(super) fn finished_parents(&self, readiness: &ReadinessMap) -> BTreeSet<ShardId> {
         let has_started = |shard: &&ListedShard| {
             matches!(readiness.get(&shard.id), Some(ShardReadiness::Ready(_) | ShardReadiness::Done))
@@ -187,39 +198,43 @@ impl StreamState {
         self.shards.shards().filter(has_started).flat_map(|child| &child.parents).cloned().collect()
     }
 
-    /// Whether the listing lacks the children of a shard that ended here and is still listed. They appear a little
-    /// later.
+    /// Returns whether a shard that this instance read to its end is still listed but has no known children. The
+    /// children appear in listings slightly later.
     pub(super) fn lacks_child_shards(&self, local: &LocalState) -> bool {
         let parents: BTreeSet<&ShardId> = self.shards.shards().flat_map(|shard| &shard.parents).collect();
         self.shards.shards().any(|shard| !parents.contains(&shard.id) && local.view(&shard.id).ended_here())
     }
 }
 
-/// Rows of a stream that was created later than the one that this instance knows.
+/// Detects lease rows of a stream that was created later than the stream that this instance is reading.
 #[derive(Debug, Default)]
 pub(super) struct NewerStreamCheck {
-    /// The newest creation time in the rows.
+    /// The newest creation time seen in the rows.
     newest_seen: Option<i64>,
-    /// The newest one when the listing under way began.
+    /// The value of `newest_seen` when the latest listing started.
     newest_at_request: Option<i64>,
-    /// The newest one that was seen before the service last said when the stream was created.
+    /// The newest creation time that had been seen before the service last reported the stream's creation time. Rows up
+    /// to this time need no further check.
     last_checked: Option<i64>,
 }
 
 impl NewerStreamCheck {
-    /// A listing begins, which may ask the service when the stream was created.
+    /// Records the start of a listing, which may fetch the stream's creation time.
     pub(super) fn on_listing_started(&mut self) {
         self.newest_at_request = self.newest_seen;
     }
 
-    /// The service said when the stream was created.
+    /// Records that the service reported the stream's creation time.
     pub(super) fn on_creation_time_checked(&mut self) {
         self.last_checked = self.newest_at_request;
     }
 
-    /// Whether the rows may belong to a newer stream of this name. Another instance noticed it first, for example
-    /// because this one reads no shard. Until the service has said when the stream was created, the rows are left as
-    /// they are: this instance would take their checkpoints for those of an older stream.
+    /// Returns whether the rows may belong to a newer stream of this name, and the stream's creation time has not been
+    /// checked since they appeared.
+    ///
+    /// Another instance can notice the recreation first, for example because this instance reads no shard. The rows
+    /// must be left unchanged until the service reports the creation time. Otherwise this instance would mistake them
+    /// for rows of an older stream and discard their checkpoints.
     pub(super) fn is_suspected(&mut self, table: &LeaseTable, created: Option<i64>) -> bool {
         let newest = table.rows().filter(|row| !row.is_of_stream(created)).filter_map(|row| row.stream_created).max();
         let is_suspected = newest > created && newest > self.last_checked;

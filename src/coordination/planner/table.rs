@@ -1,4 +1,4 @@
-//! The lease table as this instance has watched it: its last rows, and who holds each.
+//! The planner's view of the lease table: the last rows read, and who holds each lease.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,41 +15,42 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Who has a lease.
+/// Who holds a lease, from this instance's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaseHolder {
-    /// Nobody, or there is no row.
+    /// No instance holds the lease, or there is no row.
     Free,
-    /// This instance has the lease, or the lease was released for this instance.
+    /// This instance holds the lease, or the lease was released at this instance's request.
     Mine,
-    /// The lease was released for another instance, and is left to that instance for two reads of the table. After that
-    /// the lease is free, because the instance that asked may be dead.
+    /// The lease was released at another instance's request, and is reserved for that instance for two reads of the
+    /// table. After that the lease is free, because the requester may be dead.
     Reserved,
-    /// Another instance, or a twin (E4), whose lease has not expired.
+    /// Another instance, or a duplicate process with the same owner id (E4), holds the lease, and it has not expired.
     Peer,
     Expired,
 }
 
 impl LeaseHolder {
-    /// Whether the lease may be taken to read the shard (E4, E5).
+    /// Returns whether this instance may take the lease to read the shard (E4, E5).
     pub(super) fn is_takeable(self) -> bool {
         !matches!(self, Self::Peer | Self::Reserved)
     }
 }
 
-/// See the module.
+/// The rows from the last read of the lease table, with the history that is needed to detect expired leases, overdue
+/// hand-overs and duplicate owners.
 #[derive(Debug)]
 pub(super) struct LeaseTable {
     pub(super) me: Arc<str>,
     ttl: Duration,
     renew_interval: Duration,
-    /// How long an owner has to release a requested shard. Its deliveries in flight may be settled meanwhile.
+    /// How long an owner has to release a requested shard. This includes the time to drain its deliveries in flight.
     hand_over_timeout: Duration,
     rows: BTreeMap<ShardId, Lease>,
     pub(super) unreadable: Vec<UnreadableLease>,
-    /// When the rows came. Every answer about them is for this time.
+    /// When the rows arrived. All queries about the rows are evaluated as of this time.
     pub(super) read_at: Instant,
-    /// What does not count of the time since the read before.
+    /// The time between the last two reads that does not count toward expiry and other timeouts.
     unobserved: UnobservedTime,
     reads: TableReadTracker,
     expiry: ExpiryTracker,
@@ -75,7 +76,8 @@ impl LeaseTable {
         }
     }
 
-    /// Enters the rows that were asked for at `asked_at`.
+    /// Replaces the rows with the result of a read that was requested at `requested_at` and arrived at `now`. Updates
+    /// the tracking of expiry, hand-over requests and ownership.
     pub(super) fn observe(&mut self, leases: Leases, local: &LocalState, requested_at: Instant, now: Instant) {
         let Leases { rows, unreadable } = leases;
         (self.unreadable, self.read_at) = (unreadable, now);
@@ -88,16 +90,17 @@ impl LeaseTable {
         self.rows = rows.into_iter().map(|row| (row.key.shard.clone(), row)).collect();
     }
 
-    /// Whether most leases of this instance are overdue, for example because the table throttles writes. Then other
-    /// instances may be unable to renew as well, and an unchanged row does not prove that its owner is dead.
+    /// Returns whether more than half of this instance's leases are past their deadline, for example because the table
+    /// throttles writes. Other instances may then be unable to renew too, so an unchanged row does not prove that its
+    /// owner is dead.
     fn cannot_renew(&self, local: &LocalState) -> bool {
-        // A spoilt row takes no renewals until a person corrects it.
+        // Exclude malformed rows, which cannot be renewed until an operator repairs them.
         let renewable = local.shards.iter().filter(|(shard, _)| self.unreadable_row(shard).is_none());
         let deadlines: Vec<Instant> = renewable.filter_map(|(_, view)| view.deadline()).collect();
         2 * deadlines.iter().filter(|deadline| **deadline <= self.read_at).count() > deadlines.len()
     }
 
-    /// The rows that can be read.
+    /// Returns all rows except the malformed rows.
     pub(super) fn rows(&self) -> impl Iterator<Item = &Lease> + Clone {
         self.rows.values()
     }
@@ -106,11 +109,13 @@ impl LeaseTable {
         self.rows.get(shard)
     }
 
-    /// The row of this shard, if it is malformed.
+    /// Returns the shard's row if it is malformed.
     pub(super) fn unreadable_row(&self, shard: &ShardId) -> Option<&UnreadableLease> {
         self.unreadable.iter().find(|row| row.key.shard == *shard)
     }
 
+    /// Returns who holds the lease of `shard`, as of the last read. A row with this instance's owner id counts as
+    /// `Mine` only if its epoch belongs to this process (E4).
     pub(super) fn holder(&self, shard: &ShardId) -> LeaseHolder {
         let Some(row) = self.row(shard) else { return LeaseHolder::Free };
         match (&row.owner, &row.wanted_by) {
@@ -123,7 +128,8 @@ impl LeaseTable {
         }
     }
 
-    /// Says why a start opens fewer shards than there are. Only time tells whether their owners are alive (E3).
+    /// Logs how many leases other instances hold, to explain why a start opens only some of the shards. It takes up to
+    /// a TTL to find out whether these owners are alive (E3).
     pub(super) fn log_leases_of_others(&self) {
         let held = self.rows().filter(|row| !row.is_ended() && self.holder(&row.key.shard) == LeaseHolder::Peer);
         if let Some(expire_after) = held.clone().map(|row| effective_ttl(row.ttl, self.ttl)).max() {
@@ -136,12 +142,12 @@ impl LeaseTable {
         }
     }
 
-    /// Whether the row names another owner id, dead or alive.
+    /// Returns whether `row` has an owner with a different id, whether or not that owner is alive.
     pub(super) fn has_other_owner(&self, row: &Lease) -> bool {
         row.owner.as_ref().is_some_and(|owner| *owner != self.me)
     }
 
-    /// Whether the row names this owner id.
+    /// Returns whether the owner of `row` has this instance's owner id.
     pub(super) fn has_my_owner_id(&self, row: &Lease) -> bool {
         row.owner.as_ref() == Some(&self.me)
     }
@@ -154,12 +160,14 @@ impl LeaseTable {
         self.expiry.is_unchanged_for(shard, time, self.read_at)
     }
 
-    /// Whether the owner has missed a renewal.
+    /// Returns whether the shard's owner has missed a renewal: the row has been unchanged for 1.9 renewal intervals,
+    /// including any outage.
     pub(super) fn has_missed_renewal(&self, shard: &ShardId) -> bool {
         self.expiry.is_unchanged_with_outages(shard, self.renew_interval * 19 / 10, self.read_at)
     }
 
-    /// Whether these are the last rows again, but for renewals and progress.
+    /// Returns whether `leases` has the same shards, owners and epochs as the last rows, and no malformed row. Renewals
+    /// and checkpoints may differ.
     pub(super) fn has_same_owners(&self, leases: &Leases) -> bool {
         let is_same = |new: &Lease| {
             self.row(&new.key.shard).is_some_and(|old| (old.epoch, &old.owner) == (new.epoch, &new.owner))
@@ -167,35 +175,40 @@ impl LeaseTable {
         leases.unreadable.is_empty() && leases.rows.len() == self.rows.len() && leases.rows.iter().all(is_same)
     }
 
-    /// Whether another instance holds the shard, and has been seen to write.
+    /// Returns whether another instance holds an unexpired lease on `shard`, and has been observed to write to its row.
     pub(super) fn is_held_by_live_peer(&self, shard: &ShardId) -> bool {
         self.row(shard).is_some_and(|row| self.has_other_owner(row))
             && self.expiry.is_known_alive(shard)
             && !self.is_expired(shard)
     }
 
-    /// Whether this instance has asked for the shard, and its owner has had time enough to release it.
+    /// Returns whether this instance has requested `shard`, and its owner has not released it within the hand-over
+    /// timeout.
     pub(super) fn is_hand_over_overdue(&self, shard: &ShardId) -> bool {
         self.requests.is_overdue(shard, self.hand_over_timeout, self.read_at)
     }
 
-    /// Whether the rows show a request of this instance.
+    /// Returns whether any row contains a hand-over request by this instance.
     pub(super) fn has_requests(&self) -> bool {
         !self.requests.is_empty()
     }
 
-    /// Whether an owner may be about to release a shard for this instance.
+    /// Returns whether this instance has a hand-over request that has not timed out, so that an owner may be about to
+    /// release a shard.
     pub(super) fn awaits_hand_over(&self) -> bool {
         self.requests.has_pending(self.hand_over_timeout, self.read_at)
     }
 
-    /// Whether another instance is alive. Without one, a reader has nobody to leave its shard to.
+    /// Returns whether another instance holds a lease that changed within the last TTL. Without a live peer, no other
+    /// instance could take over the shard of a failing reader.
     pub(super) fn has_live_peers(&self) -> bool {
         self.rows().any(|row| self.has_other_owner(row) && !self.is_unchanged_for(&row.key.shard, self.ttl))
     }
 
-    /// How long a lease must have stood free before this instance takes it (R10). None if it can read, or is alone: a
-    /// lone instance harms nobody.
+    /// Returns how long a lease must have been free before this instance takes it (R10).
+    ///
+    /// Returns `None` if this instance can read, or if there is no other instance that it would keep from reading the
+    /// shard.
     pub(super) fn take_delay(&self, local: &LocalState) -> Option<Duration> {
         let names_peer = |row: &Lease| {
             self.has_other_owner(row) || row.wanted_by.as_ref().is_some_and(|requester| *requester != self.me)
@@ -203,12 +216,13 @@ impl LeaseTable {
         local.take_delay.filter(|_| self.rows().any(|row| names_peer(row) && !self.is_expired(&row.key.shard)))
     }
 
-    /// When the next lease of another instance expires after `now`, if no row changes until then.
+    /// Returns the earliest time after `now` at which another instance's lease expires, assuming that no row changes.
     pub(super) fn next_expiry(&self, now: Instant) -> Option<Instant> {
         self.expiry.next_expiry(&self.me, self.ttl, now)
     }
 
-    /// A row that shows that another process runs under this owner id and that this one must yield (E4).
+    /// Returns a row which shows that another process uses this instance's owner id, and that this process must yield
+    /// (E4).
     pub(super) fn find_duplicate_owner(&mut self, local: &LocalState) -> Option<&Lease> {
         let Self { me, ttl, rows, read_at, expiry, ownership, .. } = self;
         let rows_with_my_id = || rows.values().filter(|row| row.owner.as_ref() == Some(me));

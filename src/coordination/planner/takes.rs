@@ -1,13 +1,13 @@
-//! Which shards to open now, and where.
+//! Decides which shards to open in a pass, and at which positions.
 //!
-//! **Free and expired leases are taken at once,** by the first instance that sees them, even if that makes the shares
-//! uneven. Reading a shard matters more than which instance reads it. Rebalancing follows (`sharing.rs`).
+//! **Free and expired leases are taken immediately,** by the first instance that sees them, even if that makes the
+//! shares uneven. Reading a shard matters more than which instance reads it. Rebalancing follows (`rebalancer.rs`).
 //!
-//! **A shard without a row is taken only if a listing showed it within the last ten seconds.** An older sighting may be
-//! of a shard that was read to its end since and whose row was deleted.
+//! **A shard without a row is taken only if a listing showed it within the last ten seconds.** After an older sighting,
+//! the shard may have been read to its end and its row deleted.
 //!
-//! **A shard for which this instance has no room still gets its row,** if its place is that of a reset or counts from
-//! this start. The instance that reads it later then begins there, too (R5).
+//! **A shard's row is written even if this instance has no capacity to read the shard,** if the position comes from a
+//! reset or is relative to this start. The instance that reads the shard later then starts at the same position (R5).
 
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
 
@@ -35,20 +35,22 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A step, and how it competes for the room under `max_leases`.
+/// An open step, with the flags that decide whether it runs if `max_leases` leaves too little capacity.
 struct OpenCandidate {
     step: OpenStep,
-    /// The lease is this instance's own already, or was released for it.
+    /// Whether this instance already holds the lease, or the lease was released for it. Such candidates get capacity
+    /// first.
     is_preferred: bool,
-    /// The shard's row is written even if there is no room to read the shard.
+    /// Whether the shard's row must be written even if there is no capacity to read the shard.
     must_be_stored: bool,
 }
 
-/// The result of looking for shards to open.
+/// Collects the shards that a pass could open or request.
 #[derive(Default)]
 pub(super) struct TakePlan {
     candidates: Vec<OpenCandidate>,
-    /// Shards that other instances hold and that this one would take if they were free. It requests no others.
+    /// The shards that other instances hold and that this instance would take if they were free. Only these shards may
+    /// be requested.
     pub(super) requestable: BTreeSet<ShardId>,
     /// How many shards must be listed again before they can be taken.
     pub(super) stale_sightings: usize,
@@ -57,7 +59,8 @@ pub(super) struct TakePlan {
 }
 
 impl TakePlan {
-    /// Adds the shards that are ready and free, and that no reset has a claim on.
+    /// Adds a candidate for each ready shard whose lease can be taken and that is not part of a reset. Adds the ready
+    /// shards that other instances hold to `requestable`.
     pub(super) fn add_ready(&mut self, ctx: PassContext<'_>, readiness: &ReadinessMap, resets: &PendingResets) {
         let PassContext { stream, table, local, .. } = ctx;
         let take_delay = table.take_delay(local);
@@ -77,7 +80,11 @@ impl TakePlan {
         }
     }
 
-    /// Adds the shards whose rows a reset writes now, each with its place and the time by which it must be stored.
+    /// Adds a candidate for each row that a reset writes now. `due` holds each shard with its new position and the
+    /// deadline for storing it.
+    ///
+    /// A candidate gets a reader only if the shard is ready and this instance may read it. Otherwise only the row is
+    /// written.
     pub(super) fn add_resets(
         &mut self,
         ctx: PassContext<'_>,
@@ -120,19 +127,21 @@ impl TakePlan {
         }
     }
 
-    /// Whether no shard waits to be opened.
+    /// Returns whether no shard is waiting to be opened, either in this pass or after the next listing.
     pub(super) fn is_empty(&self) -> bool {
         self.candidates.is_empty() && self.stale_sightings == 0 && !self.has_given_up
     }
 
-    /// Whether the shard has a row or was listed lately. Counts it if not.
+    /// Returns whether `shard` has a row or was listed recently, and so is safe to take. Otherwise increments
+    /// `stale_sightings`.
     fn check_fresh(&mut self, PassContext { stream, table, .. }: PassContext<'_>, shard: &ListedShard) -> bool {
         let is_fresh = table.row(&shard.id).is_some() || stream.shards.was_seen_recently(&shard.id, table.read_at);
         self.stale_sightings += usize::from(!is_fresh);
         is_fresh
     }
 
-    /// The steps within `max_leases`, and how many shards stay without an owner for lack of room.
+    /// Turns the candidates into steps, with only as many new readers as `max_leases` allows. Returns the steps, and
+    /// the number of shards that stay unowned for lack of capacity.
     pub(super) fn drain_steps(&mut self, ctx: PassContext<'_>) -> (Vec<OpenStep>, usize) {
         let mut capacity = ctx.settings.max_leases.saturating_sub(ctx.local.count(ShardView::counts_toward_max_leases));
         let needs_capacity = |step: &OpenStep| step.take.is_some() && step.reader.is_some();
@@ -140,7 +149,7 @@ impl TakePlan {
         if wanted > capacity {
             self.candidates.sort_by_key(|candidate| !candidate.is_preferred);
         }
-        // A shard that must be listed again before it can be taken needs room, too.
+        // A shard that must be listed again before it can be taken also needs capacity.
         let unowned = (wanted + self.stale_sightings).saturating_sub(capacity);
         let mut steps = Vec::new();
         for OpenCandidate { step, must_be_stored, .. } in self.candidates.drain(..) {
@@ -155,7 +164,8 @@ impl TakePlan {
     }
 }
 
-/// The take of a shard that is ready.
+/// Builds the candidate that takes a ready shard, and opens it at its checkpoint or else at the initial position.
+/// `family` is evaluated only if the sink decides where the shard resumes.
 fn ready_candidate(
     ctx: PassContext<'_>,
     shard: &ListedShard,
@@ -199,7 +209,8 @@ fn ready_candidate(
     OpenCandidate { step, is_preferred: table.holder(id) == LeaseHolder::Mine, must_be_stored }
 }
 
-/// Whether this instance, which could not read, leaves a free lease to those that can (R10).
+/// Returns whether this instance leaves a free lease to its peers because its own reads have failed (R10). It does so
+/// until the row has been unchanged for `take_delay`, unless the row has this instance's owner id.
 fn defers_to_peers(PassContext { table, .. }: PassContext<'_>, shard: &ShardId, take_delay: Option<Duration>) -> bool {
     let is_mine = || table.row(shard).is_some_and(|row| table.has_my_owner_id(row));
     take_delay.is_some_and(|take_delay| !is_mine() && !table.is_unchanged_for(shard, take_delay))

@@ -1,10 +1,11 @@
-//! A warning of shards that no instance has room for.
+//! Warns about shards that no instance has the capacity to read.
 
 use tokio::time::{Duration, Instant};
 
 use crate::config::settings::Settings;
 
-/// Whether ready shards stay without an owner because this instance is at its `max_leases`.
+/// Tracks how long ready shards have been unowned because this instance is at its `max_leases`, and whether the warning
+/// was logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum UnownedWarning {
     #[default]
@@ -14,7 +15,7 @@ pub(super) enum UnownedWarning {
 }
 
 impl UnownedWarning {
-    /// Enters how many shards stay without an owner, and warns if that lasts.
+    /// Records the current number of `unowned` shards, and logs a warning once shards have been unowned for one TTL.
     pub(super) fn update(&mut self, unowned: usize, settings: &Settings, now: Instant) {
         if self.should_warn(unowned, settings.lease_ttl, now) {
             tracing::warn!(
@@ -25,8 +26,8 @@ impl UnownedWarning {
         }
     }
 
-    /// Enters how many shards stay without an owner. Returns true once when there were some for a time to live, in
-    /// which other instances could have taken them.
+    /// Records the current number of `unowned` shards. Returns `true` once, when the number has been nonzero for `ttl`,
+    /// which is long enough for other instances to take the shards.
     fn should_warn(&mut self, unowned: usize, ttl: Duration, now: Instant) -> bool {
         match *self {
             _ if unowned == 0 => *self = Self::None,

@@ -1,10 +1,10 @@
-//! Rows that exist and are malformed, for example because a person edited them.
+//! Reports lease rows that are malformed, for example because an operator edited them.
 //!
-//! **Such a row holds back its own shard alone.** The shard is neither taken nor requested, and its children wait. All
-//! other shards continue. The stream says so when the row is seen first, and again every few minutes.
+//! **A malformed row blocks only its own shard.** The shard is neither taken nor requested, and its children wait. All
+//! other shards continue. The subscription yields an error when the row is first seen, and again every few minutes.
 //!
-//! **A holder whose row is spoilt meanwhile** keeps reading as long as its lease is valid. Its writes fail, so the
-//! lease is in doubt after a time to live, as with a store that fails.
+//! **If a row becomes malformed while its lease is held,** the owner keeps reading as long as the lease is valid. The
+//! owner's writes fail, so the lease is in doubt after one TTL, as with any failing store.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,17 +17,18 @@ use crate::{
     types::id::ShardId,
 };
 
-/// How soon an unreadable row is reported again.
+/// The interval at which an unreadable row is reported again.
 const REPORT_INTERVAL: Duration = Duration::from_mins(5);
 
-/// When each unreadable row was last reported.
+/// Rate limits the errors about unreadable rows, by tracking when each row was last reported.
 #[derive(Debug, Default)]
 pub(super) struct UnreadableRowReporter {
     reported_at: BTreeMap<ShardId, Instant>,
 }
 
 impl UnreadableRowReporter {
-    /// Enters all rows that are unreadable now, and returns those to report.
+    /// Returns the rows that are due to be reported, and marks them as reported at `now`. `rows` must contain all
+    /// currently unreadable rows: any other row is forgotten.
     fn due_reports<'a>(&mut self, rows: &'a [UnreadableLease], now: Instant) -> Vec<&'a UnreadableLease> {
         self.reported_at.retain(|shard, _| rows.iter().any(|row| row.key.shard == *shard));
         let mut due = Vec::new();
@@ -41,7 +42,8 @@ impl UnreadableRowReporter {
         due
     }
 
-    /// An error for each row that is malformed, when it appears and every few minutes.
+    /// Logs an error and returns a `Report` action for each malformed row that is new, or was last reported at least
+    /// [`REPORT_INTERVAL`] ago.
     pub(super) fn reports(&mut self, PassContext { identity, table, .. }: PassContext<'_>) -> Vec<PlannerAction> {
         let mut actions = Vec::new();
         for row in self.due_reports(&table.unreadable, table.read_at) {
@@ -56,7 +58,8 @@ impl UnreadableRowReporter {
     }
 }
 
-/// The error about a shard that its unreadable row holds back.
+/// Returns the error for the first known shard that is blocked by its unreadable row. A shard that this instance is
+/// still reading does not count as blocked.
 pub(super) fn held_back_error(
     PassContext { identity, stream, table, local, .. }: PassContext<'_>,
 ) -> Option<KinesisError> {
