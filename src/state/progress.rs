@@ -1,7 +1,10 @@
-//! How far the deliveries of a shard have come. The [`tracker`] has the [`stage`] of each open one, and moves the
-//! checkpoint over those that are settled. The [`assignment`] says what may still be done with them. A [`settlement`]
-//! tells a keyed step the outcome of a record, and an [`intake`] tells the stream whether its sink still takes any.
-//! An [`ack_mark`] tells the next reader which records after the checkpoint are settled.
+//! Tracks the progress of a shard's deliveries.
+//!
+//! - [`tracker`] keeps the [`stage`] of each open record, and advances the checkpoint over the settled records.
+//! - [`assignment`] defines which operations are still allowed on the records of a generation.
+//! - [`settlement`] reports the outcome of a record to a keyed step.
+//! - [`intake`] lets the subscription check whether its sink still takes input.
+//! - [`ack_mark`] encodes, for the shard's next reader, which records after the checkpoint are settled.
 
 pub(crate) mod ack_mark;
 pub(crate) mod assignment;

@@ -1,34 +1,36 @@
-//! The state of one shard, for as long as the subscription lives: who holds its lease, and which of its records were
+//! The state of one shard for the lifetime of the subscription: who holds its lease, and which of its records were
 //! read, delivered, settled and covered by a stored checkpoint.
 //!
-//! Read in this order:
+//! Read the modules in this order:
 //!
-//! - `inner`: the state and its lock,
-//! - `lease_term`: one holding of the lease. It decides the next store call: store a checkpoint, renew, or release,
-//! - `store_op`: the store calls,
-//! - `view`: a snapshot that answers questions,
-//! - `reader_side`: the steps of the reader and its pages,
-//! - `consumer_side`: the steps of the stream and its deliveries: `deliver`, `ack` and `commit`,
-//! - `blockage`: whether the shard waits for its records to be settled, and a chunk may hold them,
-//! - `nacked`: a record from its nack to its redelivery or its end,
-//! - `unresolved`: the records that a reliable subscription has yielded in an error,
-//! - `exit`: how the shard is left,
-//! - `order_side`: the steps of resequencers, and of sinks that store positions,
-//! - `ack_set_side`: the steps of sets; `ack_set_retries`: when a failed one is read again, and whether its failure lasts,
-//! - `inherited_acks`: the steps of `remember_acks`,
-//! - `sink_side`: the claims and notes of a sink,
-//! - `denial` and `rivalry`: the failures of a sink that need a person,
-//! - `watchdog_side`: the steps of the watchdog,
-//! - `store_side`: the steps of the coordinator, which opens and closes the shard, and of the renewer,
-//! - `write_failure`: since when the writes to the lease row have been failing,
-//! - `status_side`: statistics, the close report, and warnings,
+//! - `inner`: the state and its lock.
+//! - `lease_term`: one period of holding the lease. It chooses the next store call: save a checkpoint, renew, or
+//!   release.
+//! - `store_op`: the store calls.
+//! - `view`: a consistent snapshot of the state.
+//! - `reader_side`: the methods for the reader and its pages.
+//! - `consumer_side`: the methods for the stream and its deliveries, such as `deliver`, `ack` and `commit`.
+//! - `blockage`: whether the shard is blocked by unsettled records that an open chunk may hold.
+//! - `nacked`: the handling of a record from its nack until it is redelivered or given up.
+//! - `unresolved`: the records that a reliable subscription has yielded in an error.
+//! - `leave`: giving the shard up.
+//! - `order_side`: the methods for resequencers, and for sinks that store positions.
+//! - `ack_set_side`: the methods for `AckSet`s.
+//! - `ack_set_retries`: the backoff after a failed `AckSet`, and the detection of a lasting failure.
+//! - `inherited_acks`: the methods for `remember_acks`.
+//! - `sink_side`: a sink's claims and position updates.
+//! - `lasting_sink_failure` and `claim_conflict`: the sink failures that need an operator.
+//! - `watchdog_side`: the methods for the watchdog.
+//! - `store_side`: the methods for the coordinator, which opens and closes the shard, and for the renewer.
+//! - `write_failure`: how long the writes to the lease row have been failing.
+//! - `status_side`: statistics, the close report, and warnings.
 //! - `shards`: all shards of the subscription.
 //!
-//! **One lock per shard, short steps.** Every task that works on the shard changes this state in short steps under one
-//! lock, and none waits while it holds the lock.
+//! **Each shard has one lock, with short critical sections.** Every task that works on the shard changes its state
+//! under that lock, and no task waits while it holds the lock.
 //!
-//! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
-//! a ticket of an earlier generation is stale and changes nothing.
+//! **A `RecordId` is a record's offset within a generation,** which is one opening of the shard. An id from an earlier
+//! generation is stale, and a call with such an id changes nothing.
 
 mod ack_set_retries;
 mod ack_set_side;

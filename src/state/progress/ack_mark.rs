@@ -1,10 +1,11 @@
-//! The mark `acks/1`, which lists the settled records after a checkpoint (A17): its text, and how the next reader
-//! matches it with the records that it reads. Pure. `docs/formats.md` defines the text.
+//! Encodes and decodes the `acks/1` mark, which lists the settled records after a checkpoint (A17), and matches it
+//! against the records that the next reader reads. This module does no I/O. `docs/formats.md` defines the format.
 //!
-//! The mark counts records in runs, because a sequence number has 56 digits. **A count alone proves nothing,** so some
-//! runs end in an *anchor*: a digest of the number of their last record. A shard loses records only at its oldest end.
-//! So if two readers split aggregates alike and find the same record at the same count, all records before it are the
-//! same, too. Until it has matched that anchor, a reader keeps its checkpoint before the records that it passed over.
+//! The mark is run-length encoded, because a sequence number has 56 digits. **A count alone does not identify a
+//! record,** so some runs end in a *sequence digest* (`ANCHOR` in the format): a hash of the sequence number of the
+//! run's last record. A shard loses records only at its oldest end. So if two readers deaggregate in the same way and
+//! find the same record at the same count, all earlier records are the same, too. Until a reader has matched such a
+//! digest, it keeps its checkpoint before the records that it has skipped.
 
 use std::fmt::Write;
 
@@ -19,25 +20,29 @@ use crate::{
 
 const VERSION: &str = "acks/1 ";
 
-/// The most bytes of a mark while its shard is read, and before a release. The rest of a usual DynamoDB row has up to
-/// 600 bytes, so the row stays within 1 KiB and 4 KiB.
+/// The maximum size of a mark while its shard is being read.
+///
+/// The rest of a typical DynamoDB row takes up to 600 bytes, so the row stays within 1 KiB.
 pub(crate) const MAX_MARK_BYTES: usize = 400;
+/// The maximum size of the mark in the final write before a release. A typical DynamoDB row then stays within 4 KiB.
 pub(crate) const MAX_FINAL_MARK_BYTES: usize = 3_400;
 
-/// The most bytes after the last run: its anchor, the number of records that were cut, and the checksum.
+/// The maximum size of the text after the last run: its sequence digest, the count of truncated records, and the
+/// checksum.
 const MAX_TRAILER_BYTES: usize = 13 + 21 + 13;
 
-/// The bytes of runs after which an anchor is due. An inherited mark can be cut only at its anchors.
+/// A sequence digest is due after this many bytes of runs. An inherited mark can be truncated only at its digests.
 const GROUP_BYTES: usize = 80;
 
-/// An anchor is also due after this many records divided by the limit of the mark: 2,900 in a last write. A reader that
-/// leaves amid a long run has then still moved the checkpoint.
+/// A sequence digest is also due after `GROUP_SPAN / limit` records, where `limit` is the mark's size limit. That is
+/// about 2,900 records in a final write. A reader that leaves in the middle of a long run has then still advanced the
+/// checkpoint.
 const GROUP_SPAN: u64 = 10_000_000;
 
-/// The last digit of a length is a letter.
+/// The radix of the last digit of a run length, which is written as a letter.
 const LETTER_RADIX: u64 = 26;
 
-/// What a writer knows of the last record of a run.
+/// The identity of the last record of a run, as far as it is available when the mark is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunEndRecord<'a> {
     Unknown,
@@ -46,6 +51,7 @@ pub(crate) enum RunEndRecord<'a> {
 }
 
 impl RunEndRecord<'_> {
+    /// Returns the digest of the record's sequence number, or `None` if the record is unknown.
     fn sequence_digest(self) -> Option<u64> {
         match self {
             Self::Unknown => None,
@@ -55,7 +61,8 @@ impl RunEndRecord<'_> {
     }
 }
 
-/// The records from the end of the previous run up to the offset `end`, without that.
+/// Consecutive records that are either all settled or all unsettled. The run starts where the previous run ends, and
+/// stops before the offset `end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AckRun<'a> {
     pub(crate) end: u64,
@@ -64,13 +71,15 @@ pub(crate) struct AckRun<'a> {
 }
 
 impl AckRun<'_> {
+    /// Replaces the borrowed sequence number with its digest, so that the run no longer borrows from the tracker.
     pub(crate) fn into_owned(self) -> AckRun<'static> {
         let last = self.last.sequence_digest().map_or(RunEndRecord::Unknown, RunEndRecord::Digest);
         AckRun { end: self.end, is_settled: self.is_settled, last }
     }
 }
 
-/// What the counts of a mark depend on. The checksum covers it.
+/// The inputs that determine which records the counts in a mark refer to. The checksum covers them, so a mark fails to
+/// decode in any other context.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AckMarkContext<'a> {
     pub(crate) shard: &'a ShardId,
@@ -79,7 +88,7 @@ pub(crate) struct AckMarkContext<'a> {
 }
 
 impl AckMarkContext<'_> {
-    /// Appends the checksum.
+    /// Returns `body` followed by a checksum over `body` and this context.
     fn append_checksum(&self, body: &str) -> String {
         let unit = match self.aggregates {
             AggregateMode::YieldError => "records",
@@ -90,18 +99,20 @@ impl AckMarkContext<'_> {
     }
 }
 
-/// The first 48 bits of the MD5.
+/// Returns the first 48 bits of the MD5 hash of `text`.
 fn md5_prefix(text: &str) -> u64 {
     Md5::digest(text).iter().take(6).fold(0, |digest, byte| digest << 8 | u64::from(*byte))
 }
 
-/// Whether a row has such a mark, valid or not.
+/// Returns whether the lease row has an `acks/1` mark, valid or not.
 pub(crate) fn has_ack_mark(row: &Lease) -> bool {
     row.quiet.as_ref().is_some_and(|mark| mark.as_str().starts_with(VERSION))
 }
 
-/// The mark of a row, if its last owner wrote it. An owner that ignores the mark may have repositioned the shard, or
-/// have written the older records of a key again. The KCL takes a row without raising its epoch.
+/// Returns the row's `acks/1` mark, but only if the row's last owner wrote it.
+///
+/// An older mark is unsafe: an owner that ignored it may have repositioned the shard, or may have written the older
+/// records of a key again. Comparing epochs is not enough, because the KCL takes a row without raising its epoch.
 pub(crate) fn from_last_owner(row: &Lease) -> Option<QuietMark> {
     let (epoch, _) = row.quiet.as_ref()?.as_str().strip_prefix(VERSION)?.split_once(' ')?;
     if epoch.parse() == Ok(row.epoch) && !row.is_foreign { row.quiet.clone() } else { None }
@@ -110,13 +121,15 @@ pub(crate) fn from_last_owner(row: &Lease) -> Option<QuietMark> {
 /// The result of [`encode`].
 #[derive(Debug, Default)]
 pub(crate) struct EncodedAckMark {
-    /// None if it would list no settled record.
+    /// `None` if the mark would list no settled record.
     pub(crate) mark: Option<QuietMark>,
-    /// How many settled records did not fit.
+    /// The number of settled records that did not fit into the mark.
     pub(crate) truncated: u64,
 }
 
-/// The mark of at most `limit` bytes for these runs. The checkpoint covers every record below the offset `from`.
+/// Encodes `runs` as a mark of at most `limit` bytes, and truncates the runs that do not fit.
+///
+/// The mark starts at the offset `from`, because the checkpoint covers every record below it.
 pub(crate) fn encode<'a>(
     mark_context: AckMarkContext<'_>,
     epoch: u64,
@@ -129,11 +142,11 @@ pub(crate) fn encode<'a>(
     let mut group_start = text.len();
     let mut group_from = from;
     let mut start = from;
-    // The length of the text after the last run at which it can end, and the identity of that run.
+    // The last point at which the mark can end: the length of the text there, and the record for the final digest.
     let mut ending = None;
     let mut truncated = 0;
     while let Some(run) = runs.next() {
-        // An anchor on the first record shows an expiry before anything is passed over.
+        // A digest of the first record lets the reader detect expired records before it skips any record.
         let is_first = run.end == from + 1 && !run.is_settled;
         let continues = runs.peek().is_some_and(|next| next.is_settled == run.is_settled);
         let is_full = text.len() >= group_start + GROUP_BYTES || run.end - group_from >= GROUP_SPAN / limit as u64;
@@ -165,6 +178,8 @@ pub(crate) fn encode<'a>(
     EncodedAckMark { mark: body.map(|body| mark_context.append_checksum(&body).as_str().into()), truncated }
 }
 
+/// Appends a run of `records` records to `text`: the quotient by 26 in decimal, unless it is zero, and then the
+/// remainder as a letter, in upper case if the run is settled.
 fn push_run(text: &mut String, records: u64, is_settled: bool) {
     if records >= LETTER_RADIX {
         _ = write!(text, "{}", records / LETTER_RADIX);
@@ -173,7 +188,8 @@ fn push_run(text: &mut String, records: u64, is_settled: bool) {
     text.push(char::from(zero + (records % LETTER_RADIX) as u8));
 }
 
-/// How many records a run has, and whether they are settled.
+/// Parses a run that [`push_run`] wrote. Returns its number of records and whether they are settled, or `None` if the
+/// run is malformed or empty.
 fn parse_run(run: &str) -> Option<(u64, bool)> {
     let letter = run.bytes().last().filter(u8::is_ascii_alphabetic)?;
     let digits = &run[..run.len() - 1];
@@ -182,10 +198,11 @@ fn parse_run(run: &str) -> Option<(u64, bool)> {
     (records > 0).then_some((records, letter.is_ascii_uppercase()))
 }
 
-/// What a mark says of one record.
+/// The result of comparing one record with a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckMarkMatch {
-    /// `is_verified`: this record and all before it are those that the mark means.
+    /// The mark lists the record. `is_verified` means that a sequence digest has matched, which proves that this record
+    /// and all earlier records are the records that the mark refers to.
     Listed {
         is_settled: bool,
         is_verified: bool,
@@ -193,18 +210,19 @@ pub(crate) enum AckMarkMatch {
     Mismatch,
 }
 
-/// A mark that was read. Its offsets count from the checkpoint, as those of a new generation do.
+/// A decoded mark. Its offsets count from the checkpoint, like the offsets of a new generation.
 #[derive(Debug, Default)]
 pub(crate) struct AckMark {
-    /// The last one has an anchor.
+    /// The runs in order. The last run always has a sequence digest.
     runs: Vec<AckRun<'static>>,
-    /// How many records the mark lists as settled, and how many more did not fit.
+    /// The number of records that the mark lists as settled.
     pub(crate) settled: u64,
+    /// The number of further settled records that did not fit into the mark.
     pub(crate) truncated: u64,
 }
 
 impl AckMark {
-    /// None if the text is malformed, or was written on another basis.
+    /// Decodes a mark. Returns `None` if the text is malformed, or was written in a different [`AckMarkContext`].
     pub(crate) fn decode(text: &str, mark_context: AckMarkContext<'_>) -> Option<Self> {
         let (body, _) = text.rsplit_once(' ')?;
         if text.len() > MAX_FINAL_MARK_BYTES || mark_context.append_checksum(body) != text {
@@ -232,18 +250,18 @@ impl AckMark {
         Some(mark)
     }
 
-    /// The offset after the last record that the mark lists.
+    /// Returns the offset after the last record that the mark lists.
     #[inline]
     pub(crate) fn end(&self) -> u64 {
         self.runs.last().map_or(0, |run| run.end)
     }
 
-    /// The run that has the record at this offset, and all later runs.
+    /// Returns the run that contains `offset`, and all later runs.
     pub(crate) fn runs_from(&self, offset: u64) -> &[AckRun<'static>] {
         &self.runs[self.runs.partition_point(|run| run.end <= offset)..]
     }
 
-    /// Compares the mark with the record that was read at this offset, which is below its [`end`](Self::end).
+    /// Compares the mark with the record that was read at `offset`, which must be below [`end`](Self::end).
     pub(crate) fn compare(&self, offset: u64, number: &ExtendedSequenceNumber) -> AckMarkMatch {
         let Some(run) = self.runs_from(offset).first() else { return AckMarkMatch::Mismatch };
         let is_verified = offset + 1 == run.end && run.last != RunEndRecord::Unknown;

@@ -1,34 +1,41 @@
-//! Whether a shard is still this instance's: pure. `Shard::assignment` finds it out.
+//! Describes whether a shard is still assigned to this instance. This module does no I/O: `Shard::assignment` computes
+//! the current value.
 
-/// What this instance may still do with the records of one generation. Each variant allows less than the one before.
+/// The operations that this instance may still perform on the records of one generation. Each variant allows less than
+/// the previous variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Assignment {
     /// More records may follow.
     Active,
-    /// The last record was delivered, so it is time to flush. Nacked records are still redelivered here.
+    /// The last record was delivered, so steps should flush. This instance still redelivers nacked records.
     Exhausted,
-    /// A bounded read has ended. There is no next owner, so work on delivered records still starts.
+    /// A bounded read has ended. There is no next owner, so work on delivered records may still start.
     Finishing,
-    /// A hand-over or a close: settling has an effect, and the next owner gets every record on which no work has begun.
+    /// The shard is being handed over, or the subscription is closing. Settling still has an effect, but records on
+    /// which no work has started are left to the next owner.
     Draining,
-    /// A seek, a rewind or a lost lease: the records come again, however they are settled.
+    /// A seek, a rewind or a lost lease has ended the generation. Its records are delivered again, whatever outcome is
+    /// reported for them.
     Revoked,
 }
 
 impl Assignment {
-    /// Whether this instance delivers the records of the generation, and redelivers those that are nacked.
+    /// Returns whether this instance still delivers the generation's records, and redelivers them after a nack.
     #[inline]
     pub(crate) fn allows_delivery(self) -> bool {
         self <= Self::Exhausted
     }
 
-    /// Whether work on a delivered record may start (B1).
+    /// Returns whether work on a delivered record may start (B1).
     #[inline]
     pub(crate) fn allows_new_work(self) -> bool {
         self <= Self::Finishing
     }
 
-    /// What the assignment of a lease means in a subscription that may be closing, or may have reached its stop.
+    /// Combines the lease's assignment with the subscription's lifecycle.
+    ///
+    /// `is_running` is false once the subscription is closing. `reached_stop` is true once a bounded read has reached
+    /// its stop.
     pub(crate) fn with_lifecycle(self, is_running: bool, reached_stop: bool) -> Self {
         match self {
             Self::Revoked => self,
@@ -39,12 +46,12 @@ impl Assignment {
     }
 }
 
-/// What a step has to know of a shard before it starts a record that has waited.
+/// The shard state that a step must check before it starts work on a record that has been waiting.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AssignmentStatus {
     pub(crate) assignment: Assignment,
-    /// No work may start for now, although the generation is not revoked: the shard is paused (B4), or its lease has
-    /// expired, so that another instance may have the record (E3).
+    /// Whether work must not start at present, although the generation is not revoked. Either the shard is paused (B4),
+    /// or its lease has expired, so that another instance may be processing the record (E3).
     pub(crate) is_suspended: bool,
 }
 

@@ -1,4 +1,7 @@
-//! Whether the sink of a pipeline still takes input. An error that the stream has yielded may be on its way there (Z7).
+//! Tracks whether the sink of a pipeline still takes input.
+//!
+//! An error that the subscription has yielded may still be traveling to the sink. A sink that continues to take input
+//! has not been stopped by that error (Z7).
 
 use std::sync::{
     Arc, Weak,
@@ -7,10 +10,10 @@ use std::sync::{
 
 use tokio::task;
 
-/// The count after an error or the end of the input.
+/// The poll count after the input has ended or yielded an error.
 const STOPPED: u64 = 0;
 
-/// Counts the polls that a resequencer makes of its input. The count is odd while it waits for an item.
+/// Counts how often a resequencer polls its input. The shared count is odd while the resequencer waits for an item.
 #[derive(Debug, Default)]
 pub(crate) struct SinkIntake {
     polls: u64,
@@ -18,28 +21,32 @@ pub(crate) struct SinkIntake {
 }
 
 impl SinkIntake {
+    /// Records the start of a poll, which makes the shared count odd.
     #[inline]
     pub(crate) fn mark_waiting(&mut self) {
         self.polls += 2;
         self.shared.store(self.polls - 1, Ordering::Relaxed);
     }
 
+    /// Records that the poll returned an item, which makes the shared count even.
     #[inline]
     pub(crate) fn mark_item_taken(&self) {
         self.shared.store(self.polls, Ordering::Relaxed);
     }
 
+    /// Records that the input has ended or yielded an error.
     pub(crate) fn mark_stopped(&self) {
         self.shared.store(STOPPED, Ordering::Relaxed);
     }
 
-    /// Returns a watch on this intake. Call this on the task that polls.
+    /// Returns a watch on this intake. Call this on the task that polls the input, because the watch stores the task's
+    /// id.
     pub(crate) fn watch(&self) -> SinkIntakeWatch {
         SinkIntakeWatch { shared: Arc::downgrade(&self.shared), task: task::try_id() }
     }
 }
 
-/// The subscription's view of an [`SinkIntake`].
+/// The subscription's view of a [`SinkIntake`].
 #[derive(Clone, Debug)]
 pub(crate) struct SinkIntakeWatch {
     shared: Weak<AtomicU64>,
@@ -47,13 +54,15 @@ pub(crate) struct SinkIntakeWatch {
 }
 
 impl SinkIntakeWatch {
-    /// None if the resequencer was dropped.
+    /// Returns the current poll count, or `None` if the resequencer was dropped.
     pub(crate) fn poll_count(&self) -> Option<u64> {
         self.shared.upgrade().map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// Whether the sink waits for input, or has taken more since it had this count. A sink that was dropped has a
-    /// successor only if its own task polls the subscription.
+    /// Returns whether the sink is waiting for input, or has taken an item since its poll count was `earlier`.
+    ///
+    /// If the sink was dropped, returns whether the current task is the sink's task. Only in that case does the poll of
+    /// the subscription show that another consumer has replaced the sink.
     pub(crate) fn is_taking_input(&self, earlier: Option<u64>) -> bool {
         match self.poll_count() {
             None => self.task == task::try_id(),

@@ -1,13 +1,13 @@
-//! How `buffer_by_key` learns the outcome of a record after the record went into the user's future.
+//! Reports the outcome of a record to `buffer_by_key` after the record was moved into the user's future.
 //!
-//! **Why the settlement travels with the duty to settle.** `buffer_by_key` has to learn what became of a record after
-//! the record went into the user's future: settled, nacked, or lost when its generation ended. Asking the shard's
-//! state would mean a check of every waiting key at every poll. Instead a settlement on the acker travels through the
-//! events into the next delivery, or through the dead-letter queue to the end, and notifies only the key queue that it
-//! concerns. A delivery without a settlement pays one empty pointer.
+//! **Why the notifier travels with the record.** `buffer_by_key` needs the outcome of each such record: settled,
+//! nacked, or lost because its generation ended. Querying the shard's state would require a check of every waiting key
+//! at every poll. Instead, a [`SettlementNotifier`] on the acker follows the record through `Events` into its next
+//! delivery, or through the dead-letter queue, and notifies only the affected key queue. A delivery without a notifier
+//! only carries an empty `Option`.
 //!
-//! **When a generation ends, the events and the dead-letter queue drop the nacked records of that shard,** so that no
-//! key waits for a redelivery that will not happen.
+//! **When a generation ends, `Events` and the dead-letter queue drop that shard's nacked records,** so that no key
+//! waits for a redelivery that will never happen.
 
 use std::{
     mem,
@@ -28,24 +28,24 @@ use crate::{
 /// Identifies a record among all records that one stream, or several merged streams, hold at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordKey {
-    /// The serial number of the shard's state.
+    /// The `serial` of the record's `Shard`.
     pub(crate) shard: usize,
     pub(crate) record_id: RecordId,
 }
 
 impl RecordKey {
-    /// Whether this record precedes the other record in the same shard.
+    /// Returns whether this record precedes `other` in the same shard.
     pub(crate) fn precedes(&self, other: &Self) -> bool {
         self.shard == other.shard && self.record_id < other.record_id
     }
 
-    /// Whether both records belong to the same generation of the same shard.
+    /// Returns whether both records belong to the same generation of the same shard.
     pub(crate) fn shares_generation(&self, other: &Self) -> bool {
         self.shard == other.shard && self.record_id.generation() == other.record_id.generation()
     }
 }
 
-/// What has happened to a record so far.
+/// The state of a record, as reported to a keyed step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum RecordOutcome {
@@ -56,44 +56,46 @@ pub(crate) enum RecordOutcome {
     /// Redelivered, and not settled.
     Redelivered,
     Settled,
-    /// The record is neither settled nor to be redelivered: its generation is over, or about to be.
+    /// The record is not settled and will not be redelivered, because its generation has ended or is about to end.
     Lost,
 }
 
 impl RecordOutcome {
+    /// All variants, indexed by their discriminant.
     const ALL: [Self; 5] = [Self::Delivered, Self::Nacked, Self::Redelivered, Self::Settled, Self::Lost];
 
-    /// Whether the record was nacked earlier, so that a key queue may be waiting for it.
+    /// Returns whether the record was nacked and has no final outcome yet, so that a key queue may be waiting for it.
     fn is_awaited(self) -> bool {
         matches!(self, Self::Nacked | Self::Redelivered)
     }
 }
 
-/// Collects the records that were nacked and then reached their end unseen by the watch's owner.
+/// Collects, for one keyed step, the nacked records that were later settled or lost without returning to that step.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeWatch(Arc<WatchInner>);
 
+/// The state that an [`OutcomeWatch`] shares with the records that it tracks.
 #[derive(Debug, Default)]
 struct WatchInner {
     /// Whether `ended` has entries. Every poll checks this flag, so it is outside the lock.
     ///
-    /// A stale `false` loses no wake-up, provided that the owner registers its waker before it calls `take`: either the
-    /// owner then sees the flag, or the writer sees the waker.
+    /// Reading a stale `false` loses no wake-up, provided that the owner registers its waker before it calls `take`:
+    /// either the owner sees the flag, or the writer sees the waker.
     has_ended: AtomicBool,
     ended: Mutex<Vec<Arc<TrackedOutcome>>>,
     waker: AtomicWaker,
 }
 
 impl OutcomeWatch {
-    /// Sets the waker for the next ended record.
+    /// Registers the waker to wake when the next nacked record is settled or lost.
     pub(crate) fn register(&self, waker: &Waker) {
         self.0.waker.register(waker);
     }
 
-    /// Takes the records that were nacked and have reached their end since the last call.
+    /// Takes the nacked records that were settled or lost since the last call.
     #[inline]
     pub(crate) fn take(&self) -> Vec<Arc<TrackedOutcome>> {
-        // Each poll asks, and a load costs less than a swap.
+        // Load the flag first, because this runs at every poll and a load is cheaper than a swap.
         if !self.0.has_ended.load(Ordering::Acquire) || !self.0.has_ended.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
@@ -101,18 +103,18 @@ impl OutcomeWatch {
     }
 }
 
-/// The outcome of one record, as one watch tracks it.
+/// The outcome of one record, as tracked by one [`OutcomeWatch`].
 #[derive(Debug)]
 pub(crate) struct TrackedOutcome {
-    /// Weak, because the watch holds the records that have ended until its owner takes them.
+    /// Weak to avoid a reference cycle: the watch holds the ended entries until its owner takes them.
     watch: Weak<WatchInner>,
-    /// The key queue of the record.
+    /// The id of the record's key queue.
     pub(crate) queue_id: u64,
     pub(crate) record_key: RecordKey,
-    /// Orders the parts of a record. 0 for a whole record.
+    /// Orders the parts of a split record. 0 for a whole record.
     pub(crate) part: u64,
     outcome: AtomicU8,
-    /// The entry of another watch on the same record.
+    /// The entry with which another watch tracks the same record.
     next_entry: Option<Arc<Self>>,
 }
 
@@ -121,7 +123,11 @@ impl TrackedOutcome {
         RecordOutcome::ALL[usize::from(self.outcome.load(Ordering::Acquire))]
     }
 
-    /// A record is in one place at a time, so one thread at a time changes its outcome.
+    /// Stores the outcome. If a key queue may have been waiting for the record, and the record is now settled or lost,
+    /// also queues this entry in the watch and wakes the watch's owner.
+    ///
+    /// The separate load and store cannot race: a record has one holder at a time, so only one thread changes its
+    /// outcome.
     fn set(self: &Arc<Self>, outcome: RecordOutcome) {
         let before = self.outcome();
         self.outcome.store(outcome as u8, Ordering::Release);
@@ -136,16 +142,20 @@ impl TrackedOutcome {
     }
 }
 
-/// Tells a keyed step the outcome of one record. Dropping a settlement means that its record is lost.
+/// Reports the outcome of one record to the keyed steps that track it. Dropping the notifier before the record is
+/// settled marks the record as lost.
 #[derive(Debug)]
 pub(crate) struct SettlementNotifier(Arc<TrackedOutcome>, Option<Box<PartNotifiers>>);
 
-/// The settlements of parts that failed. From then on they follow the whole record.
+/// The notifiers of a record's failed parts. After the failure, they report the outcome of the whole record.
 #[derive(Debug, Default)]
 struct PartNotifiers(Vec<SettlementNotifier>);
 
 impl SettlementNotifier {
-    /// Attaches an entry for this watch, above the entries of other watches, unless this watch has one already.
+    /// Returns the entry with which `watch` tracks the record, in the state `Delivered`.
+    ///
+    /// If `settlement` has no entry for `watch` yet, a new entry is added in front of the entries of other watches. The
+    /// notifier is created if `settlement` is `None`.
     pub(crate) fn attach(
         settlement: &mut Option<Self>,
         watch: &OutcomeWatch,
@@ -156,7 +166,7 @@ impl SettlementNotifier {
         let attached =
             settlement.iter().flat_map(Self::entries).find(|entry| entry.watch.as_ptr() == Arc::as_ptr(&watch.0));
         if let Some(entry) = attached {
-            // The record's redelivery is here, so nothing waits for it any more.
+            // The redelivery has reached the step, so its key queue can stop waiting for it.
             entry.outcome.store(RecordOutcome::Delivered as u8, Ordering::Release);
             return Arc::clone(entry);
         }
@@ -177,7 +187,9 @@ impl SettlementNotifier {
         entry
     }
 
-    /// Adds the settlements of failed parts to that of their record, and forgets earlier ones for which nobody waits.
+    /// Attaches the notifiers of failed `parts` to the notifier of the `whole` record, so that they report its outcome.
+    ///
+    /// Also removes previously adopted notifiers whose entries no step references any more.
     pub(crate) fn adopt_parts(whole: &mut Option<Self>, mut parts: Vec<Self>) {
         *whole = whole.take().or_else(|| parts.pop());
         let Some(whole) = whole.as_mut().filter(|_| !parts.is_empty()) else { return };
@@ -188,25 +200,27 @@ impl SettlementNotifier {
         adopted.append(&mut parts);
     }
 
-    /// The record is nacked.
+    /// Reports that the record was nacked.
     pub(crate) fn mark_nacked(&self) {
         self.set(RecordOutcome::Nacked);
     }
 
-    /// The record is redelivered.
+    /// Reports that the record was redelivered.
     pub(crate) fn mark_redelivered(&self) {
         self.set(RecordOutcome::Redelivered);
     }
 
-    /// The record is settled.
+    /// Reports that the record is settled.
     pub(crate) fn mark_settled(self) {
         self.set(RecordOutcome::Settled);
     }
 
+    /// Iterates over the record's entries, one for each watch.
     fn entries(&self) -> impl Iterator<Item = &Arc<TrackedOutcome>> {
         std::iter::successors(Some(&self.0), |entry| entry.next_entry.as_ref())
     }
 
+    /// Stores `outcome` in the record's entries and in the entries of all adopted parts.
     fn set(&self, outcome: RecordOutcome) {
         self.entries().for_each(|entry| entry.set(outcome));
         self.1.iter().flat_map(|parts| &parts.0).for_each(|part| part.set(outcome));

@@ -1,16 +1,19 @@
-//! Which deliveries of one shard are settled, and how far its checkpoint may move: pure, without I/O.
+//! Tracks which deliveries of one shard are settled, and how far its checkpoint may advance. This module does no I/O.
 //!
-//! Records are numbered in the order of their first delivery. The watermark is the end of the longest run of settled
-//! records from the front. Behind it, settled records between unsettled ones are kept as ranges. A generation is one
-//! opening of the shard under one lease: a ticket of an earlier generation is stale.
+//! Each record gets an *offset*, in the order of first delivery. The *watermark* is the end of the longest settled
+//! prefix of the records. Beyond the watermark, settled records that lie between unsettled records are stored as
+//! ranges. A record is *open* while it is neither settled nor in an `AckSet`. A *generation* is one opening of the
+//! shard under one lease, and a [`RecordId`] from an earlier generation is stale.
 //!
-//! **A pin keeps the watermark before a record,** settled or not. An `AckSet` pins its first record and settles all of
-//! its records at once, so that they merge into ranges like any others (A10).
+//! **A [`CheckpointHold`] keeps the watermark before a record,** even if that record is settled. An `AckSet` puts a
+//! hold on its first record and settles all its records in the tracker immediately, so that they merge into ranges like
+//! any other settled records (A10).
 //!
-//! **An open record has a [`ResequenceStage`].** The first one that has not reached a stage is the *gap* of that stage: a
-//! resequencer passes what lies before it (A12).
+//! **An open record has a [`ResequenceStage`].** The first open record that has not reached a stage is the *gap* of
+//! that stage. A resequencer passes on only the records before its gap (A12).
 //!
-//! **The watermark also stays before a record that was passed over,** until its identity is confirmed (A17).
+//! **The watermark also stays before a record that was skipped because of an inherited ack,** until a sequence digest
+//! confirms the record's identity (A17).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -41,64 +44,68 @@ pub(crate) use crate::state::progress::tracker::{
     record_id::RecordId,
 };
 
-/// The most positions between the oldest open record and the newest record, settled ones included, unless
-/// `max_in_flight` is larger.
+/// The maximum number of records from the oldest open record to the newest record, including settled records. If
+/// `max_in_flight` is larger, it applies instead.
 const MAX_SPAN: u64 = 100_000;
 
-/// How many settled entries, beyond the number of open ones, may collect behind an open one before they are merged into
-/// ranges. Merging walks all entries, so it waits until it removes about as many entries as it walks.
+/// The number of settled entries, in addition to the number of open entries, that may accumulate before they are merged
+/// into ranges. A merge visits all entries, so it is deferred until it removes about as many entries as it visits.
 const MERGE_SLACK: usize = 64;
 
-/// The most records of a range, except behind a set. Only the last record of a range can become an anchor (A17).
+/// The maximum number of records in a range, unless an `AckSet` is open. Ranges are limited because only the last
+/// record of a range can provide a sequence digest for the `acks/1` mark (A17).
 const MAX_RANGE_RECORDS: u64 = 1_024;
 
-/// The end of the settled run: every record below `upto` is settled, and `number` is the last of them.
+/// The end of the settled prefix. Every record below `end_offset` is settled, and `number` identifies the last of these
+/// records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Watermark {
     pub(crate) end_offset: u64,
     pub(crate) number: ExtendedSequenceNumber,
 }
 
-/// The first record that was passed over and is not confirmed.
+/// The first record that was skipped because of an inherited ack, and whose identity is not confirmed yet.
 #[derive(Debug)]
 struct UnconfirmedSkip {
     offset: u64,
-    /// The highest watermark before it.
+    /// The highest watermark that does not cover this record.
     max_watermark: Option<Watermark>,
 }
 
-/// The deliveries of one shard.
+/// The settlement state of the records that one shard has delivered in its current generation.
 #[derive(Debug)]
 pub(crate) struct Tracker {
     generation: u64,
     next_offset: u64,
-    /// Starts at the first open position: the front entry is always open or pinned.
+    /// The records after the watermark, in order. The front entry is always open or has a hold.
     entries: VecDeque<TrackedRecord>,
     undelivered: UndeliveredPages,
-    /// By position.
+    /// The checkpoint holds, keyed by record offset.
     holds: BTreeMap<u64, RecordHolds>,
-    /// How many records are settled here, and wait in an `AckSet` for their verdict.
+    /// The number of records that are marked as settled in `entries`, but wait for the outcome of their `AckSet`.
     records_in_sets: usize,
     watermark: Option<Watermark>,
     unconfirmed: Option<UnconfirmedSkip>,
-    /// No record was passed over from this position on. The span begins here, or a chunk of leftovers might never fill.
+    /// The offset after the last record that was skipped because of an inherited ack. The span that [`MAX_SPAN`] limits
+    /// starts here at the earliest. Otherwise a chunk of inherited unsettled records might never fill.
     skipped_until: u64,
     open_count: usize,
     nacked_count: usize,
     settled_entries: usize,
     merge_threshold: usize,
-    /// For each stage that was asked for: no gap lies before this position.
+    /// For each stage that was queried, an offset before which the stage has no gap.
     gap_cursors: Vec<(ResequenceStage, u64)>,
-    /// How often a record has reached a stage.
+    /// The number of times that a record has reached a stage.
     arrivals: u64,
-    /// Records before this position are delivered beyond the bounds.
+    /// Records below this offset may be delivered as probes, even if the shard is at its bounds.
     probes_until: u64,
-    /// The sink has taken no record from this position on.
+    /// The offset after the last record that the sink or an `AckSet` has accepted.
     written_until: u64,
 }
 
 impl Tracker {
-    /// Numbers the next record.
+    /// Registers the first delivery of the next record, and returns its id. `arrived_at` is the record's arrival time
+    /// in Kinesis, in Unix milliseconds.
     #[inline]
     pub(crate) fn deliver(
         &mut self,
@@ -126,7 +133,9 @@ impl Tracker {
         RecordId { generation: self.generation, offset }
     }
 
-    /// Settles a record at any position, even one that waits for a redelivery. False if the ticket is stale or settled.
+    /// Settles an open record, even if it is waiting for a redelivery. Records may be settled in any order.
+    ///
+    /// Returns `false` if the id is stale or the record is already settled.
     pub(crate) fn settle(&mut self, record_id: RecordId) -> bool {
         let Some(index) = self.find_index(record_id) else { return false };
         let RecordState::Open { nacked, .. } = self.entries[index].state else { return false };
@@ -134,7 +143,7 @@ impl Tracker {
         self.open_count -= 1;
         self.nacked_count -= usize::from(nacked);
         self.settled_entries += 1;
-        // The front entry is the one that holds the watermark, so no other record can move it.
+        // The front entry blocks the watermark, so settling any other record cannot advance it.
         if index == 0 {
             self.advance_watermark();
             return true;
@@ -145,7 +154,7 @@ impl Tracker {
         true
     }
 
-    /// Moves the watermark over the settled entries at the front.
+    /// Removes the settled entries at the front of the queue, and advances the watermark over them.
     fn advance_watermark(&mut self) {
         while let Some(TrackedRecord { last_offset, number, .. }) =
             self.entries.pop_front_if(|entry| entry.is_settled())
@@ -155,7 +164,7 @@ impl Tracker {
         }
     }
 
-    /// Merges neighbouring settled entries into ranges.
+    /// Merges adjacent settled entries into ranges, to bound the memory used behind an open record.
     fn merge_settled(&mut self) {
         let mut merged: VecDeque<TrackedRecord> = VecDeque::with_capacity(self.open_count * 2 + 1);
         for entry in self.entries.drain(..) {
@@ -172,7 +181,10 @@ impl Tracker {
         self.entries = merged;
     }
 
-    /// The end of the settled run. None until the first record of the generation is settled.
+    /// Returns the end of the settled prefix, up to which a checkpoint may be stored. It stops before any unconfirmed
+    /// skipped record.
+    ///
+    /// Returns `None` until the watermark covers the generation's first record.
     pub(crate) fn watermark(&self) -> Option<&Watermark> {
         let watermark = self.watermark.as_ref()?;
         match &self.unconfirmed {
@@ -181,7 +193,7 @@ impl Tracker {
         }
     }
 
-    /// Whether the watermark covers this record.
+    /// Returns whether the record is of the current generation and the watermark has passed it.
     pub(crate) fn covers(&self, record_id: RecordId) -> bool {
         record_id.generation == self.generation
             && self.watermark().is_some_and(|watermark| record_id.offset < watermark.end_offset)
@@ -209,7 +221,7 @@ impl Tracker {
         }
     }
 
-    /// Begins a generation: every earlier ticket becomes stale.
+    /// Resets the tracker for a new generation, and returns its number. Every earlier [`RecordId`] becomes stale.
     pub(crate) fn start_generation(&mut self) -> u64 {
         *self = Self { generation: self.generation + 1, ..Self::new() };
         self.generation
@@ -219,37 +231,42 @@ impl Tracker {
         self.generation
     }
 
-    /// Notes a page that was read in this generation: its records, and when the first one arrived.
+    /// Records a page of `records` records as read but undelivered. `arrived_at` is the arrival time of its first
+    /// record. Has no effect if `generation` is stale.
     pub(crate) fn on_page_read(&mut self, generation: u64, records: usize, arrived_at: Option<i64>) {
         if generation == self.generation {
             self.undelivered.push(records, arrived_at);
         }
     }
 
-    /// Whether a record was read and is not delivered yet.
+    /// Returns whether any record was read and is not delivered yet.
     pub(crate) fn has_undelivered(&self) -> bool {
         !self.undelivered.is_empty()
     }
 
-    /// Whether every record that was read is settled.
+    /// Returns whether every record that was read is delivered and settled.
     pub(crate) fn is_drained(&self) -> bool {
         self.unsettled_count() == 0 && self.undelivered.is_empty()
     }
 
-    /// The time since the oldest record arrived that is read and not settled. The service's time is a lower bound, so
-    /// the time since the delivery counts where that is longer.
+    /// Returns the time since the oldest record that is read but not settled arrived in Kinesis, or `None` if there is
+    /// no such record.
+    ///
+    /// `service_time` is only a lower bound on the Kinesis clock, so the time since the record's delivery is used if
+    /// that is longer.
     pub(crate) fn lag(&self, now: Instant, service_time: Option<i64>) -> Option<Duration> {
         let (since, arrived_at) = self.oldest_times().or_else(|| Some((now, self.undelivered.oldest()?.arrived_at)))?;
         let age = service_time.zip(arrived_at).and_then(|(time, at)| u64::try_from(time.saturating_sub(at)).ok());
         Some(Duration::from_millis(age.unwrap_or(0)).max(now - since))
     }
 
-    /// Numbers the next record, and settles it subject to [`confirm`](Self::confirm_skipped).
+    /// Assigns an offset to the next record and settles it without a delivery, because an inherited mark lists it as
+    /// settled. The watermark does not pass the record until [`confirm_skipped`](Self::confirm_skipped) is called.
     pub(crate) fn skip_acked(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) {
-        // If the shard has lost records, the mark means another one, and a checkpoint past this one would skip it. So
-        // the watermark gets a ceiling just before the first record in doubt.
+        // If the shard has lost records, the mark refers to a different record, and a checkpoint past this record would
+        // lose it. So cap the watermark just before the first unconfirmed record.
         if self.unconfirmed.is_none() {
-            // The record before this one is the last entry, or else the watermark has passed it already.
+            // The previous record is the last entry, unless the watermark has already passed it.
             let last = self
                 .entries
                 .back()
@@ -264,7 +281,8 @@ impl Tracker {
         self.skipped_until = self.next_offset;
     }
 
-    /// Lets the watermark cover the records that were passed over.
+    /// Confirms the identity of all records passed to [`skip_acked`](Self::skip_acked), so that the watermark may cover
+    /// them.
     pub(crate) fn confirm_skipped(&mut self) {
         self.unconfirmed = None;
     }
@@ -273,20 +291,24 @@ impl Tracker {
         self.unconfirmed.is_some()
     }
 
-    /// The offset of the first pin, or else of the next record. A settled record after a pin may be in an open set.
+    /// Returns the offset of the first hold, or the offset of the next record if there is no hold.
+    ///
+    /// From this offset on, a record that is marked as settled may still belong to an unsettled `AckSet`.
     pub(crate) fn end_before_sets(&self) -> u64 {
         self.holds.first_key_value().map_or(self.next_offset, |(offset, _)| *offset)
     }
 
-    /// How many records before the first pin are settled.
+    /// Returns the number of settled records before the first hold, or in the whole generation if there is no hold.
     pub(crate) fn settled_before_sets(&self) -> u64 {
         let open =
             if self.has_sets() { self.ack_runs().filter(|run| !run.is_settled).count() } else { self.open_count };
         self.end_before_sets() - open as u64
     }
 
-    /// The records before the first pin. From the first unconfirmed one on they have no identity, because an anchor
-    /// there would confirm it to the next reader.
+    /// Returns the records before the first hold as runs for the `acks/1` mark.
+    ///
+    /// Runs that reach the first unconfirmed skipped record have no known last record. A sequence digest there would
+    /// confirm, to the next reader, records that this reader has not confirmed.
     pub(crate) fn ack_runs(&self) -> impl Iterator<Item = AckRun<'_>> {
         let front = self.watermark.iter().map(|watermark| (watermark.end_offset, true, &watermark.number));
         let entries = self.entries.iter().take_while(|entry| !entry.has_hold);
@@ -301,8 +323,11 @@ impl Tracker {
         })
     }
 
-    /// Counts an open record as one of a set. If it is the first of the set, it takes the set's pin. False if the
-    /// ticket is stale or settled.
+    /// Counts an open record as a member of an `AckSet` that belongs to `sink`. The caller settles the record
+    /// separately.
+    ///
+    /// `hold` is the set's checkpoint hold. If the record is the earliest in the set, the hold moves to it. Returns
+    /// `false` if the id is stale or the record is already settled.
     pub(crate) fn join_set(&mut self, record_id: RecordId, sink: SinkId, hold: &mut Option<CheckpointHold>) -> bool {
         let Some(index) = self.find_index(record_id) else { return false };
         let RecordState::Open { delivered_at, arrived_at, .. } = self.entries[index].state else { return false };
@@ -322,7 +347,8 @@ impl Tracker {
         true
     }
 
-    /// Removes the pin of a set with this many records. False if the ticket is stale.
+    /// Removes the hold of an `AckSet` that contains `records` records, and advances the watermark if possible. Returns
+    /// `false` if the hold is stale.
     pub(crate) fn release_hold(&mut self, CheckpointHold { record_id, sink }: CheckpointHold, records: usize) -> bool {
         let Some((index, holds)) = self.find_index(record_id).zip(self.holds.get_mut(&record_id.offset)) else {
             return false;
@@ -346,7 +372,8 @@ impl Tracker {
         !self.holds.is_empty()
     }
 
-    /// The last record that no obstacle precedes or is, apart from those that `passes` accepts.
+    /// Returns how far a sink position may advance: up to the first unsettled record for which `can_pass` returns
+    /// `false`, or else over all delivered records.
     pub(crate) fn position_limit(&self, mut can_pass: impl FnMut(&BlockingRecord) -> bool) -> PositionLimit {
         let to_position = |(offset, number): (u64, &ExtendedSequenceNumber)| {
             (RecordId { generation: self.generation, offset }, number.clone())
@@ -363,11 +390,12 @@ impl Tracker {
         PositionLimit { last: before.map(to_position), blocker: None }
     }
 
-    /// Notes that an open record has reached a stage. Returns whether all records before it have.
+    /// Records that an open record has reached the stage `target`. Returns whether all earlier open records have
+    /// reached it, too.
     #[inline]
     pub(crate) fn reach_stage(&mut self, record_id: RecordId, target: ResequenceStage) -> bool {
         self.arrivals += 1;
-        // Most records arrive in order, and before the next one is delivered.
+        // Fast path: most records arrive in order, and before the next record is delivered.
         if let (
             Some((cursor_stage, cursor)),
             Some(TrackedRecord { last_offset, state: RecordState::Open { stage, .. }, .. }),
@@ -381,6 +409,8 @@ impl Tracker {
         self.reach_stage_slow(record_id, target)
     }
 
+    /// Implements [`reach_stage`](Self::reach_stage) for the general case, in which the record has to be looked up and
+    /// the gap may have to be searched for.
     fn reach_stage_slow(&mut self, record_id: RecordId, target: ResequenceStage) -> bool {
         if let Some((stage, _)) = self.stages_mut(record_id) {
             *stage = target;
@@ -394,7 +424,10 @@ impl Tracker {
         }
     }
 
-    /// Notes that an open record has to reach the stages after this one again.
+    /// Lowers the stage of an open record to `target`, so that the record has to reach the later stages again.
+    ///
+    /// `is_in_sink` means that a part of the record is already in a fold, so that this attempt counts as having reached
+    /// the sink.
     pub(crate) fn reset_stage(&mut self, record_id: RecordId, target: ResequenceStage, is_in_sink: bool) {
         let Some((stage, setback)) = self.stages_mut(record_id) else { return };
         *setback = (*setback).max(Some(if is_in_sink { ResequenceStage::SINK } else { *stage }));
@@ -404,14 +437,15 @@ impl Tracker {
         }
     }
 
-    /// Whether an earlier attempt of a record has reached the sink. Only the first call after that attempt says so.
+    /// Returns whether an earlier attempt of the record has reached the sink, and clears that flag.
     pub(crate) fn take_reached_sink(&mut self, record_id: RecordId) -> bool {
         let Some((_, setback @ Some(ResequenceStage::SINK))) = self.stages_mut(record_id) else { return false };
         *setback = Some(ResequenceStage::DELIVERED);
         true
     }
 
-    /// The first record that is open and has not reached this stage.
+    /// Returns the first open record that has not reached the stage `target`. The search resumes at a cursor that is
+    /// cached for each stage.
     pub(crate) fn first_gap(&mut self, target: ResequenceStage) -> Option<BlockingRecord> {
         let index = self.gap_cursors.iter().position(|(stage, _)| *stage == target).unwrap_or_else(|| {
             self.gap_cursors.push((target, 0));
@@ -428,7 +462,8 @@ impl Tracker {
         gap.map(|gap| self.describe_unsettled(gap))
     }
 
-    /// Whether these are the first unsettled records, without another one between them, and no `AckSet` holds one.
+    /// Returns whether the `records` records from `first` to `last` are consecutive and start at the oldest unsettled
+    /// record, and no `AckSet` is open.
     pub(crate) fn is_unsettled_prefix(&self, first: RecordId, last: RecordId, records: usize) -> bool {
         self.holds.is_empty() && self.find_index(first) == Some(0) && last.offset + 1 == first.offset + records as u64
     }
@@ -437,17 +472,17 @@ impl Tracker {
         self.arrivals
     }
 
-    /// Whether a record is neither settled nor in a set.
+    /// Returns whether the record is open: of the current generation, not settled, and not in an `AckSet`.
     pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
         self.find_index(record_id).is_some_and(|index| matches!(self.entries[index].state, RecordState::Open { .. }))
     }
 
-    /// Admits this many records beyond the bounds.
+    /// Allows the next `records` records to be delivered even if the shard is at its bounds.
     pub(crate) fn allow_probes(&mut self, records: usize) {
         self.probes_until = self.probes_until.max(self.next_offset + records as u64);
     }
 
-    /// The first record that is neither settled nor in a set, and when it was delivered.
+    /// Returns the oldest open record, and the time of its first delivery.
     pub(crate) fn first_open(&self) -> Option<(RecordId, Instant)> {
         self.entries.iter().take_while(|_| self.open_count > 0).find_map(|entry| match entry.state {
             RecordState::Open { delivered_at, .. } => Some((self.record_id(entry.last_offset), delivered_at)),
@@ -455,12 +490,13 @@ impl Tracker {
         })
     }
 
-    /// The first record of the first set, and when it was delivered.
+    /// Returns the oldest record that is in an `AckSet`, and the time of its first delivery.
     pub(crate) fn first_in_set(&self) -> Option<(RecordId, Instant)> {
         self.holds.first_key_value().map(|(offset, holds)| (self.record_id(*offset), holds.delivered_at))
     }
 
-    /// A record that is open or begins a set, and when it was delivered.
+    /// Returns the state of a record and the time of its first delivery, if the record is open or is the first record
+    /// of an `AckSet`.
     pub(crate) fn unsettled_record(&self, record_id: RecordId) -> Option<(BlockingRecord, Instant)> {
         let entry = &self.entries[self.find_index(record_id)?];
         let delivered_at = match entry.state {
@@ -470,7 +506,8 @@ impl Tracker {
         Some((self.describe_unsettled(entry), delivered_at))
     }
 
-    /// Notes that the sink has taken a record, and not merely that it is settled.
+    /// Records that the sink has accepted the record. A record can also be settled without reaching the sink, as when
+    /// it is filtered out.
     #[inline]
     pub(crate) fn mark_written(&mut self, record_id: RecordId) {
         if record_id.generation == self.generation {
@@ -478,38 +515,40 @@ impl Tracker {
         }
     }
 
-    /// The last record that the sink or a set has taken.
+    /// Returns the last record that the sink or an `AckSet` has accepted.
     pub(crate) fn last_written(&self) -> Option<RecordId> {
         self.written_until.checked_sub(1).map(|offset| self.record_id(offset))
     }
 
-    /// Notes that an open record gets no more attempts. False if that is known already.
+    /// Marks an open record as given up, which means that it gets no more attempts. Returns `false` if the record was
+    /// already marked or is not open.
     pub(crate) fn mark_given_up(&mut self, record_id: RecordId) -> bool {
         let Some(index) = self.find_index(record_id) else { return false };
         let RecordState::Open { is_given_up, .. } = &mut self.entries[index].state else { return false };
         !std::mem::replace(is_given_up, true)
     }
 
-    /// Whether a record with this number is neither settled nor in a set.
+    /// Returns whether any open record has this sequence number.
     pub(crate) fn has_open(&self, number: &SequenceNumber) -> bool {
         let is_open = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { .. });
         self.entries.iter().filter(is_open).any(|entry| entry.number.sequence_number() == number)
     }
 
-    /// The unsettled records that get no more attempts, oldest first.
+    /// Iterates over the unsettled records that get no more attempts, oldest first.
     pub(crate) fn given_up(&self) -> impl Iterator<Item = RecordId> {
         let is_given_up = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: true, .. });
         self.entries.iter().filter(is_given_up).map(|entry| self.record_id(entry.last_offset))
     }
 
-    /// Whether a record is held for its dead letter.
+    /// Returns whether any given-up record still counts as in flight because its dead letter has yet to be written.
     pub(crate) fn awaits_dead_letter(&self) -> bool {
         let awaits =
             |entry: &TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: true, nacked: false, .. });
         self.entries.iter().any(awaits)
     }
 
-    /// Whether a record that was delivered up to this time is on its way to the first resequencer.
+    /// Returns whether any record that was first delivered at or before `until` is still in flight, and has not reached
+    /// the first resequencer.
     pub(crate) fn has_unstaged_records(&self, until: Instant) -> bool {
         self.entries.iter().any(|entry| match entry.state {
             RecordState::Open { delivered_at, nacked, stage, .. } => {
@@ -519,8 +558,11 @@ impl Tracker {
         })
     }
 
-    /// How many records from `first` to `last` the sink has taken or may still take, at most, if so many of them are
-    /// given up. A settled record behind the last one that was written or passed over was filtered.
+    /// Returns an upper bound on the records from `first` to `last` that the sink has accepted or may still accept.
+    /// `given_up` is the number of given-up records in that range.
+    ///
+    /// If no record from `first` on was written, or skipped because of an inherited ack, the settled records in the
+    /// range were filtered out and are not counted.
     pub(crate) fn count_not_given_up(&self, first: RecordId, last: RecordId, given_up: u64) -> u64 {
         if self.written_until.max(self.skipped_until) > first.offset {
             return last.offset + 1 - first.offset - given_up;
@@ -530,7 +572,8 @@ impl Tracker {
         self.entries.range(from..to).filter(is_undecided).count() as u64
     }
 
-    /// Names a counter or a cursor that disagrees with the entries. It walks them all, so it is for debug builds.
+    /// Returns the name of a counter or cursor that is inconsistent with the entries, if there is any. This visits
+    /// every entry, so it is meant for debug assertions.
     pub(crate) fn find_inconsistency(&self) -> Option<&'static str> {
         let count =
             |predicate: fn(&RecordState) -> bool| self.entries.iter().filter(|entry| predicate(&entry.state)).count();
@@ -562,14 +605,16 @@ impl Tracker {
         Some(self.entries[self.find_index(record_id)?].number.sequence_number())
     }
 
-    /// Notes that every record from before this time was read in this generation.
+    /// Records that every record that arrived before `time`, in Unix milliseconds, was read. Has no effect if
+    /// `generation` is stale.
     pub(crate) fn set_read_until(&mut self, generation: u64, time: i64) {
         if generation == self.generation {
             self.undelivered.set_read_until(time);
         }
     }
 
-    /// The time before which every record was delivered, and none waits for a redelivery.
+    /// Returns the arrival time before which every record was delivered and no record waits for a redelivery, in Unix
+    /// milliseconds.
     pub(crate) fn delivered_until(&self) -> Option<i64> {
         let nacked = self.entries.iter().take_while(|_| self.nacked_count > 0).find_map(|entry| match entry.state {
             RecordState::Open { nacked: true, arrived_at, .. } => Some(arrived_at),
@@ -578,7 +623,7 @@ impl Tracker {
         nacked.unwrap_or_else(|| self.undelivered.delivered_until())
     }
 
-    /// The time before which every record is settled or in a set.
+    /// Returns the arrival time before which every record is settled or in an `AckSet`, in Unix milliseconds.
     pub(crate) fn acked_until(&self) -> Option<i64> {
         let open = self.entries.iter().find_map(|entry| match entry.state {
             RecordState::Open { arrived_at, .. } => Some(arrived_at),
@@ -587,7 +632,7 @@ impl Tracker {
         open.unwrap_or_else(|| self.delivered_until())
     }
 
-    /// When the oldest unsettled record was first delivered, and when it arrived.
+    /// Returns when the oldest unsettled record was first delivered, and when it arrived in Kinesis.
     fn oldest_times(&self) -> Option<(Instant, Option<i64>)> {
         match self.entries.front()? {
             TrackedRecord { state: RecordState::Open { delivered_at, arrived_at, .. }, .. } => {
@@ -597,49 +642,54 @@ impl Tracker {
         }
     }
 
-    /// Notes that the record is nacked: it stays open, but the user no longer holds it. False if the ticket is
-    /// stale or settled.
+    /// Marks the record as nacked: it stays open, but is not in flight. Returns `false` if the id is stale or the
+    /// record is settled.
     pub(crate) fn nack(&mut self, record_id: RecordId) -> bool {
         self.set_nacked(record_id, true)
     }
 
-    /// Notes that the record is redelivered. False if the ticket is stale or settled.
+    /// Marks a nacked record as in flight again. Returns `false` if the id is stale or the record is settled.
     pub(crate) fn redeliver(&mut self, record_id: RecordId) -> bool {
         self.set_nacked(record_id, false)
     }
 
-    /// How many records were delivered in this generation.
+    /// Returns the number of records that were delivered in this generation, which is also the next record's offset.
     pub(crate) fn delivered_count(&self) -> u64 {
         self.next_offset
     }
 
-    /// The number of unsettled records, including those that wait for a redelivery.
+    /// Returns the number of unsettled records, including records that wait for a redelivery or are in an `AckSet`.
     pub(crate) fn unsettled_count(&self) -> usize {
         self.open_count + self.records_in_sets
     }
 
-    /// The number of unsettled records that the user or the dead-letter writer holds.
+    /// Returns the number of unsettled records that the user or the dead-letter writer holds.
     pub(crate) fn in_flight_count(&self) -> usize {
         self.unsettled_count() - self.nacked_count
     }
 
-    /// Whether one more record may be delivered under this bound of unsettled records.
+    /// Returns whether another record may be delivered.
+    ///
+    /// Fewer than `max_in_flight` records must be open. Unless an `AckSet` is open, the span since the oldest open
+    /// record must also be below [`MAX_SPAN`] or below `max_in_flight`.
     pub(crate) fn has_capacity(&self, max_in_flight: usize) -> bool {
         let span = self.entries.front().map_or(0, |front| self.next_offset - front.last_offset.max(self.skipped_until));
         self.open_count < max_in_flight && (span < MAX_SPAN || span < max_in_flight as u64 || !self.holds.is_empty())
     }
 
-    /// Whether a probe admits one more record, up to twice the bound.
+    /// Returns whether the next record may be delivered as a probe, beyond the usual bounds. Probes stop at twice
+    /// `max_in_flight` open records.
     pub(crate) fn is_probing(&self, max_in_flight: usize) -> bool {
         self.next_offset < self.probes_until && self.open_count < max_in_flight.saturating_mul(2)
     }
 
-    /// The oldest unsettled record, and the time of its first delivery.
+    /// Returns the sequence number of the oldest unsettled record, and the time of its first delivery.
     pub(crate) fn oldest_unsettled(&self) -> Option<(&SequenceNumber, Instant)> {
         Some((self.entries.front()?.number.sequence_number(), self.oldest_times()?.0))
     }
 
-    /// The oldest unsettled record among those that were nacked, or among those that were not.
+    /// Returns the sequence number of the oldest nacked record if `is_nacked` is true. Otherwise returns the sequence
+    /// number of the oldest record that is in flight or in an `AckSet`.
     pub(crate) fn oldest_nacked(&self, is_nacked: bool) -> Option<&SequenceNumber> {
         self.entries.iter().find_map(|entry| match entry.state {
             RecordState::Open { nacked, .. } if nacked == is_nacked => Some(entry.number.sequence_number()),
@@ -647,6 +697,8 @@ impl Tracker {
         })
     }
 
+    /// Sets the `nacked` flag of an open record, and keeps `nacked_count` in sync. Returns `false` if the record is not
+    /// open.
     fn set_nacked(&mut self, record_id: RecordId, value: bool) -> bool {
         let Some(index) = self.find_index(record_id) else { return false };
         let RecordState::Open { nacked, .. } = &mut self.entries[index].state else { return false };
@@ -659,12 +711,14 @@ impl Tracker {
         true
     }
 
+    /// Returns the `stage` and `reset_from` fields of a record, or `None` if the record is not open.
     fn stages_mut(&mut self, record_id: RecordId) -> Option<(&mut ResequenceStage, &mut Option<ResequenceStage>)> {
         let index = self.find_index(record_id)?;
         let RecordState::Open { stage, reset_from, .. } = &mut self.entries[index].state else { return None };
         Some((stage, reset_from))
     }
 
+    /// Builds the [`BlockingRecord`] for an entry that is open or has a hold.
     fn describe_unsettled(&self, entry: &TrackedRecord) -> BlockingRecord {
         let sinks =
             entry.has_hold.then(|| self.holds.get(&entry.last_offset)).flatten().map_or(&[][..], |holds| &holds.sinks);
@@ -685,8 +739,10 @@ impl Tracker {
         }
     }
 
-    /// The index of the entry that covers this position. Unless ranges are merged on both sides, that is plain
-    /// arithmetic.
+    /// Returns the index of the entry that contains the record, or `None` if the id is stale or the watermark has
+    /// passed it.
+    ///
+    /// This takes constant time, unless there are merged ranges both before and after the record.
     #[inline]
     fn find_index(&self, record_id: RecordId) -> Option<usize> {
         let front = self.entries.front()?.last_offset;
@@ -700,6 +756,8 @@ impl Tracker {
         self.find_index_slow(record_id)
     }
 
+    /// Finds the entry of a record that follows a merged range. Tries the record's distance from the back of the queue
+    /// first, and falls back to a binary search.
     fn find_index_slow(&self, record_id: RecordId) -> Option<usize> {
         let guess =
             self.entries.len().wrapping_sub(usize::try_from(self.next_offset.checked_sub(record_id.offset)?).ok()?);

@@ -1,7 +1,7 @@
-//! What a shard remembers of the sets that were nacked (A10): pure, with the time passed in.
+//! Tracks the nacked `AckSet`s of a shard (A10). The logic is pure: callers pass the time in.
 //!
-//! Each such set ends the lease, and with it all that the tracker knows. This outlives the lease, until a set is settled
-//! and the checkpoint has moved.
+//! Each nacked set ends the lease, which resets the tracker. The state in this module outlives the lease, and is kept
+//! until a set is settled and the checkpoint has advanced.
 
 use std::collections::HashSet;
 
@@ -14,48 +14,54 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
-/// The most dead letters that are remembered.
+/// The maximum number of dead letters that are remembered for one shard.
 const MAX_TRACKED_DEAD_LETTERS: usize = 10_000;
 
-/// See the module.
+/// The retry state of a shard whose `AckSet`s were nacked. It is kept across leases.
 #[derive(Debug, Default)]
 pub(super) struct AckSetRetries {
     streak: Option<AckSetFailureStreak>,
-    /// Records that are dead letters already, and that a retry reads again.
+    /// The records that were already written as dead letters, so that a retry which rereads them does not write them
+    /// again.
     dead_letters: HashSet<ExtendedSequenceNumber>,
-    /// Whatever ends the streak ends this, too.
+    /// A sink failure that needs an operator. It is stored here so that it is cleared together with the streak.
     pub(super) lasting_failure: Option<LastingSinkFailure>,
 }
 
-/// A set that was nacked.
+/// An `AckSet` that was nacked.
 #[derive(Debug)]
 pub(super) struct FailedAckSet {
     pub(super) epoch: u64,
-    /// The oldest unsettled record of its shard.
+    /// The shard's oldest unsettled record at the time of the nack.
     pub(super) oldest_unsettled: Option<SequenceNumber>,
 }
 
-/// The sets that were nacked in a row.
+/// A series of consecutive nacked `AckSet`s.
 #[derive(Debug)]
 pub(super) struct AckSetFailureStreak {
     pub(super) since: Instant,
     pub(super) failures: u32,
     last: FailedAckSet,
     retry_at: Option<Instant>,
-    /// Since when other shards have committed, or when the stream last said that this lasts.
+    /// Set while other shards commit although this shard fails. It is the time of the first such commit that was
+    /// observed, or the last time that the failure was reported as lasting.
     failing_alone_since: Option<Instant>,
 }
 
 impl AckSetFailureStreak {
-    /// Whether a lease is the next one, or begins with the same record. If not, another owner has made progress.
+    /// Returns whether a failure under the lease `epoch` continues this streak: the lease directly follows the last
+    /// failed lease, or has the same oldest unsettled record. Otherwise another owner has made progress in between.
     fn is_continued_by(&self, epoch: u64, oldest_unsettled: Option<&SequenceNumber>) -> bool {
         epoch <= self.last.epoch + 1 || oldest_unsettled == self.last.oldest_unsettled.as_ref()
     }
 }
 
 impl AckSetRetries {
-    /// Notes a failure. `commit` is when another shard last committed. Returns the streak if it is time to say that it
-    /// lasts: the sink is not down, so waiting does not help (X2).
+    /// Records a nacked set, and schedules the retry: immediately after the first failure, and with backoff after later
+    /// failures.
+    ///
+    /// `other_commit_at` is when another shard last committed. Returns the streak once per `patience` while only this
+    /// shard fails. The caller then reports a lasting failure: the sink is not down, so waiting does not help (X2).
     pub(super) fn on_failure(
         &mut self,
         set: FailedAckSet,
@@ -80,22 +86,23 @@ impl AckSetRetries {
         is_lasting.then_some(streak)
     }
 
-    /// Whether a set was nacked, and the shard has not moved on since.
+    /// Returns whether a set was nacked, and the shard has made no progress since.
     pub(super) fn has_failed(&self) -> bool {
         self.streak.is_some()
     }
 
-    /// Whether this was the oldest unsettled record at the last failure.
+    /// Returns whether `record` was the oldest unsettled record at the last failure.
     pub(super) fn last_failed_at_record(&self, record: Option<&SequenceNumber>) -> bool {
         record.is_some() && self.streak.as_ref().is_some_and(|streak| streak.last.oldest_unsettled.as_ref() == record)
     }
 
-    /// When the next reader may begin. Only the first call after a failure says so.
+    /// Takes the time at which the next reader may start. Only the first call after a failure returns `Some`.
     pub(super) fn take_retry_at(&mut self) -> Option<Instant> {
         self.streak.as_mut()?.retry_at.take()
     }
 
-    /// Notes a dead letter. It matters only if a set of the shard is open or has failed.
+    /// Remembers that `record` was written as a dead letter, if a retry may read it again. That is possible only if the
+    /// shard has an open set (`has_sets`) or a set has failed.
     pub(super) fn on_dead_letter_written(&mut self, record: ExtendedSequenceNumber, has_sets: bool) {
         if (has_sets || self.streak.is_some()) && self.dead_letters.len() < MAX_TRACKED_DEAD_LETTERS {
             self.dead_letters.insert(record);

@@ -1,4 +1,4 @@
-//! The steps of sets: joining one, settling it, and reading its shard again (A10).
+//! The `Shard` methods for `AckSet`s: adding a record, settling a set, and rewinding the shard after a nack (A10).
 
 use tokio::time::Instant;
 
@@ -16,25 +16,30 @@ use crate::{
 };
 
 impl Shard {
-    /// Moves a record into the set with this pin. False if its ticket is stale.
+    /// Adds a record to the `AckSet` that owns `hold`, and moves the hold if the record is the set's earliest. Returns
+    /// `false` if the id is stale or the record is already settled.
     pub(crate) fn join_set(&self, record_id: RecordId, sink: SinkId, hold: &mut Option<CheckpointHold>) -> bool {
         self.with_lock(|inner| inner.tracker.join_set(record_id, sink, hold))
     }
 
-    /// Takes a pin away: its set has merged with another one, or is discarded while its records are still open.
+    /// Releases the hold of a set of `records` records without marking them as written. The set was either merged into
+    /// another set, or is discarded while its records are still open.
     pub(crate) fn release_hold(&self, hold: CheckpointHold, records: usize) {
         self.settle(&[], |inner, _| inner.tracker.release_hold(hold, records));
     }
 
-    /// Settles the set with this pin and this last record.
+    /// Settles an `AckSet` of `records` records, which starts at `hold` and ends at `last`. If the shard has progressed
+    /// beyond its earlier failures, also clears those failures.
     pub(crate) fn settle_set(&self, hold: CheckpointHold, last: RecordId, records: usize) {
         let has_moved = self.settle(&[], |inner, _| {
             inner.mark_written(last);
             let has_moved = inner.tracker.release_hold(hold, records) && inner.tracker.covers(hold.record_id);
-            // A set that is always settled before the other parts of its records never moves the checkpoint itself.
+            // A set that is always settled before the other parts of its records never advances the checkpoint itself.
+            // So any progress of the watermark in this generation also counts as a recovery.
             let generation = hold.record_id.generation();
             let has_recovered = inner.set_retries.has_failed() && inner.tracker.covers(RecordId::first_in(generation));
-            // The set of another sink may end before the record at which the failures began.
+            // Another sink's set may end before the record at which the failures started. The shard has not recovered
+            // while that record is still the oldest unsettled record.
             let oldest = inner.tracker.oldest_unsettled().map(|(number, _)| number);
             if (has_moved || has_recovered)
                 && inner.rewound_generation != Some(generation)
@@ -49,8 +54,10 @@ impl Shard {
         }
     }
 
-    /// Gives the lease up, so that the shard is read again from its checkpoint. Failures in a row delay the next
-    /// reader. False if the generation is revoked already.
+    /// Releases the lease, so that the shard is read again from its checkpoint.
+    ///
+    /// `failure` is the reason if an `AckSet` was nacked. Consecutive failures delay the next reader. Returns `false`
+    /// if the generation is already revoked.
     pub(crate) fn rewind(&self, generation: u64, failure: Option<&NackReason>) -> bool {
         let (context, now, mut lasting) = (&self.context, Instant::now(), None);
         let commit = failure.and_then(|_| {
@@ -78,11 +85,12 @@ impl Shard {
         if is_first != Some(true) {
             return false;
         }
-        // The lease is released before the program can show whether it has broken off a chunk (A17).
+        // Under `ack_on_drop`, a program that abandons a chunk also acks its unwritten records. The lease is released
+        // before that can be detected, so store no acks (A17).
         if context.settings.on_drop == OnDrop::Ack {
             self.withdraw_acks();
         }
-        // The generation is revoked already, so nothing is delivered between these two steps.
+        // The generation is already revoked, so no record is delivered between the locked section above and `leave`.
         self.leave(LeaveReason::Release { generation });
         context.events.set_finishing(false);
         if let Some((failures, elapsed, reason)) = lasting {
@@ -91,7 +99,7 @@ impl Shard {
         true
     }
 
-    /// Whether the shard was rewound. Once its lease is released, only the first call says so.
+    /// Returns whether the shard was rewound. Once the rewound generation has ended, this call also clears the flag.
     pub(crate) fn take_rewind(&self) -> bool {
         self.with_lock(|inner| {
             let generation = inner.tracker.generation();
@@ -99,12 +107,12 @@ impl Shard {
         })
     }
 
-    /// When a new reader may begin, if a set was nacked before.
+    /// Takes the time at which a new reader may start, if an `AckSet` was nacked since the last call.
     pub(crate) fn take_retry_at(&self) -> Option<Instant> {
         self.with_lock(|inner| inner.set_retries.take_retry_at())
     }
 
-    /// Notes that a record is a dead letter now.
+    /// Records that a dead letter was written for the record.
     pub(crate) fn on_dead_letter_written(&self, record_id: RecordId, record: ExtendedSequenceNumber) {
         self.with_lock(|inner| {
             inner.counts.dead_letters += 1;
@@ -115,7 +123,7 @@ impl Shard {
         });
     }
 
-    /// Whether a record became a dead letter before a set made the shard read it again.
+    /// Returns whether the record was already written as a dead letter before a nacked `AckSet` rewound the shard.
     pub(crate) fn has_dead_letter(&self, record: &ExtendedSequenceNumber) -> bool {
         self.with_lock(|inner| inner.set_retries.has_dead_letter(record))
     }

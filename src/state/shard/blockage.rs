@@ -1,15 +1,16 @@
-//! Whether a shard can deliver nothing until records are settled, and whether an open chunk may hold them (B16).
+//! Detects a shard that cannot deliver until some records are settled, and estimates whether an open chunk holds those
+//! records (B16).
 
 use tokio::time::Instant;
 
 use crate::state::shard::inner::Shard;
 
-/// A shard that is at its bound or its end, and has unsettled records.
+/// The state of a shard that has unsettled records, and has reached `max_in_flight` or its end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blockage {
     pub(crate) progress: DeliveryProgress,
     cause: BlockageCause,
-    /// The unsettled records that do not wait for a redelivery.
+    /// The number of unsettled records that do not wait for a redelivery.
     in_flight: usize,
 }
 
@@ -21,8 +22,10 @@ enum BlockageCause {
     FailingRecord,
 }
 
-/// Changes whenever a new record is delivered or a record is settled. A failure changes it only during an outage,
-/// because the time of an outage does not show that the shard is stuck.
+/// A snapshot that is compared with an earlier snapshot to detect progress.
+///
+/// It changes whenever a new record is delivered or a record is settled. A failure changes it only during an outage,
+/// because time spent in an outage does not show that the shard is stuck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryProgress {
     generation: u64,
@@ -31,26 +34,28 @@ pub(crate) struct DeliveryProgress {
     failed_in_outage_at: Option<Instant>,
 }
 
-/// What the length of an open chunk says about the records that block a shard.
+/// Whether an open chunk is long enough to hold the records that block a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChunkFit {
-    /// The chunk has enough items to hold those records.
+    /// The chunk has enough items to hold the blocking records.
     Enough,
-    /// The records are probably in an earlier step or in a running write. But an item may stand for many records, or
-    /// the other records may be in the open chunk of another branch.
+    /// The blocking records are probably in an upstream step or in a write that is in flight. This is not certain: one
+    /// item may stand for many records, or the other records may be in the open chunk of another branch.
     TooFew,
 }
 
 impl Blockage {
-    /// Returns `None` if the shard gains nothing from a chunk of this many items.
+    /// Estimates whether a chunk of `chunk_len` items holds the blocking records. Returns `None` if flushing the chunk
+    /// would not help the shard.
     pub(crate) fn chunk_fit(self, chunk_len: usize) -> Option<ChunkFit> {
         if self.in_flight == 0 {
             return None;
         }
         let needed = match self.cause {
-            // The rest of a chunk size that does not divide the bound is always less than half of the bound.
+            // Require more than half of the bound. If the chunk size does not divide the bound, the remainder is always
+            // less than half of the bound, so such a partial chunk does not qualify.
             BlockageCause::MaxInFlight => self.in_flight / 2 + 1,
-            // A longer chunk has other items besides the retries, and must not get smaller for every attempt.
+            // A longer chunk has other items besides the retries, and must not be cut short at every attempt.
             BlockageCause::FailingRecord if chunk_len > self.in_flight => return None,
             BlockageCause::ShardEnd | BlockageCause::FailingRecord => self.in_flight,
         };
@@ -59,8 +64,9 @@ impl Blockage {
 }
 
 impl Shard {
-    /// Returns `None` unless the shard or its children can deliver nothing until records are settled. The bound on
-    /// bytes is ignored, because records in chunks do not count towards it (A5).
+    /// Returns the blockage if the shard, or its children, cannot deliver until records are settled.
+    ///
+    /// The bound on bytes is ignored, because records in chunks do not count toward it (A5).
     pub(crate) fn blockage(&self) -> Option<Blockage> {
         self.with_lock(|inner| {
             let tracker = &inner.tracker;

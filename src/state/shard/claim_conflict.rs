@@ -1,11 +1,13 @@
-//! Another program that claims the same shard in the same sink, with leases of its own (Z2): pure, with the time passed
-//! in.
+//! Detects another program that has separate leases, but claims the same shard in the same sink (Z2). The logic is
+//! pure: callers pass the time in.
 //!
-//! Two such programs take the claim from each other, and each skips what the other has written. One process that
-//! replaces another does so too, for a moment and without harm, so only a rivalry that lasts becomes an error.
+//! Two such programs keep taking the claim from each other, and each skips the records that the other has written. A
+//! process that replaces another process causes the same conflict, briefly and harmlessly, so only a lasting conflict
+//! becomes an error.
 //!
-//! **A lull does not show that the rival has gone:** on a quiet stream, it claims only when records arrive. But the
-//! deploys that begin and end a process explain only so many lulls, and a rival that stays causes ever more.
+//! **A period without conflicts does not prove that the other program has stopped.** On a quiet stream, it claims the
+//! shard only when records arrive. But the deploys that start and stop a process explain only a limited number of quiet
+//! periods, whereas a program that keeps running causes more and more of them.
 
 use tokio::time::{Duration, Instant};
 
@@ -16,19 +18,22 @@ use crate::{
     status::stats::OngoingFailure,
 };
 
-/// How many lulls start the `patience` anew. One lies between the two deploys of a process. Another may come before
-/// that, because the process notices the last claim of its predecessor only at its own next write.
+/// The maximum number of quiet periods that restart the `patience` timer.
+///
+/// One quiet period lies between the deploy that starts a process and the deploy that replaces it. Another may come
+/// earlier, because the process detects its predecessor's last claim only at its own next write.
 const MAX_QUIET_RESETS: u32 = 2;
 
-/// See the module.
+/// Tracks the claims that the sink has granted and refused for one shard, to detect a lasting conflict with another
+/// program.
 #[derive(Debug, Default)]
 pub(super) struct ClaimConflict {
     /// The epoch of the last claim that the sink has granted, or 0.
     granted_epoch: u64,
-    /// The epoch of a later claim that the sink has refused.
+    /// The epoch of a claim that the sink has refused after it had granted an earlier claim.
     refused_epoch: Option<u64>,
     last_seen: Option<Instant>,
-    /// How many lulls have started the `patience` anew.
+    /// The number of quiet periods that have restarted the `patience` timer.
     quiet_resets: u32,
     failure: Option<LastingSinkFailure>,
 }
@@ -38,16 +43,21 @@ impl ClaimConflict {
         self.granted_epoch = epoch;
     }
 
+    /// Records that the sink has refused the claim for `epoch`. A refusal suggests a conflict only if the sink has
+    /// granted this process an earlier claim.
     pub(super) fn on_refused(&mut self, epoch: u64) {
         self.refused_epoch = (0 < self.granted_epoch && self.granted_epoch < epoch).then_some(epoch);
     }
 
-    /// Whether the release of this lease proves a rival: the lease was valid throughout, so no peer had a higher epoch.
+    /// Returns whether the release of the lease `epoch` proves a conflict, and clears the recorded refusal.
+    ///
+    /// A released lease was valid throughout, so no instance of this program had a higher epoch. If the sink refused
+    /// that lease's claim, the higher epoch came from another program.
     pub(super) fn is_proved_by_release(&mut self, epoch: u64) -> bool {
         self.refused_epoch.take() == Some(epoch)
     }
 
-    /// Notes a rival. Returns the failure once per `patience`.
+    /// Records a conflict. Returns the failure to report once per `report_interval`, for as long as conflicts continue.
     pub(super) fn on_conflict(
         &mut self,
         error: KinesisError,
@@ -65,6 +75,7 @@ impl ClaimConflict {
         LastingSinkFailure::record(&mut self.failure, |_| error, report_interval, now)
     }
 
+    /// Returns the failure for the health status, unless the last conflict is older than `FAILURE_RETENTION`.
     pub(super) fn ongoing(&self, now: Instant) -> Option<OngoingFailure> {
         let is_recent = self.last_seen.is_some_and(|at| now - at < FAILURE_RETENTION);
         Some(self.failure.as_ref().filter(|_| is_recent)?.ongoing(now))

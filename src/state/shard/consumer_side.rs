@@ -1,8 +1,8 @@
-//! The steps of the stream and its deliveries: delivering and settling.
+//! The `Shard` methods with which the stream delivers records, and with which deliveries settle them.
 //!
-//! **Settling needs no task and no runtime.** It marks the state and wakes the renewer if a write is due at once. So
-//! renewal, checkpoints, the end of a shard and closing never depend on polling, and a commit that nobody polls blocks
-//! nothing.
+//! **Settling needs neither a task nor a runtime.** It updates the state, and wakes the renewer if a write is due
+//! immediately. So renewals, checkpoints, the end of a shard and closing never depend on the stream being polled, and a
+//! commit future that is never polled blocks nothing.
 
 use std::sync::Arc;
 
@@ -21,22 +21,26 @@ use crate::{
     util::watched::Watched,
 };
 
-/// How many store writes in a row may fail before a waiting commit returns the error. With the pauses between them this
-/// takes about 1.5 seconds, or half a minute if each write, and each renewal between them, has to time out.
+/// The number of failed checkpoint writes after which a waiting commit returns the error.
+///
+/// With the backoff between the writes, this takes about 1.5 seconds. It takes half a minute if each write, and each
+/// renewal between them, has to time out.
 const FAILURES_BEFORE_ERROR: u32 = 5;
 
-/// Whether a record may be delivered.
+/// The decision on whether a record may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryDecision {
-    /// Yes, with this ticket and the epoch of the lease.
+    /// The record may be delivered, with this id and this lease epoch.
     Granted(RecordId, u64),
-    /// Not now: the shard is paused or at its bound, or its lease is in doubt.
+    /// The record must wait: the shard is paused or at its bounds, or its lease has expired but may still be renewed.
     NotNow,
-    /// Never: its generation is over.
+    /// The record is never delivered, because its generation has ended.
     Stale,
-    /// No: an earlier owner has settled it, and now this one has (A17). Only for a new record.
+    /// The record was settled without a delivery, because an earlier owner had already settled it (A17). Applies only
+    /// to first deliveries.
     AlreadyAcked,
-    /// Not until the inherited acks are discarded, which expect another record here. Only for a new record.
+    /// The inherited acks expect a different record at this offset, and must be discarded first. Applies only to first
+    /// deliveries.
     AckMarkMismatch,
 }
 
@@ -45,7 +49,8 @@ pub(crate) enum DeliveryDecision {
 pub(crate) enum ClockReading {
     /// The clock was just read.
     New(Instant),
-    /// The time of the previous record of the page. Nobody sees either record before their batch is yielded.
+    /// The clock reading is reused from the page's previous record. Neither record is visible to the user before their
+    /// batch is yielded.
     Shared(Instant),
 }
 
@@ -56,36 +61,38 @@ impl ClockReading {
     }
 }
 
-/// The delivered records of some shards that are not settled.
+/// A summary of the delivered but unsettled records of one or more shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnsettledSummary {
     pub(crate) records: usize,
-    /// Grows when a record reaches a resequencer.
+    /// A counter that increases whenever a record reaches a resequencer.
     pub(crate) arrivals: u64,
-    /// A resequencer or a fold waits for one of them.
+    /// Whether a resequencer or a fold waits for one of the records.
     pub(crate) has_gap: bool,
 }
 
-/// What settling some records came to.
+/// The result of settling a list of records.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SettleResult {
-    /// How many were unsettled before.
+    /// The number of records that were newly settled.
     count: u64,
-    /// Whether any ticket was stale, or settled before.
+    /// Whether any id was stale, or any record was already settled.
     any_stale: bool,
 }
 
 /// A commit whose records are settled, and which may have to wait for the store.
 #[derive(Debug)]
 pub(crate) enum PendingCommit {
-    /// The result is known.
+    /// The result is already known.
     Done(Commit),
-    /// The renewer is asked for a write that covers every record below the offset.
+    /// A checkpoint that covers every record below `end_offset` was requested from the renewer. `failures` is the count
+    /// of failed writes at the time of the request.
     Waiting { progress: Watched<StoredProgress>, end_offset: u64, failures: u32 },
 }
 
 impl Shard {
-    /// What the end of a bounded read waits for. `stage` is the last one of the pipeline.
+    /// Summarizes the unsettled records, for which the end of a bounded read must wait. `stage` is the pipeline's last
+    /// stage.
     pub(crate) fn unsettled_summary(&self, stage: ResequenceStage) -> UnsettledSummary {
         self.with_lock(|inner| UnsettledSummary {
             records: inner.tracker.unsettled_count(),
@@ -94,7 +101,7 @@ impl Shard {
         })
     }
 
-    /// Delivers the next record of a page.
+    /// Decides whether the next record of a page may be delivered, and registers the delivery in the tracker if so.
     #[inline]
     pub(crate) fn deliver(
         &self,
@@ -126,11 +133,12 @@ impl Shard {
         })
     }
 
-    /// Settles records; the next checkpoint covers them.
+    /// Acknowledges records. The renewer stores the progress with its next checkpoint.
     pub(crate) fn ack(&self, record_ids: &[RecordId]) {
         self.settle(record_ids, |inner, settled| self.record_acks(inner, record_ids, settled.count));
     }
 
+    /// Adds `count` acks to the statistics, and marks the records as accepted by the sink.
     #[inline]
     fn record_acks(&self, inner: &mut ShardInner, record_ids: &[RecordId], count: u64) {
         inner.counts.acked += count;
@@ -144,12 +152,13 @@ impl Shard {
         }
     }
 
-    /// Settles records that did not reach the sink.
+    /// Settles records that did not reach the sink, such as filtered records.
     pub(crate) fn skip(&self, record_ids: &[RecordId]) {
         self.settle(record_ids, |inner, settled| inner.counts.acked += settled.count);
     }
 
-    /// Settles a spent record, once its dead letter is stored or its error yielded.
+    /// Settles a given-up record, once its dead letter is written or its error is yielded. Also notifies the keyed
+    /// steps that wait for the record.
     pub(crate) fn settle_given_up(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
         self.settle(&[record_id], |_, _| ());
         if let Some(settlement) = settlement {
@@ -157,7 +166,7 @@ impl Shard {
         }
     }
 
-    /// Settles records and asks the renewer for one checkpoint that covers them.
+    /// Acknowledges records, and requests an immediate checkpoint that covers them.
     pub(crate) fn commit(&self, record_ids: &[RecordId]) -> PendingCommit {
         self.settle(record_ids, |inner, settled| {
             self.record_acks(inner, record_ids, settled.count);
@@ -169,7 +178,8 @@ impl Shard {
         })
     }
 
-    /// Asks for a checkpoint that covers these records, as far as they are settled.
+    /// Requests an immediate checkpoint that covers these records as far as they are settled. Unlike
+    /// [`commit`](Self::commit), this does not settle them.
     pub(crate) fn commit_settled(&self, record_ids: &[RecordId]) -> PendingCommit {
         self.with_lock_and_wake(|inner| {
             let is_current = |record_id: &RecordId| record_id.generation() == inner.tracker.generation();
@@ -181,7 +191,8 @@ impl Shard {
         })
     }
 
-    /// Settles records. `then` runs under the same lock and learns how many were settled.
+    /// Settles records, and then calls `then` with the result under the same lock. Afterwards, wakes the tasks that can
+    /// make progress because of the change.
     pub(super) fn settle<T>(
         &self,
         record_ids: &[RecordId],
@@ -202,7 +213,7 @@ impl Shard {
             (result, !had_capacity && self.is_within_bounds(&inner.tracker), may_end)
         });
         if may_end {
-            // The stream may have waited for this before it ends.
+            // A bounded read may be waiting for its last records to be settled before it ends.
             self.context.events.wake();
         }
         if freed {
@@ -213,7 +224,10 @@ impl Shard {
 }
 
 impl PendingCommit {
-    /// Asks the renewer for a checkpoint that covers these settled records.
+    /// Requests a checkpoint at the current watermark from the renewer.
+    ///
+    /// The commit is `Deferred` if the watermark does not cover all of `record_ids`, and `Superseded` if the lease is
+    /// not held.
     fn request(inner: &mut ShardInner, record_ids: &[RecordId]) -> Self {
         let Some(term) = &mut inner.term else { return Self::Done(Commit::Superseded) };
         let Some(watermark) = inner.tracker.watermark() else { return Self::Done(Commit::Deferred) };
@@ -226,7 +240,7 @@ impl PendingCommit {
         Self::Waiting { progress, end_offset: watermark.end_offset, failures }
     }
 
-    /// Waits until the store has the checkpoint, or keeps failing, or the lease term is over.
+    /// Waits until the checkpoint is stored, the store has failed repeatedly, or the generation has ended.
     ///
     /// # Cancel safety
     ///
@@ -240,7 +254,7 @@ impl PendingCommit {
             stored.end_offset >= end_offset || stored.failures - initial_failures >= FAILURES_BEFORE_ERROR
         };
         let decided = progress.wait_for(|stored| is_decided(stored).then(|| stored.clone())).await;
-        // None means that the lease term is over: its final progress counts.
+        // `None` means that the generation has ended, so its final progress decides the result.
         let stored = decided.unwrap_or_else(|| progress.read(Clone::clone));
         if stored.end_offset >= end_offset {
             return Ok(Commit::Stored);

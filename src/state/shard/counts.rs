@@ -1,5 +1,5 @@
-//! What one shard counts, and what follows from it for [`ShardStats`](crate::ShardStats): pure, with the time passed
-//! in.
+//! The counters of one shard, and the values of [`ShardStats`](crate::ShardStats) that derive from them. The logic is
+//! pure: callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 
@@ -10,20 +10,22 @@ use crate::{
     state::failures::nack::{Disposition, Nack},
 };
 
-/// How long after a reader gave up the next one continues its silence. Another instance that could read the shard keeps
-/// it for longer.
+/// If a new reader starts within this time after the previous reader gave up, it inherits the time without a response.
+/// Another instance that could read the shard would have kept it for longer than this.
 const UNANSWERED_CARRY_OVER: Duration = Duration::from_mins(2);
 
-/// The counters of one shard, with its last read and its last stored checkpoint. They outlast a lease.
+/// The counters of one shard, with its last read and its last stored checkpoint. They are kept across leases.
 #[derive(Debug, Default)]
 pub(crate) struct ShardCounts {
-    /// Records and bytes of all pages that were read.
+    /// The number of records in all pages that were read.
     pub(crate) records: u64,
+    /// The number of bytes in all pages that were read.
     pub(crate) bytes: u64,
-    /// Records and bytes of the last page.
+    /// The number of records and bytes in the last page.
     pub(super) last_page: (u64, u64),
-    /// Deliveries that the user settled, and that were nacked.
+    /// The number of deliveries that the user has settled.
     pub(crate) acked: u64,
+    /// The number of deliveries that were nacked.
     pub(crate) given_back: u64,
     pub(crate) reads: u64,
     pub(crate) throttles: u64,
@@ -36,35 +38,36 @@ pub(crate) struct ShardCounts {
     pub(crate) too_old: u64,
     /// User records that belong to another shard (R12).
     pub(crate) foreign_hash_keys: u64,
-    /// Batches that a handler got, and how often one was halved (A8).
+    /// The number of batches that were passed to a handler (A8).
     pub(crate) batches: u64,
+    /// The number of times that a batch was halved (A8).
     pub(crate) halvings: u64,
-    /// Refusals of items by an overloaded sink (B13).
+    /// The number of times that an overloaded sink has refused an item (B13).
     pub(crate) overloaded: u64,
-    /// The checkpoint in the lease row and since when, as far as this process knows.
+    /// The last known checkpoint in the lease row, and the time at which this process stored or found it.
     pub(crate) checkpoint: Option<(Checkpoint, Instant)>,
-    /// The checkpoint that this process stored before that one.
+    /// The value of `checkpoint` before this process last stored a checkpoint.
     pub(super) previous_checkpoint: Option<Checkpoint>,
     pub(crate) last_error: Option<(KinesisError, Instant)>,
     reading: ReaderCallState,
 }
 
-/// What the calls of the reader have shown in this opening.
+/// The state of the reader's calls since the shard was last opened.
 #[derive(Debug, Default)]
 struct ReaderCallState {
-    /// When the last response arrived, and how far behind the tip it was.
+    /// When the last response arrived, and how far it was behind the tip.
     last_read: Option<(Instant, Option<Duration>)>,
     unanswered: Option<UnansweredCalls>,
 }
 
-/// The calls since the service last answered a read or pushed an event.
+/// The calls that were sent since Kinesis last responded to a read or pushed an event.
 #[derive(Debug)]
 struct UnansweredCalls {
     /// When the first call was sent.
     since: Instant,
-    /// One of the calls was a read.
+    /// Whether any of the calls was a read.
     has_read: bool,
-    /// The silence was logged.
+    /// Whether the missing response was already logged.
     is_logged: bool,
     /// When the reader gave up.
     gave_up_at: Option<Instant>,
@@ -72,7 +75,8 @@ struct UnansweredCalls {
 }
 
 impl ShardCounts {
-    /// Counts a record that was nacked. One whose dead letter is not written was counted when it was given up.
+    /// Updates the counters for a nacked record. A nack for a failed dead-letter write is ignored, because the record
+    /// was counted when it was given up.
     pub(super) fn record_nack(&mut self, nack: Nack, disposition: Disposition) {
         match nack {
             Nack::DeadLetterFailed | Nack::DeadLetterRefused => return,
@@ -85,29 +89,30 @@ impl ShardCounts {
         }
     }
 
-    /// Notes that a new reader begins: what the last one saw is no longer true. If it has just given up, the shard has
-    /// no answer for as long as before.
+    /// Resets the call state for a new reader. If the previous reader gave up recently, the time without a response
+    /// keeps counting.
     pub(super) fn on_reader_started(&mut self, now: Instant) {
         let carries_over =
             |unanswered: &mut UnansweredCalls| unanswered.gave_up_at.is_some_and(|at| now < at + UNANSWERED_CARRY_OVER);
         self.reading = ReaderCallState { last_read: None, unanswered: self.reading.unanswered.take_if(carries_over) };
     }
 
-    /// Notes that the reader gave up, which was logged.
+    /// Records that the reader gave up. Giving up is logged already, so this suppresses the warning about missing
+    /// responses.
     pub(super) fn on_reader_gave_up(&mut self, now: Instant) {
         if let Some(unanswered) = &mut self.reading.unanswered {
             (unanswered.is_logged, unanswered.gave_up_at) = (true, Some(now));
         }
     }
 
-    /// Notes that a call of the reader is sent: a read, or one that finds the place to read from.
+    /// Records that a call was sent. `is_read` is true for a read, and false for a call that resolves a position.
     pub(crate) fn on_call_sent(&mut self, now: Instant, is_read: bool) {
         let unanswered =
             UnansweredCalls { since: now, has_read: false, is_logged: false, gave_up_at: None, last_throttle: None };
         self.reading.unanswered.get_or_insert(unanswered).has_read |= is_read;
     }
 
-    /// Counts a call of the reader that was throttled.
+    /// Counts a throttled call of the reader.
     pub(crate) fn record_throttle(&mut self, failure: ServiceFailure) {
         self.throttles += 1;
         if let Some(unanswered) = &mut self.reading.unanswered {
@@ -115,49 +120,53 @@ impl ShardCounts {
         }
     }
 
-    /// The last throttle since the last response. Its code tells the quota of KMS from that of the shard.
+    /// Returns the last throttling error since the last response. Its error code distinguishes the KMS quota from the
+    /// shard's quota.
     pub(super) fn last_throttle(&self) -> Option<String> {
         self.reading.unanswered.as_ref()?.last_throttle.as_ref().map(ToString::to_string)
     }
 
-    /// Notes that the place to read from was found. If no read was sent before, the service is not silent: what follows
-    /// may wait for the user.
+    /// Records that a call to resolve a position has succeeded.
+    ///
+    /// If no read is unanswered, this stops the timer for missing responses, because the reader may next have to wait
+    /// for the user.
     pub(crate) fn on_position_resolved(&mut self) {
         self.reading.unanswered.take_if(|unanswered| !unanswered.has_read);
     }
 
-    /// Notes that the reader waits for the user rather than the service: with an event that was pushed, for room for a
-    /// page, or for its turn.
+    /// Stops the timer for missing responses, because the reader waits for the user rather than for Kinesis. That is
+    /// the case when it holds a pushed event, waits for capacity for a page, or waits for its turn.
     pub(crate) fn clear_unanswered(&mut self) {
         self.reading.unanswered = None;
     }
 
-    /// Notes the response of a read: how many bytes it had, and how far behind the tip it is.
+    /// Records a read response of `bytes` bytes, which was `behind` the tip by the given time.
     pub(crate) fn record_read(&mut self, now: Instant, bytes: usize, behind: Option<Duration>) {
         self.reads += 1;
         self.bytes += bytes as u64;
         self.reading = ReaderCallState { last_read: Some((now, behind)), unanswered: None };
     }
 
-    /// How far reading is behind the tip: what the last response said, and the time since then if that is more than
-    /// `slack`.
+    /// Returns how far reading is behind the tip: the value in the last response, plus the age of that response if it
+    /// is older than `slack`.
     pub(super) fn behind(&self, now: Instant, slack: Duration) -> Option<Duration> {
         let (at, behind) = self.reading.last_read?;
         let age = now - at;
         Some(behind? + if age > slack { age } else { Duration::ZERO })
     }
 
-    /// The time since the last response.
+    /// Returns the time since the last response.
     pub(super) fn last_read_age(&self, now: Instant) -> Option<Duration> {
         self.reading.last_read.map(|(at, _)| now - at)
     }
 
-    /// The time since the first call that no response followed.
+    /// Returns how long the reader's calls have had no response, or `None` if no call is unanswered.
     pub(super) fn unanswered_for(&self, now: Instant) -> Option<Duration> {
         self.reading.unanswered.as_ref().map(|unanswered| now - unanswered.since)
     }
 
-    /// Whether it is time to warn that the reads have no answer, once until the next one.
+    /// Returns how long the reader's calls have had no response, if a warning is due. A warning is due after
+    /// `SILENCE_LIMIT`, and only once until the next response.
     pub(super) fn take_unanswered_warning(&mut self, now: Instant) -> Option<Duration> {
         let unanswered = self.reading.unanswered.as_mut()?;
         let elapsed = now - unanswered.since;

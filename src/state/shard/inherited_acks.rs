@@ -1,4 +1,4 @@
-//! The steps of `remember_acks`: passing over the records that an earlier owner has settled (A17).
+//! The `Shard` methods for `remember_acks`, which skip the records that an earlier owner has settled (A17).
 
 use tokio::time::Instant;
 
@@ -21,11 +21,14 @@ use crate::{
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
-/// The log target that users' filters name. A target stays when its module moves.
+/// The log target. Users' filters refer to it, so it stays fixed even if the module moves.
 const LOG_TARGET: &str = "kinesis_stream::state::shard::ack_side";
 
 impl Shard {
-    /// Decides on a record that the inherited mark lists. None if the record is to be delivered.
+    /// Checks the next record against the inherited `acks/1` mark, and settles the record if the mark lists it as
+    /// settled.
+    ///
+    /// Returns `None` if the record should be delivered as usual.
     #[cold]
     pub(super) fn check_inherited_acks(
         &self,
@@ -34,26 +37,27 @@ impl Shard {
         (number, arrived_at): (&ExtendedSequenceNumber, Option<i64>),
         now: Instant,
     ) -> Option<DeliveryDecision> {
-        // The mark counts records, so the record is looked up by its offset. Only an anchor also checks its number.
+        // The mark counts records, so the record is looked up by its offset. Its sequence number is checked only where
+        // the mark has a digest.
         let found = term.acks.as_ref()?.inherited.compare(tracker.delivered_count(), number);
         let AckMarkMatch::Listed { is_settled, is_verified } = found else {
             return Some(DeliveryDecision::AckMarkMismatch);
         };
         if is_settled {
-            // The record takes an offset like a delivered one, so that the later offsets still agree with the mark.
+            // A skipped record takes an offset like a delivered record, so that later offsets still match the mark.
             tracker.skip_acked(number.clone(), arrived_at, now);
             term.on_delivered();
         }
         if is_verified {
-            // An anchor that matches proves that all those passed over are the ones that the mark means.
+            // A matching digest proves that all skipped records are the records that the mark refers to.
             tracker.confirm_skipped();
-            // The record may be the last one of its shard, and then no ack follows that would wake the renewer.
+            // If this is the shard's last record, no later ack would wake the renewer.
             self.context.wakeups.wake_renewer(&self.id);
         }
         is_settled.then_some(DeliveryDecision::AlreadyAcked)
     }
 
-    /// Notes that a record is about to be settled without an ack, so that the mark does not list it.
+    /// Keeps a record out of the `acks/1` mark, because the record is about to be settled without an ack.
     pub(super) fn exclude_from_ack_mark(&self, record_id: RecordId) {
         self.with_lock(|inner| {
             if let Some(acks) = inner.current_term(record_id.generation()).and_then(|term| term.acks.as_mut()) {
@@ -62,7 +66,7 @@ impl Shard {
         });
     }
 
-    /// Has the next owner repeat all records after the checkpoint.
+    /// Removes the remembered acks from the lease row, so that the next owner repeats all records after the checkpoint.
     pub(crate) fn withdraw_acks(&self) {
         self.with_lock(|inner| {
             if let Some(term) = &mut inner.term {
@@ -71,7 +75,8 @@ impl Shard {
         });
     }
 
-    /// Discards the inherited mark if it lists more records than were read. Call this where no more records follow.
+    /// Discards the inherited mark if it lists more records than were read. Call this when no more records will be
+    /// read.
     pub(crate) fn discard_unmatched_acks(&self, generation: u64) {
         let next = self.context.settings.remembers_acks().then(|| self.next_record_id(generation));
         if next.flatten().is_some_and(|next| self.is_inherited_unsettled(next)) {
@@ -79,13 +84,16 @@ impl Shard {
         }
     }
 
-    /// Whether the shard waits for Kinesis to send more of the records that the inherited mark lists.
+    /// Returns whether the shard has delivered all that it has read, and waits for Kinesis to send more of the records
+    /// that the inherited mark lists.
     pub(crate) fn awaits_listed_records(&self, generation: u64) -> bool {
         let is_listed = self.next_record_id(generation).is_some_and(|next| self.is_inherited_unsettled(next));
         is_listed && !self.with_lock(|inner| inner.tracker.has_undelivered())
     }
 
-    /// Discards the inherited mark. The shard always rewinds if records were passed over that no anchor confirms.
+    /// Discards the inherited mark, and logs a warning with `cause`.
+    ///
+    /// The shard rewinds regardless of `action` if it has skipped records that no sequence digest has confirmed.
     #[cold]
     pub(crate) fn discard_acks(&self, generation: u64, action: AfterDiscard, cause: &'static str) {
         let must_rewind = self.with_lock_and_wake(|inner| {
@@ -106,7 +114,7 @@ impl Shard {
         log_failure!(severity, target: LOG_TARGET, shard = %self.id, cause, "{message}");
     }
 
-    /// Warns if the lease was released with a mark that lacks settled records.
+    /// Logs a warning if the last stored mark could not list all settled records. Called when the lease was released.
     pub(crate) fn warn_if_acks_truncated(&self) {
         let truncated =
             self.with_lock(|inner| inner.term.as_ref()?.acks.as_deref().map(RememberedAcks::truncated_count));
@@ -119,14 +127,16 @@ impl Shard {
         }
     }
 
-    /// How many records the inherited mark lists as settled, and how many did not fit. None without `remember_acks`.
+    /// Returns the number of records that the inherited mark lists as settled, and the number of settled records that
+    /// did not fit into it. Returns `None` without `remember_acks` or without a lease.
     pub(crate) fn inherited_ack_counts(&self) -> Option<(u64, u64)> {
         self.with_lock(|inner| {
             inner.term.as_ref()?.acks.as_ref().map(|acks| (acks.inherited.settled, acks.inherited.truncated))
         })
     }
 
-    /// Whether an earlier owner has left this record unsettled, and has settled a later one.
+    /// Returns whether the record lies within the inherited mark. For a delivered record, this means that an earlier
+    /// owner left it unsettled but settled a later record.
     pub(crate) fn is_inherited_unsettled(&self, record_id: RecordId) -> bool {
         let lists = |term: &mut LeaseTerm| term.acks.as_ref().is_some_and(|acks| acks.is_in_inherited_mark(record_id));
         self.context.settings.remembers_acks()

@@ -31,7 +31,7 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// The serial number of the next shard state in this process.
+/// The serial number of the next [`Shard`] that this process creates.
 static NEXT_SERIAL: AtomicUsize = AtomicUsize::new(0);
 
 /// The lease and the progress of one shard. [The module](crate::state::shard) lists the files with its methods.
@@ -39,123 +39,130 @@ static NEXT_SERIAL: AtomicUsize = AtomicUsize::new(0);
 pub(crate) struct Shard {
     pub(crate) context: Arc<SubscriptionContext>,
     pub(crate) id: ShardId,
-    /// No other shard state of this process has this number, whatever subscription it belongs to.
+    /// A number that is unique among the `Shard`s of all subscriptions in this process.
     pub(crate) serial: usize,
-    /// The bytes of the shard's pages.
+    /// The number of bytes that the shard's pages hold.
     pub(crate) bytes_held: Arc<AtomicUsize>,
-    /// The bytes of the shard's records that wait, in an adapter or after they were nacked.
+    /// The bytes of the shard's delivered records that wait in an adapter, or wait after a nack.
     pub(crate) returned_bytes: ShardWaitingBytes,
-    /// How often the number of records that a read asks for is halved: large pages take too long on a slow line. The
-    /// next reader continues with it.
+    /// The number of times that the record limit of a read is halved, because large pages take too long on a slow
+    /// connection. The next reader inherits this value.
     pub(crate) read_limit_halvings: AtomicU32,
-    /// Its reader waits for a turn to catch up (B10).
+    /// Whether the shard's reader waits for its turn to catch up (B10).
     pub(crate) awaits_turn: AtomicBool,
-    /// The first record that a step has left to the next start without a call, because the subscription closes.
+    /// The first record for which a step made no call because the subscription is closing. The record is left to the
+    /// next start.
     pub(crate) first_unstarted: Mutex<Option<RecordId>>,
-    /// The last record whose parts an error has overtaken in `split_each`.
+    /// The last record whose parts were overtaken by an error in `split_each`.
     pub(crate) last_before_error: Mutex<Option<RecordId>>,
-    /// How many adapters hold the shard's new records back.
+    /// The number of adapters that currently hold back the shard's new records.
     pub(crate) backpressure: AtomicUsize,
     pub(crate) calls: CallCounts,
-    /// How many of the parts of the shard's records were nacked.
+    /// The number of nacked parts of the shard's records.
     ///
-    /// The count is raised with `Release` after the verdict is recorded, so a step that sees it finds the verdict.
+    /// The count is incremented with `Release` after the outcome is recorded, so a step that observes the new count
+    /// also observes the outcome.
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
-    /// Notified whenever a record may become deliverable, and when the lease was renewed or is over.
+    /// Notified whenever a record may have become deliverable, and when the lease was renewed or has ended.
     pub(super) capacity_notify: Arc<Notify>,
 }
 
-/// The state under the lock.
+/// The part of a [`Shard`] that its lock protects.
 #[derive(Debug)]
 pub(super) struct ShardInner {
     pub(super) term: Option<LeaseTerm>,
     pub(super) write_failure: Option<LeaseWriteFailure>,
-    /// Another instance that holds the shard, and its epoch.
+    /// The id and the epoch of another instance that holds the shard.
     pub(super) other_owner: Option<(Arc<str>, u64)>,
     pub(super) service: ServiceStatus,
     pub(super) tracker: Tracker,
-    /// The rest of a page: the shard reached its bound or the end of its turn while the page was being delivered.
+    /// The remainder of a page whose delivery was interrupted, because the shard reached its bounds or the end of its
+    /// turn.
     pub(super) parked_page: Option<Page>,
     pub(super) unresolved: UnresolvedRecords,
     pub(super) watch: ShardWatchdogState,
-    /// This subscription has begun to read the shard.
+    /// Whether this subscription has ever started to read the shard.
     pub(super) was_opened: bool,
     pub(super) sink_resume: SinkResumeState,
     pub(super) claim_conflict: ClaimConflict,
-    /// This subscription has stored the end of the shard.
+    /// Whether this subscription has stored the end of the shard.
     pub(super) ended_here: bool,
-    /// The generation of which an `AckSet` was nacked. The shard is read again in the next one.
+    /// The generation that was rewound, as after a nacked `AckSet`. The next generation reads the shard again from its
+    /// checkpoint.
     pub(super) rewound_generation: Option<u64>,
     pub(super) set_retries: AckSetRetries,
-    /// The last seek of this instance, for a lease store that keeps no marks.
+    /// The last seek by this instance. It is kept here in case the lease store does not support marks.
     pub(super) last_seek: Option<RepositionMark>,
     pub(super) position_usage: SinkPositionUsage,
     pub(super) successors: ShardSuccessors,
-    /// The last reader gave up, so the shard is taken again only after a listing.
+    /// Whether the last reader gave up. If so, the shard is taken again only after the next listing.
     pub(super) reader_gave_up: bool,
     /// The last record that a stored checkpoint of this subscription covers.
     pub(super) last_covered: Option<ExtendedSequenceNumber>,
     pub(super) counts: ShardCounts,
 }
 
-/// What outlasts a lease of the questions to the sink.
+/// The results of queries to the sink that are kept across leases.
 #[derive(Debug, Default)]
 pub(super) struct SinkResumeState {
-    /// The highest epoch that the sink is known to hold. 0 if it was not asked.
+    /// The highest epoch that the sink is known to hold. 0 if the sink was not queried.
     pub(super) epoch: u64,
-    /// The stamp of the sink's position at the end of the shard, for a lease store that keeps no marks.
+    /// The stamp of the sink's position at the end of the shard. It is kept here in case the lease store does not
+    /// support marks.
     pub(super) end_stamp: Option<PositionOrder>,
-    /// Nobody knows whether the records from before this time are owed to the sink.
+    /// Set if the consumer's original start time was lost. It is then unknown whether the sink should get the records
+    /// that arrived before this time, in Unix milliseconds.
     pub(super) in_doubt_until: Option<i64>,
-    /// Ancestors that the coordinator has to open again, each with the epoch of its row.
+    /// The ancestor shards that the coordinator has to reopen, each with the epoch of its lease row.
     pub(super) unfinished_ancestors: Vec<(ShardId, u64)>,
 }
 
-/// What sinks have done with the positions of a shard (Z4).
+/// Tracks how sinks use the positions of a shard, to detect pipelines that cannot have exact positions (Z4).
 #[derive(Debug, Default)]
 pub(super) struct SinkPositionUsage {
-    /// The last two sinks that waited with a position.
+    /// The last two sinks that had to wait for earlier records before they could store a position.
     pub(super) waiting_sinks: [Option<SinkId>; 2],
-    /// The latest record whose position the user took outside of a resequencer: of a delivery, and of a batch.
+    /// The latest record whose position the user has taken from a delivery that passed no resequencer.
     pub(super) last_position: Option<RecordId>,
+    /// The last record of the latest batch whose position the user has taken while no earlier record was missing.
     pub(super) last_exact_position: Option<RecordId>,
-    /// The last record of a batch that the handler of `in_order` has answered with success and has kept.
+    /// The last record of a batch for which the `in_order` handler returned success, but which the handler still holds.
     pub(super) kept_by_sink: Option<RecordId>,
-    /// The last record that this handler has failed while others of its batch succeeded.
+    /// The last record that the `in_order` handler has failed while other records of the same batch succeeded.
     pub(super) failed_in_sink: Option<RecordId>,
 }
 
-/// What follows a shard that has ended.
+/// The children of a shard that has ended.
 #[derive(Debug, Default)]
 pub(super) struct ShardSuccessors {
-    /// The shard is read to its end, and a child is ready or done.
+    /// Whether the shard is read to its end, and a child is ready or done.
     pub(super) has_ready_child: bool,
-    /// The children that the last page named.
+    /// The children that the shard's last page listed.
     pub(super) children: Vec<ListedShard>,
 }
 
-/// What the service said last about the shard.
+/// The status that Kinesis last reported for the shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ServiceStatus {
-    /// The shard accepts no more records, so it has an end.
+    /// Whether the shard accepts no more records, and therefore has an end.
     pub(super) is_closed: bool,
-    /// The shard does not exist.
+    /// Whether Kinesis reported that the shard does not exist.
     pub(super) is_not_found: bool,
-    /// None if the service has not said it.
+    /// The shard's hash key range. `None` if Kinesis has not reported it.
     pub(super) hash_keys: Option<ShardHashRange>,
 }
 
-/// One opening of the shard, from the take of its lease or a seek on.
+/// One opening of the shard, which starts when the lease is taken or a seek repositions the shard.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardOpening {
     pub(crate) generation: u64,
     pub(crate) epoch: u64,
-    /// Cancelled when the opening is over.
+    /// Cancelled when the opening ends.
     pub(crate) stop: CancellationToken,
 }
 
-/// The generation is over: work for it has no effect any more.
+/// The error for an operation on a generation that has ended. Work for that generation has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GenerationOver;
 
@@ -204,13 +211,16 @@ impl Shard {
         }
     }
 
+    /// Runs `action` with the shard's state locked.
     #[inline]
     pub(super) fn with_lock<T>(&self, action: impl FnOnce(&mut ShardInner) -> T) -> T {
         action(&mut lock(&self.inner))
     }
 
-    /// Checks whether the host was suspended. If so, the lease has less time left than it seems, and is renewed at
-    /// once. `now` was read just before.
+    /// Checks whether the host was suspended. If so, the lease has less time left than the monotonic clock suggests, so
+    /// the renewer is woken to renew it immediately.
+    ///
+    /// `now` must be a fresh clock reading, because it is compared with the wall clock.
     pub(super) fn check_host_suspension(&self, inner: &mut ShardInner, now: Instant) {
         let Some(term) = &mut inner.term else { return };
         if term.check_host_suspension(DualInstant::at(now)) {
@@ -218,12 +228,13 @@ impl Shard {
         }
     }
 
-    /// The assignment of this generation. It takes one lock and reads no clock.
+    /// Returns the assignment of `generation`. Takes the lock once and reads no clock.
     pub(crate) fn assignment(&self, generation: u64) -> Assignment {
         self.with_lifecycle(self.with_lock(|inner| inner.assignment(generation)))
     }
 
-    /// The standing of this generation. It takes one lock and reads both clocks.
+    /// Returns the assignment of `generation`, and whether work is suspended because of a pause or an expired lease.
+    /// Takes the lock once, and reads both the monotonic clock and the wall clock.
     pub(crate) fn assignment_status(&self, generation: u64) -> AssignmentStatus {
         let now = Instant::now();
         let (lease_assignment, has_expired) = self.with_lock(|inner| {
@@ -234,44 +245,49 @@ impl Shard {
         AssignmentStatus { assignment: self.with_lifecycle(lease_assignment), is_suspended }
     }
 
+    /// Adjusts the lease's assignment for a subscription that is closing or has reached its stop.
     pub(super) fn with_lifecycle(&self, lease_assignment: Assignment) -> Assignment {
-        // In this order: the stop is noted before the subscription closes.
+        // Read `is_running` first. The stop is recorded before the subscription closes, so in this order a close at the
+        // stop is never mistaken for an ordinary close.
         let is_running = self.context.lifecycle.is_running();
         lease_assignment.with_lifecycle(is_running, self.context.lifecycle.has_reached_stop())
     }
 
-    /// Wakes all that wait for room.
+    /// Wakes all tasks that wait for the shard to have capacity.
     pub(crate) fn wake(&self) {
         self.capacity_notify.notify_waiters();
     }
 
-    /// Whether the user has paused it (B4).
+    /// Returns whether the user has paused the shard (B4).
     pub(crate) fn is_paused(&self) -> bool {
         self.context.pauses.contains(&self.id)
     }
 
-    /// Whether the consumer takes one more new record.
+    /// Returns whether another new record may be delivered, either within the bounds or as a probe. Always `false`
+    /// while the shard is paused.
     #[inline]
     pub(super) fn has_capacity(&self, tracker: &Tracker) -> bool {
         (self.accepts_new_records(tracker) || self.is_probing(tracker)) && !self.is_paused()
     }
 
+    /// Returns whether the next record may be delivered as a probe beyond the usual bounds, for a step that waits for a
+    /// missing record.
     #[cold]
     fn is_probing(&self, tracker: &Tracker) -> bool {
         tracker.is_probing(self.context.settings.max_in_flight) && !self.returned_bytes.is_overfull()
     }
 
-    /// Whether neither a bound nor an adapter holds its new records back.
+    /// Returns whether the shard is within its bounds, and no adapter applies backpressure to it.
     pub(super) fn accepts_new_records(&self, tracker: &Tracker) -> bool {
         self.is_within_bounds(tracker) && self.backpressure.load(Ordering::SeqCst) == 0
     }
 
-    /// Whether the bounds allow one more new record (A5).
+    /// Returns whether the bounds on unsettled records and on waiting bytes allow another new record (A5).
     pub(super) fn is_within_bounds(&self, tracker: &Tracker) -> bool {
         tracker.has_capacity(self.context.settings.max_in_flight) && !self.returned_bytes.is_full()
     }
 
-    /// Like [`write`](Self::write), for steps after which the renewer may have to do something at once.
+    /// Like [`with_lock`](Self::with_lock), but afterwards wakes the renewer if a store call is due immediately.
     pub(super) fn with_lock_and_wake<T>(&self, action: impl FnOnce(&mut ShardInner) -> T) -> T {
         let mut inner = lock(&self.inner);
         let result = action(&mut inner);
@@ -285,7 +301,8 @@ impl Shard {
 }
 
 impl ShardInner {
-    /// The assignment as far as the lease decides it. A close shows here once the renewer has noticed it.
+    /// Returns the assignment of `generation` based on the lease alone. A close affects the result only once the
+    /// renewer has observed the close.
     #[inline]
     pub(super) fn assignment(&self, generation: u64) -> Assignment {
         match &self.term {
@@ -296,27 +313,28 @@ impl ShardInner {
         }
     }
 
-    /// Whether the shard is closed, and its last record was delivered.
+    /// Returns whether the shard is closed, and its last record was delivered.
     pub(super) fn has_delivered_to_the_end(&self) -> bool {
         self.term.as_ref().is_some_and(|term| term.is_exhausted() && term.view().reading.is_at_end())
     }
 
-    /// Whether this instance holds the shard, or is likely to take it again.
+    /// Returns whether this instance holds the shard, or is likely to take it again.
     pub(super) fn is_ours(&self) -> bool {
         self.term.is_some() || self.other_owner.is_none() && !self.successors.has_ready_child
     }
 
-    /// The lease term, if this generation is the current one.
+    /// Returns the lease term, if `generation` is the current generation.
     pub(super) fn current_term(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if generation == self.tracker.generation() { self.term.as_mut() } else { None }
     }
 
-    /// The lease term, if records of this generation may still be delivered, now or later.
+    /// Returns the lease term, if records of `generation` may still be delivered, now or later.
     pub(super) fn delivering_term(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if self.assignment(generation).allows_delivery() { self.term.as_mut() } else { None }
     }
 
-    /// Notes that the sink has taken this record, and not merely that it is settled (R14).
+    /// Records in the lease term that the sink has accepted the record, as opposed to the record being settled without
+    /// reaching the sink (R14).
     #[inline]
     pub(super) fn mark_written(&mut self, record_id: RecordId) {
         if let Some(term) = self.current_term(record_id.generation()) {

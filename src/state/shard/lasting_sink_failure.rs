@@ -1,24 +1,27 @@
-//! Failures of the sink for one shard that only a person can end (X2): pure, with the time passed in.
+//! Tracks the sink failures of one shard that only an operator can fix (X2). The logic is pure: callers pass the time
+//! in.
 //!
-//! The failures count by shard, because the other shards may write to places that are in order.
+//! Failures are tracked per shard, because the other shards may write to destinations that work.
 
 use tokio::time::{Duration, Instant};
 
 use crate::{error::KinesisError, status::stats::OngoingFailure};
 
-/// The failures since the last success.
+/// A series of sink failures since the last success.
 #[derive(Debug)]
 pub(super) struct LastingSinkFailure {
     since: Instant,
-    /// When the stream was told last, or the first failure.
+    /// When the failure was last reported to the stream. Before the first report, the time of the first failure.
     reported_at: Instant,
     failures: u32,
     last_error: KinesisError,
 }
 
 impl LastingSinkFailure {
-    /// Notes a failure, which `error` makes of the number of failures in a row. Returns it with its age once per
-    /// patience.
+    /// Adds a failure to the series in `failure`, or starts a new series. `make_error` builds the error from the number
+    /// of consecutive failures.
+    ///
+    /// Returns the error and the duration of the series once per `report_interval`, when it is time to report them.
     pub(super) fn record(
         failure: &mut Option<Self>,
         make_error: impl FnOnce(u32) -> KinesisError,
@@ -33,7 +36,8 @@ impl LastingSinkFailure {
         is_due.then(|| failure.ongoing(now))
     }
 
-    /// Whether a claim that succeeds ends it. That says nothing about writes.
+    /// Returns whether the last failure was a failed claim. A successful claim clears only this kind of failure,
+    /// because it does not prove that writes work.
     pub(super) fn is_claim_failure(&self) -> bool {
         matches!(self.last_error, KinesisError::Resume { .. })
     }

@@ -1,19 +1,20 @@
-//! One holding of a lease, from the take to its end. It makes no calls.
+//! One period of holding a lease, from the take until the lease is released or lost. This module does no I/O.
 //!
-//! **What the store is owed next is a pure decision on this state;** the renewer carries it out.
+//! **The next store call is a pure function of this state.** The renewer makes the call.
 //!
-//! **A lease in doubt pauses its shard.** If renewals fail for a whole time to live, the rest of the page is set aside.
-//! When the store works again and no other instance took the shard, reading continues where it stopped, under the same
-//! epoch.
+//! **An expired lease pauses its shard.** If renewals fail for a whole `lease_ttl`, the remainder of the current page
+//! is parked. If the store recovers and no other instance has taken the shard, reading continues where it stopped,
+//! under the same epoch.
 //!
-//! The term owns these parts:
+//! A lease term consists of these parts:
 //!
-//! - [`checkpointer`]: which checkpoint the row is owed,
-//! - [`reading_state`]: how far reading is,
-//! - [`remembered_acks`]: which acks were inherited, and which the row is owed,
-//! - [`sink_position_tracker`]: when a sink is told of records without rows, and of the end of the shard,
-//! - [`throughput`]: the weight that renewals store,
-//! - [`write_rate`]: whether commits cost many writes.
+//! - [`checkpointer`]: the next checkpoint to write to the lease row.
+//! - [`reading_state`]: the phase that reading has reached.
+//! - [`remembered_acks`]: the inherited acks, and the acks to write to the lease row.
+//! - [`sink_position_tracker`]: when to send the sink a position update, for records without rows or for the shard's
+//!   end.
+//! - [`throughput`]: the shard's weight, which renewals store.
+//! - [`write_rate`]: whether commits cause an excessive number of writes.
 
 use std::{mem, time::Duration};
 
@@ -61,62 +62,64 @@ mod write_rate;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A call that is due this soon is made now, so that the renewer wakes less often.
+/// A store call that is due within this time is made immediately, so that the renewer wakes less often.
 pub(crate) const TIMER_SLACK: Duration = Duration::from_millis(20);
 
-/// When to retry after failed calls.
+/// The backoff state after failed store calls.
 #[derive(Clone, Copy, Debug)]
 struct StoreRetry {
     at: Instant,
-    /// Failures in a row.
+    /// The number of consecutive failures.
     failures: u32,
-    /// The last failed call was to store a checkpoint.
+    /// Whether the last failed call was a checkpoint write.
     is_save: bool,
 }
 
-/// A lease that this instance holds: its deadline, what its row is owed, and the store call that is under way.
+/// A lease that this instance holds, with its deadline, the pending changes to its row, and the store call in flight.
 #[derive(Debug)]
 pub(crate) struct LeaseTerm {
     pub(crate) held: Held,
-    /// Cancelled to end the reader and its pages.
+    /// Cancelled to stop the reader and its page stream.
     pub(crate) stop: CancellationToken,
     progress: Watched<StoredProgress>,
     reading: ReadingPhase,
-    /// Once set, nothing more is delivered, and the lease is released at this time at the latest.
+    /// The latest time at which the lease is released. Once this is set, no more records are delivered.
     leave_at: Option<Instant>,
     /// Counts the shard as draining until the term ends.
     pub(super) drain: Option<TaskTrackerToken>,
-    /// Records that are read and not delivered.
+    /// The number of records that were read but not delivered.
     undelivered: usize,
     checkpointer: Checkpointer,
     pub(super) sink: SinkPositionTracker,
-    /// None without `remember_acks`.
+    /// `None` without `remember_acks`.
     pub(super) acks: Option<Box<RememberedAcks>>,
-    /// When the stream was created.
+    /// The creation time of the stream.
     stream_created: Option<i64>,
-    /// The time of the consumer's first start, while the row of another shard still lacks it (R5).
+    /// The time of the consumer's first start. Set only while that time has yet to be stored in another shard's row
+    /// (R5).
     pub(super) first_start: Option<i64>,
-    /// The row may hold acks, or marks for a sink. Each write replaces those, so none outlives its cause.
+    /// Whether the row may hold remembered acks or marks for a sink. If so, later writes replace the row's marks, so
+    /// that no outdated mark remains.
     had_marks: bool,
     saved_at: Instant,
     commit_rate: WriteRate,
-    /// None unless the row keeps a weight.
+    /// `None` unless the lease row stores a weight.
     pub(super) throughput: Option<WeightMeter>,
-    /// From then on another instance may hold the shard: the sending time of the last successful write plus the time to
-    /// live (E3).
+    /// The time from which another instance may hold the shard: the time at which the last successful write was sent,
+    /// plus `lease_ttl` (E3).
     deadline: Instant,
     renew_at: Instant,
     retry: Option<StoreRetry>,
-    /// A call is under way.
     is_call_in_flight: bool,
-    /// The host was suspended since the call under way was sent.
+    /// Whether the host was suspended since the call in flight was sent.
     suspended_in_call: bool,
-    /// When the term last checked whether the host was suspended.
+    /// The clock readings at the last check for a host suspension.
     clocks: DualInstant,
 }
 
 impl LeaseTerm {
-    /// A lease that a call sent at `sent_at` has just taken, with this row.
+    /// Creates the term for a lease that was just taken. `sent_at` is when the take was sent, and `row` is the
+    /// resulting lease row.
     pub(crate) fn new(held: Held, sent_at: Instant, row: &Lease, settings: &Settings) -> Self {
         let marks = marks(row);
         Self {
@@ -146,7 +149,8 @@ impl LeaseTerm {
         }
     }
 
-    /// Takes over the acks of the last owner, and owes them to the row under the new epoch. False if they are invalid.
+    /// Adopts the previous owner's acks from `mark`, and marks the row dirty so that they are stored again under the
+    /// new epoch. Returns `false` if the mark is invalid.
     pub(super) fn inherit_acks(&mut self, mark: &QuietMark, row: &Lease, settings: &Settings) -> bool {
         let (Some(acks), Some(checkpoint)) = (&mut self.acks, &row.checkpoint) else { return true };
         let mark_context = AckMarkContext { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
@@ -158,7 +162,7 @@ impl LeaseTerm {
         true
     }
 
-    /// Lists no more acks, and owes the row their removal.
+    /// Stops listing acks, and marks the row dirty so that the next write removes the stored acks.
     pub(super) fn withdraw_acks(&mut self) {
         if let Some(acks) = &mut self.acks {
             acks.is_withdrawn = true;
@@ -166,7 +170,8 @@ impl LeaseTerm {
         }
     }
 
-    /// Forgets the inherited acks, and owes the row their removal.
+    /// Drops the inherited acks, and marks the row dirty so that the next write removes them. With
+    /// [`AfterDiscard::Rewind`], also stops listing acks and starts to leave the shard.
     pub(super) fn discard_acks(&mut self, action: AfterDiscard) {
         let Some(acks) = &mut self.acks else { return };
         **acks = RememberedAcks::default();
@@ -178,8 +183,10 @@ impl LeaseTerm {
         }
     }
 
-    /// Counts the time for which the host was suspended since the last check: other instances have seen it pass (E3).
-    /// Returns whether there was any.
+    /// Detects whether the host was suspended since the last check, and returns `true` if so.
+    ///
+    /// The suspended time is subtracted from the lease's remaining time, because it has passed for the other instances
+    /// (E3).
     #[inline]
     pub(crate) fn check_host_suspension(&mut self, clocks: DualInstant) -> bool {
         let suspended_for = clocks.suspended_since(mem::replace(&mut self.clocks, clocks));
@@ -190,6 +197,8 @@ impl LeaseTerm {
         true
     }
 
+    /// Moves the lease deadline and the next renewal earlier by `suspended_for`, which the monotonic clock did not
+    /// count.
     #[cold]
     fn apply_suspension(&mut self, suspended_for: Duration) {
         let shift_back = |at: Instant| at.checked_sub(suspended_for).unwrap_or(self.clocks.monotonic());
@@ -199,18 +208,19 @@ impl LeaseTerm {
         tracing::warn!(gap = ?suspended_for, "the host was suspended, or its wall clock was set forward");
     }
 
-    /// Moves the first renewal forward by this part of the interval, so that leases taken together are renewed one
-    /// after the other.
+    /// Moves the first renewal earlier by `fraction` of the renew interval, to stagger the renewals of leases that were
+    /// taken together.
     pub(crate) fn renew_earlier(&mut self, fraction: f64, settings: &Settings) {
         self.renew_at -= settings.renew_interval.mul_f64(fraction);
     }
 
-    /// When a renewal or another bounded call that is due can wait no longer. None if that time has come.
+    /// Returns how long a due call may wait for the renewer's concurrency limit: until half a renew interval after the
+    /// renewal is due. Returns `None` if that time has passed, so that the call must be sent regardless of the limit.
     pub(crate) fn bounded_call_deadline(&self, now: Instant, settings: &Settings) -> Option<Instant> {
         Some(self.renew_at + settings.renew_interval / 2).filter(|until| now < *until)
     }
 
-    /// Whether the lease has not expired, also if the shard is about to leave.
+    /// Returns whether the lease is unexpired at `now`, even if the shard is being left.
     pub(crate) fn is_valid_at(&self, now: Instant) -> bool {
         now < self.deadline
     }
@@ -219,6 +229,7 @@ impl LeaseTerm {
         self.progress.clone()
     }
 
+    /// Counts `records` newly read records as undelivered, and ends the quiet period.
     pub(crate) fn on_fetched(&mut self, records: usize) {
         self.undelivered += records;
         self.checkpointer.set_quiet(None);
@@ -228,14 +239,16 @@ impl LeaseTerm {
         self.undelivered = self.undelivered.saturating_sub(1);
     }
 
-    /// Notes the end of the shard. Has no effect once the term is leaving, which has discarded the undelivered records.
+    /// Records that the end of the shard was read. Has no effect once the term is leaving, because leaving has
+    /// discarded the undelivered records.
     pub(crate) fn mark_at_end(&mut self) {
         if self.leave_at.is_none() {
             self.reading = ReadingPhase::AtEnd;
         }
     }
 
-    /// Notes that reading stops at the tip, with nothing unread before this time.
+    /// Records that a bounded read has stopped at the tip, with no unread record before `time`. Has no effect once the
+    /// term is leaving.
     pub(crate) fn mark_at_tip(&mut self, time: Option<i64>) {
         if self.leave_at.is_none() {
             self.checkpointer.set_stop(time);
@@ -243,17 +256,19 @@ impl LeaseTerm {
         }
     }
 
-    /// See [`Checkpointer::on_first_record`].
+    /// Schedules `first`, the position of the first record read, to be stored if the row would otherwise hold only a
+    /// time. See [`Checkpointer::on_first_record`].
     pub(crate) fn on_first_record(&mut self, first: Checkpoint) {
         self.checkpointer.on_first_record(first);
         self.progress.modify(|progress| progress.is_start_stored = self.checkpointer.is_start_stored());
     }
 
-    /// Asks for this place to be stored instead of a position that is lost, and of each record read before.
+    /// Schedules `checkpoint` to be stored because the reader's position is lost, as after an expiry. It also replaces
+    /// any checkpoint at a record that was read before this call.
     pub(crate) fn restart_at(&mut self, checkpoint: Checkpoint, tracker: &Tracker, settings: &Settings) {
         if settings.resumes_from_sink() {
             self.had_marks = true;
-            // The positions that the sink has stored in this generation are lost, too.
+            // The positions that the sink has stored in this generation are lost too, so the mark must override them.
             self.checkpointer.set_pending_reposition(RepositionMark {
                 effective_from: self.record_order(self.next_record_id(tracker)),
                 target: checkpoint.clone(),
@@ -266,17 +281,19 @@ impl LeaseTerm {
         self.progress.modify(|progress| progress.is_start_stored = self.checkpointer.is_start_stored());
     }
 
-    /// The ticket of the next record that is read.
+    /// Returns the id that the next record to be read will get.
     pub(crate) fn next_record_id(&self, tracker: &Tracker) -> RecordId {
         RecordId::new(tracker.generation(), self.read_count(tracker))
     }
 
-    /// The move with which this generation begins at this place.
+    /// Returns the reposition mark for a `generation` that starts at `target`. The mark overrides all sink positions
+    /// from before that generation.
     pub(crate) fn reposition_to(&self, target: Checkpoint, generation: u64) -> RepositionMark {
         RepositionMark { effective_from: self.record_order(RecordId::first_in(generation)), target }
     }
 
-    /// Owes the row what the answer of the sink has decided.
+    /// Applies the resume decision that was derived from the sink's position. If it changes the start checkpoint, a
+    /// write of the lease row becomes due.
     pub(crate) fn resume(
         &mut self,
         ResumeLeaseUpdate { checkpoint, is_row_foreign, stamp, reposition, started_at, empty_sink_checkpoint }: ResumeLeaseUpdate,
@@ -287,8 +304,10 @@ impl LeaseTerm {
         self.sink.empty_sink_checkpoint = empty_sink_checkpoint;
     }
 
-    /// Owes the row a checkpoint that is no longer tentative: the same one, or the oldest record if the sink has known
-    /// the shard.
+    /// Makes a tentative start checkpoint final, and marks the row dirty.
+    ///
+    /// If `sink_knew_shard` is true, the sink has seen the shard before, and the start moves to the oldest record.
+    /// Otherwise the checkpoint stays the same.
     pub(crate) fn confirm_start(&mut self, sink_knew_shard: bool) {
         if sink_knew_shard {
             self.checkpointer.resume(Some(Checkpoint::Since(0)), None);
@@ -299,13 +318,14 @@ impl LeaseTerm {
         self.progress.modify(|progress| progress.is_start_stored = false);
     }
 
-    /// Notes that the sink has this position.
+    /// Records that the sink has stored `position`.
     pub(crate) fn on_sink_position(&mut self, position: PositionOrder, now: Instant) {
         self.checkpointer.on_sink_position(position);
         self.sink.on_committed(position, now);
     }
 
-    /// The note that the sink is owed now, if there is one. No other is due until its result is known.
+    /// Returns the position update to send to the sink, if an update is due, and marks it as in flight. No other update
+    /// is due until its result is reported.
     pub(crate) fn take_position_update(
         &mut self,
         tracker: &Tracker,
@@ -335,6 +355,7 @@ impl LeaseTerm {
         })
     }
 
+    /// Returns the shard's progress in the form that determines whether a position update is due.
     fn settled_snapshot(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> SettledPositionSnapshot {
         let last = tracker.watermark().filter(|_| settings.sink_takes_position_updates());
         SettledPositionSnapshot {
@@ -345,7 +366,8 @@ impl LeaseTerm {
         }
     }
 
-    /// See [`Checkpointer::outrank_sink_epoch`].
+    /// Records that the sink holds `epoch`, so that a reposition in the lease row can still override the sink's
+    /// positions. See [`Checkpointer::outrank_sink_epoch`].
     pub(crate) fn outrank_sink_epoch(&mut self, epoch: u64) {
         self.checkpointer.outrank_sink_epoch(epoch);
     }
@@ -354,32 +376,34 @@ impl LeaseTerm {
         self.sink.on_dead_letter_written(self.record_order(record_id));
     }
 
-    /// Notes that a record of the current generation was acknowledged, and not skipped.
+    /// Records that a record of the current generation was acknowledged, rather than skipped.
     #[inline]
     pub(super) fn mark_written(&mut self, record_id: RecordId) {
         self.sink.mark_written(self.record_order(record_id));
     }
 
+    /// Returns the key that orders a record among sink positions: the lease epoch, and then the delivery order.
     fn record_order(&self, record_id: RecordId) -> PositionOrder {
         PositionOrder { epoch: self.held.epoch, delivery: record_id.ordinal() }
     }
 
-    /// Asks for a checkpoint at once that covers every record below this offset.
+    /// Requests an immediate checkpoint that covers every record below `end_offset`.
     pub(crate) fn request_checkpoint(&mut self, end_offset: u64) {
         self.checkpointer.request_checkpoint(end_offset);
     }
 
-    /// Notes until when no record follows those that were read (R14).
+    /// Records that no record arrived between the last record read and `until`, in Unix milliseconds (R14).
     pub(crate) fn set_quiet_until(&mut self, until: i64) {
         self.checkpointer.set_quiet(Some(until));
     }
 
-    /// Stops delivering and discards the undelivered records. The lease is released at `until`, or earlier once the
-    /// user holds no delivery.
+    /// Stops delivering, and discards the undelivered records. The lease is released at `until`, or earlier once no
+    /// delivery is in flight.
     pub(crate) fn leave(&mut self, until: Instant) {
         self.stop.cancel();
         if mem::take(&mut self.undelivered) > 0 {
-            // Neither the end nor a quiet stretch follows the records that were delivered.
+            // Records were discarded, so the last delivered record is not followed by the shard's end or a quiet
+            // period.
             self.checkpointer.set_quiet(None);
             self.checkpointer.set_stop(None);
             if self.reading == ReadingPhase::AtEnd {
@@ -389,10 +413,11 @@ impl LeaseTerm {
         self.leave_at = Some(self.leave_at.map_or(until, |at| at.min(until)));
     }
 
-    /// Begins a generation at this checkpoint, which the row is owed from now on, with the move. A write under way for
-    /// the previous generation may still take effect; its waiters learn that their commit is superseded.
+    /// Starts a generation at `checkpoint`, and schedules the checkpoint and `reposition` to be stored. A write that is
+    /// in flight for the previous generation may still take effect, but the commits that wait for it return
+    /// `Superseded`.
     ///
-    /// Returns whether the shard is read from there. If not, the lease is released once the row holds the checkpoint.
+    /// Returns whether the shard will be read. If not, the lease is released once the row holds the checkpoint.
     pub(crate) fn open_at(
         &mut self,
         checkpoint: Checkpoint,
@@ -405,12 +430,13 @@ impl LeaseTerm {
         self.checkpointer.open_at(checkpoint);
         self.had_marks |= reposition.is_some();
         match reposition {
-            // Storing the end again would end the lease before the sink is asked.
+            // Do not mark the row dirty: storing the shard's end again would end the lease before the sink is queried.
             Some(reposition) if is_reopened => self.checkpointer.resume(None, Some(reposition)),
             Some(reposition) => self.checkpointer.set_pending_reposition(reposition),
             None => {}
         }
-        // The checkpoint may be the same, but inherited acks need the new epoch, and a seek must remove all acks.
+        // Write even if the checkpoint is unchanged: inherited acks need the new epoch, and a seek must remove all
+        // acks.
         if self.acks.is_some() && self.had_marks {
             self.checkpointer.mark_dirty();
         }
@@ -426,7 +452,8 @@ impl LeaseTerm {
         should_read
     }
 
-    /// The next store call for this lease, if one is due.
+    /// Returns the store call that is due for this lease: a checkpoint write, a renewal or the release. Returns `None`
+    /// if no call is due, a call is in flight, or the backoff has not elapsed.
     pub(crate) fn due_store_op(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<StoreOp> {
         if self.is_call_in_flight || self.retry.as_ref().is_some_and(|retry| now < retry.at) {
             return None;
@@ -435,8 +462,8 @@ impl LeaseTerm {
             && (self.sink.is_update_in_flight()
                 || self.sink.is_update_due(self.settled_snapshot(tracker, now, settings), now));
         let should_release = self.is_due_to_leave(tracker, now) && !awaits_position_update;
-        // A checkpoint that cannot be written must not cost the lease. Conversely, a stored checkpoint renews the
-        // lease.
+        // Renew between the retries of a failing checkpoint write, so that the failures do not lose the lease. A
+        // successful checkpoint write renews the lease itself.
         if !should_release && self.is_retrying_save() && now >= self.renew_at {
             return Some(StoreOp::Renew);
         }
@@ -468,18 +495,18 @@ impl LeaseTerm {
         (should_release || soon >= self.renew_at).then_some(StoreOp::Renew)
     }
 
-    /// Whether the renewer has to act at once and not only in its next round.
+    /// Returns whether the renewer has to act immediately, rather than in its next round.
     pub(crate) fn is_urgent(&self, tracker: &Tracker) -> bool {
         self.is_drained(tracker)
             || self.leave_at.is_some() && tracker.in_flight_count() == 0
             || self.checkpointer.is_urgent(tracker.watermark())
     }
 
-    /// When a store call is due next, more precisely than the renewer's rounds: when a failed call may be retried, or
-    /// else when the next call is due.
+    /// Returns when the next store call is due, more precisely than the renewer's rounds. After a failed call, this is
+    /// the end of the backoff.
     ///
-    /// Call it if none is due now. A time that has passed then has no reason any more, as after a seek, and does not
-    /// count: the renewer would ask again and again without a pause.
+    /// Call this only if no call is due now. Times in the past are then obsolete, as after a seek, and are ignored.
+    /// Otherwise the renewer would spin.
     pub(crate) fn next_op_at(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<Instant> {
         if self.is_call_in_flight {
             return None;
@@ -491,7 +518,8 @@ impl LeaseTerm {
         retry.or_else(|| due().into_iter().flatten().filter(is_ahead).min())
     }
 
-    /// Notes that the call is sent: no other call is due until its result is known. Returns the mark that it carries.
+    /// Marks `store_op` as in flight, and returns the mark to store with it, if any. No other call is due until its
+    /// result is reported.
     pub(crate) fn start_store_op(
         &mut self,
         store_op: &StoreOp,
@@ -504,16 +532,18 @@ impl LeaseTerm {
         if let StoreOp::Save(..) = store_op {
             self.checkpointer.on_save_sent();
         }
-        // A quiet stretch counts from the checkpoint in the row. A save has just made that unknown, so it carries none.
+        // A quiet period is relative to the row's checkpoint. `on_save_sent` has just made that checkpoint unknown, so
+        // a save carries no quiet period.
         let quiet_until = self.checkpointer.quiet_period(self.read_count(tracker)).map(|(_, until)| until);
         let covered = match store_op {
             StoreOp::Save(_, end_offset) => Some(*end_offset),
             _ => self.checkpointer.stored_checkpoint().map(|(_, end_offset)| end_offset),
         };
-        // The stop says that nothing was left unread, which holds only if the checkpoint covers all that was read.
+        // The stop time asserts that no record was left unread, so store it only if the checkpoint covers every record
+        // that was read.
         let stopped_at =
             if covered == Some(self.read_count(tracker)) { self.checkpointer.mark_stop_sent() } else { None };
-        // Marks name the checkpoint for which they count: the one that the row has after this call.
+        // Marks name the checkpoint that they apply to, which is the checkpoint that the row has after this call.
         let row = if let StoreOp::Save(to, end_offset) = store_op {
             Some((to, *end_offset))
         } else {
@@ -525,10 +555,10 @@ impl LeaseTerm {
         });
         let (reposition, SinkPositionTracker { started_at, is_tentative, .. }) =
             (self.checkpointer.reposition().cloned(), &self.sink);
-        // Acks change only with their checkpoint, so a plain renewal leaves them in the row.
+        // Acks are only written together with their checkpoint, so a plain renewal leaves them in the row.
         let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
         let marks = if settings.resumes_from_sink() {
-            // An empty front serves only a sink that has no position yet.
+            // `empty_sink_checkpoint` is needed only while the sink has no position.
             let empty_sink_checkpoint =
                 self.sink.empty_sink_checkpoint.clone().filter(|_| self.sink.stored_position() == PositionOrder::NONE);
             Marks {
@@ -545,20 +575,21 @@ impl LeaseTerm {
             self.had_marks |= started_at.is_some();
             Marks { quiet_until, stopped_at, started_at, ..Marks::default() }
         };
-        // A store can only replace a mark. So every later write sends one, even an empty one, or the checkpoint would
-        // stay tentative after the sink has answered.
+        // A store can replace a mark but cannot remove it. So every later write sends a mark, even if it is empty.
+        // Otherwise the checkpoint would stay tentative after the sink has responded.
         self.had_marks |= marks.is_tentative;
         let mark = (self.had_marks && !keeps_acks || marks != Marks::default())
             .then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
         if quiet_until.is_some() {
             self.checkpointer.mark_quiet_sent();
         }
-        // The row has one text, so acks replace the other marks. Those of a sink are safe: no acks are remembered under
-        // a sink that stores positions.
+        // The row has a single text for marks, so the acks replace all other marks. A sink's marks are never lost this
+        // way, because no acks are remembered with a sink that stores positions.
         self.prepare_ack_mark(store_op, tracker, now, settings).or(mark)
     }
 
-    /// The mark that lists the settled records after the checkpoint of this call, if there are any.
+    /// Returns the `acks/1` mark for a checkpoint write, or `None` if `store_op` is another call or there are no
+    /// settled records to list after its checkpoint.
     fn prepare_ack_mark(
         &mut self,
         store_op: &StoreOp,
@@ -574,11 +605,16 @@ impl LeaseTerm {
         self.checkpointer.resumes_at(*end_offset).then_some(mark)
     }
 
+    /// Returns whether the remembered acks need a write, even if the checkpoint is unchanged. `is_final_write` means
+    /// that the lease is released after that write.
     fn has_pending_acks(&self, tracker: &Tracker, is_final_write: bool) -> bool {
         self.acks.as_ref().is_some_and(|acks| acks.is_dirty(tracker, is_final_write))
     }
 
-    /// Notes that the call, sent at `sent_at`, was applied. It may belong to a generation that is over by now.
+    /// Records that the store call sent at `sent_at` has succeeded: extends the lease, and publishes a stored
+    /// checkpoint to the commits that wait for it.
+    ///
+    /// `is_current` is false if the call was made for a generation that has ended since.
     pub(crate) fn on_store_success(
         &mut self,
         store_op: &StoreOp,
@@ -591,7 +627,7 @@ impl LeaseTerm {
         if !self.suspended_in_call {
             self.deadline = sent_at + settings.lease_ttl;
         }
-        // A renewal that was made a little early does not move the next one.
+        // A renewal that was sent slightly early does not bring the next renewal forward.
         let due_at = if *store_op == StoreOp::Renew { self.renew_at.max(sent_at) } else { sent_at };
         self.renew_at = if self.suspended_in_call { sent_at } else { due_at + settings.renew_interval };
         let StoreOp::Save(checkpoint, end_offset) = store_op else { return };
@@ -610,8 +646,9 @@ impl LeaseTerm {
         });
     }
 
-    /// Notes that the call failed or that its result is unknown: it is retried after a pause that doubles. On a row
-    /// that is malformed the pause doubles up to a time to live, since only a person can correct the row.
+    /// Records that a store call has failed or has an unknown result, and schedules a retry with exponential backoff.
+    ///
+    /// For a malformed row, the backoff grows up to `lease_ttl`, because only an operator can correct the row.
     pub(crate) fn on_store_failure(
         &mut self,
         store_op: &StoreOp,
@@ -636,17 +673,17 @@ impl LeaseTerm {
         }
     }
 
-    /// Whether the last call was a checkpoint write that failed.
+    /// Returns whether the last call was a checkpoint write that failed.
     pub(super) fn is_retrying_save(&self) -> bool {
         self.retry.is_some_and(|retry| retry.is_save)
     }
 
-    /// Whether nothing more is read, and the stream has delivered all that was.
+    /// Returns whether reading has finished, and every record that was read is delivered.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.reading != ReadingPhase::Running && self.undelivered == 0
     }
 
-    /// The assignment of the term's current generation.
+    /// Returns the assignment of the term's current generation.
     #[inline]
     pub(super) fn assignment(&self) -> Assignment {
         if self.is_leaving() {
@@ -671,7 +708,9 @@ impl LeaseTerm {
         }
     }
 
-    /// When the records that are settled and not covered are stored (A4). The `checkpoint_interval` may end `early`.
+    /// Returns when the next checkpoint write is due, or `None` if no settled record is waiting to be stored (A4).
+    ///
+    /// `early` shortens the `checkpoint_interval`, but never the `min_commit_interval`.
     fn next_save_at(&self, tracker: &Tracker, settings: &Settings, early: Duration) -> Option<Instant> {
         let watermark = tracker.watermark();
         let wait = if self.checkpointer.is_urgent(watermark) { Duration::ZERO } else { settings.checkpoint_interval };
@@ -680,21 +719,24 @@ impl LeaseTerm {
             .then(|| self.saved_at + wait)
     }
 
-    /// Counts a write for which a commit waits. Returns the writes a second if they keep being many.
+    /// Counts `store_op` if it is an urgent checkpoint write, such as a write for a commit. Returns the writes per
+    /// second if the rate has been high enough to deserve a warning.
     pub(crate) fn count_commit(&mut self, store_op: &StoreOp, tracker: &Tracker, now: Instant) -> Option<u64> {
         let is_commit = matches!(store_op, StoreOp::Save(..)) && self.checkpointer.is_urgent(tracker.watermark());
         is_commit.then(|| self.commit_rate.record_write(now)).flatten()
     }
 
-    /// How many records were read in this generation.
+    /// Returns the number of records that were read in this generation.
     fn read_count(&self, tracker: &Tracker) -> u64 {
         tracker.delivered_count() + u64::try_from(self.undelivered).unwrap_or(u64::MAX)
     }
 
+    /// Returns whether the shard was read to its end, and all its records are delivered and settled.
     fn is_drained(&self, tracker: &Tracker) -> bool {
         self.reading == ReadingPhase::AtEnd && self.undelivered == 0 && tracker.unsettled_count() == 0
     }
 
+    /// Returns whether the term is leaving and its drain is over: no delivery is in flight, or the deadline has passed.
     fn is_due_to_leave(&self, tracker: &Tracker, now: Instant) -> bool {
         self.leave_at.is_some_and(|at| tracker.in_flight_count() == 0 || now >= at)
     }

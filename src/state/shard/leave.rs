@@ -1,25 +1,27 @@
-//! The one way in which this instance leaves a shard: stop reading, discard what was not delivered, and keep open
-//! deliveries valid until a deadline. The renewer then stores the last checkpoint and releases the lease.
+//! The single path by which this instance leaves a shard: stop reading, discard the undelivered records, and keep the
+//! open deliveries valid until a deadline. The renewer then stores the last checkpoint and releases the lease.
 
 use tokio::time::Instant;
 
 use crate::state::shard::inner::{Shard, ShardInner};
 
-/// Why a shard is left, and how long its open deliveries stay valid.
+/// The reason for leaving a shard, and the time until which its open deliveries stay valid.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LeaveReason {
-    /// The subscription closes, or the coordinator gives the lease up.
+    /// The subscription is closing, or the coordinator gives the lease up.
     Drain { until: Instant },
-    /// Another instance asked for the lease of this epoch.
+    /// Another instance has requested the lease with this epoch.
     HandOver { epoch: u64, until: Instant },
-    /// The reader of this generation gave up. The shard is taken again only after a listing.
+    /// The reader of this generation gave up. The shard is taken again only after the next listing.
     ReaderGaveUp { generation: u64, until: Instant },
-    /// At once, without a drain: a set of this generation was nacked, or the sink holds a higher epoch.
+    /// The lease is released immediately, without a drain, as when an `AckSet` of this generation was nacked or the
+    /// sink holds a higher epoch.
     Release { generation: u64 },
 }
 
 impl LeaveReason {
-    /// When the lease is released at the latest. None if the exit concerns another lease or generation.
+    /// Returns the latest time at which the lease is released. Returns `None` if this reason refers to another lease or
+    /// generation, or is a hand-over of a shard that is already draining.
     fn deadline(self, inner: &ShardInner, now: Instant) -> Option<Instant> {
         let term = inner.term.as_ref()?;
         let is_current = |generation| generation == inner.tracker.generation();
@@ -33,8 +35,11 @@ impl LeaveReason {
 }
 
 impl Shard {
-    /// Leaves the shard. False if that has no effect: the lease or the generation is over, or a hand-over finds the
-    /// shard draining already.
+    /// Starts to leave the shard: stops reading, discards the undelivered records, and sets the deadline for the
+    /// release.
+    ///
+    /// Returns `false` if the call has no effect, because the lease or the generation has ended, or because `reason` is
+    /// a hand-over and the shard is already draining.
     pub(crate) fn leave(&self, reason: LeaveReason) -> bool {
         let now = Instant::now();
         let left = self.with_lock_and_wake(|inner| {
@@ -49,7 +54,7 @@ impl Shard {
             }
             Some(())
         });
-        // The coordinator repeats a hand-over at each pass while the shard drains.
+        // The coordinator repeats a hand-over at each pass while the shard drains, so skip the wake-ups for a repeat.
         if left.is_none() && matches!(reason, LeaveReason::HandOver { .. }) {
             return false;
         }

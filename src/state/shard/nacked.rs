@@ -1,8 +1,10 @@
-//! A record from its nack to its redelivery or its end. [`decide`] says what becomes of it, and this carries that out.
+//! Handles a record from its nack until it is redelivered or given up. [`decide`] chooses the disposition, and this
+//! module applies it.
 //!
-//! **A spent or rejected record without a dead-letter stream is reported like an aggregated one.** It counts as settled
-//! once the stream has yielded its error, or under Z7 once the program has handled that. Under `reliable` it stays
-//! unsettled. Each spent record yields an error that carries it, and no newer error replaces it.
+//! **Without a dead-letter stream, an exhausted or rejected record is reported like an aggregated record.** It counts
+//! as settled once the stream has yielded its error, or, where Z7 applies, once the program has handled that error.
+//! Under `reliable` it stays unsettled. Each such record gets a separate error that carries it, and a newer error never
+//! replaces that error.
 
 use tokio::time::{Duration, Instant};
 
@@ -21,25 +23,28 @@ use crate::{
     status::warnings::{WarningCause, log_failure},
 };
 
-/// Who takes a nacked record out of its queue.
+/// The party that takes a nacked record out of its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
-    /// The user gets the record as a redelivery, unless its shard is paused.
+    /// The user, who gets the record as a redelivery unless its shard is paused.
     User,
-    /// The stream gives the record up.
+    /// The stream, which gives the record up because it is too old or has no attempts left.
     Stream,
-    /// The task that writes dead letters. With `resume_from` or `handle`, it also writes while the shard drains.
+    /// The task that writes dead letters. With `resume_from`, `handle` or `process_chunks`, it also writes while the
+    /// shard drains.
     DeadLetterWriter,
 }
 
 impl Shard {
-    /// Takes back a record that no delivery holds, and queues it for what becomes of it.
+    /// Takes back a record that no delivery holds, chooses its disposition, and queues it accordingly. Returns the
+    /// disposition that was applied.
     pub(crate) fn nack(&self, record: NackedRecord, nack: Nack) -> Disposition {
         let decided = decide(nack, record.attempts, &self.context.settings);
         self.apply_nack(record, nack, decided)
     }
 
-    /// Takes an unsettled record back, and queues it for what is `decided`, as far as the assignment allows.
+    /// Takes back an unsettled record, and queues it according to `decided`. Returns the disposition that was applied,
+    /// which differs from `decided` if the shard's assignment does not allow that disposition.
     pub(crate) fn apply_nack(&self, record: NackedRecord, nack: Nack, decided: Disposition) -> Disposition {
         let (record_id, awaits_dead_letters) = (record.record_id, self.context.drain_awaits_dead_letters());
         let (disposition, run) = self.with_lock_and_wake(|inner| {
@@ -47,7 +52,8 @@ impl Shard {
             if disposition.is_retry() {
                 inner.tracker.reset_stage(record_id, ResequenceStage::DELIVERED, false);
             }
-            // A held record keeps the lease until the drain time ends, so that its dead letter can be written.
+            // If the drain waits for dead letters, the record stays in flight. That keeps the lease until the drain
+            // timeout, so that the dead letter can be written.
             if disposition != Disposition::DeadLetter || !awaits_dead_letters {
                 inner.tracker.nack(record_id);
             }
@@ -69,11 +75,13 @@ impl Shard {
         disposition
     }
 
-    /// What [`apply_nack`](Self::apply_nack) would do now.
+    /// Returns the disposition that [`apply_nack`](Self::apply_nack) would apply now, without changing any state.
     pub(crate) fn peek_disposition(&self, record_id: RecordId, nack: Nack, decided: Disposition) -> Disposition {
         self.with_lock(|inner| self.resolve_disposition(inner, record_id, nack, decided))
     }
 
+    /// Restricts `decided` to what the shard's current assignment allows. For example, a draining shard leaves a retry
+    /// to the next owner.
     fn resolve_disposition(
         &self,
         inner: &ShardInner,
@@ -83,13 +91,17 @@ impl Shard {
     ) -> Disposition {
         let assignment = match self.with_lifecycle(inner.assignment(record_id.generation())) {
             _ if !inner.tracker.is_open(record_id) => Assignment::Revoked,
-            // A rewound shard keeps its lease for a moment, and its sink may have passed the record.
+            // Treat a rewound shard as draining rather than revoked: it briefly keeps its lease, and its sink may have
+            // passed the record.
             assignment => assignment.min(Assignment::Draining),
         };
         apply_assignment(assignment, nack, decided, self.context.drain_awaits_dead_letters())
     }
 
-    /// The second step of a nack. It may wake tasks, so it runs outside of the lock.
+    /// Queues a nacked record according to its disposition: for a redelivery, a dead letter or an error. A skipped
+    /// record is settled instead.
+    ///
+    /// This is the second half of a nack. It may wake tasks, so it must run outside the shard's lock.
     pub(crate) fn enqueue(&self, record: NackedRecord, disposition: Disposition) {
         let (context, generation) = (&self.context, record.record_id.generation());
         match disposition {
@@ -102,13 +114,15 @@ impl Shard {
             Disposition::NextOwner { is_given_up: true } => return self.log_lost_records(1),
             Disposition::NextOwner { is_given_up: false } | Disposition::Stale => return,
         }
-        // The generation may have ended, and its queued records been dropped, just before.
+        // The generation may have ended just before the record was queued, in which case the cleanup has missed it.
         if !self.with_lock(|inner| inner.assignment(generation).allows_delivery()) {
             self.drop_stale_records();
         }
     }
 
-    /// Takes a nacked record out of its queue. The bounds do not hold it back: it counts as an open record already.
+    /// Decides whether `recipient` may take a nacked record out of its queue, and marks the record as in flight if so.
+    ///
+    /// The shard's bounds do not apply, because the record already counts as open.
     pub(crate) fn dequeue(&self, record_id: RecordId, recipient: Recipient, now: Instant) -> DeliveryDecision {
         let is_paused = recipient == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
         let is_allowed_in_drain = recipient == Recipient::DeadLetterWriter && self.context.drain_awaits_dead_letters();
@@ -127,7 +141,8 @@ impl Shard {
         })
     }
 
-    /// Leaves a record unsettled whose error the stream yields. Nobody holds it, so no drain waits for it.
+    /// Marks a record as given up, but leaves it unsettled, because the stream yields it in an error. The record is not
+    /// in flight, so a drain does not wait for it.
     pub(crate) fn mark_awaiting_error(&self, record_id: RecordId) {
         self.with_lock_and_wake(|inner| {
             inner.tracker.mark_given_up(record_id);
@@ -135,7 +150,8 @@ impl Shard {
         });
     }
 
-    /// Leaves a record unsettled for the rest of its generation, because the stream yields it in an error (L12).
+    /// Leaves a record unsettled for the rest of its generation and logs a warning, because a reliable subscription
+    /// yields the record in an error (L12).
     pub(crate) fn leave_unresolved(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
         self.mark_awaiting_error(record_id);
         let (number, is_current) = self.with_lock(|inner| {
@@ -145,7 +161,7 @@ impl Shard {
                 inner.assignment(record_id.generation()).allows_delivery(),
             )
         });
-        // The generation may have ended, and its records been dropped, just before.
+        // The generation may have ended just before the record was inserted, in which case the cleanup has missed it.
         if !is_current {
             self.drop_stale_records();
         }
@@ -165,8 +181,8 @@ impl Shard {
         );
     }
 
-    /// Whether the shard's unsettled records keep it from ending, or keep a bounded read from ending (L12). That is not
-    /// so while a bounded read waits for new records before a stop time in the future.
+    /// Returns whether the shard's unsettled records would prevent the shard, or a bounded read, from ending (L12).
+    /// That is not the case while a bounded read waits for new records before a stop time in the future.
     pub(crate) fn is_ending(&self) -> bool {
         let is_bounded = self.context.settings.stop_at.is_some();
         self.with_lock(|inner| {
@@ -175,17 +191,18 @@ impl Shard {
         })
     }
 
-    /// Whether a record of the current generation is unsettled.
+    /// Returns whether the record is open: of the current generation, not settled, and not in an `AckSet`.
     pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| inner.tracker.is_open(record_id))
     }
 
-    /// Whether a record that was delivered up to this time is still in the program's steps.
+    /// Returns whether any record that was first delivered at or before `until` is still in flight in the user's steps,
+    /// upstream of any resequencer.
     pub(crate) fn has_unstaged_records(&self, until: Instant) -> bool {
         self.with_lock(|inner| inner.tracker.has_unstaged_records(until))
     }
 
-    /// Settles a record that an error carries, and logs that no start delivers it again.
+    /// Settles a record that only an error carries, and logs a warning that the record is skipped.
     pub(crate) fn skip_error_record(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
         let (number, context) =
             (self.with_lock(|inner| inner.tracker.sequence_number(record_id).cloned()), &self.context);
@@ -204,13 +221,16 @@ impl Shard {
         );
     }
 
-    /// Postpones a redelivery while the shard is paused or its lease is in doubt.
+    /// Postpones a redelivery by one second, because the shard is paused or its lease has expired.
     pub(crate) fn postpone_redelivery(&self, redelivery: Redelivery, now: Instant) {
         self.context.events.schedule_redelivery(redelivery, now + Duration::from_secs(1));
     }
 
-    /// Drops the queued records of generations that are over: they will be neither redelivered nor dead letters. If a
-    /// drain waits for dead letters, they are written for as long as the lease is held.
+    /// Drops the queued records of generations that no longer deliver. These records are neither redelivered nor
+    /// written as dead letters.
+    ///
+    /// If the drain waits for dead letters, the current generation's dead letters stay queued for as long as the lease
+    /// is held.
     pub(super) fn drop_stale_records(&self) {
         let (last_stale, last_stale_for_dead_letters, is_lease_over) = self.with_lock(|inner| {
             let generation = inner.tracker.generation();
@@ -227,8 +247,10 @@ impl Shard {
         drop(self.with_lock(|inner| inner.unresolved.remove_through(last_stale)));
     }
 
-    /// Says that records were given up, and that nobody has them: with `resume_from`, the next holder begins behind the
-    /// position of the sink. The sinks of the library pass no record before its dead letter is written.
+    /// Logs that `records` given-up records may be lost, because their dead letters were not written.
+    ///
+    /// This applies only to a custom sink under `resume_from`, where the next owner resumes after the sink's position.
+    /// The built-in sinks never pass a record before its dead letter is written.
     pub(crate) fn log_lost_records(&self, records: usize) {
         if self.context.settings.position_sink == PositionSink::User {
             tracing::error!(

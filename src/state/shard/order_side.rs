@@ -1,4 +1,4 @@
-//! The steps of the adapters that put a shard's records in order, or store its position (A12, Z4).
+//! The `Shard` methods for the adapters that put a shard's records in order, or that store its position (A12, Z4).
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 
@@ -14,14 +14,15 @@ use crate::{
     types::sink_position::SinkPosition,
 };
 
-/// Fails unless the records of this generation can still be settled.
+/// Returns an error if `generation` is revoked, so that settling its records has no effect.
 #[inline]
 fn ensure_not_revoked(inner: &ShardInner, generation: u64) -> Result<(), GenerationOver> {
     if inner.assignment(generation) == Assignment::Revoked { Err(GenerationOver) } else { Ok(()) }
 }
 
 impl Shard {
-    /// Notes that a whole record has reached a stage. Returns whether all records before it have.
+    /// Records that a record has reached `stage` with all its parts. Returns whether all earlier open records have
+    /// reached the stage, too.
     #[inline]
     pub(crate) fn reach_stage(&self, record_id: RecordId, stage: ResequenceStage) -> Result<bool, GenerationOver> {
         self.with_lock(|inner| {
@@ -29,27 +30,28 @@ impl Shard {
         })
     }
 
-    /// Notes that a record has to reach the stages after this one again. `is_in_sink`: a part of it is in a fold.
+    /// Lowers a record's stage to `target`, so that the record has to reach the later stages again. `is_in_sink` means
+    /// that a part of the record is already in a fold.
     pub(crate) fn reset_stage(&self, record_id: RecordId, target: ResequenceStage, is_in_sink: bool) {
         self.with_lock(|inner| inner.tracker.reset_stage(record_id, target, is_in_sink));
     }
 
-    /// Whether an earlier attempt of a record has reached the sink. Only the first call after that attempt says so.
+    /// Returns whether an earlier attempt of the record has reached the sink, and clears that flag.
     pub(crate) fn take_reached_sink(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| inner.tracker.take_reached_sink(record_id))
     }
 
-    /// Notes that a part was nacked.
+    /// Counts a nacked part of a record.
     pub(crate) fn on_part_failed(&self) {
         self.failed_parts.fetch_add(1, Release);
     }
 
-    /// Changes whenever a part has failed.
+    /// Returns the number of nacked parts. Steps compare it with an earlier value to detect a new failure.
     pub(crate) fn failed_parts(&self) -> usize {
         self.failed_parts.load(Acquire)
     }
 
-    /// The first record of this generation that is neither settled nor at this stage.
+    /// Returns the first open record of `generation` that has not reached `stage`.
     pub(crate) fn first_gap(
         &self,
         generation: u64,
@@ -58,7 +60,10 @@ impl Shard {
         self.with_lock(|inner| ensure_not_revoked(inner, generation).map(|()| inner.tracker.first_gap(stage)))
     }
 
-    /// See [`Tracker::position_limit`](crate::state::progress::tracker::Tracker::position_limit). Records that the sink has kept always pass.
+    /// Returns how far a sink position may advance.
+    ///
+    /// This is [`Tracker::position_limit`](crate::state::progress::tracker::Tracker::position_limit), except that
+    /// records which the sink has accepted but not yet settled never block the position.
     pub(crate) fn position_limit(
         &self,
         generation: u64,
@@ -74,29 +79,34 @@ impl Shard {
         })
     }
 
-    /// Notes that the sink has answered with success for all up to this record, and settles it later.
+    /// Records that the sink has returned success for all records up to `record_id`, but settles them later.
     pub(crate) fn mark_kept_by_sink(&self, record_id: RecordId) {
         self.with_lock(|inner| {
             inner.position_usage.kept_by_sink = inner.position_usage.kept_by_sink.max(Some(record_id));
         });
     }
 
-    /// Notes that the sink has failed records up to this one, and has written others of their batch.
+    /// Records that the sink has failed records up to `record_id`, but has written other records of the same batch.
     pub(crate) fn mark_failed_in_sink(&self, record_id: RecordId) {
         self.with_lock(|inner| inner.position_usage.failed_in_sink = Some(record_id));
     }
 
-    /// Whether this is the retry of such a record. Only the first call says so.
+    /// Returns whether `record_id` is at or before the record passed to
+    /// [`mark_failed_in_sink`](Self::mark_failed_in_sink), and is therefore being retried. Every call clears the stored
+    /// record.
     pub(crate) fn take_failed_in_sink(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| inner.position_usage.failed_in_sink.take().is_some_and(|last| record_id <= last))
     }
 
+    /// Returns whether the `records` records from `first` to `last` are the shard's oldest unsettled records.
+    ///
     /// See [`Tracker::is_unsettled_prefix`](crate::state::progress::tracker::Tracker::is_unsettled_prefix).
     pub(crate) fn is_unsettled_prefix(&self, first: RecordId, last: RecordId, records: usize) -> bool {
         self.with_lock(|inner| inner.tracker.is_unsettled_prefix(first, last, records))
     }
 
-    /// If a bound has stopped the shard, admits this many more records of this generation. False if it has room anyway.
+    /// Allows `records` more records of `generation` to be delivered, if a bound or backpressure has stopped the shard.
+    /// Returns `false` if the shard is not stopped, or if the generation is revoked.
     pub(crate) fn allow_probes(&self, generation: u64, records: usize) -> bool {
         let is_stopped = self.with_lock(|inner| {
             let is_stopped = ensure_not_revoked(inner, generation).is_ok() && !self.accepts_new_records(&inner.tracker);
@@ -111,7 +121,9 @@ impl Shard {
         is_stopped
     }
 
-    /// Notes that a sink waits with its position. True if another one does, too.
+    /// Records that `sink` waits for earlier records before it can store its position.
+    ///
+    /// Returns `true` if two sinks report their waits alternately, which shows that they wait for each other.
     pub(crate) fn register_waiting_sink(&self, sink: SinkId) -> bool {
         self.with_lock(|inner| {
             let [before, last] = inner.position_usage.waiting_sinks;
@@ -122,8 +134,10 @@ impl Shard {
         })
     }
 
-    /// Notes that the user took the position of a record that no resequencer has seen. True if a later record has been
-    /// settled with its position.
+    /// Records that the user took the position of a record that has passed no resequencer.
+    ///
+    /// Returns `true` if the record was overtaken: it is still open, but the user has already taken the position of a
+    /// later record and settled that record.
     pub(crate) fn on_position_taken(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| {
             let later = inner
@@ -135,7 +149,8 @@ impl Shard {
         })
     }
 
-    /// Notes that the user took the position of a batch before which nothing was missing.
+    /// Records that the user took the position of a batch that ends at `record_id`, and that no earlier record was
+    /// missing.
     pub(crate) fn on_exact_position_taken(&self, record_id: RecordId) {
         self.with_lock(|inner| {
             inner.position_usage.last_exact_position = inner.position_usage.last_exact_position.max(Some(record_id));
@@ -146,13 +161,14 @@ impl Shard {
         self.with_lock(|inner| inner.position_usage.last_exact_position)
     }
 
-    /// The position of a record that the sink is about to store, although the record itself may have no row.
+    /// Returns the sink position of `record`, and marks the record as written. The sink is about to store that
+    /// position, even if the record itself has no row.
     pub(crate) fn offer_position(&self, epoch: u64, record: RecordPosition) -> SinkPosition {
         self.with_lock(|inner| inner.mark_written(record.0));
         self.sink_position(epoch, record)
     }
 
-    /// The position of a record of this shard.
+    /// Returns the sink position of a record of this shard, under the lease `epoch`.
     pub(crate) fn sink_position(&self, epoch: u64, (record_id, number): RecordPosition) -> SinkPosition {
         SinkPosition::for_delivery(self.id.clone(), epoch, record_id.ordinal(), number)
     }

@@ -1,4 +1,4 @@
-//! All shards that a subscription knows.
+//! The collection of a subscription's shards.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// All shards that a subscription knows, by id.
+/// All shards that a subscription tracks, keyed by id.
 #[derive(Debug, Default)]
 pub(crate) struct Shards(Mutex<BTreeMap<ShardId, Arc<Shard>>>);
 
@@ -26,7 +26,7 @@ impl Shards {
         Arc::clone(shards.entry(shard.clone()).or_insert_with(new))
     }
 
-    /// Forgets a shard that left the stream. Whoever still works on it keeps it.
+    /// Removes a shard that the stream no longer has. Tasks that still hold its `Arc` can continue to use it.
     pub(crate) fn remove(&self, shard: &ShardId) {
         lock(&self.0).remove(shard);
     }

@@ -1,4 +1,5 @@
-//! The steps of a sink that stores positions: its claim (Z1, Z2), its notes, and its failures that need a person (X2).
+//! The `Shard` methods for a sink that stores positions: its claim (Z1, Z2), its position updates, and its failures
+//! that need an operator (X2).
 
 use std::{mem, sync::Arc};
 
@@ -25,12 +26,13 @@ use crate::{
 };
 
 impl Shard {
+    /// Returns the key under which the sink stores this shard's position.
     pub(crate) fn sink_key(&self) -> SinkKey {
         let (consumer, stream) = (Arc::clone(&self.context.consumer), Arc::clone(&self.context.stream));
         SinkKey { consumer, stream, arn: self.context.arn.get().cloned(), shard: self.id.clone() }
     }
 
-    /// Notes that the sink has granted the claim under this epoch, and what it holds.
+    /// Records that the sink has granted the claim for `epoch`. `stored` is the progress that the sink holds.
     pub(crate) fn on_sink_claimed(&self, epoch: u64, stored: &SinkProgress) {
         self.with_lock(|inner| {
             inner.sink_resume.epoch = inner.sink_resume.epoch.max(epoch);
@@ -42,7 +44,7 @@ impl Shard {
         });
     }
 
-    /// Gives the lease up, because the sink holds this epoch. The next take raises the epoch above it.
+    /// Releases the lease, because the sink holds the higher `epoch`. The next take raises the lease's epoch above it.
     pub(crate) fn on_fenced_by_sink(&self, generation: u64, epoch: u64) {
         self.with_lock(|inner| {
             inner.sink_resume.epoch = inner.sink_resume.epoch.max(epoch);
@@ -56,7 +58,8 @@ impl Shard {
         self.leave(LeaveReason::Release { generation });
     }
 
-    /// Reports another program in the sink, if the release of this lease shows one.
+    /// Checks whether the release of the lease `epoch` proves that another program claims this shard in the same sink.
+    /// If so, logs the conflict, and yields a `Lasting` error once conflicts have continued for `patience`.
     pub(crate) fn check_claim_conflict(&self, epoch: u64) {
         if !self.with_lock(|inner| inner.claim_conflict.is_proved_by_release(epoch)) {
             return;
@@ -76,13 +79,17 @@ impl Shard {
         }
     }
 
-    /// The last seek of this instance, which the row may lack.
+    /// Returns the last seek by this instance. The lease row may not contain it, because some stores do not support
+    /// marks.
     pub(crate) fn last_seek(&self) -> Option<RepositionMark> {
         self.with_lock(|inner| inner.last_seek.clone())
     }
 
-    /// Waits until the row has a beginning that is no longer tentative. With `in_doubt_until` that is the oldest
-    /// record, and a record from before that time then shows that the initial position would have skipped something.
+    /// Makes the tentative start final, and waits until the lease row holds it or the generation has ended.
+    ///
+    /// `in_doubt_until` is set if the sink has seen the shard before, but the original start time is lost. Reading then
+    /// starts at the oldest record. A record that arrived before `in_doubt_until` shows that the initial position would
+    /// have skipped records.
     ///
     /// # Cancel safety
     ///
@@ -99,31 +106,32 @@ impl Shard {
         }
     }
 
-    /// Ends the doubt of [`confirm_start`](Self::confirm_start), and returns its time.
+    /// Takes the `in_doubt_until` time that was passed to [`confirm_start`](Self::confirm_start).
     pub(crate) fn take_in_doubt_until(&self) -> Option<i64> {
         self.with_lock(|inner| inner.sink_resume.in_doubt_until.take())
     }
 
-    /// Notes where the shard opens, before anything is read (Z1).
+    /// Applies the resume decision that was derived from the sink's position, before any record is read (Z1).
     pub(crate) fn resume(&self, generation: u64, resumption: ResumeLeaseUpdate) -> Result<(), GenerationOver> {
         self.with_lock_and_wake(|inner| {
             inner.current_term(generation).map(|term| term.resume(resumption)).ok_or(GenerationOver)
         })
     }
 
-    /// Gives the lease up until the sink has the ends of these ancestors.
+    /// Releases the lease, because the sink does not have the ends of the `unfinished` ancestors. The coordinator
+    /// reopens those ancestors first.
     pub(crate) fn release_for_ancestors(&self, generation: u64, unfinished: Vec<(ShardId, u64)>) {
         self.with_lock(|inner| inner.sink_resume.unfinished_ancestors = unfinished);
         self.leave(LeaveReason::Release { generation });
         self.context.wakeups.request_pass();
     }
 
-    /// Takes the ancestors of [`release_for_ancestors`](Self::release_for_ancestors).
+    /// Takes the ancestors that were passed to [`release_for_ancestors`](Self::release_for_ancestors).
     pub(crate) fn take_unfinished_ancestors(&self) -> Vec<(ShardId, u64)> {
         self.with_lock(|inner| mem::take(&mut inner.sink_resume.unfinished_ancestors))
     }
 
-    /// Notes that the sink holds this position.
+    /// Records that the sink has stored `position`, and drops the last seek if the position is from after that seek.
     pub(crate) fn on_sink_position(&self, generation: u64, position: &SinkPosition) {
         self.with_lock(|inner| {
             let Some(term) = inner.current_term(generation) else { return };
@@ -132,7 +140,8 @@ impl Shard {
         });
     }
 
-    /// The note that is due now, with its generation. It is noted as sent.
+    /// Returns the current generation and the position update to send to the sink, if an update is due. Marks the
+    /// update as in flight.
     pub(crate) fn next_position_update(&self, now: Instant) -> Option<(u64, PositionUpdate)> {
         let settings = &self.context.settings;
         settings.resume_from.as_ref()?;
@@ -145,7 +154,10 @@ impl Shard {
         })
     }
 
-    /// Applies the answer of the sink to a note.
+    /// Applies the sink's response to a position update.
+    ///
+    /// `Ok(None)` means that the sink no longer holds this instance's claim or position, so the shard is rewound and
+    /// claimed again.
     pub(crate) fn on_position_update_result(
         &self,
         generation: u64,
@@ -186,9 +198,10 @@ impl Shard {
         }
     }
 
-    /// Reports that the sink has not answered, and that the shard waits for it.
+    /// Logs and yields a failed request for the sink's position. The shard waits until a retry succeeds. `failures` is
+    /// the number of consecutive failures.
     pub(crate) fn report_resume_failure(&self, epoch: u64, failures: u32, source: SinkError) {
-        // Only an error of this type says what can end it.
+        // Only a `StoreError` indicates whether the failure may need an operator.
         let needs_person = source.downcast_ref().is_some_and(StoreError::may_need_operator);
         let error = self.resume_error(epoch, failures, source);
         self.context.log_error("the sink did not say where to resume", &error);
@@ -202,7 +215,8 @@ impl Shard {
         KinesisError::resume(Arc::clone(&self.context.stream), self.id.clone(), epoch, failures, source)
     }
 
-    /// Notes a failure of the sink that only a person can end. `error` gets the number of such failures in a row.
+    /// Records a sink failure that only an operator can fix, and yields a `Lasting` error once per `patience`.
+    /// `make_error` builds the error from the number of consecutive such failures.
     pub(crate) fn on_lasting_sink_failure(&self, make_error: impl FnOnce(u32) -> KinesisError) {
         let (report_interval, now) = (self.context.settings.patience, Instant::now());
         if let Some(failure) = self.with_lock(|inner| {
@@ -212,12 +226,13 @@ impl Shard {
         }
     }
 
-    /// Notes that a write has succeeded.
+    /// Clears the lasting sink failure, because a write has succeeded.
     pub(crate) fn clear_lasting_sink_failure(&self) {
         self.with_lock(|inner| inner.set_retries.lasting_failure = None);
     }
 
-    /// The failure of the sink that needs a person, unless the shard has moved on.
+    /// Returns the sink failure that needs an operator, unless the shard has ended or moved to another instance. Falls
+    /// back to a recent claim conflict.
     pub(crate) fn lasting_sink_failure(&self) -> Option<OngoingFailure> {
         let now = Instant::now();
         self.with_lock(|inner| {
@@ -226,11 +241,12 @@ impl Shard {
         })
     }
 
+    /// Yields a `Lasting` error for the failure `source`, which has continued for `lasted`.
     pub(super) fn report_lasting(&self, lasted: Duration, source: KinesisError) {
         self.report(KinesisError::Lasting { stream: Arc::clone(&self.context.stream), lasted, source: source.into() });
     }
 
-    /// The error for records that the sink has failed so often in a row.
+    /// Builds the error for records that have failed in the sink `failures` consecutive times.
     pub(crate) fn sink_error(&self, failures: u32, reason: &NackReason) -> KinesisError {
         let (stream, shard) = (Arc::clone(&self.context.stream), self.id.clone());
         KinesisError::Sink { stream, shard, failures, reason: reason.redacted().into() }

@@ -1,4 +1,4 @@
-//! What a shard reports: its statistics, its part of the close report, and the warnings that the renewer logs.
+//! The `Shard` methods for its statistics, its part of the close report, and the warnings that the renewer logs.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -20,11 +20,11 @@ use crate::{
     },
 };
 
-/// The log target that users' filters name. A target stays when its module moves.
+/// The log target. Users' filters refer to it, so it stays fixed even if the module moves.
 const LOG_TARGET: &str = "kinesis_stream::state::shard::store_side";
 
 impl Shard {
-    /// A snapshot for [`SubscriptionStats`](crate::SubscriptionStats).
+    /// Returns a snapshot of the shard for [`SubscriptionStats`](crate::SubscriptionStats).
     pub(crate) fn stats(&self) -> ShardStats {
         let now = Instant::now();
         let (slack, service_time) = (self.context.response_slack(), self.context.service_clock.lower_bound(now));
@@ -71,13 +71,15 @@ impl Shard {
         ShardStats { judgement: stats.judgement.map(|assessment| self.with_dead_letter_failure(assessment)), ..stats }
     }
 
-    /// The failing writes to the shard's lease row, if there are any.
+    /// Returns the ongoing failure of the writes to the shard's lease row, if there is any.
     pub(crate) fn write_failure(&self) -> Option<OngoingFailure> {
         self.with_lock(|inner| inner.write_failure.as_ref().map(|failure| failure.ongoing(Instant::now())))
     }
 
-    /// Whether the shard counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that
-    /// ended here stands in for its children until one of them is ready.
+    /// Returns whether the shard counts toward the subscription's time-based watermarks, and the shard's
+    /// [`Tracker::acked_until`].
+    ///
+    /// A shard that this subscription has ended counts in place of its children, until a child is ready.
     ///
     /// [`Tracker::acked_until`]: crate::state::progress::tracker::Tracker::acked_until
     pub(crate) fn acked_until(&self) -> (bool, Option<i64>) {
@@ -92,7 +94,8 @@ impl Shard {
         })
     }
 
-    /// Adds the shard's unsettled deliveries to the report: those in hand, and those that were nacked.
+    /// Adds the shard's in-flight and nacked deliveries to the close report. Also lists the shard as unfinished if it
+    /// had to reach its stop and did not.
     pub(crate) fn report_unsettled(&self, report: &mut CloseReport) {
         self.with_lock(|inner| {
             let tracker = &inner.tracker;
@@ -109,7 +112,7 @@ impl Shard {
         });
     }
 
-    /// Adds to the report up to where the shard was read, if it was opened.
+    /// Adds the last checkpointed record of the shard to the close report, if this subscription has opened the shard.
     pub(crate) fn report_read(&self, report: &mut CloseReport) {
         let read = self.with_lock(|inner| {
             inner.was_opened.then(|| ReadShard {
@@ -121,7 +124,7 @@ impl Shard {
         report.read.extend(read);
     }
 
-    /// Warns if the shard's lease was released with deliveries in hand (B7).
+    /// Logs a warning if the shard's lease was released while deliveries were in flight (B7).
     pub(crate) fn warn_if_undrained(&self) {
         let (open, is_rewound, awaits_dead_letter) = self.with_lock(|inner| {
             (
@@ -136,7 +139,8 @@ impl Shard {
         if awaits_dead_letter {
             return self.warn_of_unwritten_dead_letter(open);
         }
-        // A call that has just begun is not what has used the drain up.
+        // Blame a chunk call only if it has run for half the drain timeout. A call that has just started did not use up
+        // the drain.
         let message = if self.context.watchdog.chunk_calls.has_run_for(self.context.settings.drain_timeout / 2) {
             "the drain ran out: a call for a chunk has not ended, so the next holder repeats the unsettled records. \
              Give the call a timeout below `drain_timeout`, or raise that setting"
@@ -148,6 +152,7 @@ impl Shard {
         log_failure!(severity, target: LOG_TARGET, shard = %self.id, open, "{message}");
     }
 
+    /// Logs that the drain timed out before a dead letter was written. `open` is the number of deliveries in flight.
     fn warn_of_unwritten_dead_letter(&self, open: usize) {
         let message = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
                     the destination of the dead letters";
@@ -159,7 +164,7 @@ impl Shard {
         );
     }
 
-    /// Warns of a shard whose reads have had no answer for long (R9).
+    /// Logs a warning if the shard's reads have had no response for a long time (R9).
     pub(crate) fn warn_if_unanswered(&self, now: Instant) {
         let lasted = self.with_lock(|inner| {
             let is_read = inner.term.as_ref().is_some_and(|term| term.view().reading.counts_toward_max_leases());
@@ -177,22 +182,25 @@ impl Shard {
 }
 
 impl ShardInner {
-    /// How far reading is behind the tip. A shard of which nothing more is read does not fall behind.
+    /// Returns how far reading is behind the tip, or `None` if that is unknown or the lease is not held. A shard that
+    /// has finished reading and delivering is not behind.
     fn behind(&self, now: Instant, slack: Duration) -> Option<Duration> {
         let is_read = !self.term.as_ref()?.is_exhausted();
         if is_read { self.counts.behind(now, slack) } else { Some(Duration::ZERO) }
     }
 
-    /// See [`ShardStats::work_lag`].
+    /// Returns the larger of the read lag and the age of the oldest unsettled record. See [`ShardStats::work_lag`].
     pub(super) fn work_lag(&self, now: Instant, slack: Duration, service_time: Option<i64>) -> Option<Duration> {
         self.tracker.lag(now, service_time).max(self.behind(now, slack))
     }
 
-    /// Whether the tracker still counts records as delivered that will be read again, once the lease is released (B8).
+    /// Returns whether the current generation was rewound. Until the lease is released, the tracker then still counts
+    /// records as delivered that will be read again (B8).
     pub(super) fn is_rewinding(&self) -> bool {
         self.rewound_generation == Some(self.tracker.generation())
     }
 
+    /// Derives the shard's state for the statistics. A lease that is held only to write its row is treated as not held.
     pub(super) fn state(&self) -> ShardState {
         match self.term.as_ref().map(LeaseTerm::view).filter(|term| term.reading != ReadingPhase::WriteOnly) {
             Some(term) if term.is_leaving => ShardState::Draining,
@@ -205,7 +213,7 @@ impl ShardInner {
         }
     }
 
-    /// The holder of the shard and its epoch, as far as this instance knows.
+    /// Returns the last known owner of the shard, and its epoch.
     fn owner_and_epoch(&self) -> Option<(&Arc<str>, u64)> {
         match &self.term {
             Some(term) => Some((&term.held.owner, term.held.epoch)),

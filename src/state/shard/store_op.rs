@@ -1,18 +1,18 @@
-//! The store calls that the renewer makes for a lease, and what waiters see of them.
+//! The store calls that the renewer makes for a lease, and the progress that it publishes to waiting tasks.
 
 use crate::{error::service::StoreError, position::Checkpoint};
 
 /// A store call for the renewer to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StoreOp {
-    /// Store this checkpoint, which covers every record below the offset.
+    /// Stores the checkpoint, which covers every record below the offset.
     Save(Checkpoint, u64),
     Release,
     Renew,
 }
 
 impl StoreOp {
-    /// What the renewer does with it, in words.
+    /// Describes the call, for logs and error messages.
     pub(crate) fn description(&self) -> &'static str {
         match self {
             Self::Save(..) => "storing a checkpoint",
@@ -21,22 +21,22 @@ impl StoreOp {
         }
     }
 
-    /// Whether this call stores the end of a shard.
+    /// Returns whether this call stores the end of a shard.
     pub(crate) fn ends_shard(&self) -> bool {
         matches!(self, Self::Save(Checkpoint::ShardEnd, _))
     }
 }
 
-/// What waiters for the store see. Each generation has its own, so that a commit that is polled late still sees how its
-/// generation ended.
+/// The stored progress that waiting tasks observe. Each generation has a separate value, so that a commit that is
+/// polled late still observes the final state of its own generation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredProgress {
-    /// The row holds the place where this generation begins, or progress since.
+    /// Whether the row holds this generation's start checkpoint, or a later checkpoint.
     pub(crate) is_start_stored: bool,
     /// The stored checkpoint covers every record below this offset.
     pub(crate) end_offset: u64,
-    /// Failed writes in this term.
+    /// The number of checkpoint writes that have failed during this generation.
     pub(crate) failures: u32,
-    /// The error of the last failed write.
+    /// The error of the last checkpoint write, if it failed.
     pub(crate) error: Option<StoreError>,
 }

@@ -1,4 +1,5 @@
-//! The steps of the coordinator, which opens and closes the shard, and of the renewer, which makes its store calls.
+//! The `Shard` methods for the coordinator, which opens and closes the shard, and for the renewer, which makes its
+//! store calls.
 
 use std::{mem, sync::Arc};
 
@@ -18,52 +19,53 @@ use crate::{
     util::{mutex::lock, watched::Watched},
 };
 
-/// A store call that the renewer makes, with the lease under which it makes it.
+/// A store call that the renewer makes, together with the lease that the call is for.
 #[derive(Clone, Debug)]
 pub(crate) struct InFlightOp {
     pub(crate) store_op: StoreOp,
     pub(crate) held: Held,
-    /// What a renewal or checkpoint stores as the weight of the shard.
+    /// The shard's weight, which a renewal or a checkpoint write stores.
     pub(crate) weight: Option<u64>,
     pub(crate) mark: Option<QuietMark>,
     /// The generation for which the call was due.
     generation: u64,
-    /// Whether the call is of a kind of which few may be under way at once: a renewal, or a write for a lease that is
-    /// being given up.
+    /// Whether the call counts toward the renewer's concurrency limit. This applies to renewals, and to writes for a
+    /// lease that is being given up.
     pub(crate) is_bounded: bool,
 }
 
-/// What the renewer has to do for a shard now.
+/// The renewer's next action for a shard.
 #[derive(Clone, Debug)]
 pub(crate) enum NextOp {
     None,
-    /// A bounded call is due and waits until fewer are under way, but no longer than this.
+    /// A call is due, but has to wait for the renewer's concurrency limit, at most until this time.
     WaitsUntil(Instant),
     Send(InFlightOp),
 }
 
-/// Why a generation begins at its checkpoint.
+/// The origin of the checkpoint at which a generation starts.
 #[derive(Debug)]
 pub(crate) enum OpenCause {
-    /// The row says so. It had this move.
+    /// The checkpoint comes from the lease row, together with the row's reposition mark, if any.
     Row(Option<RepositionMark>),
-    /// The initial position, unless the sink knows the shard.
+    /// The checkpoint is the initial position, which applies only if the sink has not seen the shard before.
     Tentative,
-    /// A seek or a forced start.
+    /// The checkpoint comes from a seek or a forced start.
     Reset,
 }
 
-/// A generation that has begun.
+/// A generation that has just started.
 #[derive(Debug)]
 pub(crate) struct OpenedGeneration {
-    /// None if nothing is read, and the lease is released once the row is written.
+    /// `None` if the shard is not read. The lease is then released once the row is written.
     pub(crate) opening: Option<ShardOpening>,
-    /// Shows when the row holds the place. It is closed when the generation is over.
+    /// Reports when the row holds the start checkpoint. It is closed when the generation ends.
     pub(crate) progress: Watched<StoredProgress>,
 }
 
 impl Shard {
-    /// Begins a lease term. The call that took this lease was sent at `sent_at`. `acks` are those of its last owner.
+    /// Starts a lease term for a lease that was just taken. `sent_at` is when the take was sent, and `acks` is the
+    /// previous owner's `acks/1` mark.
     pub(crate) fn start_lease_term(&self, lease: &Lease, acks: Option<&QuietMark>, sent_at: Instant) {
         let context = &self.context;
         let held = Held::new(context.lease_key(&self.id), Arc::clone(&context.owner), lease.epoch);
@@ -82,8 +84,10 @@ impl Shard {
         });
     }
 
-    /// Begins a generation at this checkpoint, after a take or for a seek. The renewer stores the checkpoint unless the
-    /// row holds it. A shard that is leaving is not read, whatever `reads` says. None if the lease is not held.
+    /// Starts a generation at `checkpoint`, after a take or for a seek. The renewer stores the checkpoint unless the
+    /// row already holds it.
+    ///
+    /// A shard that is being left is not read, regardless of `should_read`. Returns `None` if the lease is not held.
     pub(crate) fn open_at(
         &self,
         checkpoint: Checkpoint,
@@ -136,7 +140,7 @@ impl Shard {
         opened
     }
 
-    /// Ends the lease term: every unsettled delivery is superseded from now on.
+    /// Ends the lease term, which supersedes every unsettled delivery.
     pub(crate) fn end_lease_term(&self) {
         self.with_lock(|inner| {
             inner.start_generation(Instant::now());
@@ -147,7 +151,7 @@ impl Shard {
         self.capacity_notify.notify_waiters();
     }
 
-    /// Notes what the listing says about the shard, and which instance holds it, according to its row.
+    /// Updates the shard's status from a listing, and its owner from its lease `row`.
     pub(crate) fn update_from_listing(&self, listed: &ListedShard, row: Option<&Lease>) {
         let holder = row.and_then(|row| Some((row.owner.clone()?, row.epoch)));
         self.with_lock(|inner| {
@@ -161,7 +165,10 @@ impl Shard {
         });
     }
 
-    /// Notes that the shard is not ready to be read: another instance has read it to its end, or a seek has moved it.
+    /// Drops the record failures that were carried over from earlier leases, unless the lease is held.
+    ///
+    /// Called when the shard is not ready to be read, because another instance has read it to its end or a seek has
+    /// repositioned it.
     pub(crate) fn on_not_ready(&self) {
         self.with_lock(|inner| {
             if inner.term.is_none() {
@@ -170,28 +177,30 @@ impl Shard {
         });
     }
 
-    /// Notes whether the shard is read to its end and a child is ready or done.
+    /// Records whether the shard is read to its end and a child is ready or done.
     pub(crate) fn set_has_ready_child(&self, has_ready_child: bool) {
         self.with_lock(|inner| inner.successors.has_ready_child = has_ready_child);
     }
 
-    /// Notified when the lease was renewed or is over.
+    /// Returns a future that completes when the lease was renewed or has ended. It also completes when the shard may
+    /// have gained capacity, so callers must check their condition again.
     pub(crate) fn wait_for_change(&self) -> Notified<'_> {
         self.capacity_notify.notified()
     }
 
-    /// Notes a listing: after the first one, a shard whose reader gave up and whose lease is released may be taken
-    /// again.
+    /// Allows a shard whose reader gave up to be taken again, provided that its lease is released. Called after each
+    /// listing.
     pub(crate) fn clear_reader_gave_up(&self) {
         self.with_lock(|inner| inner.reader_gave_up &= inner.term.is_some());
     }
 
-    /// Takes the children that the last page named, if this subscription has stored the end of the shard.
+    /// Takes the children that the shard's last page listed, if this subscription has stored the end of the shard.
     pub(crate) fn take_children(&self) -> Vec<ListedShard> {
         self.with_lock(|inner| if inner.ended_here { mem::take(&mut inner.successors.children) } else { Vec::new() })
     }
 
-    /// Forgets everything: the stream was deleted and created again under the same name.
+    /// Ends the lease term and resets the shard's progress, because the stream was deleted and recreated under the same
+    /// name.
     pub(crate) fn reset(&self) {
         self.end_lease_term();
         self.with_lock(|inner| {
@@ -202,7 +211,9 @@ impl Shard {
         });
     }
 
-    /// The store call that is due now, noted as sent. With `is_busy`, a bounded call is sent only if it is late.
+    /// Returns the store call that is due now, and marks it as in flight.
+    ///
+    /// If the renewer `is_at_call_limit`, a call that counts toward that limit has to wait, unless it is overdue.
     pub(crate) fn next_op(&self, now: Instant, is_at_call_limit: bool) -> NextOp {
         let (settings, mut rate) = (&self.context.settings, None);
         let first_start = *lock(&self.context.unstored_first_start);
@@ -221,7 +232,7 @@ impl Shard {
             term.first_start = first_start;
             let mark = term.start_store_op(&store_op, &inner.tracker, now, settings);
             let generation = inner.tracker.generation();
-            // A shard that drains reads nothing, so its row keeps the weight from before.
+            // A draining shard reads nothing, so its row keeps the previous weight.
             let (totals, is_read) = ((inner.counts.records, inner.counts.bytes), !term.is_leaving());
             let weight = term.throughput.as_mut().filter(|_| is_read).map(|throughput| {
                 let lag = inner.counts.behind(now, self.context.response_slack());
@@ -235,18 +246,20 @@ impl Shard {
         next
     }
 
-    /// When a store call of this shard is due next, apart from the renewer's rounds.
+    /// Returns when this shard's next store call is due, independently of the renewer's rounds.
     pub(crate) fn next_op_at(&self, now: Instant) -> Option<Instant> {
         self.with_lock(|inner| inner.term.as_ref()?.next_op_at(&inner.tracker, now, &self.context.settings))
     }
 
-    /// Notes that a store call was applied. False if its lease term is over.
+    /// Records that a store call has succeeded, and updates the checkpoint statistics. Returns `false` if the call's
+    /// lease term has ended.
     pub(crate) fn on_store_success(&self, op: &InFlightOp, sent_at: Instant) -> bool {
         let current = self.with_lock_and_wake(|inner| {
             self.check_host_suspension(inner, Instant::now());
             let Some(term) = inner.term.as_mut().filter(|term| term.held == op.held) else { return false };
             let is_current = op.generation == inner.tracker.generation();
-            // A renewal between two attempts at a checkpoint says nothing about checkpoints.
+            // A successful renewal between two attempts to store a checkpoint does not show that checkpoint writes
+            // work.
             if op.store_op != StoreOp::Renew || !term.is_retrying_save() {
                 inner.write_failure = None;
             }
@@ -262,7 +275,7 @@ impl Shard {
                     }
                     _ => {}
                 }
-                // A write for the acks alone must not hide the age of a checkpoint that stands still.
+                // A write that changes only the acks must not reset the age of a checkpoint that is not advancing.
                 let is_unchanged = inner.counts.checkpoint.as_ref().is_some_and(|(before, _)| before == checkpoint);
                 if !(is_unchanged && self.context.settings.remembers_acks()) {
                     let before = inner.counts.checkpoint.replace((checkpoint.clone(), sent_at));
@@ -275,7 +288,8 @@ impl Shard {
         current
     }
 
-    /// Notes that a store call failed or that its result is unknown. False if its lease term is over.
+    /// Records that a store call has failed or has an unknown result, and schedules its retry. Returns `false` if the
+    /// call's lease term has ended.
     pub(crate) fn on_store_failure(&self, op: &InFlightOp, error: &StoreError, now: Instant) -> bool {
         self.with_lock(|inner| {
             let Some(term) = inner.term.as_mut().filter(|term| term.held == op.held) else { return false };
@@ -293,7 +307,8 @@ impl Shard {
         });
     }
 
-    /// Forgets the failed takes of a shard that this instance no longer tries to take.
+    /// Clears the write failure that failed takes have left, because this instance has stopped trying to take the
+    /// shard.
     pub(crate) fn clear_failed_takes(&self) {
         self.with_lock(|inner| {
             if inner.term.is_none() {
@@ -302,21 +317,23 @@ impl Shard {
         });
     }
 
-    /// Whether the shard is still held under this lease.
+    /// Returns whether the shard is still held under the lease `held`.
     pub(crate) fn is_held_under(&self, held: &Held) -> bool {
         self.with_lock(|inner| inner.term.as_ref().is_some_and(|term| term.held == *held))
     }
 
-    /// Whether delivered records are unsettled.
+    /// Returns whether any delivered record is unsettled.
     pub(crate) fn has_unsettled(&self) -> bool {
         self.with_lock(|inner| inner.tracker.unsettled_count() > 0)
     }
 }
 
 impl ShardInner {
-    /// Notes what other instances have made of the shard since this one held it.
+    /// Passes the lease row's epoch to the watchdog's failure history, together with whether another instance has
+    /// advanced the checkpoint since this instance held the shard.
     fn on_lease_row(&mut self, row: &Lease) {
-        // Under `resume_from`, each owner moves the row back to the sink's position, and then over filtered records.
+        // Under `resume_from`, each owner moves the checkpoint back to the sink's position, and then forward over
+        // filtered records. So neither of this instance's last two checkpoints counts as progress.
         let own = [self.counts.checkpoint.as_ref().map(|(last, _)| last), self.counts.previous_checkpoint.as_ref()];
         let has_settled = matches!(row.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
         self.watch.failed_records.on_lease_row(

@@ -10,7 +10,8 @@ use crate::state::progress::{settlement::SettlementNotifier, tracker::RecordId};
 /// The records of a shard that were yielded in an error, and stay unsettled.
 #[derive(Debug, Default)]
 pub(super) struct UnresolvedRecords {
-    /// A keyed step holds back the later records of the key for as long as the settlement lives.
+    /// The records with their notifiers. A keyed step holds back the later records of a key for as long as the notifier
+    /// is alive.
     records: BTreeMap<RecordId, Option<SettlementNotifier>>,
 }
 
@@ -23,13 +24,13 @@ impl UnresolvedRecords {
         self.records.contains_key(&record_id)
     }
 
-    /// The oldest record.
+    /// Returns the oldest record.
     pub(super) fn first(&self) -> Option<RecordId> {
         self.records.keys().next().copied()
     }
 
-    /// Removes the records of this generation and of earlier generations. Dropping the result wakes keyed steps, so the
-    /// caller must release the shard's lock first.
+    /// Removes and returns the records of `generation` and all earlier generations. Dropping the result wakes keyed
+    /// steps, so the caller must release the shard's lock first.
     pub(super) fn remove_through(&mut self, generation: u64) -> Self {
         let later = self.records.split_off(&RecordId::first_in(generation + 1));
         Self { records: std::mem::replace(&mut self.records, later) }

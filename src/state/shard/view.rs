@@ -1,5 +1,5 @@
-//! A snapshot of a shard's state, taken under one lock. A caller with several questions takes one view, so that the
-//! answers fit together.
+//! A snapshot of a shard's state, taken under a single lock. A caller that needs several values takes one view, so that
+//! the values are consistent with each other.
 
 use tokio::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// A copy of what tasks and deliveries ask about a shard.
+/// A copy of the parts of a shard's state that tasks and deliveries query.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ShardView {
     term: Option<LeaseTermView>,
@@ -25,7 +25,7 @@ pub(crate) struct ShardView {
 }
 
 impl Shard {
-    /// A snapshot of the state. Costs one short lock.
+    /// Returns a snapshot of the shard's state. Takes the lock once, briefly.
     pub(crate) fn view(&self) -> ShardView {
         self.with_lock(|inner| {
             self.check_host_suspension(inner, Instant::now());
@@ -43,85 +43,86 @@ impl Shard {
 }
 
 impl ShardView {
-    /// Whether this subscription holds the lease, also while it is giving the lease up.
+    /// Returns whether this subscription holds the lease, even if it is giving the lease up.
     pub(crate) fn is_held(&self) -> bool {
         self.term.is_some()
     }
 
-    /// When the lease of this epoch expires unless it is renewed. None if it is over.
+    /// Returns when the lease with this `epoch` expires unless it is renewed, or `None` if that lease has ended.
     pub(crate) fn held_until(&self, epoch: u64) -> Option<Instant> {
         self.term.filter(|term| term.epoch == epoch).map(|term| term.deadline)
     }
 
-    /// When the lease expires unless it is renewed. None if this instance does not hold it.
+    /// Returns when the lease expires unless it is renewed, or `None` if this instance does not hold it.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.term.map(|term| term.deadline)
     }
 
-    /// Whether the shard counts towards this instance's share: the lease is held, and records of it are still to be
-    /// read or settled.
+    /// Returns whether the shard counts toward this instance's share: the lease is held, and the shard may still have
+    /// records to read or to settle.
     pub(crate) fn counts_toward_share(&self) -> bool {
         self.term.is_some_and(|term| term.reading.is_open())
     }
 
-    /// Whether the lease counts towards this instance's maximum number of leases: at its tip and after its end nothing
-    /// more is read of the shard.
+    /// Returns whether the lease counts toward this instance's maximum number of leases. It does not count if the shard
+    /// is not read, has stopped at the tip, or has its end stored.
     pub(crate) fn counts_toward_max_leases(&self) -> bool {
         self.term.is_some_and(|term| term.reading.counts_toward_max_leases())
     }
 
-    /// Whether the shard is held and its last page was read.
+    /// Returns whether the shard is held and its last page was read.
     pub(crate) fn is_at_end(&self) -> bool {
         self.term.is_some_and(|term| term.reading.is_at_end())
     }
 
-    /// Whether the shard is held and reading has stopped at its tip. The next holder of a shard that is handed over has
-    /// to read the rest of its page.
+    /// Returns whether the shard is held and reading has stopped at its tip. A shard that is being left does not count,
+    /// because its next owner has to read the remainder of the page.
     pub(crate) fn is_at_tip(&self) -> bool {
         self.term.is_some_and(|term| term.reading.is_at_tip() && !term.is_leaving)
     }
 
-    /// Whether a seek can move the shard: its end is not stored, and this instance keeps the lease.
+    /// Returns whether a seek can reposition the shard: it is open for reading, its end is not stored, and this
+    /// instance is keeping the lease.
     pub(crate) fn can_reposition(&self) -> bool {
         self.term.is_some_and(|term| term.can_reposition())
     }
 
-    /// The highest epoch that the sink of `resume_from` is known to hold.
+    /// Returns the highest epoch that the `resume_from` sink is known to hold.
     pub(crate) fn sink_epoch(&self) -> u64 {
         self.sink_epoch
     }
 
-    /// The stamp of the position that the sink had when this subscription finished the shard.
+    /// Returns the stamp of the position that the sink had when this subscription finished the shard.
     pub(crate) fn end_stamp(&self) -> Option<PositionOrder> {
         self.end_stamp
     }
 
-    /// Whether the last reader gave up.
+    /// Returns whether the last reader gave up.
     pub(crate) fn reader_gave_up(&self) -> bool {
         self.reader_gave_up
     }
 
-    /// Whether this subscription read the shard to its end and stored that.
+    /// Returns whether this subscription has read the shard to its end, and has stored the end.
     pub(crate) fn ended_here(&self) -> bool {
         self.ended_here
     }
 
-    /// Whether this subscription has opened the shard before.
+    /// Returns whether this subscription has opened the shard before.
     pub(crate) fn was_opened(&self) -> bool {
         self.was_opened
     }
 
-    /// Whether the shard accepts no more records, according to its last listing, so that it has an end.
+    /// Returns whether the last listing shows that the shard accepts no more records, and therefore has an end.
     pub(crate) fn is_closed(&self) -> bool {
         self.service.is_closed
     }
 
-    /// The hash keys of the shard, according to its last listing.
+    /// Returns the shard's hash key range, according to the last listing.
     pub(crate) fn hash_keys(&self) -> Option<ShardHashRange> {
         self.service.hash_keys
     }
 
-    /// Whether the service says that the shard does not exist.
+    /// Returns whether Kinesis reports that the shard does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         self.service.is_not_found
     }

@@ -1,4 +1,5 @@
-//! The steps of the [`watchdog`]: what is reported to it, its check, and what it logs (L10).
+//! The `Shard` methods for the [`watchdog`]: reporting failures and waits, checking for stalls, and logging the results
+//! (L10).
 
 use std::sync::atomic::Ordering;
 
@@ -34,7 +35,8 @@ use crate::{
 };
 
 impl Shard {
-    /// Notes a failed attempt, and logs the first one of each cause.
+    /// Records a failed attempt for the watchdog, and logs the first failure of each cause. Has no effect if the record
+    /// is not open. `is_reject` only selects the log message.
     pub(crate) fn on_attempt_failed(&self, record_id: RecordId, failure: &AttemptFailure<'_>, is_reject: bool) {
         let is_in_outage = self.context.breaker.is_open();
         let number = self.with_lock(|inner| {
@@ -46,7 +48,7 @@ impl Shard {
         });
         let (Some(number), context) = (number, &self.context) else { return };
         match failure.reason {
-            // The failure was logged for the whole batch.
+            // The failure was already logged for the whole batch.
             NackReason::Because(_) if failure.is_in_batch => {}
             NackReason::Because(_) => {
                 let message = if is_reject { "a record was rejected" } else { "an attempt failed" };
@@ -63,7 +65,7 @@ impl Shard {
         }
     }
 
-    /// Logs the first failure of each cause that concerns a whole batch, whose first record is of this shard.
+    /// Logs the first failure of each cause that affects a whole batch. The batch's first record belongs to this shard.
     pub(crate) fn log_batch_failure(&self, batch: FailedBatch<'_>, reason: &NackReason) {
         let context = &self.context;
         let FailedBatch { shards, records, first, last } = batch;
@@ -76,7 +78,7 @@ impl Shard {
         );
     }
 
-    /// Counts and logs a call of which the sink has refused so many items for overload (B13).
+    /// Counts and logs a call in which the sink has refused `items` items because it is overloaded (B13).
     pub(crate) fn on_overloaded(&self, items: usize, reason: &NackReason) {
         self.update_counts(|counts| counts.overloaded += items as u64);
         let context = &self.context;
@@ -88,7 +90,8 @@ impl Shard {
         );
     }
 
-    /// Records an `unavailable` answer for a record, and warns if the sink works for the other shards (B2).
+    /// Records that `function` returned `unavailable` for a record, and warns if the sink works for the other shards
+    /// (B2).
     pub(crate) fn on_unavailable(&self, function: UserFunction, reason: &NackReason) {
         let source = FailureSource { function, shard: self.serial, acked: self.with_lock(|inner| inner.counts.acked) };
         let tick = self.context.breaker.current_tick();
@@ -98,11 +101,13 @@ impl Shard {
         }
     }
 
+    /// Returns whether the sink is currently refusing any record of the subscription because it is overloaded.
     fn is_sink_overloaded(&self, now: Instant) -> bool {
         lock(&self.context.watchdog.overloads).has_any(now)
     }
 
-    /// Notes that a record has exhausted its attempts. Returns whether that looks like overload, and warns if so.
+    /// Records that a record has exhausted its attempts. Returns whether the failures suggest an overload that the sink
+    /// did not report, and logs a warning if so.
     pub(super) fn on_attempts_exhausted(&self, record_id: RecordId, reason: &NackReason) -> bool {
         let Some((_, delivered_at)) = self.with_lock(|inner| inner.tracker.unsettled_record(record_id)) else {
             return false;
@@ -115,12 +120,15 @@ impl Shard {
         may_be_overload
     }
 
-    /// Notes that a part has succeeded in the step in which it may have failed.
+    /// Records that a part has succeeded in the step in which it may have failed earlier.
     pub(crate) fn on_part_recovered(&self, record_id: RecordId, part: u64) {
         self.with_lock(|inner| inner.watch.failed_records.on_part_recovered(record_id, part, Instant::now()));
     }
 
-    /// Notes that an adapter cannot go on until this record has arrived or is settled.
+    /// Reports to the watchdog that the adapter `waiter` cannot continue until `record` has arrived or is settled.
+    ///
+    /// The wait counts as blocking only if the shard can deliver nothing more, and no pause, outage or overload
+    /// explains it.
     pub(crate) fn report_wait(&self, record: &BlockingRecord, waiter: WaitingAdapter, now: Instant) {
         let is_exempt = self.is_paused() || self.context.breaker.is_open() || self.is_sink_overloaded(now);
         self.with_lock(|inner| {
@@ -130,7 +138,8 @@ impl Shard {
         });
     }
 
-    /// Warns of a run of rejections, and ends the subscription if the user has asked for that (A13).
+    /// Logs a warning about a run of rejections, and ends the subscription if the run has reached
+    /// `stop_after_rejections` (A13).
     pub(super) fn on_rejection_run(&self, run: &RejectionRun, may_be_overload: bool) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
         let message = if may_be_overload {
@@ -154,12 +163,15 @@ impl Shard {
         }
     }
 
-    /// Whether a record was given up, and its dead letter or its error is still to come.
+    /// Returns whether any given-up record still waits for its dead letter or its error.
     pub(crate) fn has_given_up_records(&self) -> bool {
         self.with_lock(|inner| inner.tracker.given_up().any(|record_id| !inner.unresolved.contains(record_id)))
     }
 
-    /// The first step of a check.
+    /// Samples which of the shard's oldest records have advanced since the last check.
+    ///
+    /// This is the first phase of a watchdog check. The merged samples of all shards are passed to
+    /// [`check_for_stall`](Self::check_for_stall).
     pub(crate) fn sample_progress(&self, now: Instant) -> OldestProgress {
         self.with_lock(|inner| {
             debug_assert_eq!(inner.tracker.find_inconsistency(), None, "{:?}", inner.tracker);
@@ -173,8 +185,8 @@ impl Shard {
         })
     }
 
-    /// The shard's share in the trend of the lag. A lag that the user has asked for does not count: that of a paused
-    /// shard, and the wait in a batch or a fold.
+    /// Returns the shard's sample for the lag trend. Intentional lag is excluded: the lag of a paused shard, and the
+    /// configured wait in a batch or a fold.
     pub(crate) fn sample_lag(&self, now: Instant) -> LagSample {
         let context = &self.context;
         let (slack, service_time) = (context.response_slack(), context.service_clock.lower_bound(now));
@@ -186,7 +198,8 @@ impl Shard {
         })
     }
 
-    /// Whether the shard has read records, and has long delivered none although the user has not paused it.
+    /// Returns whether the shard has undelivered records, but has delivered nothing for `MIN_HANG_DURATION` although
+    /// the user has not paused it.
     pub(crate) fn is_delivery_blocked(&self, now: Instant) -> bool {
         let is_silent = self.with_lock(|inner| {
             inner.tracker.has_undelivered() && inner.watch.since_last_delivery(now) >= MIN_HANG_DURATION
@@ -194,7 +207,9 @@ impl Shard {
         is_silent && !self.is_paused()
     }
 
-    /// The second step of a check, with the progress of all shards.
+    /// Evaluates whether the shard is stalled, and reports a new or cleared stall.
+    ///
+    /// This is the second phase of a watchdog check. `progress` is merged from the samples of all shards.
     pub(crate) fn check_for_stall(&self, progress: OldestProgress, now: Instant) {
         let is_paused = self.is_paused();
         let update = self.with_lock(|inner| {
@@ -222,7 +237,10 @@ impl Shard {
         }
     }
 
-    /// Raises the alarm of a judgement, for a shard that has so many `open` records and has reached this `bound`.
+    /// Performs the action of a stall assessment: logs a warning, or ends the subscription.
+    ///
+    /// `open` is the number of unsettled records, and `bound` names the setting whose limit the shard has reached, if
+    /// any.
     fn raise_alarm(&self, assessment: &StallAssessment, open: usize, bound: Option<&str>) {
         let (context, shard) = (&self.context, &self.id);
         let (sequence_number, age) =
@@ -242,13 +260,14 @@ impl Shard {
         }
     }
 
-    /// The gravest judgement of the shard's unsettled records.
+    /// Assesses the shard's unsettled records for a stall, and returns the most severe assessment. The oldest
+    /// unresolved record takes precedence, unless another assessment ends the subscription.
     pub(super) fn assess(&self, inner: &ShardInner, now: Instant) -> Option<StallAssessment> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
         let is_at_end = inner.has_delivered_to_the_end();
         let shard_calls_hang =
             inner.watch.are_calls_hanging(now) && context.watchdog.is_delivery_blocked.load(Ordering::Relaxed);
-        // Only one call for a chunk runs at a time, so it always keeps the later records waiting.
+        // Only one chunk call runs at a time, so a hanging chunk call always blocks the later records.
         let calls_hang = shard_calls_hang || context.watchdog.is_chunk_call_hanging.load(Ordering::Relaxed);
         let is_yielded_in_error = context.settings.is_reliable && !context.settings.retries.has_dead_letters();
         let stall_context = StallContext {
@@ -268,11 +287,11 @@ impl Shard {
         if worst.as_ref().is_some_and(|assessment| assessment.action == StallAction::EndSubscription) {
             return worst;
         }
-        // An unresolved record never goes away, and other records may only wait because of it.
+        // Prefer an unresolved record: it is never settled, and the other records may be waiting only because of it.
         inner.oldest_unresolved(now).map(|record| assess(record, &stall_context)).or(worst)
     }
 
-    /// The record that an overloaded sink has refused for the longest time.
+    /// Returns the record of this shard that an overloaded sink has refused for the longest time.
     fn longest_refused(&self, inner: &ShardInner, now: Instant) -> Option<WatchedRecord> {
         let overloads = lock(&self.context.watchdog.overloads);
         let refused = overloads.refused_in_shard(self.serial, now).min_by_key(|record| record.since)?;
@@ -287,7 +306,8 @@ impl Shard {
         })
     }
 
-    /// Gives a record that waits for its dead letter the failure of the destination, which is what holds it up.
+    /// If the assessed record waits for its dead letter, replaces its failure with the failure of the dead-letter
+    /// destination, which is the actual cause of the stall.
     pub(super) fn with_dead_letter_failure(&self, mut assessment: StallAssessment) -> StallAssessment {
         if assessment.record.holder == HeldBy::DeadLetter {
             let failure = self.context.dead_letter_failure();
@@ -296,12 +316,15 @@ impl Shard {
         assessment
     }
 
+    /// Returns the name of the setting whose limit stops the shard from delivering, or `None` if the shard is within
+    /// its bounds.
     fn reached_bound(&self, inner: &ShardInner) -> Option<&'static str> {
         let bound = if self.returned_bytes.is_full() { "max_buffered_bytes" } else { "max_in_flight" };
         (!self.is_within_bounds(&inner.tracker)).then_some(bound)
     }
 
-    /// Set while the shard's `AckSet`s are nacked again and again, or nearly all its records are given up.
+    /// Returns a failure for the health status while the shard's `AckSet`s are nacked repeatedly, or while nearly all
+    /// its records are given up.
     pub(crate) fn sink_failure(&self) -> Option<SinkFailure> {
         let now = Instant::now();
         let failure = |prefix: &str, reason: &NackReason, lasted| SinkFailure {
@@ -329,12 +352,12 @@ impl Shard {
 }
 
 impl ShardInner {
-    /// The run of rejections, if this instance holds the shard.
+    /// Returns the current run of rejections, if this instance holds the shard.
     pub(super) fn rejection_run(&self, now: Instant) -> Option<&RejectionRun> {
         self.watch.rejection_run(&self.tracker, now).filter(|_| self.term.is_some())
     }
 
-    /// The oldest record that a reliable subscription has yielded in an error (L12).
+    /// Returns the oldest record that a reliable subscription has yielded in an error (L12).
     fn oldest_unresolved(&self, now: Instant) -> Option<WatchedRecord> {
         let record_id = self.unresolved.first()?;
         let (_, delivered_at) = self.tracker.unsettled_record(record_id)?;
@@ -349,7 +372,8 @@ impl ShardInner {
         })
     }
 
-    /// Ends the generation: every ticket becomes stale. Returns the next one.
+    /// Ends the current generation, which makes all its record ids stale, and returns the number of the next
+    /// generation.
     pub(super) fn start_generation(&mut self, now: Instant) -> u64 {
         if let Some(term) = &self.term {
             self.watch.failed_records.end_generation(&self.tracker, term.held.epoch, now);
@@ -357,7 +381,7 @@ impl ShardInner {
         self.tracker.start_generation()
     }
 
-    /// Forgets the failures of earlier leases, because the shard has moved on.
+    /// Clears the failures from earlier leases, because the shard has made progress or was repositioned.
     pub(super) fn clear_past_failures(&mut self) {
         self.set_retries = AckSetRetries::default();
         self.watch.failed_records.clear_carried_over();

@@ -1,8 +1,8 @@
-//! The failing writes to one shard's lease row (L8).
+//! Tracks the failing writes to one shard's lease row (L8).
 //!
-//! The subscription's own record of failing writes ends at any successful write. That would hide checkpoints that fail
-//! while renewals succeed, and a row that fails while other rows succeed. This record feeds only the statistics: it
-//! yields no error, and has no effect on the start of a subscription.
+//! The subscription-wide failure state is cleared by any successful write. That would hide checkpoint writes that fail
+//! while renewals succeed, and a row that fails while other rows succeed. This per-shard state is used only for the
+//! statistics: it yields no error, and has no effect on the start of a subscription.
 
 use tokio::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::{
     status::stats::OngoingFailure,
 };
 
-/// A take, a checkpoint, a renewal or a release has failed, and no write has made up for it since.
+/// A failed take, checkpoint write, renewal or release that no later write has made up for.
 #[derive(Debug)]
 pub(super) struct LeaseWriteFailure {
     since: Instant,
@@ -20,7 +20,8 @@ pub(super) struct LeaseWriteFailure {
 }
 
 impl LeaseWriteFailure {
-    /// The failure after `error`, which continues the `earlier` failure if there is any.
+    /// Creates the failure state after `error`. If there is an `earlier` failure, its start time and its `needs_person`
+    /// flag carry over.
     pub(super) fn new(earlier: Option<&Self>, error: KinesisError, recovery: Recovery, now: Instant) -> Self {
         Self {
             since: earlier.map_or(now, |earlier| earlier.since),

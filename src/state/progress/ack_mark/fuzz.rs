@@ -1,10 +1,11 @@
-//! What must hold for a mark of any content.
+//! Invariants that must hold for an `acks/1` mark with arbitrary content.
 
 use super::{
     AckMark, AckMarkContext, AggregateMode, Checkpoint, MAX_FINAL_MARK_BYTES, MAX_MARK_BYTES, VERSION, encode,
 };
 
-/// Gives these groups a valid checksum. If they can be read, a mark that passes them on agrees on each record.
+/// Builds a mark with a valid checksum from `groups`. If that mark decodes, asserts that re-encoding it stays within
+/// each size limit and preserves the state of every record that is still listed.
 pub(crate) fn check(groups: &str) {
     let mark_context =
         AckMarkContext { shard: &"a".into(), checkpoint: &Checkpoint::Since(0), aggregates: AggregateMode::YieldError };

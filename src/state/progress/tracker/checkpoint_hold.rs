@@ -1,17 +1,17 @@
-//! A pin keeps the watermark before the first record of an `AckSet`, until that set is settled (A10).
+//! A checkpoint hold keeps the watermark before the first record of an `AckSet`, until that set is settled (A10).
 
 use tokio::time::Instant;
 
 use crate::state::progress::{stage::SinkId, tracker::record_id::RecordId};
 
-/// The first record of an `AckSet`, and the sink that the `AckSet` belongs to.
+/// The hold of one `AckSet`: the set's first record in the shard, and the sink that the set belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CheckpointHold {
     pub(crate) record_id: RecordId,
     pub(crate) sink: SinkId,
 }
 
-/// The pins of one record, with its times.
+/// All holds on one record, with the record's delivery and arrival times.
 #[derive(Debug)]
 pub(super) struct RecordHolds {
     pub(super) sinks: Vec<SinkId>,

@@ -1,10 +1,10 @@
-//! What the tracker keeps of the records from the first unsettled one on.
+//! The entries that the tracker keeps for the records after the watermark.
 
 use tokio::time::Instant;
 
 use crate::{state::progress::stage::ResequenceStage, types::extended_sequence_number::ExtendedSequenceNumber};
 
-/// An open position, or a range of settled ones that starts after the previous entry.
+/// An open record, or a range of settled records that starts after the previous entry and ends at `last_offset`.
 #[derive(Debug)]
 pub(super) struct TrackedRecord {
     pub(super) last_offset: u64,
@@ -15,7 +15,8 @@ pub(super) struct TrackedRecord {
 
 #[derive(Debug)]
 pub(super) enum RecordState {
-    /// `setback` is the highest stage from which the record had to begin again.
+    /// The record was delivered, and is neither settled nor in an `AckSet`. `reset_from` is the highest stage that the
+    /// record had reached when its stage was reset.
     Open {
         delivered_at: Instant,
         arrived_at: Option<i64>,
@@ -29,7 +30,7 @@ pub(super) enum RecordState {
 }
 
 impl TrackedRecord {
-    /// Whether the watermark may pass the record.
+    /// Returns whether the watermark may pass this entry: it is settled and has no hold.
     pub(super) fn is_settled(&self) -> bool {
         matches!(self.state, RecordState::Settled) && !self.has_hold
     }

@@ -1,6 +1,6 @@
-//! The place of a delivered record in its shard: a generation, and an offset within it.
+//! The id of a delivered record: a generation, and an offset within that generation.
 
-/// Identifies a delivered record within its shard. Tickets have the order of the first deliveries.
+/// Identifies a delivered record within its shard. Ids are ordered by first delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RecordId {
     pub(super) generation: u64,
@@ -20,19 +20,18 @@ impl RecordId {
         self.offset
     }
 
-    /// Grows with each record that the shard delivers in this process, for a [`SinkPosition`](crate::SinkPosition). One
-    /// generation has room for a trillion records.
+    /// Packs the id into a number for a [`SinkPosition`](crate::SinkPosition). The number increases with each record
+    /// that the shard delivers in this process, for up to a trillion records in one generation.
     pub(crate) fn ordinal(self) -> u64 {
         const OFFSET_BITS: u32 = 40;
         (self.generation << OFFSET_BITS) | self.offset.min((1 << OFFSET_BITS) - 1)
     }
 
-    /// The ticket of the record at this offset of a generation.
     pub(crate) fn new(generation: u64, offset: u64) -> Self {
         Self { generation, offset }
     }
 
-    /// Whether both tickets are from the same generation.
+    /// Returns whether both ids are from the same generation.
     pub(crate) fn shares_generation(self, other: Self) -> bool {
         self.generation == other.generation
     }

@@ -1,16 +1,17 @@
-//! The records that were read and have no ticket yet. They count for the lag and for the watermarks in time (B8).
+//! Tracks the records that were read but not delivered yet. They count toward the lag and the time-based watermarks
+//! (B8).
 
 use std::collections::VecDeque;
 
-/// The rest of one page.
+/// The undelivered remainder of one page.
 #[derive(Debug)]
 pub(super) struct UndeliveredPage {
     remaining: usize,
-    /// None of the records arrived before this time, in Unix milliseconds.
+    /// A lower bound on the arrival times of the remaining records, in Unix milliseconds.
     pub(super) arrived_at: Option<i64>,
 }
 
-/// The pages of one generation that are not fully delivered, the oldest first.
+/// The pages of one generation that are not fully delivered, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct UndeliveredPages {
     pages: VecDeque<UndeliveredPage>,
@@ -19,14 +20,14 @@ pub(super) struct UndeliveredPages {
 }
 
 impl UndeliveredPages {
-    /// Adds a page: its records, and when the first one arrived.
+    /// Adds a page of `records` records, the first of which arrived at `arrived_at`.
     pub(super) fn push(&mut self, records: usize, arrived_at: Option<i64>) {
         if records > 0 {
             self.pages.push_back(UndeliveredPage { remaining: records, arrived_at });
         }
     }
 
-    /// Removes the oldest record, which arrived at this time.
+    /// Removes the oldest undelivered record, which arrived at `arrived_at`.
     #[inline]
     pub(super) fn pop(&mut self, arrived_at: Option<i64>) {
         if let Some(page) = self.pages.front_mut().filter(|page| page.remaining > 1) {
@@ -37,7 +38,7 @@ impl UndeliveredPages {
         }
     }
 
-    /// Notes that every record from before this time was read.
+    /// Records that every record that arrived before `time` was read.
     pub(super) fn set_read_until(&mut self, time: i64) {
         self.read_until = self.read_until.max(Some(time));
     }
@@ -50,7 +51,7 @@ impl UndeliveredPages {
         self.pages.front()
     }
 
-    /// The time before which every record was delivered.
+    /// Returns the arrival time before which every record was delivered, in Unix milliseconds.
     pub(super) fn delivered_until(&self) -> Option<i64> {
         self.oldest().map_or(self.read_until, |page| page.arrived_at)
     }

@@ -1,7 +1,7 @@
-//! What the lease row is owed in one generation of a shard: pure.
+//! Tracks the pending writes to the lease row in one generation of a shard. This module does no I/O.
 //!
-//! **Leaving a shard never changes this.** Whatever is owed is written before the release, whether the shard is handed
-//! over, its reader gave up or the subscription closes.
+//! **Leaving a shard never cancels a pending checkpoint.** It is written before the release, whether the shard is
+//! handed over, its reader gave up, or the subscription closes.
 
 use crate::{
     position::{Checkpoint, marks::RepositionMark},
@@ -9,90 +9,96 @@ use crate::{
     types::sink_position::PositionOrder,
 };
 
-/// A checkpoint that says where reading begins, and not what was settled.
+/// A checkpoint that names the position at which reading starts, rather than a settled record.
 #[derive(Clone, Debug)]
 struct StartCheckpoint {
     checkpoint: Checkpoint,
-    /// Records below this offset were read before it. A checkpoint at one of them would bring a lost position back.
+    /// Records below this offset were read before this start was set. A checkpoint at any of them would restore a lost
+    /// position.
     start_offset: u64,
     is_stored: bool,
 }
 
-/// No record follows the last one that was read until this time, in Unix milliseconds (R14).
+/// A period in which no record arrived, from the last record read to `until`, in Unix milliseconds (R14).
 #[derive(Clone, Copy, Debug)]
 struct QuietPeriod {
     until: i64,
-    /// A mark with this checkpoint was sent under this lease.
+    /// Whether a mark for this period was sent under this lease.
     was_sent: bool,
 }
 
-/// Whether the row holds the marks that must precede the reading of this generation.
+/// Whether the row holds the marks that must be stored before this generation is read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum MarkSyncState {
     #[default]
     Clean,
     Dirty,
-    /// A checkpoint that carries them was sent.
+    /// A checkpoint write that carries the marks was sent.
     InFlight,
 }
 
-/// Compares what the lease row holds with what is settled, to find the next checkpoint and whether it is urgent.
+/// Compares the lease row with the settled records, to determine the next checkpoint and whether it is urgent.
 #[derive(Debug, Default)]
 pub(super) struct Checkpointer {
-    /// What the row holds. None also while the result of a write is unknown.
+    /// The checkpoint in the lease row. `None` if the row has no checkpoint, or while the result of a write is unknown.
     row: Option<Checkpoint>,
     start: Option<StartCheckpoint>,
     /// The stored checkpoint covers every record below this offset.
     stored_offset: u64,
-    /// A commit waits until every record below this offset is covered.
+    /// A commit is waiting for a checkpoint that covers every record below this offset.
     requested_offset: u64,
     quiet: Option<QuietPeriod>,
-    /// The stretch up to the stop of a bounded read (H7).
+    /// The period from the last record read to the stop of a bounded read (H7).
     stop: Option<QuietPeriod>,
     reposition: Option<RepositionMark>,
     mark_state: MarkSyncState,
 }
 
 impl Checkpointer {
-    /// For a row that holds this checkpoint.
+    /// Creates a checkpointer for a lease row whose current checkpoint is `row`.
     pub(super) fn new(row: Option<Checkpoint>) -> Self {
         Self { row, ..Self::default() }
     }
 
-    /// Begins a generation at this checkpoint.
+    /// Resets the state for a generation that starts at `checkpoint`.
     pub(super) fn open_at(&mut self, checkpoint: Checkpoint) {
         *self = Self::new(self.row.take());
         self.set_start(checkpoint, 0);
     }
 
-    /// Owes the row this checkpoint in place of any that covers only records below `upto`.
+    /// Sets the start checkpoint, which is written unless the row already holds it. It is used instead of any
+    /// checkpoint that would cover only records below `start_offset`.
     pub(super) fn set_start(&mut self, checkpoint: Checkpoint, start_offset: u64) {
         let is_stored = self.row.as_ref() == Some(&checkpoint);
         (self.start, self.quiet) = (Some(StartCheckpoint { checkpoint, start_offset, is_stored }), None);
     }
 
-    /// Owes the row this move, with the next checkpoint.
+    /// Schedules a reposition mark to be stored with the next checkpoint, and makes that write urgent.
     pub(super) fn set_pending_reposition(&mut self, reposition: RepositionMark) {
         (self.reposition, self.mark_state) = (Some(reposition), MarkSyncState::Dirty);
     }
 
-    /// Owes the row a checkpoint at once, for the marks that go with it.
+    /// Makes a checkpoint write due immediately, because the marks that it carries have changed.
     pub(super) fn mark_dirty(&mut self) {
         self.mark_state = MarkSyncState::Dirty;
     }
 
-    /// The move that outranks older positions of the sink.
+    /// Returns the reposition mark that overrides the sink's older positions, if there is any.
     pub(super) fn reposition(&self) -> Option<&RepositionMark> {
         self.reposition.as_ref()
     }
 
-    /// Notes that the sink has this position. A move before it must not outrank a sink that is restored later.
+    /// Drops the reposition mark once the sink has stored a `position` from after the reposition. Otherwise the mark
+    /// would override a sink that is later restored to an older position.
     pub(super) fn on_sink_position(&mut self, position: PositionOrder) {
         self.reposition.take_if(|reposition| reposition.effective_from <= position);
     }
 
-    /// Notes that the sink knows this epoch. If the lease is valid all the same, its row is younger than every position
-    /// of the sink, and so is a move in it (Z2).
+    /// Makes the row's reposition mark override all sink positions up to and including `epoch`, which the sink holds
+    /// (Z2).
+    ///
+    /// If the lease is valid despite the sink's epoch, its row is newer than every position in the sink, and so is a
+    /// reposition in the row. The mark is changed only if no record was settled since the reposition.
     pub(super) fn outrank_sink_epoch(&mut self, epoch: u64) {
         let row = self.start.as_ref().map(|start| &start.checkpoint);
         if let Some(reposition) =
@@ -105,7 +111,9 @@ impl Checkpointer {
         }
     }
 
-    /// Owes the row the place that the sink has decided, before anything is read. `moved` is the move that still holds.
+    /// Applies the start that was derived from the sink's position, before any record is read.
+    ///
+    /// A `checkpoint` of `None` keeps the current start. `reposition` is the reposition mark that still applies.
     pub(super) fn resume(&mut self, checkpoint: Option<Checkpoint>, reposition: Option<RepositionMark>) {
         self.reposition = reposition;
         let current_start = self.start.as_ref().map(|start| &start.checkpoint);
@@ -114,44 +122,47 @@ impl Checkpointer {
         }
     }
 
-    /// The checkpoint of the row, and the offset below which it covers every record, if it is of this generation.
+    /// Returns the row's checkpoint and the offset below which it covers every record. Returns `None` until this
+    /// generation's start is stored, and while the result of a write is unknown.
     pub(super) fn stored_checkpoint(&self) -> Option<(&Checkpoint, u64)> {
         Some((self.row.as_ref().filter(|_| self.is_start_stored())?, self.stored_offset))
     }
 
-    /// Owes the row the place of the first record, if it would otherwise name only a time (R13).
+    /// Replaces a start checkpoint that is only a time with `first`, the position of the first record read. A restart
+    /// then resumes at the same record (R13).
     pub(super) fn on_first_record(&mut self, first: Checkpoint) {
         if matches!(self.start, Some(StartCheckpoint { checkpoint: Checkpoint::Since(_), .. })) {
             self.set_start(first, 0);
         }
     }
 
-    /// Asks for a checkpoint at once that covers every record below this offset.
+    /// Requests an immediate checkpoint that covers every record below `end_offset`.
     pub(super) fn request_checkpoint(&mut self, end_offset: u64) {
         self.requested_offset = self.requested_offset.max(end_offset);
     }
 
-    /// The stored checkpoint covers every record below this offset.
+    /// Returns the offset below which the stored checkpoint covers every record.
     pub(super) fn stored_offset(&self) -> u64 {
         self.stored_offset
     }
 
-    /// Whether the row holds the move and the beginning, or progress since.
+    /// Returns whether the row holds this generation's marks, and its start checkpoint or a later checkpoint.
     pub(super) fn is_start_stored(&self) -> bool {
         self.mark_state == MarkSyncState::Clean && self.start.as_ref().is_none_or(|start| start.is_stored)
     }
 
-    /// Whether settled records are not covered yet.
+    /// Returns whether the watermark is ahead of the stored checkpoint.
     pub(super) fn has_unsaved(&self, watermark: Option<&Watermark>) -> bool {
         watermark.is_some_and(|watermark| watermark.end_offset > self.stored_offset)
     }
 
-    /// Whether somebody waits for the next write.
+    /// Returns whether the next write is urgent, because the start is not stored yet or a commit is waiting.
     pub(super) fn is_urgent(&self, watermark: Option<&Watermark>) -> bool {
         !self.is_start_stored() || self.requested_offset > self.stored_offset && self.has_unsaved(watermark)
     }
 
-    /// The checkpoint that the row is owed, and the offset below which it covers every record.
+    /// Returns the checkpoint to write and the offset below which it covers every record, or `None` if the row is up to
+    /// date.
     pub(super) fn pending_checkpoint(&self, watermark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
         if self.is_start_stored() && !self.has_unsaved(watermark) {
             return None;
@@ -159,12 +170,14 @@ impl Checkpointer {
         self.checkpoint_at(watermark)
     }
 
-    /// Whether a reader that opens at the checkpoint for this offset would get the record at this offset first.
+    /// Returns whether a reader that opens at the checkpoint for `end_offset` would get the record at `end_offset`
+    /// first. That is not the case if a restart at a later offset has replaced that checkpoint.
     pub(super) fn resumes_at(&self, end_offset: u64) -> bool {
         self.start.as_ref().is_none_or(|start| end_offset >= start.start_offset)
     }
 
-    /// The checkpoint for this watermark, and the offset below which it covers every record.
+    /// Returns the checkpoint for `watermark`, and the offset below which it covers every record. This is the start
+    /// checkpoint until the watermark has passed the start.
     pub(super) fn checkpoint_at(&self, watermark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
         let end_offset = watermark.map_or(0, |watermark| watermark.end_offset);
         let checkpoint = match self.start.as_ref().filter(|start| end_offset <= start.start_offset) {
@@ -174,19 +187,20 @@ impl Checkpointer {
         Some((checkpoint, end_offset))
     }
 
-    /// Notes that a checkpoint was sent.
+    /// Records that a checkpoint write was sent. The row's checkpoint is unknown until the write succeeds.
     pub(super) fn on_save_sent(&mut self) {
-        // A write whose response is lost may still be applied. If the old checkpoint counted as stored, a seek back to
-        // it would write nothing.
+        // A write whose response is lost may still be applied. If the old checkpoint still counted as stored, a seek
+        // back to it would write nothing.
         self.row = None;
-        // This write carries only the marks that are owed by now. A later debt resets the state to `Dirty`, so that
-        // `saved` does not count it as paid.
+        // This write carries only the marks that are pending now. A later change resets the state to `Dirty`, so that
+        // `on_saved` does not treat that change as stored.
         if self.mark_state == MarkSyncState::Dirty {
             self.mark_state = MarkSyncState::InFlight;
         }
     }
 
-    /// Notes that the row holds this checkpoint. `upto` is none if it is of an earlier generation.
+    /// Records that the row holds `checkpoint`, which covers every record below `end_offset`. `end_offset` is `None` if
+    /// the write was for an earlier generation.
     pub(super) fn on_saved(&mut self, checkpoint: &Checkpoint, end_offset: Option<u64>) {
         self.row = Some(checkpoint.clone());
         let Some(end_offset) = end_offset else { return };
@@ -200,42 +214,47 @@ impl Checkpointer {
         }
     }
 
-    /// Notes until when no record follows the last one that was read. None: one has followed.
+    /// Sets the time until which no record has arrived after the last record read. `None` ends the quiet period.
     pub(super) fn set_quiet(&mut self, until: Option<i64>) {
         let was_sent = self.quiet.is_some_and(|quiet| quiet.was_sent);
         self.quiet = until.map(|until| QuietPeriod { until, was_sent });
     }
 
-    /// Notes when a bounded read has stopped after the last record that was read. None: some were not delivered.
+    /// Sets the time at which a bounded read stopped, after the last record read. `None` clears the time, because some
+    /// records were not delivered.
     pub(super) fn set_stop(&mut self, time: Option<i64>) {
         self.stop = time.map(|until| QuietPeriod { until, was_sent: false });
     }
 
-    /// Whether the row covers all `read` records, and the time of the stop was not sent.
+    /// Returns whether the stop time of a bounded read is ready to be stored: it was not sent yet, and the row's
+    /// checkpoint covers all `read_count` records that were read.
     pub(super) fn has_pending_stop(&self, read_count: u64) -> bool {
         self.stop.is_some_and(|stop| !stop.was_sent)
             && self.stored_checkpoint().is_some_and(|(_, end_offset)| end_offset == read_count)
     }
 
-    /// The time of the stop, for a write whose checkpoint covers all that was read.
+    /// Marks the stop time of a bounded read as sent, and returns it. Call this only for a write whose checkpoint
+    /// covers every record that was read.
     pub(super) fn mark_stop_sent(&mut self) -> Option<i64> {
         let stop = self.stop.as_mut()?;
         stop.was_sent = true;
         Some(stop.until)
     }
 
-    /// The checkpoint of the row and until when no record follows it, if it covers all `read` records.
+    /// Returns the row's checkpoint and the time until which no record follows it. Returns `None` unless there is a
+    /// quiet period and the checkpoint covers all `read_count` records that were read.
     pub(super) fn quiet_period(&self, read_count: u64) -> Option<(&Checkpoint, i64)> {
         let until = self.quiet.filter(|_| self.is_start_stored() && self.stored_offset == read_count)?.until;
         Some((self.row.as_ref()?, until))
     }
 
-    /// Whether no mark with the present checkpoint was sent under this lease.
+    /// Returns whether there is a quiet period for which no mark was sent under this lease.
     pub(super) fn has_pending_quiet(&self) -> bool {
         self.quiet.is_some_and(|quiet| !quiet.was_sent)
     }
 
-    /// Notes that a mark was sent. It only saves time, so one that fails is not waited for.
+    /// Records that a quiet mark was sent. The mark is only an optimization, so the release does not wait for a failed
+    /// write of it to be retried.
     pub(super) fn mark_quiet_sent(&mut self) {
         self.quiet = self.quiet.map(|quiet| QuietPeriod { was_sent: true, ..quiet });
     }

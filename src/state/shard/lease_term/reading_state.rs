@@ -1,28 +1,29 @@
-//! How far the reading of a shard is, under one lease.
+//! The reading progress of a shard under one lease.
 
 use tokio::time::Instant;
 
-/// How far reading is.
+/// The phase that the reading of a shard has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadingPhase {
-    /// Nothing is read: the lease is held only to write its row.
+    /// The shard is not read. The lease is held only to write its row.
     WriteOnly,
     Running,
     /// The tip was reached, and reading stops there.
     AtTip,
-    /// The service has no more records. Some may not be delivered yet.
+    /// Kinesis has no more records for the shard. Some records may not be delivered yet.
     AtEnd,
-    /// `SHARD_END` is in the row.
+    /// `SHARD_END` is stored in the lease row.
     EndStored,
 }
 
 impl ReadingPhase {
-    /// Whether records of the shard are still to be read or settled.
+    /// Returns whether the shard may still have records to read or to settle.
     pub(crate) fn is_open(self) -> bool {
         !matches!(self, Self::WriteOnly | Self::EndStored)
     }
 
-    /// Whether the lease counts towards this instance's maximum: at the tip and after the end nothing more is read.
+    /// Returns whether the lease counts toward this instance's maximum number of leases. It does not count if the shard
+    /// is not read, has stopped at the tip, or has its end stored.
     pub(crate) fn counts_toward_max_leases(self) -> bool {
         matches!(self, Self::Running | Self::AtEnd)
     }
@@ -46,7 +47,8 @@ pub(crate) struct LeaseTermView {
 }
 
 impl LeaseTermView {
-    /// Whether a seek can move the shard: its end is not stored, and this instance keeps the lease.
+    /// Returns whether a seek can reposition the shard: it is open for reading, its end is not stored, and this
+    /// instance is keeping the lease.
     pub(crate) fn can_reposition(&self) -> bool {
         self.reading.is_open() && !self.is_leaving
     }

@@ -1,4 +1,5 @@
-//! What one generation has inherited under `remember_acks`, and which mark its row is owed (A17): pure.
+//! The `remember_acks` state of one generation: the inherited acks, and the mark to write to the lease row (A17). This
+//! module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use crate::{
     },
 };
 
-/// How a shard goes on once its inherited acks are discarded.
+/// How a shard continues after its inherited acks are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AfterDiscard {
     /// Delivery continues with the next record.
@@ -19,48 +20,56 @@ pub(crate) enum AfterDiscard {
     Rewind,
 }
 
-/// The state from which a mark was written.
+/// The state at the time at which a mark was encoded.
 #[derive(Clone, Copy, Debug, Default)]
 struct AckMarkSnapshot {
-    /// See [`Tracker::settled_before_sets`].
+    /// The value of [`Tracker::settled_before_sets`].
     settled: u64,
     truncated: u64,
-    /// The lease is released after this write.
+    /// Whether the lease is released after this write.
     is_final_write: bool,
 }
 
-/// The acks after the checkpoint: those that the last owner has listed, and how many the row lists now.
+/// The acks after the checkpoint: the acks inherited from the previous owner, and a summary of the acks that the row
+/// currently lists.
 #[derive(Debug, Default)]
 pub(crate) struct RememberedAcks {
-    /// Empty if there was no mark, or it was discarded.
+    /// The previous owner's mark. Empty if there was no mark, or if it was discarded.
     pub(crate) inherited: AckMark,
-    /// The shard is about to be read again from its checkpoint, so no ack is listed.
+    /// Whether no acks are listed, because the shard is about to be read again from its checkpoint.
     pub(super) is_withdrawn: bool,
-    /// The offsets of the records that only an error carries. The checkpoint may pass them, but nobody has acked them.
+    /// The offsets of the records that were settled only by yielding them in an error. The checkpoint may pass these
+    /// records, but they were never acknowledged.
     pub(crate) error_offsets: BTreeSet<u64>,
-    /// The runs at the time of a rewind.
+    /// The runs at the time of a rewind. Once set, they are used instead of the tracker's runs.
     frozen: Option<Vec<AckRun<'static>>>,
     sent: AckMarkSnapshot,
     stored: AckMarkSnapshot,
 }
 
 impl RememberedAcks {
-    /// Whether the inherited mark lists this record of the current generation.
+    /// Returns whether the inherited mark lists this record, which must be of the current generation.
     pub(crate) fn is_in_inherited_mark(&self, record_id: RecordId) -> bool {
         record_id < RecordId::new(record_id.generation(), self.inherited.end())
     }
 
-    /// Whether the row lacks settled records. Acks that come after the last write do not delay the release.
+    /// Returns whether the mark in the row needs to be rewritten: more records were settled, or a truncated mark can
+    /// use the larger size limit of the final write.
+    ///
+    /// Always `false` after the final write, so that later acks do not delay the release.
     pub(super) fn is_dirty(&self, tracker: &Tracker, is_final_write: bool) -> bool {
         let has_more_capacity = is_final_write && self.stored.truncated > 0;
         !self.stored.is_final_write && (has_more_capacity || tracker.settled_before_sets() != self.stored.settled)
     }
 
-    /// Lists no later ack. The records are superseded, so their acks need not mean that they were written.
+    /// Freezes the list of acks at a rewind. The deliveries are superseded from then on, so a later ack does not prove
+    /// that its record was written.
     pub(crate) fn freeze(&mut self, tracker: &Tracker) {
         self.frozen = Some(self.runs(tracker).into_iter().map(AckRun::into_owned).collect());
     }
 
+    /// Returns the runs to encode: the tracker's runs, followed by the inherited runs that lie beyond them. The list
+    /// ends before the first record that was given up without a dead letter being written.
     fn runs<'a>(&mut self, tracker: &'a Tracker) -> Vec<AckRun<'a>> {
         if let Some(frozen) = &self.frozen {
             return frozen.clone();
@@ -69,14 +78,18 @@ impl RememberedAcks {
         runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
         self.error_offsets =
             self.error_offsets.split_off(&tracker.watermark().map_or(0, |watermark| watermark.end_offset));
-        // The key of a record that is given up can go on. If that record comes again, the later ones must follow it.
+        // Later records with the same key can proceed once a record is given up. If that record is delivered again, the
+        // later records must be repeated after it, so they are not listed.
         let first_given_up = tracker.given_up().next().map(RecordId::offset);
         let given_up = self.error_offsets.first().copied().into_iter().chain(first_given_up).min();
         runs.retain(|run| given_up.is_none_or(|offset| run.end <= offset));
         runs
     }
 
-    /// The mark for a write whose checkpoint is at the watermark.
+    /// Encodes the mark for a write whose checkpoint is at the watermark, and records it as sent. Returns `None` if
+    /// there are no acks to list.
+    ///
+    /// `is_final_write` means that the lease is released after this write, which allows a larger mark.
     pub(super) fn prepare_mark(
         &mut self,
         mark_context: AckMarkContext<'_>,
@@ -93,12 +106,12 @@ impl RememberedAcks {
         mark
     }
 
-    /// Notes that the row holds the mark that was sent last.
+    /// Records that the row holds the mark that was sent last.
     pub(super) fn on_saved(&mut self) {
         self.stored = self.sent;
     }
 
-    /// How many settled records did not fit into the mark of the row.
+    /// Returns the number of settled records that did not fit into the stored mark.
     pub(crate) fn truncated_count(&self) -> u64 {
         self.stored.truncated
     }

@@ -1,8 +1,8 @@
-//! What a sink that stores positions holds under one lease, and which note it is owed (Z1): pure, with the time passed
-//! in.
+//! Tracks the position that an exactly-once sink holds under one lease, and decides when to send it a position update
+//! (Z1). The logic is pure: callers pass the time in.
 //!
-//! **The end of a shard goes to the sink before it goes to the lease row.** A sink of the user's stores no notes. It is
-//! asked for its last position instead, and the row keeps that.
+//! **The end of a shard is stored in the sink before it is stored in the lease row.** A custom sink does not store
+//! position updates. It is queried for its last position instead, and the lease row stores the stamp of that position.
 
 use tokio::time::Instant;
 
@@ -15,46 +15,48 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
-/// The front of a row whose sink has records beyond the checkpoint, or has lost those before it. No position has this
-/// stamp, so the mark says only that a sink has written.
+/// The `settled_stamp` for a row whose sink has records beyond the checkpoint, or has lost records before it. No real
+/// position has this stamp, so the mark only states that a sink has written.
 const HAS_WRITTEN: PositionOrder = PositionOrder::first_in_epoch(u64::MAX);
 
-/// The state of the notes.
+/// The state of the position updates under one lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum PositionUpdateState {
-    /// The sink has not answered the claim.
+    /// The sink has not responded to the claim yet.
     #[default]
     Unclaimed,
-    /// The sink was last written, or tried, at this time.
+    /// No update is in flight. The last write to the sink, or the last attempt, was at this time.
     Idle(Instant),
     InFlight,
-    /// The shard leaves, and its last note was tried.
+    /// An update has failed while the shard is being left, so no further update is sent.
     Finished,
 }
 
-/// How far the shard is.
+/// The progress of the shard, which determines whether a position update is due.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SettledPositionSnapshot {
-    /// The last record of the settled run, if the sink takes notes.
+    /// The last record that the watermark covers, if the sink accepts position updates.
     pub(super) settled_position: Option<PositionOrder>,
-    /// The shard has ended, and all its records are settled.
+    /// Whether the shard has ended, and all its records are settled.
     pub(super) is_drained: bool,
-    /// The lease is released next.
+    /// Whether the lease is about to be released.
     pub(super) is_release_due: bool,
 }
 
-/// Compares the position that the sink holds with what is settled, to find the next note and the front of the row.
+/// Compares the sink's position with the settled records, to determine the next position update and the `settled_stamp`
+/// of the lease row.
 #[derive(Debug, Default)]
 pub(crate) struct SinkPositionTracker {
-    /// The sink has held this position.
+    /// The highest position that the sink is known to have held.
     stored_position: PositionOrder,
-    /// The stamp of the position with which the sink has every acknowledged record.
+    /// The stamp that the sink's position must have for the sink to contain every acknowledged record.
     required_stamp: Option<PositionOrder>,
     /// The last record that became a dead letter.
     last_dead_letter: Option<PositionOrder>,
-    /// The checkpoint of the row is not where reading began, until a record is settled.
+    /// Whether the row's checkpoint differs from the position at which reading started, because the consumer reached
+    /// that checkpoint without this sink. This holds until a record is settled.
     is_row_foreign: bool,
-    /// The front of the row at its take.
+    /// The `settled_stamp` that the row had when the lease was taken.
     inherited_settled_stamp: Option<PositionOrder>,
     /// See [`Marks::empty_sink_checkpoint`].
     pub(super) empty_sink_checkpoint: Option<Checkpoint>,
@@ -62,15 +64,16 @@ pub(crate) struct SinkPositionTracker {
     pub(super) started_at: Option<i64>,
     /// See [`Marks::is_tentative`].
     pub(crate) is_tentative: bool,
-    /// The sink has the end of this generation.
+    /// Whether the sink has confirmed the end of the shard in this generation.
     has_end: bool,
     update_state: PositionUpdateState,
-    /// Failed notes in a row.
+    /// The number of consecutive failed position updates.
     failures: u32,
 }
 
 impl SinkPositionTracker {
-    /// Keeps what the row says, until the sink has answered.
+    /// Initializes the tracker from the row's marks, so that writes preserve them until the sink has responded to the
+    /// claim.
     pub(super) fn from_marks(marks: &Marks) -> Self {
         Self {
             required_stamp: marks.settled_stamp,
@@ -82,17 +85,18 @@ impl SinkPositionTracker {
         }
     }
 
-    /// Notes the answer to the claim.
+    /// Records the progress that the sink returned for the claim, and enables position updates.
     pub(crate) fn on_claimed(&mut self, stored: &SinkProgress, now: Instant) {
         (self.stored_position, self.update_state) = (stored.order(), PositionUpdateState::Idle(now));
     }
 
-    /// Notes that reading begins where a sink with this stamp lacks nothing.
+    /// Records the resume decision: a sink whose position has this `stamp` contains every record before the start.
+    /// `is_row_foreign` means that the row keeps a checkpoint that this sink has never reached.
     pub(super) fn on_resumed(&mut self, stamp: PositionOrder, is_row_foreign: bool) {
         (self.required_stamp, self.is_row_foreign, self.is_tentative) = (Some(stamp), is_row_foreign, false);
     }
 
-    /// Notes a seek or a forced start. The sink is owed nothing before this place.
+    /// Resets the state after a seek or a forced start. The sink does not need any record before `checkpoint`.
     pub(crate) fn on_repositioned(&mut self, checkpoint: &Checkpoint) {
         (self.required_stamp, self.is_row_foreign, self.has_end) =
             ((!checkpoint.is_end()).then_some(PositionOrder::NONE), false, false);
@@ -100,28 +104,31 @@ impl SinkPositionTracker {
         self.empty_sink_checkpoint = None;
     }
 
-    /// Notes that a record was acknowledged, and not skipped.
+    /// Records that a record was acknowledged, rather than skipped, so that the sink must contain it.
     #[inline]
     pub(super) fn mark_written(&mut self, record: PositionOrder) {
         self.required_stamp = self.required_stamp.max(Some(record));
     }
 
-    /// Notes that a record became a dead letter.
+    /// Records that a record became a dead letter.
     pub(super) fn on_dead_letter_written(&mut self, record: PositionOrder) {
         self.last_dead_letter = self.last_dead_letter.max(Some(record));
     }
 
-    /// Whether a restart would deliver a record that is a dead letter.
+    /// Returns whether the sink's position is before a record that became a dead letter, so that a restart would
+    /// deliver that record again.
     fn is_behind_dead_letter(&self) -> bool {
         self.last_dead_letter > Some(self.stored_position)
     }
 
-    /// Until when notes are sent and awaited, if the drain of the shard ends at this time.
+    /// Returns the deadline for sending and awaiting position updates, if the shard's drain ends at `drained_at`. The
+    /// deadline is extended while the sink's position is before a dead letter.
     pub(super) fn update_deadline(&self, drained_at: Instant) -> Instant {
         if self.is_behind_dead_letter() { drained_at + DEAD_LETTER_UPDATE_WAIT } else { drained_at }
     }
 
-    /// Notes that the sink has stored this position.
+    /// Records that the sink has stored `position`. Progress of the sink also restarts the interval until the next
+    /// position update.
     pub(super) fn on_committed(&mut self, position: PositionOrder, now: Instant) {
         self.mark_written(position);
         if self.stored_position < position {
@@ -140,8 +147,10 @@ impl SinkPositionTracker {
         self.has_end
     }
 
-    /// See [`Marks::settled_stamp`]. The checkpoint covers the records before `next`, of which `is_first` says that there is
-    /// none in this generation.
+    /// Returns the [`Marks::settled_stamp`] to store with `checkpoint`, or `None` if no stamp applies.
+    ///
+    /// `next` is the first record that the checkpoint does not cover. `is_first` means that the checkpoint covers no
+    /// record of this generation.
     pub(super) fn settled_stamp(
         &self,
         checkpoint: &Checkpoint,
@@ -159,7 +168,10 @@ impl SinkPositionTracker {
         }
     }
 
-    /// Whether a note is due now.
+    /// Returns whether a position update is due now.
+    ///
+    /// The end of the shard is sent immediately, and retried with backoff. Other progress is sent periodically, sooner
+    /// after a dead letter, and before the lease is released.
     pub(super) fn is_update_due(&self, settled: SettledPositionSnapshot, now: Instant) -> bool {
         let PositionUpdateState::Idle(at) = self.update_state else { return false };
         let [initial_delay, max_delay] = SINK_RETRY_BACKOFF;
@@ -182,7 +194,8 @@ impl SinkPositionTracker {
         self.update_state = PositionUpdateState::InFlight;
     }
 
-    /// Notes that the sink holds this after a note. `is_end`: that was the end of the current generation.
+    /// Records the progress that the sink returned for a position update. `is_end` means that the update was for the
+    /// shard's end in the current generation.
     pub(crate) fn on_update_stored(&mut self, stored: &SinkProgress, is_end: bool, now: Instant) {
         (self.stored_position, self.update_state, self.failures) =
             (self.stored_position.max(stored.order()), PositionUpdateState::Idle(now), 0);
@@ -191,7 +204,8 @@ impl SinkPositionTracker {
         }
     }
 
-    /// Returns the failures in a row.
+    /// Records a failed position update, and returns the number of consecutive failures. If the shard `is_leaving`, the
+    /// update is not retried.
     pub(crate) fn on_update_failed(&mut self, is_leaving: bool, now: Instant) -> u32 {
         self.update_state = if is_leaving { PositionUpdateState::Finished } else { PositionUpdateState::Idle(now) };
         self.failures = self.failures.saturating_add(1);

@@ -1,39 +1,43 @@
-//! The weight of a shard (E8): pure, with the time passed in.
+//! Measures the weight of a shard, for balancing by throughput (E8). The logic is pure: callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 
-/// Records count as at least this many bytes on average: a shard takes as many such records as its byte limit allows.
+/// The minimum average size with which records are counted. At this size, a shard reaches its record limit and its byte
+/// limit together.
 const MIN_RECORD_BYTES: u64 = 1_024;
 
-/// The records and bytes that were read of a shard so far.
+/// The total number of records and of bytes that were read from a shard.
 pub(crate) type ReadTotals = (u64, u64);
 
-/// A moving average of the bytes a second that are read.
+/// A moving average of the bytes read per second.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WeightMeter {
     weight: u64,
-    /// About this much of the past counts.
+    /// The approximate period over which the average is taken.
     window: Duration,
     last_sample: (Instant, ReadTotals),
-    /// What is read before then does not count.
+    /// Reads before this time are not counted.
     counts_from: Instant,
 }
 
 impl WeightMeter {
-    /// Continues from the weight that the last owner stored. That stays for a while, because the backlog of the
-    /// hand-over would inflate it.
+    /// Creates a meter that starts from the `weight` that the previous owner stored.
+    ///
+    /// A non-zero weight stays unchanged for one `window`, because the backlog from the hand-over would inflate it.
     pub(crate) fn new(weight: u64, window: Duration, totals: ReadTotals, now: Instant) -> Self {
         Self { weight, window, last_sample: (now, totals), counts_from: if weight == 0 { now } else { now + window } }
     }
 
-    /// Enters what was read since the last call, and returns the weight. That of a shard which lags does not fall: an
-    /// instance with a slow sink would look idle, and ask for more shards.
+    /// Adds the reads since the last sample to the average, and returns the weight.
+    ///
+    /// The weight never decreases while the shard `is_lagging`. Otherwise an instance with a slow sink would appear
+    /// idle, and would request more shards.
     pub(crate) fn update(&mut self, totals: ReadTotals, is_lagging: bool, now: Instant) -> u64 {
         let (since, (records, bytes)) = self.last_sample;
         if now < self.counts_from {
             self.last_sample = (now, totals);
         } else if now - since >= self.window / 30 {
-            // Smaller steps would lose most of each to rounding.
+            // With shorter sampling intervals, rounding would lose most of each change.
             let read = u128::from((totals.1 - bytes).max((totals.0 - records) * MIN_RECORD_BYTES));
             let (window, time) = (self.window.as_millis(), (now - since).as_millis());
             let weight = (u128::from(self.weight) * window + read * 1_000) / (window + time).max(1);

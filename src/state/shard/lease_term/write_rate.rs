@@ -1,17 +1,19 @@
-//! Whether commits keep writing many times a second (A4): pure, with the time passed in.
+//! Detects commits that cause many checkpoint writes per second for a long time (A4). The logic is pure: callers pass
+//! the time in.
 
 use tokio::time::{Duration, Instant};
 
-/// Over how long the writes are counted, and how many in that time are many.
+/// The period over which writes are counted.
 const WINDOW: Duration = Duration::from_secs(30);
+/// The number of writes in one [`WINDOW`] from which a warning is logged.
 const WARN_WRITES_PER_WINDOW: u32 = 150;
 
-/// The writes of one shard since the window began.
+/// The start of the current window, and the number of writes that one shard has made since.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WriteRate(Option<(Instant, u32)>);
 
 impl WriteRate {
-    /// Counts a write. Returns the writes a second if it ends a window with many.
+    /// Counts a write. If it completes a window whose rate deserves a warning, returns the writes per second.
     pub(super) fn record_write(&mut self, now: Instant) -> Option<u64> {
         let (since, writes) = self.0.get_or_insert((now, 0));
         *writes += 1;
