@@ -1,13 +1,14 @@
-//! What the tasks of one subscription share. The tasks live in the folders above: `coordination/`, `reading/`,
-//! `dead_letters/` and `subscription/`, and the ackers in `delivery/`. They meet only here.
+//! State shared between the tasks of one subscription. The tasks are defined in `coordination/`, `reading/`,
+//! `dead_letters/` and `subscription/`, and the ackers in `delivery/`. They communicate only through this state.
 //!
-//! - [`context`] has what concerns all shards: the [`lifecycle`], the [`queues`] between the tasks, the user's
-//!   [`pauses`], and what is known of the [`service`].
-//! - A [`shard`] has its lease, its [`page`] and the [`progress`] of its deliveries, behind one lock.
-//! - [`failures`] decides what follows a nack, and the [`watchdog`] whether a shard stalls.
-//! - [`waiting_shards`] tells the steps that fill chunks when a shard is waiting for their records.
-//! - [`sink_calls`] limits the calls on a sink that stores positions.
-//! - [`snapshot`] takes the statistics, [`traces`] makes spans, and [`verdicts`] serves the tests of consumers.
+//! - [`context`] holds the state common to all shards: the [`lifecycle`], the [`queues`] between the tasks, the user's
+//!   [`pauses`], and cached information about the [`service`].
+//! - A [`shard`] holds its lease, its [`page`] and the [`progress`] of its deliveries, behind one lock.
+//! - [`failures`] decides what happens after a nack, and the [`watchdog`] detects stalled shards.
+//! - [`waiting_shards`] notifies the steps that fill chunks when a shard is blocked on records that they may hold.
+//! - [`sink_calls`] applies a timeout to the calls to a sink that stores positions.
+//! - [`snapshot`] collects the statistics, [`traces`] creates spans, and [`verdicts`] records outcomes for consumer
+//!   tests.
 
 pub(crate) mod context;
 pub(crate) mod failures;

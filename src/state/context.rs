@@ -1,5 +1,5 @@
-//! What the tasks of one subscription share: its names and clients, its settings, the queues between its tasks, and
-//! how the tasks wake each other.
+//! The context shared by the tasks of one subscription: its identity, clients and settings, the queues between the
+//! tasks, and their wake-up signals.
 
 use std::{
     error::Error,
@@ -70,7 +70,7 @@ mod advice;
 pub(crate) mod gauges;
 mod pipeline_state;
 
-/// What the tasks, the stream and the deliveries of one subscription share.
+/// State shared by the tasks, the stream and the deliveries of one subscription.
 #[derive(Debug)]
 pub(crate) struct SubscriptionContext {
     pub(crate) consumer: Arc<str>,
@@ -79,62 +79,73 @@ pub(crate) struct SubscriptionContext {
     pub(crate) settings: Settings,
     pub(crate) service: Arc<dyn Service>,
     pub(crate) store: Arc<dyn LeaseStore>,
-    /// Set before the subscription starts, if it has siblings already.
+    /// State shared with sibling subscriptions (E7). Set before the subscription starts if it already has siblings, and
+    /// otherwise created on first use.
     pub(crate) siblings: OnceLock<Arc<SiblingSubscriptions>>,
     pub(crate) budget: ReadBudget,
-    /// Further room for the small events of enhanced fan-out, while large ones fill the `budget` (B10).
+    /// Extra capacity for small enhanced fan-out events, so that they are admitted while large events fill `budget`
+    /// (B10).
     pub(crate) small_event_budget: ReadBudget,
     pub(crate) returned_bytes: WaitingBytes,
     pub(crate) catch_up_turns: CatchUpTurns,
-    /// The shards that are being read, among which the bounds are shared.
+    /// The number of shards being read, used to divide the shared limits among them.
     pub(crate) shard_count: ShardCount,
-    /// From all tasks to the subscription's stream.
+    /// Errors and redeliveries, sent from any task to the subscription's stream.
     pub(crate) events: SubscriptionEvents,
-    /// From the deliveries to the dead-letter writer.
+    /// Records sent from the deliveries to the dead-letter writer.
     pub(crate) dead_letter_queue: DeadLetterQueue,
-    /// From all tasks to the renewer and the coordinator.
+    /// Wake-up signals, sent from any task to the renewer and the coordinator.
     pub(crate) wakeups: Wakeups,
-    /// Running, closing, or over: all tasks watch it.
+    /// Whether the subscription is running, closing or over. Every task watches this.
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) gauges: Gauges,
     pub(crate) pipeline: PipelineState,
-    /// Where reading stops. Set before the first reader starts, if it stops at all.
+    /// The point at which a bounded read stops. Set before the first reader starts, and never set for an unbounded
+    /// read.
     pub(crate) stop_point: OnceLock<StopPoint>,
-    /// The time of the consumer's first start, while the coordinator has yet to write it into some lease row (R5).
+    /// The time of the consumer's first start, as long as the coordinator still has to write it into some lease row
+    /// (R5).
     pub(crate) unstored_first_start: Mutex<Option<i64>>,
     pub(crate) retention: RetentionCache,
     pub(crate) distribution: KeyDistribution,
     pub(crate) service_clock: ServiceClock,
-    /// How the readers read.
+    /// Whether the readers poll, or which enhanced fan-out consumer they use.
     pub(crate) fan_out_consumer: FanOutState,
-    /// Whether this instance can read.
+    /// Whether this instance is able to read from Kinesis.
     pub(crate) read_health: ReadHealth,
-    /// Whether the user's sink works.
+    /// The circuit breaker, which tracks whether the user's sink is available.
     pub(crate) breaker: SharedBreaker,
     pub(crate) failing_shard: Mutex<FailingShardDetector>,
-    /// See [`Answers::has_outlived_leases`](crate::position::sink::lineage_snapshot::Answers::has_outlived_leases).
+    /// Caches
+    /// [`SinkResponses::has_outlived_leases`](crate::position::sink::lineage_snapshot::SinkResponses::has_outlived_leases)
+    /// for all shards.
     pub(crate) sink_outlived_leases: OnceCell<bool>,
-    /// Whether the sink has progress in any shard under this spelling of the stream (S2).
+    /// Whether the sink has progress for any shard under the stream identifier (name or ARN) that this subscription
+    /// uses (S2).
     pub(crate) sink_has_progress: OnceCell<bool>,
     pub(crate) pauses: ShardPauses,
     pub(crate) watchdog: SubscriptionWatchdogState,
-    /// How many leases were taken so far.
+    /// The number of leases taken so far.
     leases_taken: AtomicU32,
-    /// The limit that the user has given for the next read of any shard, or 0 (R7).
+    /// The user's record limit for the next read of any shard, or 0 for no limit (R7).
     read_limit: AtomicU32,
     lease_read_limit: LeaseReadTimeout,
     failures: Mutex<FailureTracker>,
     pub(crate) warnings: WarningLimiter,
-    /// The ARN of the stream, once the stream is described.
+    /// The stream's ARN, set once the stream has been described.
     pub(crate) arn: OnceLock<Arc<str>>,
     pub(crate) meter: CallMeter,
     pub(crate) verdicts: VerdictLog,
-    /// The first error that has ended the subscription.
+    /// The first error that ended the subscription.
     pub(crate) fatal_error: OnceLock<KinesisError>,
     given_advice: GivenAdvice,
 }
 
 impl SubscriptionContext {
+    /// Creates the context of a subscription that is about to start.
+    ///
+    /// If the subscription writes to a built-in sink, this also attaches the sink. With `must_reach_stop`, the sink
+    /// gets a callback through which it can await the close report.
     pub(crate) fn new(
         identity: SubscriptionIdentity,
         settings: Settings,
@@ -201,8 +212,9 @@ impl SubscriptionContext {
         LeaseKey { consumer: Arc::clone(&self.consumer), stream: Arc::clone(&self.stream), shard: shard.clone() }
     }
 
-    /// The response of a call on the lease store. A call is abandoned after one renewal interval: a store that hangs
-    /// has failed. The meter knows the call by this name.
+    /// Awaits a lease store call, and records its duration and result in the meter under `name`.
+    ///
+    /// The call fails after one renewal interval, so a store that hangs is treated like a store that returns an error.
     pub(crate) async fn call_store_with_timeout<T>(
         &self,
         name: &'static str,
@@ -216,17 +228,17 @@ impl SubscriptionContext {
         response
     }
 
-    /// What this subscription shares with the other subscriptions of its consumer, owner and lease store (E7).
+    /// Returns the state shared with the other subscriptions that have the same consumer, owner and lease store (E7).
     pub(crate) fn siblings(&self) -> &Arc<SiblingSubscriptions> {
         self.siblings.get_or_init(Arc::default)
     }
 
-    /// Whether the other subscription is of the same consumer and owner, on the same lease store.
+    /// Returns whether `other` has the same consumer, owner and lease store.
     pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
         self.consumer == other.consumer && self.owner == other.owner && Arc::ptr_eq(&self.store, &other.store)
     }
 
-    /// All lease rows of this consumer and stream, in one call with those of its siblings.
+    /// Reads all lease rows of this consumer and stream. The read is batched with the reads of sibling subscriptions.
     pub(crate) async fn read_leases(&self, consistency: Consistency) -> Result<Leases, StoreError> {
         let window = self.settings.renew_interval / 100;
         self.await_lease_read(self.siblings().read_leases(
@@ -238,12 +250,15 @@ impl SubscriptionContext {
         .await
     }
 
-    /// All lease rows of this consumer and a stream.
+    /// Reads all of this consumer's lease rows for `stream`, without batching.
     pub(crate) async fn read_leases_for_stream(&self, stream: &str) -> Result<Leases, StoreError> {
         self.await_lease_read(self.store.read_leases(&self.consumer, stream)).await
     }
 
-    /// A read that takes longer than the ones before is abandoned, and the next one may take twice as long.
+    /// Awaits a read of the lease rows under an adaptive timeout, and records the call in the meter.
+    ///
+    /// A successful read sets the next timeout to twice its duration, and a timeout doubles it. See `LeaseReadTimeout`
+    /// for the bounds.
     async fn await_lease_read(
         &self,
         read: impl Future<Output = Result<Leases, StoreError>> + Send,
@@ -262,22 +277,25 @@ impl SubscriptionContext {
         )))
     }
 
-    /// Yields a failure of the lease store that concerns no single shard.
+    /// Logs a lease store failure that is not specific to a shard, and queues it for the stream to yield.
     pub(crate) fn report_store_failure(&self, action: &'static str, source: StoreError) {
         self.log_store_failure(None, action, &source);
         let error = KinesisError::Store { stream: Arc::clone(&self.stream), shard: None, action, source };
         self.report(None, error);
     }
 
-    /// Logs an error of the stream: once for each cause, and at ERROR if waiting does not help. Called by tasks, whose
-    /// spans name stream and consumer.
+    /// Logs an error of the stream once per cause, at ERROR level if waiting will not fix it.
+    ///
+    /// Call this from a task: the log line relies on the task's span for the stream and consumer fields.
     pub(crate) fn log_error(&self, message: &'static str, error: &KinesisError) {
         let reason = root_cause(error);
         let severity = self.warnings.severity(WarningCause::for_error(message, error).with_reason(&reason));
         log_failure!(severity, error = %ErrorChain(error), "{message}");
     }
 
-    /// Logs a failed call on the lease store. Called by tasks, whose spans name stream and consumer.
+    /// Logs a failed lease store call, rate-limited per cause.
+    ///
+    /// Call this from a task: the log line relies on the task's span for the stream and consumer fields.
     pub(crate) fn log_store_failure(&self, shard: Option<&ShardId>, action: &'static str, error: &StoreError) {
         let message = "the lease store failed while";
         let severity = self
@@ -286,7 +304,8 @@ impl SubscriptionContext {
         log_failure!(severity, shard = shard.map(ShardId::as_str), error = %ErrorChain(error), "{message} {action}");
     }
 
-    /// Logs that `subscribe` waits for the lease store, and counts the repeats.
+    /// Logs that `subscribe` is waiting because the leases cannot be read. Repeats of the same cause are counted and
+    /// logged as a summary.
     pub(crate) fn log_start_without_leases(&self, error: &(dyn Error + 'static)) {
         let message = "the leases cannot be read, and the start waits";
         let severity = self.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(error)));
@@ -294,7 +313,10 @@ impl SubscriptionContext {
         self.warnings.log_repeats(Some(&self.stream));
     }
 
-    /// Yields an error about one shard, or about the stream.
+    /// Records an error in the failure tracker, and queues it for the stream to yield. `shard` is `None` if the error
+    /// concerns the whole stream.
+    ///
+    /// If the tracker escalates the error to the class `Lasting`, it is also logged at ERROR level.
     pub(crate) fn report(&self, shard: Option<ShardId>, error: KinesisError) {
         let error = lock(&self.failures).on_failure(error, Instant::now());
         if error.class() == ErrorClass::Lasting {
@@ -306,28 +328,32 @@ impl SubscriptionContext {
         self.events.push_error(shard, error);
     }
 
-    /// Counts an error that the stream yields without reporting it: one that carries a record.
+    /// Counts an error that the stream yields without going through [`report`](Self::report), such as an error that
+    /// carries a record.
     pub(crate) fn count_error(&self, error: &KinesisError) {
         lock(&self.failures).count_error(error);
     }
 
-    /// Shows a loss in the statistics and in the health, before it is yielded.
+    /// Records a `Loss` error, so that the statistics and the health show it before the stream yields it.
     pub(crate) fn record_loss(&self, lost: &KinesisError) {
         lock(&self.failures).on_failure(lost.clone(), Instant::now());
     }
 
-    /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
+    /// Sets the error that describes a shard held back by its lease row. `None` clears the error, because no shard is
+    /// held back.
     pub(crate) fn set_held_back_error(&self, error: Option<KinesisError>) {
         lock(&self.failures).set_row_error(error, Instant::now());
     }
 
-    /// Notes that a call of this work succeeded.
+    /// Records that a call for `work` succeeded, which ends any ongoing failure of that work.
     pub(crate) fn on_work_succeeded(&self, work: SubscriptionWork) {
         lock(&self.failures).on_success(work);
     }
 
-    /// Tells the circuit breaker of a success, which may end an outage (B2). Call it only while the breaker
-    /// [awaits one](SharedBreaker::awaits_success). `shard` is the serial number of the record's shard.
+    /// Reports a success to the circuit breaker, which may end an outage (B2). `shard` is the serial number of the
+    /// record's shard.
+    ///
+    /// Call this only while [`SharedBreaker::awaits_success`] returns `true`.
     #[cold]
     pub(crate) fn on_sink_success(&self, shard: usize, success: ObservedSuccess) {
         lock(&self.failing_shard).on_success(shard, success);
@@ -338,13 +364,14 @@ impl SubscriptionContext {
         }
     }
 
-    /// Whether so many records wait for the sink that shards have to catch up in turns (B10).
+    /// Returns whether the backlog waiting for the sink is large enough that lagging shards must take turns to catch up
+    /// (B10).
     pub(crate) fn is_sink_behind(&self) -> bool {
         self.returned_bytes.is_quarter_full()
             || matches!(&self.settings.position_sink, PositionSink::BuiltIn(sink) if sink.memory.is_half_full())
     }
 
-    /// Notes that the pipeline has this stage.
+    /// Records that the pipeline has a resequencing stage at least as late as `stage`.
     #[inline]
     pub(crate) fn register_stage(&self, stage: ResequenceStage) {
         if self.pipeline.last_stage.load(Ordering::Relaxed) < stage.0 {
@@ -352,7 +379,7 @@ impl SubscriptionContext {
         }
     }
 
-    /// Notes that deliveries reach a resequencer with this intake.
+    /// Stores a watch on the intake of the resequencer that deliveries are reaching.
     pub(crate) fn set_intake(&self, intake: SinkIntakeWatch) {
         *lock(&self.pipeline.intake) = Some(intake);
     }
@@ -361,16 +388,18 @@ impl SubscriptionContext {
         lock(&self.pipeline.intake).clone()
     }
 
-    /// The last stage of the pipeline, as far as it is known. One that stores positions has a stage before any record
-    /// has reached it.
+    /// Returns the pipeline's last known resequencing stage.
+    ///
+    /// A sink that stores positions counts as a stage even before any record has reached it.
     pub(crate) fn last_stage(&self) -> ResequenceStage {
         let min_stage = u8::from(self.settings.position_sink != PositionSink::None);
         ResequenceStage(self.pipeline.last_stage.load(Ordering::Relaxed).max(min_stage))
     }
 
-    /// Warns if the sink is to blame for a failure (B2, B3).
+    /// Logs a warning if the circuit breaker attributes ongoing failures to the sink rather than to individual records
+    /// (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
-        // The failures of one batch come before its successes.
+        // Ignore a very short run of failures: a batch reports its failures before its successes.
         let lasting_failure =
             self.breaker.sink_failure(false).filter(|(failure, _)| failure.lasted >= SAME_CALL_WINDOW);
         let Some((failure, symptom)) = lasting_failure else { return };
@@ -394,7 +423,8 @@ impl SubscriptionContext {
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{message}");
     }
 
-    /// Warns if a record keeps its last attempt although no outage is known (B3).
+    /// Warns that a record's last attempt was not counted because the sink may be down, although no outage has been
+    /// detected (B3).
     pub(crate) fn warn_of_exempt_last_attempt(
         &self,
         shard: &ShardId,
@@ -413,7 +443,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns that the records which block the end of a shard use their attempts during an inferred outage (L12).
+    /// Warns that records which keep a closed shard or a bounded read from ending are using up their attempts during an
+    /// inferred outage (L12).
     pub(crate) fn warn_of_attempts_in_outage(&self, shard: &ShardId, reason: &NackReason) {
         let message = "failures use attempts again: no new record has failed for the grace period, and the failing \
                     records block a closed shard or the end of a bounded read. If the sink is down, report that with \
@@ -426,7 +457,9 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns of calls that a step or a sink cancels, unless the close has warned of their records (L9).
+    /// Warns that a step or a sink is cancelling its running calls because the drain timed out (L9).
+    ///
+    /// Callers skip this if the close has already warned about the records of these calls.
     pub(crate) fn warn_of_cancelled_calls(&self) {
         tracing::warn!(
             stream = %self.stream, consumer = %self.consumer, drain = ?self.settings.drain_timeout,
@@ -434,25 +467,29 @@ impl SubscriptionContext {
         );
     }
 
-    /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
+    /// Returns whether a close or a hand-over waits for pending dead letters, as it does for deliveries in flight (A7).
     pub(crate) fn drain_awaits_dead_letters(&self) -> bool {
         self.settings.resumes_from_sink() || self.pipeline.protects_given_up_records()
     }
 
-    /// Whether a record that an error carries stays unsettled: for good (L12), or until the program has handled the
-    /// error (Z7).
+    /// Returns whether a record that is yielded inside an error stays unsettled, either permanently (L12) or until the
+    /// program has handled the error (Z7).
     pub(crate) fn keeps_error_records_unsettled(&self) -> bool {
         self.settings.is_reliable
             || self.settings.position_sink != PositionSink::None
             || self.pipeline.protects_given_up_records()
     }
 
-    /// Whether no lease row outlives the process. False before the first lease is taken.
+    /// Returns whether the lease rows are kept only in memory, and so end with the process. Returns `false` until the
+    /// first lease is taken.
     pub(crate) fn has_leases_in_memory(&self) -> bool {
         self.pipeline.leases_in_memory.load(Ordering::Relaxed)
     }
 
-    /// Whether dropping a delivery acknowledges it now (A2).
+    /// Returns whether a delivery that is dropped at this moment counts as acknowledged (A2).
+    ///
+    /// That requires `ack_on_drop()`. During a close, it also requires that the drain has not ended and that the
+    /// delivery is not being dropped along with its pipeline. The latter case logs a warning.
     pub(crate) fn acks_on_drop(&self) -> bool {
         if self.settings.on_drop != OnDrop::Ack {
             return false;
@@ -464,14 +501,15 @@ impl SubscriptionContext {
             return false;
         }
         let is_abandoned = self.pipeline.abandonment.is_drop_abandoned();
-        // `handle` gives its own account of what it leaves.
+        // `handle` reports the records that it leaves unsettled itself.
         if is_abandoned && !self.pipeline.ends_in_handle.load(Ordering::Relaxed) {
             self.warn_of_abandoned_delivery();
         }
         !is_abandoned
     }
 
-    /// Ends the subscription with this report.
+    /// Ends the stream and marks the subscription as over, with `report` as its close report. Warns if a bounded read
+    /// is incomplete.
     pub(crate) fn finish(&self, mut report: CloseReport) {
         report.reached_stop = self.lifecycle.has_reached_stop();
         if !report.unfinished.is_empty() {
@@ -481,37 +519,41 @@ impl SubscriptionContext {
         self.lifecycle.finish(report);
     }
 
-    /// How old the last response of a shard may be although the shard is read at its tip.
+    /// Returns how old a shard's last response may be while the shard is still considered caught up. An older response
+    /// adds its age to the reported lag.
     pub(crate) fn response_slack(&self) -> Duration {
-        /// Enhanced fan-out sends an event of an idle shard about this often.
+        /// The approximate interval between enhanced fan-out events for an idle shard.
         const HEARTBEAT: Duration = Duration::from_secs(5);
         let poll_interval = self.settings.poll_interval.max(Duration::from_secs(1));
         2 * if self.fan_out_consumer.get().is_some() { HEARTBEAT } else { poll_interval }
     }
 
-    /// What fails now.
+    /// Returns the failures that no success has ended yet.
     pub(crate) fn ongoing_failures(&self) -> Vec<OngoingFailure> {
         lock(&self.failures).ongoing(Instant::now())
     }
 
-    /// Why dead letters are not written, if they fail.
+    /// Returns the last error from writing dead letters, or `None` if these writes are not failing.
     pub(crate) fn dead_letter_failure(&self) -> Option<NackReason> {
         lock(&self.failures)
             .last_error(SubscriptionWork::WriteDeadLetters)
             .map(|error| NackReason::from_message(ErrorChain(error)))
     }
 
-    /// How many errors of each class there were.
+    /// Returns the number of errors so far, by class.
     pub(crate) fn error_counts(&self) -> ErrorCounts {
         lock(&self.failures).error_counts()
     }
 
-    /// The last loss, with its age.
+    /// Returns the last `Loss` error and the time since it occurred.
     pub(crate) fn last_loss(&self) -> Option<(KinesisError, Duration)> {
         lock(&self.failures).last_loss(Instant::now())
     }
 
-    /// Begins every close: stops reading, and ends the stream. Deliveries in flight may be settled during the drain.
+    /// Starts closing the subscription: stops reading and ends the stream. Every close goes through this method.
+    ///
+    /// Deliveries in flight can still be settled during the drain. If `cause` carries an error, the stream yields that
+    /// error before it ends.
     pub(crate) fn close_because(&self, cause: &CloseCause) {
         let (CloseCause::Failed(error) | CloseCause::Rejections(error)) = cause else {
             self.lifecycle.close(cause, self.settings.drain_timeout);
@@ -521,7 +563,7 @@ impl SubscriptionContext {
             stream = %self.stream, consumer = %self.consumer, error = %ErrorChain(error), "the subscription ends"
         );
         self.count_error(error);
-        // The error comes first, so that whoever sees the close also finds the error.
+        // Store the error first, so that any task that observes the close also finds the error.
         self.fatal_error.get_or_init(|| error.clone());
         self.events.set_fatal_error(error.clone());
         self.lifecycle.close(cause, self.settings.drain_timeout);
@@ -531,45 +573,52 @@ impl SubscriptionContext {
     ///
     /// # Cancel safety
     ///
-    /// Once this was polled, closing continues without it.
+    /// Once this future has been polled, the close continues even if the future is dropped.
     pub(crate) async fn close(&self) -> CloseReport {
         self.close_because(&CloseCause::Request);
         (*self.lifecycle.wait_over().await).clone()
     }
 
-    /// Ends the subscription with this error, at once.
+    /// Ends the subscription with `error` immediately, without a drain.
     pub(crate) fn fail(&self, error: KinesisError) {
         self.close_because(&CloseCause::Failed(error));
     }
 
-    /// Ends a subscription whose tasks end although no one closed it.
+    /// Fails the subscription with `Interrupted` if it is still running. Called when a task ends although nothing
+    /// closed the subscription.
     pub(crate) fn fail_if_running(&self) {
         if self.lifecycle.is_running() {
             self.fail(KinesisError::Interrupted { stream: Arc::clone(&self.stream) });
         }
     }
 
-    /// The part of the renewal interval by which the first renewal of the next lease moves forward. Multiples of the
-    /// golden ratio spread any number of leases evenly.
+    /// Counts a newly taken lease, and returns the fraction of the renewal interval by which to bring its first renewal
+    /// forward.
+    ///
+    /// Multiples of the golden ratio spread the renewals evenly over the interval, for any number of leases.
     pub(crate) fn next_renewal_phase(&self) -> f64 {
         const GOLDEN: f64 = 0.618_033_988_749_895;
         (f64::from(self.leases_taken.fetch_add(1, Ordering::Relaxed)) * GOLDEN).fract()
     }
 
-    /// How many leases were taken so far.
+    /// Returns the number of leases taken so far.
     pub(crate) fn leases_taken(&self) -> u64 {
         self.leases_taken.load(Ordering::Relaxed).into()
     }
 
-    /// What becomes of a record that arrived at this time, if it is too old now (A8). That is decided at each delivery,
-    /// and not when the record is read: it may wait in its page, or for a redelivery, until it is too old.
+    /// Returns the action to take if a record is older than `max_age`, or `None` if it is not (A8). `arrived_at` is the
+    /// record's arrival time in Unix milliseconds.
+    ///
+    /// The age is checked at each delivery rather than when the record is read, because a record can become too old
+    /// while it waits in its page or for a redelivery.
     pub(crate) fn check_max_age(&self, arrived_at: Option<i64>, now: Instant) -> Option<TooOld> {
         self.settings.max_age.limit?;
         let has_dead_letter = self.settings.retries.has_dead_letters();
         self.settings.max_age.action_if_too_old(arrived_at, self.service_clock.lower_bound(now), has_dead_letter)
     }
 
-    /// Warns of a record that is too old, and returns why it is given up. `before` is the reason of its last attempt.
+    /// Warns that a record is older than `max_age`, and returns the reason for giving it up. That reason includes
+    /// `last_reason`, the reason why the previous attempt failed, if there is any.
     pub(crate) fn report_too_old(
         &self,
         shard: &ShardId,
@@ -586,30 +635,31 @@ impl SubscriptionContext {
         }
     }
 
-    /// The most records that a read asks for, if the user has given a `read_limit` or a batch size.
+    /// Returns the maximum number of records to request per read, if the user has set a `read_limit` or a batch size.
     pub(crate) fn read_limit(&self) -> Option<u32> {
         Some(self.read_limit.load(Ordering::Relaxed)).filter(|records| *records > 0)
     }
 
-    /// Sets the most records that a read asks for. Each shard uses it from its next read.
+    /// Sets the maximum number of records to request per read. Each shard applies it from its next read.
     pub(crate) fn set_read_limit(&self, records: Option<u32>) {
         self.read_limit.store(records.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Whether reading has ended, the stream has nothing left to yield, and no handler may still nack a record.
+    /// Returns whether reading has ended, the stream has nothing left to yield, and no handler can still nack a record.
     pub(crate) fn is_finished(&self) -> bool {
-        // In this order: a record that is nacked enters a queue first, and only then its work is done.
+        // The order matters: a nacked record is queued before `pending_work` is decremented.
         self.pipeline.pending_work.load(Ordering::Acquire) == 0 && self.has_yielded_all()
     }
 
-    /// Whether reading has ended and the stream has nothing left to yield, not even the error that replaces a rejected
-    /// dead letter.
+    /// Returns whether reading has ended and the stream has nothing left to yield, including the error that it would
+    /// yield if the destination refused a dead letter.
     pub(crate) fn has_yielded_all(&self) -> bool {
-        // In this order: a rejected dead letter enters the events first, and only then leaves the dead-letter queue.
+        // The order matters: a refused dead letter is added to `events` before it leaves the dead-letter queue.
         self.dead_letter_queue.is_idle() && self.events.is_finished()
     }
 
-    /// Notes that the outcome of a record taken from the dead-letter queue is known.
+    /// Marks a record taken from the dead-letter queue as done. Wakes the stream if the queue is now idle, because the
+    /// stream may be waiting for that to end.
     pub(crate) fn on_dead_letter_done(&self) {
         self.dead_letter_queue.mark_done();
         if self.dead_letter_queue.is_idle() {
@@ -618,8 +668,8 @@ impl SubscriptionContext {
     }
 }
 
-/// Ends the subscription if the task that holds this guard ends before the subscription closes: by a panic in a call,
-/// or with its runtime.
+/// A guard that fails the subscription if its task ends while the subscription is still running, either through a panic
+/// or because the runtime shuts down.
 pub(crate) struct FailSubscriptionOnDrop(pub(crate) Arc<SubscriptionContext>);
 
 impl Drop for FailSubscriptionOnDrop {
@@ -628,7 +678,7 @@ impl Drop for FailSubscriptionOnDrop {
     }
 }
 
-/// Which stream a subscription reads, for which consumer, and as which owner of leases.
+/// Identifies a subscription: the stream that it reads, its consumer, and the owner id under which it takes leases.
 #[derive(Clone, Debug)]
 pub(crate) struct SubscriptionIdentity {
     pub(crate) consumer: Arc<str>,

@@ -1,8 +1,11 @@
-//! What follows when a function of the user's fails. [`nack`] decides what becomes of the record, unless the
-//! [`breaker`] excuses the attempt. The breaker keeps a [`streak`] of failures for each function, looks for
-//! [`evidence`] that the function works, and admits only [`probes`] during an outage. All deliveries reach it through
-//! the [`shared_breaker`]. [`panics`] decides whether a panic goes on. The retries of `handle` have [`jittered_backoff`].
-//! [`failing_shard`] detects an outage that concerns only one shard.
+//! Handling of failures in the user's functions.
+//!
+//! - [`nack`] decides what happens to the record, unless the [`breaker`] exempts the attempt from counting.
+//! - The breaker tracks a [`streak`] of failures for each function, collects [`evidence`] that the function works, and
+//!   admits only [`probes`] during an outage. Deliveries access it through the [`shared_breaker`].
+//! - [`panics`] decides whether a panic is rethrown.
+//! - [`jittered_backoff`] computes the retry delays of `handle`.
+//! - [`failing_shard`] detects an outage that affects only one shard.
 
 pub(crate) mod breaker;
 pub(crate) mod evidence;

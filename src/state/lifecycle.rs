@@ -1,5 +1,7 @@
-//! The lifecycle of a subscription: running, closing for a [`CloseCause`], over. Before a close, [`input_end`] tells
-//! `handle` that one is due. After it, [`abandonment`] says which drops of deliveries acknowledge nothing.
+//! The lifecycle of a subscription: running, then closing for a [`CloseCause`], then over.
+//!
+//! Before a close, [`input_end`] signals to `handle` that an upstream input has ended and a close is due. After a
+//! close, [`abandoned_deliveries`] decides which dropped deliveries must not count as acknowledged.
 
 pub(crate) mod abandoned_deliveries;
 pub(crate) mod input_end;
@@ -18,43 +20,44 @@ use crate::{
     error::KinesisError, status::stats::SubscriptionState, types::close_report::CloseReport, util::watched::Watched,
 };
 
-/// The stage of a subscription.
+/// The stage of a subscription's lifecycle.
 #[derive(Clone, Debug)]
 pub(crate) enum LifecycleStage {
-    /// Reading.
+    /// The subscription is reading.
     Running,
-    /// No longer reading; deliveries in flight may be settled until then.
+    /// Reading has stopped, and deliveries in flight can be settled until `until`. `drains` is `false` if the close has
+    /// no drain, or the drain was ended early.
     Closing { until: Instant, drains: bool },
     /// The leases are released, and no delivery is valid.
     Over(Arc<CloseReport>),
 }
 
-/// A close that the program or a signal has asked for.
+/// A close requested by the program or by a signal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CloseRequest {
-    /// Calls may run until this time, also if the subscription is over before.
+    /// Calls may keep running until this time, even if the subscription is over earlier.
     pub(crate) deadline: Instant,
-    /// The process is to stop, so no other subscription follows.
+    /// Whether a signal requested the close. The process is then stopping, so no other subscription will follow.
     pub(crate) is_signal: bool,
 }
 
-/// Why a subscription closes.
+/// The reason why a subscription closes.
 #[derive(Clone, Debug)]
 pub(crate) enum CloseCause {
-    /// The program asks for the close. Calls that outlast its drain are cancelled (L9).
+    /// The program requested the close. Calls that outlast the drain are cancelled (L9).
     Request,
-    /// A signal asks the process to stop, so the pipeline has to end also if the subscription has ended before.
+    /// A signal is stopping the process, so the pipeline must end even if the subscription has already ended.
     Signal,
     /// A bounded read has delivered all its records (B6).
     ReachedStop,
-    /// The input of `handle` has yielded an error (B9), or that of `process_chunks` behind a channel (B17).
+    /// The input of `handle` yielded an error (B9), or the input of a `process_chunks` behind a channel did (B17).
     InputFailed,
-    /// `handle` is done, as at the end of its input.
+    /// `handle` has finished, for example because its input ended.
     HandleEnded,
-    /// A combinator such as `chain` has dropped the subscription while `handle`, `process_chunks` or
-    /// `try_for_each_chunk` polled it, and may go on to another.
+    /// A combinator such as `chain` dropped the subscription while `handle`, `process_chunks` or `try_for_each_chunk`
+    /// was polling it. The combinator may continue with another subscription.
     InputMovedOn,
-    /// Any other drop, which has left so many records unsettled. There is no drain.
+    /// The subscription was dropped in any other way, leaving `unsettled` records unsettled. There is no drain.
     Dropped { unsettled: usize },
     /// The stream ends with this error. There is no drain.
     Failed(KinesisError),
@@ -62,13 +65,15 @@ pub(crate) enum CloseCause {
     Rejections(KinesisError),
 }
 
-/// The stage of a subscription, which only moves forward, and what has moved it. Its waits are cancel safe.
+/// Tracks a subscription's stage, which only moves forward, and the cause of its close. All `wait_*` methods are cancel
+/// safe.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     stage: Watched<LifecycleStage>,
     cause: OnceLock<CloseCause>,
     close_request: Watched<Option<CloseRequest>>,
-    /// Spares each record the lock. It changes only under the lock.
+    /// Whether `stage` is `Running`, so that the per-record check needs no lock. Written only under the lock of
+    /// `stage`.
     is_running: AtomicBool,
 }
 
@@ -78,7 +83,8 @@ impl Lifecycle {
         Arc::new(Self { stage, cause: OnceLock::new(), close_request: Watched::new(None), is_running: true.into() })
     }
 
-    /// The cause that has begun the close. Of the later ones, only a [request](Self::close_request) is kept.
+    /// Returns the cause that started the close. Later causes are not stored, except as a [close
+    /// request](Self::close_request).
     #[inline]
     pub(crate) fn cause(&self) -> Option<&CloseCause> {
         self.cause.get()
@@ -97,7 +103,7 @@ impl Lifecycle {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Over(_)))
     }
 
-    /// The stage, for statistics.
+    /// Returns the stage as it appears in the statistics.
     pub(crate) fn state(&self) -> SubscriptionState {
         self.stage.read(|stage| match stage {
             LifecycleStage::Running => SubscriptionState::Running,
@@ -106,7 +112,7 @@ impl Lifecycle {
         })
     }
 
-    /// Whether deliveries can still be settled.
+    /// Returns whether deliveries can still be settled: the subscription is running, or its drain has not ended.
     pub(crate) fn can_settle(&self) -> bool {
         self.stage.read(|stage| match stage {
             LifecycleStage::Running => true,
@@ -115,20 +121,23 @@ impl Lifecycle {
         })
     }
 
-    /// Whether the subscription closes without a drain: it was dropped, it has failed, or its drain was ended.
+    /// Returns whether the subscription is closing without a drain, because it was dropped, it failed, or its drain was
+    /// ended early.
     pub(crate) fn is_closing_without_drain(&self) -> bool {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Closing { drains: false, .. }))
     }
 
-    /// Begins closing, unless that has begun. Causes add up: a drain that has begun for another cause counts as
-    /// requested from a request on, and a signal counts even after a failure.
+    /// Starts closing for `cause`, unless closing has already started.
+    ///
+    /// A request or a signal is recorded even if it is not the first cause. A drain that started for another cause
+    /// counts as requested from then on, and a signal is recorded even after a failure.
     pub(super) fn close(&self, cause: &CloseCause, drain_timeout: Duration) {
         let has_drain = !matches!(cause, CloseCause::Dropped { .. } | CloseCause::Failed(_));
         let drain = if has_drain { drain_timeout } else { Duration::ZERO };
         let mut drains_until = None;
         self.stage.modify(|stage| {
             if self.is_running() {
-                // The cause comes first, because readers of both take no lock.
+                // Set the cause before clearing `is_running`, because both are read without the lock.
                 _ = self.cause.set(cause.clone());
                 self.is_running.store(false, SeqCst);
                 let until = Instant::now() + drain;
@@ -141,7 +150,8 @@ impl Lifecycle {
         let until = match (cause, drains_until) {
             (CloseCause::Request | CloseCause::Signal, Some(until)) => until,
             (CloseCause::Signal, None) => Instant::now() + drain,
-            // The subscription is over, while its `handle` waits for the next one (B12).
+            // This subscription is over, but its `handle` is still waiting for the next subscription, so the request
+            // takes effect immediately (B12).
             (CloseCause::Request, None) if matches!(self.cause(), Some(CloseCause::InputMovedOn)) => Instant::now(),
             _ => return,
         };
@@ -151,11 +161,13 @@ impl Lifecycle {
         });
     }
 
+    /// Returns the close requested by the program or by a signal, if any. It can be set even if another cause started
+    /// the close.
     pub(crate) fn close_request(&self) -> Option<CloseRequest> {
         self.close_request.read(|request| *request)
     }
 
-    /// Ends the drain now, if one has begun.
+    /// Ends the drain immediately, if it has started.
     pub(crate) fn end_drain(&self) {
         self.close_request.modify(|request| {
             if let Some(request) = request {
@@ -169,7 +181,7 @@ impl Lifecycle {
         });
     }
 
-    /// Ends the lifecycle with this report.
+    /// Marks the subscription as over, with `report` as its close report.
     pub(crate) fn finish(&self, report: CloseReport) {
         self.stage.modify(|stage| {
             self.is_running.store(false, SeqCst);
@@ -177,7 +189,7 @@ impl Lifecycle {
         });
     }
 
-    /// Waits until closing begins. Returns the time until which deliveries may be settled.
+    /// Waits until closing starts. Returns the time until which deliveries can be settled.
     pub(crate) async fn wait_closing(&self) -> Instant {
         let closing = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Running => None,
@@ -187,7 +199,7 @@ impl Lifecycle {
         closing.await.unwrap_or_else(Instant::now)
     }
 
-    /// Waits until the time of the drain is up, which a second signal brings forward.
+    /// Waits until the drain deadline has passed. A second signal brings the deadline forward.
     pub(crate) async fn wait_drain_end(&self) {
         let planned = self.wait_closing().await;
         let is_ended = self.stage.wait_for(|stage| match stage {
@@ -197,7 +209,7 @@ impl Lifecycle {
         _ = timeout_at(planned, is_ended).await;
     }
 
-    /// Waits until there is a [request](Self::close_request), and its time is up.
+    /// Waits until there is a [close request](Self::close_request) and its deadline has passed.
     pub(crate) async fn wait_request_deadline(&self) {
         let Some(planned) = self.close_request.wait_for(|request| *request).await else { return };
         let is_ended =
@@ -205,7 +217,7 @@ impl Lifecycle {
         _ = timeout_at(planned.deadline, is_ended).await;
     }
 
-    /// Waits until the subscription is over.
+    /// Waits until the subscription is over, and returns its close report.
     pub(crate) async fn wait_over(&self) -> Arc<CloseReport> {
         let over = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Over(report) => Some(Arc::clone(report)),

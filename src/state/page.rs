@@ -1,5 +1,5 @@
-//! The records of one GetRecords response, delivered one by one. Each is a [`page_entry`], and the user records of an
-//! aggregated one come out of an [`open_aggregate`].
+//! The records of one `GetRecords` response, delivered one at a time. Each record becomes a [`page_entry`], and an
+//! [`open_aggregate`] yields the user records of an aggregated record.
 
 mod open_aggregate;
 pub(crate) mod page_entry;
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// An aggregated record of a page.
+/// The location and summary of an aggregated record in a page.
 #[derive(Clone, Copy, Debug)]
 struct Aggregate {
     /// The index of the record in the page.
@@ -36,11 +36,11 @@ struct Aggregate {
 struct Deaggregation {
     /// Whether the user records inside aggregated records are delivered.
     is_enabled: bool,
-    /// Only those user records that belong to these hash keys; all if it is none.
+    /// If set, only user records whose hash key is in this range are delivered.
     hash_keys: Option<ShardHashRange>,
 }
 
-/// The bytes of a page, added to a gauge as long as this lives.
+/// A guard that adds a page's size to a gauge, and subtracts it again on drop.
 #[derive(Debug)]
 pub(crate) struct HeldBytes {
     gauge: Arc<AtomicUsize>,
@@ -60,27 +60,29 @@ impl Drop for HeldBytes {
     }
 }
 
-/// The records of one read that are not delivered yet. The bytes of the whole page count against the subscription's
-/// budget until the page is dropped.
+/// The undelivered records of one read. The size of the whole page counts against the subscription's budget until the
+/// page is dropped.
 ///
-/// The page's memory may live longer: each delivered record is a slice of it. The budget does not bound that (see
-/// [`budget`](crate::budget)). The gauge `page_bytes` counts the page until its last slice is gone.
+/// The page's memory may live longer, because each delivered record is a slice of it. The budget does not limit that
+/// memory (see [`budget`](crate::budget)). The `page_bytes` gauge counts the page until its last slice is dropped.
 #[derive(Debug)]
 pub(crate) struct Page {
     generation: u64,
     records: PageRecords,
     /// The index of the next record.
     next: usize,
-    /// The aggregated ones among the records, in order.
+    /// The remaining aggregated records, in page order.
     aggregates: vec::IntoIter<Aggregate>,
     deaggregation: Deaggregation,
-    /// The next record, if its user records are delivered.
+    /// The aggregated record whose user records are currently being delivered. `next` already points past it.
     open_aggregate: Option<Box<OpenAggregate>>,
     grant: ReadGrant,
     _held: HeldBytes,
 }
 
 impl Page {
+    /// Creates a page, and finds the aggregated records in it. They are split only after a call to
+    /// [`deaggregated`](Self::deaggregated).
     pub(crate) fn new(generation: u64, records: PageRecords, grant: ReadGrant, held: HeldBytes) -> Self {
         let aggregate = |index| Some(Aggregate { index, contents: aggregate::contents(records.data(index)?)? });
         let aggregates: Vec<_> = (0..records.len()).filter_map(aggregate).collect();
@@ -88,22 +90,25 @@ impl Page {
         Self { generation, records, next: 0, aggregates, deaggregation, open_aggregate: None, grant, _held: held }
     }
 
-    /// Delivers the user records of aggregated records: of the first record from this one on, and only those that
-    /// belong to these hash keys, if there are any.
+    /// Makes the page deliver the user records inside its aggregated records.
+    ///
+    /// If the page's first record is aggregated, delivery starts at its user record with the sub-sequence number
+    /// `first`. If `hash_keys` is set, user records outside that range become [`PageEntry::Foreign`].
     pub(crate) fn deaggregated(mut self, first: u64, hash_keys: Option<ShardHashRange>) -> Self {
         self.deaggregation = Deaggregation { is_enabled: true, hash_keys };
         self.open_next_aggregate(first);
         self
     }
 
-    /// Whether a user record does not belong to these hash keys. Asked before the page is deaggregated.
+    /// Returns whether any user record has a hash key outside `hash_keys`. Call this before
+    /// [`deaggregated`](Self::deaggregated).
     pub(crate) fn has_foreign_records(&self, hash_keys: ShardHashRange) -> bool {
         let whole = self.aggregates.as_slice().iter().filter(|aggregate| aggregate.contents.has_all_keys);
         let mut records = whole.filter_map(|aggregate| self.records.get(aggregate.index));
         records.any(|record| open_aggregate::has_foreign_records(&record, hash_keys))
     }
 
-    /// How many entries are left.
+    /// Returns the number of entries left, counting each user record of an aggregated record that will be split.
     pub(crate) fn len(&self) -> usize {
         let open = self.open_aggregate.as_ref().map_or(0, |open| open.remaining());
         let split = self.aggregates.as_slice().iter().filter(|aggregate| self.should_deaggregate(aggregate));
@@ -112,12 +117,14 @@ impl Page {
         self.records.len() - self.next + usize::try_from(open + extra_entries).unwrap_or(usize::MAX)
     }
 
-    /// Whether the user records of this record are delivered.
+    /// Returns whether this aggregated record is split into its user records. That requires deaggregation to be
+    /// enabled, and the record to contain all keys that its user records refer to.
     fn should_deaggregate(&self, aggregate: &Aggregate) -> bool {
         self.deaggregation.is_enabled && aggregate.contents.has_all_keys
     }
 
-    /// Opens the next record if its user records are delivered, without those before `first`.
+    /// If the next record is an aggregated record that should be split, makes it the `open_aggregate` and skips its
+    /// user records before `first`. Otherwise clears `open_aggregate`.
     fn open_next_aggregate(&mut self, first: u64) {
         self.open_aggregate = None;
         let Some(aggregate) = self.next_aggregate().filter(|aggregate| self.should_deaggregate(aggregate)) else {
@@ -132,13 +139,15 @@ impl Page {
         self.next += 1;
     }
 
-    /// The generation of the shard in which it was read.
+    /// Returns the shard generation in which the page was read.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The position of the next entry. An aggregated record that is not split has the position of its last user record:
-    /// a checkpoint after it covers all of them.
+    /// Returns the position of the next entry, or `None` if the page is empty.
+    ///
+    /// An aggregated record that is not split has the position of its last user record, so that a checkpoint after it
+    /// covers all its user records.
     #[inline]
     pub(crate) fn peek(&self) -> Option<ExtendedSequenceNumber> {
         if let Some(open) = &self.open_aggregate {
@@ -149,27 +158,27 @@ impl Page {
         Some(ExtendedSequenceNumber::new(number, last))
     }
 
-    /// The number of records in the page and their bytes, as the service counts them.
+    /// Returns the page's total number of records and their size in bytes, as Kinesis counts them.
     pub(crate) fn size(&self) -> (u64, u64) {
         (self.records.len() as u64, self.records.bytes() as u64)
     }
 
-    /// When the next entry arrived, in Unix milliseconds.
+    /// Returns the arrival time of the next entry, in Unix milliseconds.
     pub(crate) fn arrived_at(&self) -> Option<i64> {
         self.records.arrived_at(self.next - usize::from(self.open_aggregate.is_some()))
     }
 
-    /// The next record, if it is an aggregated one.
+    /// Returns the next record's [`Aggregate`], or `None` if that record is not aggregated.
     fn next_aggregate(&self) -> Option<&Aggregate> {
         self.aggregates.as_slice().first().filter(|aggregate| aggregate.index == self.next)
     }
 
-    /// Whether all entries are taken.
+    /// Returns whether all entries have been taken.
     pub(crate) fn is_empty(&self) -> bool {
         self.open_aggregate.is_none() && self.next >= self.records.len()
     }
 
-    /// The next entry. Its position comes from [`peek`](Self::peek).
+    /// Removes and returns the next entry. `position` must be the result of [`peek`](Self::peek).
     #[inline]
     pub(crate) fn take(&mut self, position: ExtendedSequenceNumber) -> Option<PageEntry> {
         if let Some(open) = &mut self.open_aggregate {
@@ -193,12 +202,13 @@ impl Page {
         Some(entry)
     }
 
-    /// Parks the bytes of the page while none of its records can be delivered, so that other shards can still be read.
+    /// Marks the page's bytes as parked in the read budget while none of its records can be delivered, so that other
+    /// shards can still be read.
     pub(crate) fn park(&mut self) {
         self.grant.park();
     }
 
-    /// Ends that: its records can be delivered again.
+    /// Undoes [`park`](Self::park) once the page's records can be delivered again.
     pub(crate) fn unpark(&mut self) {
         self.grant.unpark();
     }

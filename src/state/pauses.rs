@@ -1,4 +1,4 @@
-//! Which shards the user has paused (B4). It also covers shards that this instance takes later.
+//! Tracks which shards the user has paused (B4). A pause also applies to shards that this instance takes later.
 
 use std::{
     collections::BTreeSet,
@@ -10,14 +10,16 @@ use std::{
 
 use crate::{types::id::ShardId, util::mutex::lock};
 
-/// See the module.
+/// The set of shards that the user has paused.
 #[derive(Debug, Default)]
 pub(crate) struct ShardPauses {
-    /// Spares each record the lock. It changes only under the lock.
+    /// Whether any shard may be paused, so that the per-record check normally needs no lock. Written only under the
+    /// lock.
     has_any: AtomicBool,
     shards: Mutex<PausedShards>,
 }
 
+/// A default for all shards (`all` is `true` for paused), and the shards in the opposite state.
 #[derive(Debug, Default)]
 struct PausedShards {
     all: bool,
@@ -25,7 +27,7 @@ struct PausedShards {
 }
 
 impl ShardPauses {
-    /// Pauses or resumes one shard, or all.
+    /// Pauses or resumes `shard`. `None` applies to all shards, and overrides earlier calls for individual shards.
     pub(crate) fn set(&self, shard: Option<ShardId>, is_paused: bool) {
         let mut shards = lock(&self.shards);
         match shard {
@@ -36,6 +38,7 @@ impl ShardPauses {
         self.has_any.store(shards.all || !shards.exceptions.is_empty(), SeqCst);
     }
 
+    /// Returns whether `shard` is paused.
     pub(crate) fn contains(&self, shard: &ShardId) -> bool {
         self.has_any.load(SeqCst) && {
             let shards = lock(&self.shards);

@@ -1,6 +1,8 @@
-//! What one task learns of the services for all others. Of the stream: its [`distribution`] of keys, [`retention`],
-//! [`service_clock`] and [`fan_out_state`], and the [`read_health`] of this instance. Of the lease store: how long
-//! [`lease_reads`] take, and which [`siblings`] share them.
+//! Information about the external services that one task obtains and all tasks share.
+//!
+//! For Kinesis, this is the stream's [`key_distribution`], [`retention`], [`service_clock`] and [`fan_out_state`], and
+//! this instance's [`read_health`]. For the lease store, it is the timeout for [`lease_reads`], and the [`siblings`]
+//! that share these reads.
 
 pub(crate) mod fan_out_state;
 pub(crate) mod key_distribution;

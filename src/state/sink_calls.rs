@@ -1,4 +1,4 @@
-//! The calls on a sink that stores positions, for one shard. Each is abandoned after [`SINK_CALL_TIMEOUT`].
+//! Calls to a sink that stores positions, made on behalf of one shard. Each call times out after [`SINK_CALL_TIMEOUT`].
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
     types::id::ShardId,
 };
 
-/// See the module.
+/// A handle for calling the sink's [`ProgressStore`] on behalf of one shard, with a timeout on each call.
 pub(crate) struct SinkCalls {
     context: Arc<SubscriptionContext>,
     store: Arc<dyn ProgressStore>,
@@ -26,25 +26,31 @@ pub(crate) struct SinkCalls {
 }
 
 impl SinkCalls {
-    /// None if the subscription has no such sink.
+    /// Returns the handle for `shard`, or `None` if the subscription has no sink that stores positions.
     pub(crate) fn for_shard(shard: &Shard) -> Option<Self> {
         let store = Arc::clone(&shard.context.settings.resume_from.as_ref()?.0);
         Some(Self { context: Arc::clone(&shard.context), store, key: shard.sink_key() })
     }
 
+    /// Claims the shard in the sink: stores `epoch` unless the sink holds a higher epoch, and returns the sink's state
+    /// afterwards.
     pub(crate) async fn claim(&self, epoch: u64) -> Result<SinkClaim, SinkError> {
         with_sink_timeout(self.store.claim(&self.key, epoch)).await
     }
 
+    /// Stores a position without rows. Returns the sink's progress afterwards, or `None` if the sink is not in the
+    /// state in which this instance left it.
     pub(crate) async fn update_position(&self, update: &PositionUpdate) -> Result<Option<SinkProgress>, SinkError> {
         with_sink_timeout(self.store.update_position(&self.key, update)).await
     }
 
+    /// Reads what the sink stores for the stream's other shards, and for other consumers of this shard.
     pub(crate) async fn query_other_rows(&self) -> Result<OtherSinkRows, SinkError> {
         with_sink_timeout(self.store.other_rows(&self.key)).await
     }
 
-    /// Asks about one shard after another, until `decide` has all that it needs.
+    /// Calls `decide` until it succeeds, and returns its result. Each time `decide` needs the sink's state for another
+    /// shard, this reads that state and adds it to `responses`.
     pub(crate) async fn query_until_decided<T>(
         &self,
         family: &LineageSnapshot,
@@ -61,7 +67,7 @@ impl SinkCalls {
         }
     }
 
-    /// What is known before any question about a shard.
+    /// Returns a [`SinkResponses`] without any shard, initialized with the subscription's cached `has_outlived_leases`.
     pub(crate) fn empty_responses(&self) -> SinkResponses {
         SinkResponses {
             has_outlived_leases: self.context.sink_outlived_leases.get() == Some(&true),
@@ -69,8 +75,12 @@ impl SinkCalls {
         }
     }
 
-    /// Asks about this shard, which has no lease row. A sink without epochs shows no earlier claim, so the first call of
-    /// a subscription then looks for a position in any such shard. The others wait, since they would soon write one.
+    /// Reads the sink's state for this shard, which has no lease row.
+    ///
+    /// A sink without epochs cannot show that a shard was claimed before. For such a sink, the subscription's first
+    /// call also checks whether any shard without a checkpoint has a position, and caches that as
+    /// `sink_outlived_leases`. Concurrent calls wait for this check, because their shards would otherwise soon write a
+    /// position and distort it.
     pub(crate) async fn query_rowless_shard(&self, family: &LineageSnapshot) -> Result<SinkResponses, SinkError> {
         let own = self.query_shard(family, &self.key.shard).await?;
         let has_position = async || {
@@ -87,8 +97,11 @@ impl SinkCalls {
         Ok(SinkResponses { shards: [(self.key.shard.clone(), own)].into(), ..self.empty_responses() })
     }
 
-    /// The name of the stream instead of its ARN or the reverse, if only that has progress (S2). `answers` are those
-    /// about this shard and its ancestors.
+    /// Detects progress that the sink stored under the stream's other identifier: its name instead of its ARN, or the
+    /// reverse (S2).
+    ///
+    /// Returns that identifier if the sink has progress only under it. `responses` holds the sink's state for this
+    /// shard and its ancestors.
     pub(crate) async fn find_stream_alias(
         &self,
         family: &LineageSnapshot,
@@ -103,7 +116,8 @@ impl SinkCalls {
             let key = SinkKey { stream: Arc::clone(&alias), shard: shard.clone(), ..self.key.clone() };
             let mut found = with_sink_timeout(self.store.read_stream_alias(&key)).await;
             if found.is_err() {
-                // The program has never used this key, so a database that works may have no table for it.
+                // The program has never used this key, so even a healthy database may have no table for it. Check that
+                // the sink works under the normal key, retry once, and treat a second error as no progress.
                 _ = self.query_shard(family, shard).await?;
                 found = with_sink_timeout(self.store.read_stream_alias(&key)).await;
             }
@@ -120,6 +134,8 @@ impl SinkCalls {
         Ok(None)
     }
 
+    /// Returns whether the sink has progress for any shard in `family`, under the stream identifier that this
+    /// subscription uses.
     async fn has_any_progress(&self, family: &LineageSnapshot) -> Result<bool, SinkError> {
         for shard in family.shards.keys() {
             if self.query_shard(family, shard).await?.progress.has_started() {
@@ -129,6 +145,10 @@ impl SinkCalls {
         Ok(false)
     }
 
+    /// Reads the sink's state for `shard`, ignoring a shard end that belongs to a deleted stream.
+    ///
+    /// The read passes the epoch of the shard's lease row, or 0 if the shard has no checkpoint. So a sink that
+    /// implements the read as a claim does not fence the current owner.
     async fn query_shard(&self, family: &LineageSnapshot, shard: &ShardId) -> Result<SinkClaim, SinkError> {
         let key = SinkKey { shard: shard.clone(), ..self.key.clone() };
         let member = family.shard(shard);
@@ -137,16 +157,18 @@ impl SinkCalls {
     }
 }
 
-/// The answer, in which the progress in a deleted stream of the same name finishes no shard (H7).
+/// Returns `claim` without a shard end that belongs to a deleted stream of the same name, so that this end finishes no
+/// shard of the current stream (H7). Also sets `is_of_deleted_stream`.
 ///
-/// The position stays, and Kinesis refuses it. An instance that has not yet noticed the new stream may have stored a
-/// position of that one.
+/// The position is kept, because an instance that has not yet noticed that the stream was recreated may have stored a
+/// position in the new stream. Kinesis refuses a position that belongs to the deleted stream.
 pub(crate) fn discard_deleted_stream_end(mut claim: SinkClaim, family: &LineageSnapshot) -> SinkClaim {
     claim.progress.end.take_if(|end| !is_same_stream(end.stream_created, family.stream_created));
     claim.progress.is_of_deleted_stream = !is_same_stream(claim.progress.stream_created, family.stream_created);
     claim
 }
 
+/// Awaits a call to the sink, and fails it after [`SINK_CALL_TIMEOUT`].
 async fn with_sink_timeout<T>(call: SinkFuture<'_, T>) -> Result<T, SinkError> {
     let timed_out = |_| Err(format!("no answer within {SINK_CALL_TIMEOUT:?}").into());
     timeout(SINK_CALL_TIMEOUT, call).await.unwrap_or_else(timed_out)

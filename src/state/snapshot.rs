@@ -1,4 +1,4 @@
-//! Takes the snapshot that the user and the metrics see.
+//! Builds the statistics snapshot that the user and the metrics exporters read.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -16,7 +16,7 @@ use crate::{
     types::record::system_time,
 };
 
-/// A snapshot of a subscription and its shards. It takes a few short locks for each shard.
+/// Returns the current statistics of a subscription and its shards. This briefly takes a few locks per shard.
 pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> SubscriptionStats {
     let gauges = &context.gauges;
     let bytes_held = context.budget.held_bytes() + context.small_event_budget.held_bytes();
@@ -30,7 +30,8 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
     let breaker_failure =
         context.breaker.sink_failure(shards.iter().any(|shard| shard.in_flight > 0)).map(|(failure, _)| failure);
-    // The oldest failure counts: each success of another shard makes the breaker young again.
+    // Report the longest-lasting failure. The breaker's duration alone is not enough, because each success on another
+    // shard resets it.
     let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(breaker_failure);
     let outage = context.breaker.outage();
     let intended = context.watchdog.intended_waits();
@@ -75,7 +76,10 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     }
 }
 
-/// One failure for each kind of work that fails.
+/// Returns one ongoing failure for each kind of work that is failing.
+///
+/// The shards track their lease writes and sink failures themselves. This adds the most severe failed lease write and
+/// the longest-lasting sink failure of any shard to the subscription's failures.
 fn failing_work(context: &SubscriptionContext, shards: &[Arc<Shard>]) -> Vec<OngoingFailure> {
     let mut failing = context.ongoing_failures();
     let severity = |failure: &OngoingFailure| (failure.needs_person, failure.lasted);

@@ -1,24 +1,26 @@
-//! Spans for tracing systems, with the names and fields that OpenTelemetry gives to
+//! Spans for distributed tracing, with the names and fields from OpenTelemetry's conventions for
 //! [messaging](https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/): `receive` for each read,
-//! `process` for the work on a record, and `settle` for each write of a checkpoint.
+//! `process` for the work on a record, and `settle` for each checkpoint write.
 //!
-//! **They have their own target,** so that a program can export them without the log, and log without them. The other
-//! spans of the library last as long as its tasks. They give fields to log lines, and would make useless traces.
+//! **These spans have a separate target,** so that a program can export them without the log, and log without them. The
+//! library's other spans last as long as their tasks. They add fields to log lines, and would make useless traces.
 //!
-//! **`receive` and `settle` begin traces.** Below the span of their task, all reads of a shard would be one trace.
+//! **`receive` and `settle` are root spans.** As children of their task's span, all reads of a shard would form a
+//! single trace.
 //!
-//! A span that nobody wants costs one comparison. `process` is made only on request.
+//! A disabled span costs one comparison. `process` spans are created only on request.
 
 use tracing::{Level, Span, field::Empty, span};
 
 use crate::{kinesis::FetchedPage, state::shard::Shard, types::id::SequenceNumber};
 
-/// The target of the spans that this module makes.
+/// The target of the spans that this module creates.
 const TARGET: &str = "kinesis_stream::trace";
-/// OpenTelemetry has no name for Kinesis yet. This one follows `aws.sns`.
+/// The value of `messaging.system`. OpenTelemetry defines no value for Kinesis yet, so this is modelled on `aws.sns`.
 const SYSTEM: &str = "aws.kinesis";
 
-/// The span of an operation on a shard, with the fields that all have. The brackets hold its parent and its level.
+/// Creates the span for an operation on a shard, with the fields common to all operations. The brackets hold the span's
+/// parent and level.
 macro_rules! operation {
     ($name:literal, $kind:literal, $shard:ident, [$($start:tt)+], $($fields:tt)+) => {
         span!(
@@ -39,22 +41,22 @@ macro_rules! operation {
     };
 }
 
-/// One `GetRecords` call.
+/// Creates the root span for one `GetRecords` call.
 pub(crate) fn receive(shard: &Shard, epoch: u64) -> Span {
     operation!("receive", "client", shard, [parent: None, Level::DEBUG], messaging.batch.message_count = Empty, epoch)
 }
 
-/// One write of a checkpoint.
+/// Creates the root span for one checkpoint write.
 pub(crate) fn settle(shard: &Shard, epoch: u64) -> Span {
     operation!("settle", "client", shard, [parent: None, Level::DEBUG], epoch)
 }
 
-/// The work on one record, below the current span.
+/// Creates the span for processing one record, as a child of the current span.
 pub(crate) fn process(shard: &Shard, epoch: u64, record: &SequenceNumber, attempt: u32) -> Span {
     operation!("process", "consumer", shard, [Level::INFO], messaging.message.id = %record, epoch, attempt)
 }
 
-/// Notes the response of a read in its span.
+/// Records the result of a read in its `receive` span: the number of records, or an error status.
 pub(crate) fn record_receive_result<E>(span: &Span, response: &Result<FetchedPage, E>) {
     match response {
         Ok(fetched) => span.record("messaging.batch.message_count", fetched.records.len()),
@@ -62,7 +64,7 @@ pub(crate) fn record_receive_result<E>(span: &Span, response: &Result<FetchedPag
     };
 }
 
-/// Notes the response of the store in its span.
+/// Marks a `settle` span as failed if the lease store returned an error.
 pub(crate) fn record_settle_result<T, E>(span: &Span, response: &Result<T, E>) {
     if response.is_err() {
         span.record("otel.status_code", "ERROR");

@@ -1,9 +1,9 @@
-//! What handlers decided about their deliveries, for the feature `testing`. Without the feature this is empty, and with
-//! it a [`VerdictLog`] keeps something only if a test enables it.
+//! Records the outcome of each delivery, for the `testing` feature. Without the feature, the types here are empty
+//! stubs. With it, a [`VerdictLog`] records outcomes only after a test enables it.
 //!
-//! The log has two hooks. [`VerdictLog::delivered`] opens a verdict, which travels with the duty to settle: into the
-//! parts of the record, and into sets. [`OpenVerdict::nacked`] notes a failure. An acknowledgement needs no hook: a
-//! verdict that nobody holds any more, and of which no holder was nacked, is `Acked`.
+//! The log has two hooks. [`VerdictLog::delivered`] creates an [`OpenVerdict`], which follows the responsibility for
+//! settling the record into its parts and into `AckSet`s. [`OpenVerdict::nacked`] records a failure. An ack needs no
+//! hook: a verdict is `Acked` once all its holders have dropped it without a nack.
 
 use crate::{
     config::redelivery::NackReason,
@@ -22,25 +22,25 @@ mod log {
     use super::{Nack, NackReason, SequenceNumber, ShardId};
     use crate::util::{mutex::lock, watched::Watched};
 
-    /// What became of a delivery: what the code under test decided.
+    /// The outcome that the code under test reported for a delivery.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum Verdict {
-        /// Nothing yet: the record was not delivered, or it is not settled. This is also the outcome of a record that
-        /// the library took back before a handler received it, for example from an unfinished batch.
+        /// There is no outcome yet: the record has not been delivered, or is not settled. This is also the outcome of a
+        /// record that the library took back before a handler received it, for example from an unfinished batch.
         Open,
-        /// The delivery was committed or acknowledged, or dropped where
+        /// The delivery was committed or acknowledged, or it was dropped while
         /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop) is set.
         Acked,
         /// The delivery was nacked for another attempt.
         Nacked {
-            /// The text given to [`nack_because`](crate::Delivery::nack_because).
+            /// The reason passed to [`nack_because`](crate::Delivery::nack_because).
             reason: Option<String>,
-            /// The pause given to [`nack_after`](crate::Delivery::nack_after).
+            /// The delay passed to [`nack_after`](crate::Delivery::nack_after).
             after: Option<Duration>,
         },
-        /// The record was given up at once, by [`reject`](crate::Delivery::reject).
+        /// The record was given up immediately with [`reject`](crate::Delivery::reject).
         Rejected {
-            /// The text given to `reject`.
+            /// The reason passed to `reject`.
             reason: String,
         },
         /// The delivery was dropped without being settled: by an early `?`, a cancelled future, a panic, or by mistake.
@@ -48,7 +48,8 @@ mod log {
     }
 
     impl Verdict {
-        /// None if no handler has decided anything.
+        /// Converts a nack into a verdict. Returns `None` if the nack did not come from a handler, because the record
+        /// was never seen or was too old.
         fn from_nack(nack: Nack, reason: &NackReason) -> Option<Self> {
             match (nack, reason) {
                 (Nack::Unseen | Nack::TooOld(_), _) => None,
@@ -62,31 +63,33 @@ mod log {
         }
     }
 
-    /// What the holders of one delivery have said.
+    /// The failures reported by the holders of one delivery.
     #[derive(Debug, Default)]
     struct AttemptOutcome {
-        /// The first reject, or else the first failure.
+        /// The first rejection, or the first failure if there was no rejection.
         failure: Option<Verdict>,
         is_nacked: bool,
     }
 
-    /// What the ackers of a delivery share. Each set has its own.
+    /// A reference to a delivery's [`AttemptOutcome`]. All ackers of the delivery share one instance, and each `AckSet`
+    /// has a separate instance, so that reference counts tell the two kinds of holder apart.
     #[derive(Debug, Default)]
     struct SharedAttemptOutcome(Arc<Mutex<AttemptOutcome>>);
 
-    /// A share in the verdict on one delivery.
+    /// A handle to the verdict on one delivery. The verdict is not final while an acker holds a handle.
     #[derive(Clone, Debug)]
     pub(crate) struct OpenVerdict(Arc<SharedAttemptOutcome>);
 
     impl OpenVerdict {
-        /// The share of a set. It keeps the verdict open only if nothing has failed.
+        /// Creates the handle for an `AckSet` that takes over a delivery. Unlike an acker's handle, it keeps the
+        /// verdict open only if the delivery was not nacked.
         #[inline]
         pub(crate) fn for_set(share: Option<&Self>) -> Option<Self> {
             share.map(|Self(holders)| Self(Arc::new(SharedAttemptOutcome(Arc::clone(&holders.0)))))
         }
 
-        /// Notes a failure, and gives the share up. A part that is retried alone keeps its share, since its record may
-        /// still succeed.
+        /// Records a failure, and drops the handle in `share`. A part that is retried alone (`is_retried_alone`) keeps
+        /// its handle, because its record may still succeed.
         pub(crate) fn nacked(share: &mut Option<Self>, nack: Nack, reason: &NackReason, is_retried_alone: bool) {
             if let Some(Self(holders)) = share {
                 let mut attempt = lock(&holders.0);
@@ -97,9 +100,10 @@ mod log {
             share.take_if(|_| !is_retried_alone);
         }
 
-        /// For the share that the log itself keeps.
+        /// Returns the current verdict. Call this only on the log's own handle, because it treats every other reference
+        /// as a holder of the delivery.
         fn read(&self) -> Verdict {
-            // Counted first: a holder notes its failure before it gives its share up.
+            // Read the reference counts first: a holder records its failure before it drops its handle.
             let (has_ackers, has_sets) = (Arc::strong_count(&self.0) > 1, Arc::strong_count(&self.0.0) > 1);
             let attempt = lock(&self.0.0);
             match (has_ackers, attempt.is_nacked) {
@@ -110,32 +114,33 @@ mod log {
         }
     }
 
-    /// Where a record stands.
+    /// Identifies a record by its shard and sequence number.
     pub(crate) type VerdictKey = (ShardId, SequenceNumber);
 
-    /// See the module. It has one verdict for each delivery of each record.
+    /// A log with one verdict for each delivery of each record. It records nothing until it is enabled.
     #[derive(Debug, Default)]
     pub(crate) struct VerdictLog(OnceLock<Watched<HashMap<VerdictKey, Vec<OpenVerdict>>>>);
 
     impl VerdictLog {
-        /// Keeps verdicts from now on.
+        /// Starts recording verdicts.
         pub(crate) fn enable(&self) {
             self.0.get_or_init(|| Watched::new(HashMap::new()));
         }
 
-        /// A delivery of this record begins. None if nothing is kept.
+        /// Records a new delivery of a record, and returns the handle to its verdict. Returns `None` if the log is not
+        /// enabled.
         #[inline]
         pub(crate) fn delivered(&self, shard: &ShardId, number: &SequenceNumber) -> Option<OpenVerdict> {
             self.0.get().map(|log| open(log, (shard.clone(), number.clone())))
         }
 
-        /// The verdicts on a record, one for each delivery.
+        /// Returns the verdicts on a record, one for each delivery.
         pub(crate) fn verdicts_for(&self, key: &VerdictKey) -> Vec<Verdict> {
             let read = |attempts: &Vec<OpenVerdict>| attempts.iter().map(OpenVerdict::read).collect();
             self.0.get().and_then(|log| log.read(|records| records.get(key).map(read))).unwrap_or_default()
         }
 
-        /// Waits until the record was delivered.
+        /// Waits until the record has been delivered. Returns immediately if the log is not enabled.
         ///
         /// # Cancel safety
         ///
@@ -147,6 +152,7 @@ mod log {
         }
     }
 
+    /// Appends a new open verdict to the log entry for `key`, and returns a handle to it.
     #[cold]
     fn open(log: &Watched<HashMap<VerdictKey, Vec<OpenVerdict>>>, key: VerdictKey) -> OpenVerdict {
         let verdict = OpenVerdict(Arc::default());
@@ -159,7 +165,7 @@ mod log {
 mod log {
     use super::{Nack, NackReason, SequenceNumber, ShardId};
 
-    /// See the module.
+    /// A stub that records nothing, used without the `testing` feature.
     #[derive(Debug, Default)]
     pub(crate) struct VerdictLog {}
 
@@ -170,7 +176,7 @@ mod log {
         }
     }
 
-    /// See the module.
+    /// An uninhabited stub, used without the `testing` feature.
     #[derive(Clone, Debug)]
     pub(crate) enum OpenVerdict {}
 

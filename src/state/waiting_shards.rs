@@ -1,7 +1,8 @@
-//! The shards that cannot continue until their delivered records are settled (B16).
+//! Tracks the shards that cannot continue until their delivered records are settled (B16).
 //!
-//! A step that fills chunks cannot see the shards of its items. The subscription cannot tell it during a poll either,
-//! because a full combinator between the two does not poll the subscription. So the step listens here.
+//! A step that fills chunks cannot see which shards its items belong to. The subscription cannot notify the step during
+//! a poll either, because a full combinator between the two does not poll the subscription. So the step registers a
+//! listener here.
 
 use std::{
     collections::BTreeMap,
@@ -17,13 +18,13 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The draining and the blocked shards of one subscription. A shard is *blocked* if it has unsettled records and is at
-/// its bound or its end.
+/// The draining and blocked shards of one subscription. A shard is *blocked* if it has unsettled records and has
+/// reached its in-flight bound or its end.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingShards {
     draining: TaskTracker,
-    /// By serial number. An entry can outlast its blockage, until a step checks it. Never take this lock while a shard
-    /// is locked.
+    /// The blocked shards, by serial number. An entry can remain after its shard is unblocked, until a step checks it.
+    /// Never take this lock while a shard is locked.
     blocked: Mutex<BTreeMap<usize, BlockedShard>>,
     listeners: Mutex<Vec<Weak<AtomicWaker>>>,
 }
@@ -32,7 +33,7 @@ pub(crate) struct WaitingShards {
 struct BlockedShard {
     shard: Weak<Shard>,
     progress: DeliveryProgress,
-    /// When the shard was first seen with this progress.
+    /// When the shard was first seen with the current `progress`.
     since: Instant,
 }
 
@@ -45,6 +46,7 @@ pub(crate) struct ShardWait {
 }
 
 impl BlockedShard {
+    /// Stores the shard's current delivery progress, and restarts `since` if the progress has changed.
     fn update(&mut self, blockage: Blockage, now: Instant) {
         if self.progress != blockage.progress {
             self.progress = blockage.progress;
@@ -54,7 +56,8 @@ impl BlockedShard {
 }
 
 impl WaitingShards {
-    /// Returns a waker slot that is woken when a shard begins to wait, for as long as the caller keeps the slot.
+    /// Registers a listener, and returns its waker slot. The slot is woken whenever a shard starts to wait, until the
+    /// caller drops it.
     pub(crate) fn listen(&self) -> Arc<AtomicWaker> {
         let listener = Arc::new(AtomicWaker::new());
         let mut listeners = lock(&self.listeners);
@@ -80,7 +83,8 @@ impl WaitingShards {
         !self.draining.is_empty()
     }
 
-    /// Adds the shard if it is blocked. Call this whenever a shard stops delivering.
+    /// Adds `shard` and wakes the listeners if the shard is newly blocked, or updates its entry if it is already
+    /// listed. Call this whenever a shard stops delivering.
     pub(crate) fn add_if_blocked(&self, shard: &Arc<Shard>) {
         let Some(blockage) = shard.blockage() else { return };
         let now = Instant::now();
@@ -89,7 +93,7 @@ impl WaitingShards {
             known.update(blockage, now);
             return;
         }
-        // In a pipeline without chunks, nothing else removes an entry.
+        // Prune dropped shards here, because nothing else removes entries in a pipeline without chunks.
         blocked.retain(|_, known| known.shard.strong_count() > 0);
         let entry = BlockedShard { shard: Arc::downgrade(shard), progress: blockage.progress, since: now };
         blocked.insert(shard.serial, entry);
@@ -97,12 +101,13 @@ impl WaitingShards {
         self.wake_listeners();
     }
 
-    /// Whether a shard may be blocked. This locks no shard.
+    /// Returns whether any shard may be blocked. This locks no shard, so the result may be based on stale entries.
     pub(crate) fn may_have_blocked(&self) -> bool {
         !lock(&self.blocked).is_empty()
     }
 
-    /// The blocked shards that may be waiting for a chunk of this many items.
+    /// Returns the blocked shards that may be waiting for an open chunk of `chunk_len` items. Also removes the entries
+    /// of shards that are not blocked any more.
     pub(crate) fn waiting_for_chunk(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
         let mut waits = Vec::new();
         lock(&self.blocked).retain(|_, known| {

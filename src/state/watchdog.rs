@@ -1,18 +1,18 @@
-//! The one watchdog (L10). Twice a second it checks the unsettled records of every shard, whichever adapter waits for
-//! them, or none. [`judge`](crate::status::stall::judge) decides what follows.
+//! The watchdog task, which detects stalls (L10). Twice a second it checks the unsettled records of every shard,
+//! whether or not an adapter is waiting for them. [`assess`](crate::status::stall::assess) decides what action to take.
 //!
-//! - [`waits`]: how long the first unsettled records of a shard have made no progress,
-//! - [`failed_records`]: which of them have failed, and since when,
-//! - [`rejections`]: whether nearly all records of a shard are given up,
-//! - [`calls`]: whether the calls for a shard still end,
-//! - [`watch`]: these four for one shard, and the facts that they give,
-//! - [`overloads`]: which records an overloaded sink refuses,
-//! - [`recoveries`]: whether many records succeed only at a retry,
-//! - [`chunk_calls`]: which calls for chunks are running,
-//! - [`subscription_watch`]: these three, and what else holds for all shards,
-//! - [`lag_trend`]: whether the subscription keeps falling behind an overloaded sink.
+//! - [`waits`] measures how long a shard's first unsettled records have made no progress.
+//! - [`failed_records`] tracks which unsettled records have failed, and since when.
+//! - [`rejections`] detects that nearly all records of a shard are given up.
+//! - [`calls`] detects that a shard's calls have stopped completing.
+//! - [`watch`] combines these four for one shard, and derives the inputs of the assessment.
+//! - [`overloads`] tracks the records that an overloaded sink refuses.
+//! - [`retry_recoveries`] detects that many records succeed only on a retry.
+//! - [`chunk_calls`] tracks the running calls for chunks.
+//! - [`subscription_watch`] combines these three with the other subscription-wide state.
+//! - [`lag_trend`] detects that the subscription keeps falling behind an overloaded sink.
 //!
-//! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
+//! **The watchdog works by sampling, so it adds almost no cost to an ack.** Only failures and waits are reported to it.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -50,12 +50,12 @@ pub(crate) mod subscription_watch;
 pub(crate) mod waits;
 pub(crate) mod watch;
 
-/// Starts the task of the watchdog. It ends when the subscription begins to close.
+/// Spawns the watchdog task, which runs until the subscription starts to close.
 pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let span = tracing::error_span!("watchdog", stream = %context.stream, consumer = %context.consumer);
     let (context, shards) = (Arc::clone(context), Arc::clone(shards));
     let watch = async move {
-        // A failed assertion must not leave the subscription running unwatched.
+        // If this task panics, as on a failed assertion, fail the subscription instead of leaving it unwatched.
         let _guard = FailSubscriptionOnDrop(Arc::clone(&context));
         let (mut chunk_calls, mut lag_trend) = (CallHangDetector::default(), LagTrend::default());
         while timeout(WATCHDOG_INTERVAL, context.lifecycle.wait_closing()).await.is_err() {
@@ -65,7 +65,11 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     tokio::spawn(watch.instrument(span));
 }
 
-/// Checks every shard.
+/// Runs one watchdog check.
+///
+/// It first samples the progress of all shards, and then checks each shard for a stall against the combined progress.
+/// It also updates the lag trend, rechecks the catch-up turns and the read budget, and carries out a deferred
+/// `stop_after_rejections` once no dead letter is pending.
 fn check_shards(
     context: &SubscriptionContext,
     shards: &Shards,
@@ -94,7 +98,7 @@ fn check_shards(
     }
 }
 
-/// Updates the trend of the lag, and warns when the subscription begins to fall behind an overloaded sink (B13).
+/// Updates the lag trend, and warns when the subscription starts to fall behind an overloaded sink (B13).
 fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut LagTrend, now: Instant) {
     let sample = shards.iter().map(|shard| shard.sample_lag(now)).fold(LagSample::default(), LagSample::merge);
     let has_refused = lock(&context.watchdog.overloads).has_any(now);
@@ -111,7 +115,11 @@ fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut L
     }
 }
 
-/// Ends the subscription because of a run of rejections. Running calls drain, and the other records stay unsettled.
+/// Ends the subscription with `error` because of a run of rejections. Running calls are drained, and the other records
+/// stay unsettled.
+///
+/// With a custom sink that stores positions, this only pauses delivery, and the watchdog closes the subscription once
+/// the dead letters are written.
 pub(crate) fn stop_after_rejections(context: &SubscriptionContext, error: KinesisError) {
     if !context.lifecycle.is_running() {
         return;
@@ -119,8 +127,8 @@ pub(crate) fn stop_after_rejections(context: &SubscriptionContext, error: Kinesi
     if context.settings.position_sink != PositionSink::User {
         return context.close_because(&CloseCause::Rejections(error));
     }
-    // A sink of the user's may have passed the records that were given up, so their dead letters come first. Until then
-    // nothing is delivered, and a bounded read stays open.
+    // The user's sink may have stored a position after the given-up records, so their dead letters must be written
+    // before the close. Until then, deliver nothing and keep a bounded read from ending.
     context.pauses.set(None, true);
     context.pipeline.pending_work.fetch_add(1, Ordering::Relaxed);
     lock(&context.watchdog.deferred_stop).get_or_insert(error);

@@ -1,4 +1,4 @@
-//! Warnings that a subscription logs once: each tells what to change in the program or in its settings.
+//! Warnings that are logged once per subscription. Each explains what to change in the program or its settings.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -11,7 +11,7 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// What was logged already.
+/// Flags for the warnings that have already been logged.
 #[derive(Debug, Default)]
 pub(super) struct GivenAdvice {
     dropped: AtomicBool,
@@ -37,12 +37,13 @@ pub(super) struct GivenAdvice {
     unknown_first_start: AtomicBool,
 }
 
-/// Whether this is the first time that this advice is due.
+/// Sets the flag, and returns `true` if it was not set before.
 fn is_first_time(is_logged: &AtomicBool) -> bool {
     !is_logged.swap(true, Ordering::Relaxed)
 }
 
-/// Logs a line at this level, with the stream and the consumer of a context, unless this advice was given before.
+/// Logs a line at the given level, with the context's stream and consumer, unless the named [`GivenAdvice`] flag is
+/// already set.
 macro_rules! log_once {
     ($context:ident.$advice:ident => $level:ident, $($line:tt)+) => {
         if is_first_time(&$context.given_advice.$advice) {
@@ -52,7 +53,8 @@ macro_rules! log_once {
 }
 
 impl SubscriptionContext {
-    /// Warns, once per subscription, that a shard opens at the present, unless the program has asked for that (R5).
+    /// Warns, once per subscription, that a shard without a checkpoint opens at the default position `latest`, and so
+    /// skips older records (R5). Does nothing if the program chose a start position.
     pub(crate) fn warn_of_default_start(&self, shard: &ShardId) {
         if self.settings.initial_position.is_none() && self.settings.start_at.is_none() {
             log_once!(
@@ -63,7 +65,8 @@ impl SubscriptionContext {
         }
     }
 
-    /// Warns, once per subscription, that a shard opens at its oldest record despite `latest` or `ago` (R5).
+    /// Warns, once per subscription, that a shard opens at its oldest record despite `latest` or `ago`, because the
+    /// time of the consumer's first start is unknown (R5).
     pub(crate) fn warn_of_unknown_first_start(&self, shard: &ShardId) {
         log_once!(
             self.unknown_first_start => warn, %shard,
@@ -72,7 +75,7 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that a shard lags because its reads ask for few records (R7).
+    /// Warns, once per subscription, that a shard lags because its reads request too few records (R7).
     pub(crate) fn warn_of_small_reads(&self, shard: &ShardId, behind: Duration) {
         log_once!(
             self.small_reads => warn, %shard, ?behind, read_limit = self.read_limit(),
@@ -81,7 +84,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that good records may be given up because their sink is at its limit (B13).
+    /// Warns, once per subscription, that good records may be given up because the sink appears overloaded and the
+    /// handler reports that as an ordinary error (B13).
     pub(crate) fn warn_of_unreported_overload(&self, error: &str) {
         log_once!(
             self.overload => warn, ?error,
@@ -91,7 +95,7 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that the `unavailable` answers for one shard keep pausing all shards (B2).
+    /// Warns, once per subscription, that `unavailable` results for a single shard keep pausing all shards (B2).
     pub(crate) fn warn_of_unavailable_shard(&self, shard: &ShardId, reason: &NackReason) {
         log_once!(
             self.unavailable_shard => warn, %shard, reason = ?reason.redacted(),
@@ -101,7 +105,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that the pages of paused shards keep the other shards from reading (A5).
+    /// Warns, once per subscription, that the pages of paused or blocked shards fill the read budget, so that other
+    /// shards cannot read (A5).
     pub(crate) fn warn_of_parked_pages(&self, waited: Duration) {
         log_once!(
             self.parked_pages => warn, ?waited, bytes_held = self.budget.held_bytes(),
@@ -110,7 +115,7 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that batches of this size cannot fill (A5).
+    /// Warns, once per subscription, that `max_in_flight` is too small for batches of `size` records to fill (A5).
     pub(crate) fn warn_of_small_max_in_flight(&self, size: usize) {
         log_once!(
             self.small_bound => warn, size, max_in_flight = self.settings.max_in_flight,
@@ -119,7 +124,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that a step with few slots keeps one of them from a busy shard (B10).
+    /// Warns, once per subscription, that a step with only `n` slots reserves a slot for other shards while a busy
+    /// shard's records wait (B10).
     pub(crate) fn warn_of_reserved_slot(&self, shard: &ShardId, n: usize) {
         log_once!(
             self.kept_slot => warn, %shard, n,
@@ -128,7 +134,7 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that `split_each` is dropped with parts that it has held back (B11).
+    /// Warns, once per subscription, that `split_each` was dropped while it still held back `left` parts (B11).
     pub(crate) fn warn_of_dropped_parts(&self, left: usize) {
         log_once!(
             self.dropped_parts => warn, left,
@@ -137,7 +143,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that a step has outlived it and could not finish so many records (B12).
+    /// Warns, once per subscription, that the subscription was dropped before a step could settle `left` of its records
+    /// (B12). Does nothing if `left` is zero.
     pub(crate) fn warn_of_dropped_subscription(&self, left: usize) {
         if left > 0 && is_first_time(&self.given_advice.cut_off) {
             tracing::warn!(
@@ -150,7 +157,8 @@ impl SubscriptionContext {
         }
     }
 
-    /// Warns, once per subscription, that a drop has not acknowledged in spite of `ack_on_drop` (A2).
+    /// Warns, once per subscription, that a dropped delivery was not acknowledged despite `ack_on_drop`, because its
+    /// subscription was dropped first (A2).
     pub(crate) fn warn_of_abandoned_delivery(&self) {
         log_once!(
             self.cut_off => warn,
@@ -159,7 +167,7 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that the program reads on after `handle` has closed it (B9).
+    /// Warns, once per subscription, that the program polls the subscription after `handle` has closed it (B9).
     pub(crate) fn warn_of_read_after_handle(&self) {
         log_once!(
             self.cut_off => warn,
@@ -169,7 +177,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that keyed batches go out early (A11).
+    /// Warns, once per subscription, that keyed batches are emitted early because more than `max_groups` keys are
+    /// active (A11).
     pub(crate) fn warn_of_many_groups(&self, max_groups: usize) {
         log_once!(
             self.many_groups => warn, max_groups,
@@ -195,7 +204,7 @@ impl SubscriptionContext {
         );
     }
 
-    /// Logs, once per subscription, that a sink's position has passed a record that was still under way (Z4).
+    /// Logs an error, once per subscription, because a sink's position passed a record that was still in flight (Z4).
     pub(crate) fn warn_of_late_record(&self, shard: &ShardId) {
         log_once!(
             self.late_record => error, %shard,
@@ -204,7 +213,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that a fold had taken parts of a record that came again (A10).
+    /// Warns, once per subscription, that a record was redelivered after a fold had already taken some of its parts
+    /// (A10).
     pub(crate) fn warn_of_repeated_parts(&self, shard: &ShardId) {
         log_once!(
             self.repeated_parts => warn, %shard,
@@ -213,7 +223,7 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that a step which keeps order has got a record after a later one (A16).
+    /// Warns, once per subscription, that an order-preserving step received a record after a later record (A16).
     pub(crate) fn warn_of_overtaken_record(&self, shard: &ShardId, sequence_number: &SequenceNumber) {
         log_once!(
             self.overtaken => warn, %shard, %sequence_number,
@@ -222,7 +232,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that commits cost many writes, unless the user has chosen their rate (A4).
+    /// Warns, once per subscription, that commits cause many lease store writes (A4). Does nothing if the user has set
+    /// `min_commit_interval`.
     pub(crate) fn warn_of_many_writes(&self, shard: &ShardId, per_second: u64) {
         if self.settings.min_commit_interval.is_zero() && is_first_time(&self.given_advice.many_writes) {
             tracing::warn!(
@@ -233,7 +244,8 @@ impl SubscriptionContext {
         }
     }
 
-    /// Warns, once per subscription, that records are older than `max_age`, and what becomes of them (A8).
+    /// Warns, once per subscription, that records are older than `max_age`, and states whether they are skipped or
+    /// become dead letters (A8).
     pub(crate) fn warn_of_too_old(&self, shard: &ShardId, action: TooOld) {
         if is_first_time(&self.given_advice.old_records) {
             let max_age = self.settings.max_age.limit.unwrap_or_default();
@@ -245,8 +257,8 @@ impl SubscriptionContext {
         }
     }
 
-    /// Says, once per subscription, that a record was nacked without a reason. That may be routine, so it is no
-    /// warning.
+    /// Logs, once per subscription, that a record was nacked without a reason. That may be routine, so the level is
+    /// INFO.
     pub(crate) fn log_missing_nack_reason(&self, shard: &ShardId) {
         log_once!(
             self.no_reason => info, %shard,
@@ -255,8 +267,11 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns that a delivery was dropped unsettled, and what becomes of its record (A2, A7): once per subscription for
-    /// handlers that panicked, and once for those that forgot to settle.
+    /// Logs that a delivery was dropped without being settled (A2, A7). `consequence` describes what happens to the
+    /// record.
+    ///
+    /// Per subscription, this logs one error for a drop during a panic (`is_panic`), and one warning for any other
+    /// drop.
     pub(crate) fn warn_of_dropped_delivery(
         &self,
         shard: &ShardId,

@@ -1,4 +1,4 @@
-//! The measurements of a subscription that belong to no single shard.
+//! Subscription-wide measurements that do not belong to a single shard.
 
 use std::sync::{
     Arc,
@@ -7,26 +7,28 @@ use std::sync::{
 
 use crate::util::stopwatch::Stopwatch;
 
-/// What the tasks count and measure, for the statistics and for the readers.
+/// Counters and gauges that the tasks update, and that the statistics and the readers use.
 #[derive(Debug, Default)]
 pub(crate) struct Gauges {
-    /// Shards of the opening that other instances hold and that may still become free (E5).
+    /// The number of shards that other instances held when the subscription started, and that may still become free
+    /// (E5).
     pub(crate) awaited_shards: AtomicUsize,
-    /// Whether another instance holds a live lease, according to the last read of the leases.
+    /// Whether another instance held a live lease at the last read of the lease rows.
     pub(crate) has_live_peers: AtomicBool,
-    /// Shards that are ready to be read and unowned, and for which this instance has no free lease.
+    /// The number of shards that are ready to be read but have no owner, because this instance is at `max_leases`.
     pub(crate) unowned_shards: AtomicUsize,
-    /// The bytes of all pages in memory, also of those that were delivered and of which the user keeps a record.
+    /// The total size of all pages in memory, including delivered pages that stay alive because the user retains a
+    /// record.
     pub(crate) page_bytes: Arc<AtomicUsize>,
-    /// The mean bytes of a record on the last page of any shard, or 0 before the first page.
+    /// The mean record size in the most recent page of any shard, or 0 before the first page.
     pub(crate) mean_record_bytes: AtomicUsize,
-    /// Leases handed over on request, and lost to other instances.
+    /// The number of leases handed over on request, and the number lost to other instances.
     pub(crate) leases_handed_over: AtomicU64,
     pub(crate) leases_lost: AtomicU64,
-    /// Leases given up because reads failed.
+    /// The number of leases released because reads kept failing.
     pub(crate) leases_given_up: AtomicU64,
-    /// The time that the polls of the pipeline's last step have taken.
+    /// The total time spent polling the pipeline's last step.
     pub(crate) busy_nanos: AtomicU64,
-    /// Runs while some step lacks a slot.
+    /// Measures the total time during which some step has no free slot.
     pub(crate) saturation: Stopwatch,
 }

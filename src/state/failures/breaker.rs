@@ -1,9 +1,11 @@
-//! The circuit breaker in front of the user's functions (B2, B3): pure, with the time passed in.
+//! The circuit breaker in front of the user's functions (B2, B3). The logic is pure: callers pass the time in.
 //!
-//! The breaker keeps a [`FunctionFailureStreak`] for each function that fails, and is open while any of them calls for that. By the
-//! rule of [`evidence`](super::evidence), a record is *suspect* if its function has succeeded in a call that began
-//! after the record's first failure. A suspect does not count towards an outage, and spends its attempts: the last one
-//! only if it began after that success. So a run of poison records opens the breaker once, and is then given up.
+//! The breaker tracks a [`FunctionFailureStreak`] for each failing function, and is open while any streak is open.
+//!
+//! A record is *suspected poison* if the function in which it failed has since succeeded in a call that started after
+//! the record's first failure (see [`evidence`](super::evidence)). Such a record does not count towards an outage, and
+//! its failures use up its attempts. If its last attempt may have hit an outage, that attempt counts only if it started
+//! after the success. So a run of poison records opens the breaker once, and the records are then given up.
 
 use std::ops::RangeInclusive;
 
@@ -22,73 +24,88 @@ use crate::{
     status::{stall::OutageKind, stats::SinkFailure},
 };
 
-/// How many functions are remembered. A program may make a new step for each chunk of its records.
+/// The maximum number of functions to track. A limit is needed because a program may create a new step for each chunk
+/// of records.
 const MAX_TRACKED_FUNCTIONS: usize = 64;
 
-/// A failed attempt.
+/// Describes a failed attempt to the breaker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedAttempt {
     pub(crate) function: UserFunction,
     pub(crate) symptom: FailureSymptom,
-    /// How many records failed: one, or all records of an `AckSet`.
+    /// The number of records that failed: 1, or all records of an `AckSet`.
     pub(crate) records: u64,
-    /// The good records around this one were passed over (A17), so it does not count towards an outage.
+    /// Whether the previous owner's remembered acks list this record as unsettled (A17). The good records around it
+    /// were skipped, so its failure does not count towards an outage.
     pub(crate) is_inherited_unsettled: bool,
-    /// When another part of the record last counted towards an outage.
+    /// For a part of a split record, the history of the part that most recently counted towards an outage. It keeps the
+    /// record from being counted once per part.
     pub(crate) sibling_history: Option<FailureHistory>,
-    /// The record is given up if this attempt counts.
+    /// Whether the record is given up if this attempt counts.
     pub(crate) is_last_attempt: bool,
-    /// The record keeps a closed shard or a bounded read from ending, so an outage excuses it only for the grace period
-    /// (L12). The records that could end the outage may be waiting for this record.
+    /// Whether the record keeps a closed shard or a bounded read from ending. If so, an outage exempts its attempts
+    /// only for the grace period (L12), because the records that could end the outage may be waiting for this record.
     pub(crate) blocks_end: bool,
-    /// The usual pause before the next attempt.
+    /// The normal backoff before the next attempt.
     pub(crate) backoff: Duration,
 }
 
-/// Why an attempt does not count, with the pause before the next one.
+/// The reason why a failed attempt does not count towards `max_attempts`. A `Duration` is the delay before the next
+/// attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptExemption {
     Outage(Duration),
-    /// The attempt was the last one, and nothing shows that the function works.
+    /// This was the record's last attempt, and no success has shown that the function works.
     NoEvidence(Duration),
-    /// Only the records that were passed over around this leftover can show that the function works (A17).
+    /// The record was inherited as unsettled, and only the already acknowledged records around it, which were skipped,
+    /// could show that the function works (A17).
     NeedsOtherRecords,
 }
 
-/// What is known of a function that has failed.
+/// The breaker's state for one function that has failed.
 #[derive(Debug)]
 struct FunctionHealth {
     function: UserFunction,
-    /// When the latest call began that has succeeded.
+    /// The latest start tick of any successful call.
     last_success: FailureTick,
-    /// The last failure, while no success has followed it.
+    /// The tick and time of the last failure. Cleared by a successful call that started after that failure.
     failure_since_success: Option<(FailureTick, Instant)>,
     streak: Option<FunctionFailureStreak>,
-    /// The failures of the last streak that opened the breaker, and whether one of its records has succeeded since.
-    /// Then it was no run of poison, and its other records are not suspect.
+    /// The tick range of the last streak that counted as an outage, and whether a record that first failed in that
+    /// range has succeeded since. Such a success confirms that the streak was not a run of poison records, so the
+    /// streak's other records are not suspected of being poison.
     last_outage: Option<(RangeInclusive<FailureTick>, bool)>,
 }
 
 impl FunctionHealth {
+    /// Returns whether the record first failed during the last outage, and a recovered record has confirmed that this
+    /// outage was real.
     fn was_in_outage(&self, history: FailureHistory) -> bool {
         self.last_outage
             .as_ref()
             .is_some_and(|(failures, is_confirmed)| *is_confirmed && failures.contains(&history.first_failure))
     }
 
+    /// Returns whether the record is probably at fault for its failures: the function has succeeded in a call that
+    /// started after the record first failed, the function is not down now, and that failure was not part of a
+    /// confirmed outage.
     fn is_suspected_poison(&self, history: FailureHistory) -> bool {
         history.first_failure <= self.last_success && !self.is_down() && !self.was_in_outage(history)
     }
 
+    /// Returns whether the function's current streak counts as an outage. A streak of timeouts can do so without
+    /// opening the breaker.
     fn is_down(&self) -> bool {
         self.streak.as_ref().is_some_and(FunctionFailureStreak::is_outage)
     }
 
+    /// Returns whether the function's current streak holds the breaker open.
     fn is_open(&self) -> bool {
         self.streak.as_ref().is_some_and(FunctionFailureStreak::is_open)
     }
 
-    /// Ends the streak. Returns when it began, if it has opened the breaker.
+    /// Ends the current streak, and stores it as `last_outage` if it counted as an outage. Returns the streak's start
+    /// time if it had opened the breaker.
     fn end_streak(&mut self, clock: FailureTick) -> Option<Instant> {
         let streak = self.streak.take()?;
         if streak.is_outage() {
@@ -98,20 +115,21 @@ impl FunctionHealth {
     }
 }
 
-/// Decides from failures and successes whether the sink is down, and whether a failed attempt counts.
+/// Uses failures and successes to decide whether the sink is down, and whether a failed attempt counts towards
+/// `max_attempts`.
 #[derive(Debug)]
 pub(super) struct Breaker {
-    /// `pause_on_outage` is set.
+    /// Whether `pause_on_outage` is set, so that outages are inferred from failures.
     pause_on_outage: bool,
-    /// How long a last attempt waits for a success or for an outage.
+    /// How long a record's last attempt may be repeated while waiting for a success or a detected outage.
     grace_period: Duration,
     seed: u64,
     clock: FailureTick,
-    /// The latest delivery of a record that has been acknowledged.
+    /// The latest delivery tick of any acknowledged record.
     last_acked: FailureTick,
-    /// The function that has failed last is the last one.
+    /// The functions that have failed, with the most recent failure last.
     functions: Vec<FunctionHealth>,
-    /// Some while the breaker is open.
+    /// The probe schedule. `Some` while the breaker is open.
     probes: Option<OutageProbes>,
 }
 
@@ -132,7 +150,10 @@ impl Breaker {
         self.clock
     }
 
-    /// Notes a failure in the breaker and in the `history` of its record.
+    /// Records a failed attempt in the breaker and in the record's `history`, and opens the breaker if the function
+    /// appears to be down.
+    ///
+    /// Returns the exemption if the attempt must not count towards `max_attempts`, or `None` if it counts.
     pub(super) fn on_failure(
         &mut self,
         attempt: FailedAttempt,
@@ -152,7 +173,9 @@ impl Breaker {
         } = attempt;
         let index = self.touch_function(function);
         let health = &mut self.functions[index];
-        // A record that fails in one function after another would otherwise wait for new evidence each time.
+        // Count the attempt if the record failed in another function before and a later record has been acknowledged
+        // since. Otherwise a record that fails in one function after another would wait for new evidence in each of
+        // them.
         let has_failed_elsewhere = history.is_some_and(|history| history.function != function && history.has_later_ack);
         if has_failed_elsewhere && symptom != FailureSymptom::Unavailable && !health.is_down() {
             return None;
@@ -192,7 +215,8 @@ impl Breaker {
             let probes = self.probes.get_or_insert_with(|| OutageProbes::new(self.seed ^ tick.0, now));
             until_probe = probes.on_failure(symptom == FailureSymptom::Unavailable, now);
         }
-        // Since leftovers do not count, any panic of one may be the tenth.
+        // Inherited unsettled records are not counted in the streak, so any panic on such a record could be the tenth
+        // in a row, which would indicate a broken process.
         let is_possible_outage = streak.is_possible_outage(self.pause_on_outage)
             || is_inherited_unsettled && symptom == FailureSymptom::Panic;
         if !is_possible_outage {
@@ -210,7 +234,10 @@ impl Breaker {
         }
     }
 
-    /// Makes the log of a function the last one, and returns its index. A log that keeps the breaker open is kept.
+    /// Moves the entry for `function` to the end of `functions`, creating it if needed, and returns its index.
+    ///
+    /// At `MAX_TRACKED_FUNCTIONS`, this evicts the entry that failed least recently, but never an entry that holds the
+    /// breaker open.
     fn touch_function(&mut self, function: UserFunction) -> usize {
         let known = self
             .functions
@@ -233,7 +260,8 @@ impl Breaker {
         self.functions.len() - 1
     }
 
-    /// Notes a success. Returns how long the sink has failed, if this closes the breaker.
+    /// Records a success, and ends the failure streaks that it disproves. If this closes the breaker, returns how long
+    /// the sink was failing.
     pub(super) fn on_success(&mut self, success: ObservedSuccess, now: Instant) -> Option<Duration> {
         if let ObservedSuccess::Ack(delivered) = success {
             self.last_acked = self.last_acked.max(delivered);
@@ -241,7 +269,8 @@ impl Breaker {
         let mut failed_since = None;
         for health in &mut self.functions {
             let is_over = if let Some(start_tick) = success.start_tick_for(health.function) {
-                // The outage is the failure in question. So a probe that ends it also explains its own failures.
+                // A probe tests the outage as a whole. So treat a successful probe as having started after every
+                // failure so far, including failures of other records in the same probe.
                 let is_probe =
                     health.is_open() && self.probes.as_ref().is_some_and(|probes| probes.includes(start_tick));
                 let start_tick = if is_probe { self.clock } else { start_tick };
@@ -249,7 +278,8 @@ impl Breaker {
                 health.failure_since_success.take_if(|(failure, _)| *failure <= start_tick);
                 health.streak.as_ref().is_some_and(|streak| streak.is_ended_by(start_tick, now))
             } else {
-                // Records are acknowledged, and none fails in this function any more. It may be gone for good.
+                // This success belongs to another function. If records are being acknowledged and this function has not
+                // failed for a long time, end its streak, because it may never be called again.
                 let expiry =
                     if health.is_open() { FAILURE_RETENTION } else { FAILURE_RETENTION.max(self.grace_period) };
                 matches!(success, ObservedSuccess::Ack(_))
@@ -266,7 +296,8 @@ impl Breaker {
         failed_since.map(|since| now - since)
     }
 
-    /// Notes in the history of a record what is known as its next attempt begins.
+    /// Updates a record's `history` with the successes and acks seen so far. Call this when the record's next attempt
+    /// starts.
     pub(super) fn refresh_history(&self, history: &mut FailureHistory) {
         let health = self.functions.iter().find(|health| health.function == history.function);
         history.has_later_success |= health.is_some_and(|health| history.first_failure <= health.last_success);
@@ -274,7 +305,8 @@ impl Breaker {
             history.first_failure <= self.last_acked && !health.is_some_and(|health| health.was_in_outage(*history));
     }
 
-    /// Notes that a record with this history has got through.
+    /// Records that a previously failed record has succeeded. If it first failed during its function's last outage,
+    /// this confirms that the outage was real and not a run of poison records.
     pub(super) fn on_record_recovered(&mut self, history: FailureHistory) {
         let health = self.functions.iter_mut().find(|health| health.function == history.function);
         if let Some((failures, is_confirmed)) = health.and_then(|health| health.last_outage.as_mut()) {
@@ -282,53 +314,64 @@ impl Breaker {
         }
     }
 
-    /// Whether a record with this history is probably poison.
+    /// Returns whether the record with this `history` is probably poison, because its function has since succeeded for
+    /// another call.
     pub(super) fn is_suspected_poison(&self, history: FailureHistory) -> bool {
         self.functions.iter().any(|health| health.function == history.function && health.is_suspected_poison(history))
     }
 
-    /// Whether a success could change anything.
+    /// Returns whether some function has a failure that no success has followed yet. If not, successes need not be
+    /// reported.
     pub(super) fn awaits_success(&self) -> bool {
         self.functions.iter().any(|health| health.failure_since_success.is_some())
     }
 
-    /// Whether only probes are delivered.
+    /// Returns whether the breaker is open, so that only probes are delivered.
     pub(super) fn is_open(&self) -> bool {
         self.probes.is_some()
     }
 
-    /// Why the breaker is open. An inferred outage goes first, because its advice also covers a declared one.
+    /// Returns the kind of outage that holds the breaker open, or `None` if it is closed.
+    ///
+    /// An inferred outage takes precedence, because the advice logged for it also covers a declared outage.
     pub(super) fn outage(&self) -> Option<OutageKind> {
         self.streaks().filter_map(FunctionFailureStreak::outage).max()
     }
 
-    /// Whether a function fails for every record.
+    /// Returns whether some function has failed for at least `MIN_OUTAGE_RECORDS` different records in a row.
     pub(super) fn fails_every_record(&self) -> bool {
         self.streaks().any(FunctionFailureStreak::has_many_records)
     }
 
-    /// Notes that a shard is still on its way through remembered acks, behind which new records may follow (A17).
+    /// Restarts the grace period of every streak, because a shard is still skipping records with remembered acks (A17).
+    /// New records that can test the sink may follow the skipped records.
     pub(super) fn on_skipping_acked_records(&mut self, now: Instant) {
         self.functions.iter_mut().filter_map(|health| health.streak.as_mut()).for_each(|streak| streak.grew_at = now);
     }
 
-    /// Whether a function panics for every record (A15).
+    /// Returns whether some function keeps panicking for every record, which means that the process is broken (A15).
     pub(super) fn panics_for_every_record(&self, now: Instant) -> bool {
         self.streaks().any(|streak| streak.panics_for_every_record(now))
     }
 
+    /// Returns which records the stream may deliver now: all while the breaker is closed, and otherwise only probes.
+    /// Starts the next probe if it is due.
     pub(super) fn delivery_filter(&mut self, now: Instant) -> DeliveryFilter {
         self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(self.clock, now))
     }
 
-    /// Notes that the stream delivered a record of a probe.
+    /// Records that the stream delivered a record as part of the current probe.
     pub(super) fn on_probe_delivered(&mut self) {
         if let Some(probes) = &mut self.probes {
             probes.on_delivered();
         }
     }
 
-    /// The gravest streak for which the sink is to blame, with its last symptom.
+    /// Returns the most severe failure streak that is attributed to the sink, with its last symptom. A streak that
+    /// pauses delivery ranks first, and then the longest streak.
+    ///
+    /// `has_unsettled` is whether the subscription has records in flight. Without any, a streak is reported only for
+    /// `FAILURE_RETENTION` after its last failure.
     pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<(SinkFailure, FailureSymptom)> {
         let failures =
             self.streaks().filter_map(|streak| Some((streak.sink_failure(has_unsettled, now)?, streak.last_symptom)));

@@ -1,42 +1,44 @@
-//! The one rule of evidence (B3): pure.
+//! Defines which successes count as evidence that a function works (B3). The logic is pure.
 //!
-//! **A success shows that a function works only if it is a success of that function, in a call that began after the
-//! failure in question.** So a subscription counts its failures on a logical clock, and each call notes the [`FailureTick`] at
-//! which it begins.
+//! **A success shows that a function works only if that same function succeeded, in a call that started after the
+//! failure in question.** To order calls and failures, a subscription counts its failures on a logical clock, and each
+//! call records the [`FailureTick`] at which it starts.
 //!
-//! **The library knows only the calls that it makes.** All other code is one [`UserFunction::Program`] for each stage. Its
-//! call for a record begins at the delivery at the earliest, and has succeeded once the whole record reaches a later
-//! stage or is acknowledged.
+//! **The library can observe only the calls that it makes itself.** All other user code counts as one
+//! [`UserFunction::Program`] per stage. Its call for a record is taken to start at the delivery, which is the earliest
+//! possible time. The call has succeeded once the whole record reaches a later stage or is acknowledged.
 
 use crate::state::progress::stage::{ResequenceStage, StepId};
 
-/// How many failures a subscription has counted. A failure has the tick that it has caused.
+/// A logical clock value: the number of failures that a subscription has counted. The tick of a failure is the value
+/// just after that failure incremented the clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FailureTick(pub(super) u64);
 
-/// What can fail a record.
+/// Identifies a piece of user code in which a record can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UserFunction {
-    /// The function that the user has given to this step of the library.
+    /// The function that the user passed to this library step.
     Step(StepId),
-    /// The code that settles deliveries of this stage by hand.
+    /// All user code that settles the deliveries of this stage manually.
     Program(ResequenceStage),
 }
 
-/// A call that a step of the library makes.
+/// A call of the user's function by a library step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StepCall {
     pub(crate) step: StepId,
     pub(crate) start_tick: FailureTick,
 }
 
-/// Something that has succeeded, each with the tick before which its call cannot have begun.
+/// A success reported to the breaker. Each variant holds the earliest tick at which the successful call can have
+/// started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ObservedSuccess {
     Call(UserFunction, FailureTick),
-    /// A whole record has reached this stage.
+    /// A whole record reached this stage.
     Arrival(ResequenceStage, FailureTick),
-    /// A whole record or a set is acknowledged.
+    /// A whole record or an `AckSet` was acknowledged.
     Ack(FailureTick),
 }
 
@@ -47,7 +49,10 @@ impl From<StepCall> for ObservedSuccess {
 }
 
 impl ObservedSuccess {
-    /// When the call began, if this is a success of that function.
+    /// Returns the tick at which the call started if this counts as a success of `function`, and `None` otherwise.
+    ///
+    /// An arrival is a success of the manually settling code in all earlier stages, and an ack is a success of that
+    /// code in every stage.
     pub(super) fn start_tick_for(self, function: UserFunction) -> Option<FailureTick> {
         match (self, function) {
             (Self::Call(own, start_tick), _) if own == function => Some(start_tick),
@@ -58,22 +63,23 @@ impl ObservedSuccess {
     }
 }
 
-/// The failures of a record in one function.
+/// The failure history of one record in one function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FailureHistory {
     pub(crate) function: UserFunction,
     pub(super) first_failure: FailureTick,
-    /// The last failure that counted towards an outage.
+    /// The tick of the last failure that counted towards an outage.
     pub(crate) last_failure: FailureTick,
-    /// The function was known to work when the current attempt began. A call that hangs in an outage may fail only
-    /// after later ones have succeeded.
+    /// Whether the function had already been shown to work when the current attempt started. The start is what matters,
+    /// because a call that hangs during an outage may fail only after later calls have succeeded.
     pub(super) has_later_success: bool,
-    /// By then, a record that was delivered after the first failure had been acknowledged.
+    /// Whether a record delivered after `first_failure` had been acknowledged when the current attempt started.
     pub(super) has_later_ack: bool,
 }
 
 impl FailureHistory {
-    /// The history of a record that other evidence shows to be poison: every call has begun after its first failure.
+    /// Returns a history for a record that other evidence shows to be poison. Its first failure is at tick 0, so every
+    /// call counts as having started after it.
     pub(crate) fn for_poison(step: StepId) -> Self {
         Self {
             function: UserFunction::Step(step),

@@ -1,26 +1,27 @@
-//! Detects an outage that concerns only one shard (B2): pure, with the time passed in. Only the log depends on this.
+//! Detects an outage that affects only one shard (B2). The result is used only for a log warning. The logic is pure:
+//! callers pass the time in.
 //!
-//! Failures from a single shard prove nothing, because the probes of a real outage may all come from one shard. So the
-//! function must also have succeeded for another shard, by the rule of [`evidence`](super::evidence).
+//! Failures from a single shard prove nothing by themselves, because the probes of a real outage may all come from one
+//! shard. So the function must also have succeeded for another shard, as defined in [`evidence`](super::evidence).
 
 use tokio::time::{Duration, Instant};
 
 use crate::state::failures::evidence::{FailureTick, ObservedSuccess, UserFunction};
 
-/// How long the shard has to keep failing.
+/// How long the shard must keep failing before it is reported.
 const MIN_DURATION: Duration = Duration::from_secs(10);
 
-/// Where an `unavailable` answer comes from.
+/// The function and shard that an `unavailable` result came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FailureSource {
     pub(crate) function: UserFunction,
     /// The serial number of the shard.
     pub(crate) shard: usize,
-    /// The shard's count of acks, so that an ack starts a new run.
+    /// The shard's ack count. It is part of the source so that any ack starts a new run.
     pub(crate) acked: u64,
 }
 
-/// Consecutive `unavailable` answers from one source.
+/// A run of consecutive `unavailable` results from one source.
 #[derive(Debug)]
 struct UnavailableRun {
     source: FailureSource,
@@ -29,12 +30,13 @@ struct UnavailableRun {
     works_for_others: bool,
 }
 
-/// Tracks whether the `unavailable` answers of a subscription all concern one shard.
+/// Tracks whether a subscription's `unavailable` results all come from one shard.
 #[derive(Debug, Default)]
 pub(crate) struct FailingShardDetector(Option<UnavailableRun>);
 
 impl FailingShardDetector {
-    /// Records an `unavailable` answer. Returns whether the function keeps failing for only this shard.
+    /// Records an `unavailable` result. Returns `true` if the function has failed for only this shard for at least
+    /// [`MIN_DURATION`], and has meanwhile succeeded for another shard.
     pub(crate) fn on_unavailable(&mut self, source: FailureSource, tick: FailureTick, now: Instant) -> bool {
         self.0.take_if(|run| run.source != source);
         let run =
@@ -42,7 +44,8 @@ impl FailingShardDetector {
         run.works_for_others && now - run.since >= MIN_DURATION
     }
 
-    /// Records a success for the shard with this serial number.
+    /// Records a success for the shard with the serial number `shard`. A success of the failing function ends the run
+    /// if it is for the failing shard. For another shard, it can show that the function works there.
     pub(crate) fn on_success(&mut self, shard: usize, success: ObservedSuccess) {
         let Some(run) = &mut self.0 else { return };
         match success.start_tick_for(run.source.function) {

@@ -1,27 +1,31 @@
-//! The pauses of `handle` between the attempts of a record (A7): pure, with the time passed in.
+//! The retry delays that `handle` uses between the attempts of a record (A7). The logic is pure: callers pass the time
+//! in.
 //!
-//! **Without jitter, records that have failed together come back together,** and exceed the limit of their sink again.
-//! Limited attempts keep their pauses all the same, because those say how long an outage may last.
+//! **Without jitter, records that failed together are retried together,** and overload their sink again. With
+//! `max_attempts` there is still no jitter, because the delays then determine how long an outage a record survives.
 //!
-//! **Records that never succeed fall into step again.** Otherwise some redelivery would always be near, and a program
-//! that ends once its stream is idle would never end.
+//! **Records that never succeed are synchronized again, and retried in rounds.** Otherwise some redelivery would always
+//! be due soon, and a program that exits once its stream is idle would never exit.
 
 use tokio::time::{Duration, Instant};
 
 use crate::{config::redelivery::RetrySettings, util::backoff::Jitter};
 
-/// The number of the first pause of a record that has jitter.
+/// The first attempt whose retry delay is jittered.
 const FIRST_JITTERED_ATTEMPT: u32 = 3;
 
-/// See the module.
+/// Computes jittered retry delays, and aligns the retries of records that keep failing.
 #[derive(Debug, Default)]
 pub(crate) struct JitteredBackoff {
-    /// When the records that are in step come back next.
+    /// When the next round of synchronized retries is due.
     next_round_at: Option<Instant>,
 }
 
 impl JitteredBackoff {
-    /// The pause after this many attempts. `retries_help`: a retry of some record has succeeded lately.
+    /// Returns the delay before the next attempt of a record that has failed `attempts` times.
+    ///
+    /// `has_recent_recovery` is whether any record has recently succeeded on a retry. If not, a record whose backoff
+    /// has stopped growing joins the next synchronized round instead of getting jitter.
     pub(crate) fn delay_after(
         &mut self,
         attempts: u32,
@@ -42,11 +46,16 @@ impl JitteredBackoff {
         delay.max(retries.initial_backoff)
     }
 
-    /// A pause from the second half of the `longest` one, which ends with the next round or leads to the one after it.
+    /// Returns the delay until the next round of synchronized retries, and schedules a round `max_delay` from now if
+    /// none is pending.
+    ///
+    /// The delay is at least half of `max_delay`. If the round is nearer than that, the record misses it and joins a
+    /// later round.
     fn delay_until_round(&mut self, max_delay: Duration, now: Instant) -> Duration {
         let round = match self.next_round_at {
             Some(round) if now < round => round,
-            // Counted from the last round, a slow failure would shorten the time in which the stream is idle.
+            // Count from now and not from the last round. Otherwise a call that is slow to fail would shorten the time
+            // for which the stream is idle.
             _ => now + max_delay,
         };
         self.next_round_at = Some(round);

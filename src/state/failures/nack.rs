@@ -1,13 +1,16 @@
-//! What becomes of a record that is not acknowledged: pure. [`decide`] is the only place that decides a retry: for
-//! whole records and parts, for redeliveries and retries in place, and for dead letters that were not written.
+//! Decides what happens to a record that is not acknowledged. The logic is pure.
 //!
-//! **A record counts as attempted only once a handler has received it.** One that an adapter buffered keeps the
-//! attempts it had before, so it never becomes a dead letter that no handler saw.
+//! [`decide`] is the only place that decides on a retry. It covers whole records and parts, redeliveries and in-place
+//! retries, and dead letters that could not be written.
 //!
-//! **A rejected record has one rule with a record whose attempts are spent,** also if its attempts have no limit.
+//! **An attempt counts only once a handler has received the record.** A record that an adapter only buffered keeps its
+//! previous attempt count, so a record that no handler saw never becomes a dead letter.
 //!
-//! **With `resume_from`, a dead letter is written even while its shard drains.** The next owner begins behind the
-//! position of the sink, which may have passed the record. So it is under `handle`, which promises its dead letters.
+//! **A rejected record is treated like a record that has exhausted its attempts,** even if attempts are unlimited.
+//!
+//! **With `resume_from`, a dead letter is written even while its shard drains.** The next owner starts after the sink's
+//! position, which may already have passed the record. The same applies under `handle`, which guarantees that its dead
+//! letters are written.
 
 use std::time::Duration;
 
@@ -16,38 +19,39 @@ use crate::{
     state::{failures::streak::FailureSymptom, progress::assignment::Assignment},
 };
 
-/// Why a record is not acknowledged.
+/// The reason why a record is not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Nack {
-    /// The attempt has failed. The next one follows after this pause, or after the usual one.
+    /// The attempt failed. The next attempt follows after the given delay, or after the normal backoff for `None`.
     Retry(Option<Duration>),
-    /// The library has cancelled the call at its timeout.
+    /// The library cancelled the call because it timed out.
     TimedOut,
-    /// The call has panicked (A15).
+    /// The call panicked (A15).
     Panicked,
-    /// The sink is down.
+    /// The handler reported that the sink is down.
     Unavailable,
-    /// No attempt can succeed.
+    /// The handler reported that no attempt can succeed.
     Reject,
-    /// The delivery was dropped, which decides nothing about the record.
+    /// The delivery was dropped without an outcome.
     Dropped,
-    /// No handler has received the delivery.
+    /// No handler received the delivery.
     Unseen,
     /// The record is older than `max_age` (A8).
     TooOld(TooOld),
-    /// The write of the record's dead letter has failed, and may succeed later.
+    /// Writing the record's dead letter failed, but may succeed later.
     DeadLetterFailed,
     /// The destination will never accept the record's dead letter.
     DeadLetterRefused,
 }
 
 impl Nack {
-    /// The pause that was asked for.
+    /// Returns the retry delay that the user requested, if any.
     pub(crate) fn requested_delay(self) -> Option<Duration> {
         if let Self::Retry(delay) = self { delay } else { None }
     }
 
-    /// What the failure says about its cause. None if no attempt has failed, or if the record gets no other.
+    /// Returns the kind of failure to report to the circuit breaker. Returns `None` if no attempt failed, or if the
+    /// record will not be retried in any case.
     pub(crate) fn symptom(self) -> Option<FailureSymptom> {
         match self {
             Self::Retry(_) | Self::Dropped => Some(FailureSymptom::Error),
@@ -59,37 +63,41 @@ impl Nack {
     }
 }
 
-/// What becomes of a nacked record.
+/// The action to take for a nacked record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disposition {
-    /// The record gets another attempt here, after this pause.
+    /// This instance retries the record after the given delay.
     Redeliver(Duration),
     /// The record is settled once its dead letter is written.
     DeadLetter,
-    /// The record is settled once the stream has yielded an error that carries it.
+    /// The stream yields the record inside an error. That settles the record, unless
+    /// `SubscriptionContext::keeps_error_records_unsettled` applies.
     Error,
-    /// The record is settled at once.
+    /// The record is settled immediately.
     Skip,
-    /// The record stays unsettled, for the next owner of its shard. `is_given_up`: it would have had no other attempt
-    /// here.
+    /// The record stays unsettled, for the shard's next owner. `is_given_up` is `true` if this instance would not have
+    /// retried it.
     NextOwner { is_given_up: bool },
-    /// The record's generation is over, so the nack has no effect.
+    /// The record's generation has ended, so the nack has no effect.
     Stale,
 }
 
 impl Disposition {
-    /// Whether the record has attempts left, here or at the next owner.
+    /// Returns whether the record has attempts left, either on this instance or for the next owner.
     pub(crate) fn is_retry(self) -> bool {
         matches!(self, Self::Redeliver(_) | Self::NextOwner { is_given_up: false })
     }
 
-    /// Whether this instance deals with the record.
+    /// Returns whether this instance remains responsible for the record.
     pub(crate) fn is_local(self) -> bool {
         !matches!(self, Self::NextOwner { .. } | Self::Stale)
     }
 }
 
-/// What becomes of a record after the attempts that count, while its shard is delivered (A7, A8).
+/// Decides what happens to a nacked record, assuming that its shard is still being delivered (A7, A8). `attempts` is
+/// the number of attempts that count towards `max_attempts`.
+///
+/// Pass the result to [`apply_assignment`] to account for a shard that is draining or lost.
 pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {
     let retries = &settings.retries;
     let is_exhausted = retries.max_attempts.is_some_and(|max_attempts| attempts >= max_attempts);
@@ -105,8 +113,11 @@ pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposit
     }
 }
 
-/// What becomes of a record under this assignment, if `local` is what [`decide`] says (B1). `drain_awaits_dead_letters`: a drain
-/// waits for dead letters.
+/// Adjusts `decided`, the result of [`decide`], for the shard's current `assignment` (B1).
+///
+/// A nack on a revoked shard has no effect. A shard that no longer delivers leaves the record to its next owner, with
+/// two exceptions: a skip still applies, and so does a dead letter if the drain waits for dead letters
+/// (`awaits_dead_letters`) and the delivery was not merely dropped.
 pub(crate) fn apply_assignment(
     assignment: Assignment,
     nack: Nack,

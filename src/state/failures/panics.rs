@@ -1,4 +1,4 @@
-//! What becomes of a panic in a function that the library has called with records (A15).
+//! Handles a panic in a user function that the library called with records (A15).
 
 use std::{any::Any, panic::resume_unwind};
 
@@ -8,33 +8,36 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 
-/// The log target that users' filters name. A target stays when its module moves.
+/// The log target. It is fixed because users' log filters refer to it, even if this module moves.
 const LOG_TARGET: &str = "kinesis_stream::state::panics";
 
 /// The payload of a panic.
 pub(crate) type PanicPayload = Box<dyn Any + Send>;
 
-/// A call that has panicked.
+/// Describes a call that panicked.
 #[derive(Debug)]
 pub(crate) struct PanickedCall<'a> {
     pub(crate) shard: &'a ShardId,
-    /// The first record of the call.
+    /// The first record passed to the call.
     pub(crate) first: ExtendedSequenceNumber,
-    /// The last record of a call with several.
+    /// The last record passed to the call, or `None` if the call had a single record.
     pub(crate) last: Option<ExtendedSequenceNumber>,
-    /// The function panics for every record.
+    /// Whether the circuit breaker has found that the function panics for every record.
     pub(crate) panics_for_every_record: bool,
 }
 
+/// How to handle a caught panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PanicAction {
     FailCall,
-    /// The panic goes on, because its record could never be given up.
+    /// Rethrow the panic, because without `max_attempts` and dead letters the record could never be given up.
     RethrowUnconfigured,
-    /// The panic goes on, because only a new process can work again.
+    /// Rethrow the panic, because the process is broken and only a restart can help.
     RethrowBroken,
 }
 
+/// Decides whether a panic only fails its call or is rethrown. It only fails the call if the record can eventually
+/// become a dead letter, and the function does not panic for every record.
 fn panic_action(retries: &RetrySettings, panics_for_every_record: bool) -> PanicAction {
     if retries.max_attempts.is_none() || !retries.has_dead_letters() {
         PanicAction::RethrowUnconfigured
@@ -45,21 +48,24 @@ fn panic_action(retries: &RetrySettings, panics_for_every_record: bool) -> Panic
     }
 }
 
+/// Converts a panic payload into a nack reason that contains the panic message.
 fn panic_reason(panic: &PanicPayload) -> NackReason {
     let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     NackReason::from_message(format_args!("panicked: {}", message.unwrap_or("its payload is no text")))
 }
 
-/// Logs a panic, and returns it as the reason of a failed call.
+/// Logs a panic, and returns it as the nack reason for the failed call.
+///
+/// A panic that fails a batch is not logged, because halving will find the record that caused it.
 ///
 /// # Panics
 ///
-/// Resumes the panic if it is to go on.
+/// Rethrows the panic if `max_attempts` or dead letters are not configured, or if the function panics for every record.
 #[cold]
 pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>, panic: PanicPayload) -> NackReason {
     let (action, reason) =
         (panic_action(&context.settings.retries, call.panics_for_every_record), panic_reason(&panic));
-    // A batch is halved until its record is found.
+    // The batch will be halved, and the panic logged once a single record causes it.
     if action == PanicAction::FailCall && call.last.is_some() {
         return reason;
     }
@@ -74,8 +80,8 @@ pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>
              succeeded, as after a poisoned lock. The panic goes on"
         }
     };
-    // A parallel call may still compute when `main` returns, and tokio panics at its next timer. Its record is not to
-    // blame, and no setting would help.
+    // Log nothing once the subscription is over. A parallel call may still be running when `main` returns, and tokio
+    // then panics at the call's next timer. The record is not at fault, and no setting would help.
     if !context.lifecycle.is_over() {
         tracing::error!(
             target: LOG_TARGET,

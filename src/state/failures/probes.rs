@@ -1,10 +1,12 @@
-//! Which records are delivered while the circuit breaker is open (B2): pure, with the time passed in.
+//! Selects the records to deliver while the circuit breaker is open (B2). The logic is pure: callers pass the time in.
 //!
-//! **Probes follow the clock, not their verdicts.** A probe may never get one: it can wait behind its key, or in a
-//! chunk that fills by count. So probes grow until a verdict arrives.
+//! **Probes are scheduled by time, and do not wait for the previous probe's outcome.** A probe may never get an
+//! outcome: it can wait behind its key, or in a chunk that fills by count. So the probe size grows until an outcome
+//! arrives.
 //!
-//! **Failed and new records take turns.** In one batch, the failed ones would fail the new ones, too. Even a declared
-//! outage tries a new record now and then: the sink may be unavailable for one record alone.
+//! **Probes alternate between failed records and new records.** In the same batch, the failed records would make the
+//! new records fail too. Even a declared outage occasionally tries a new record, because the sink may be unavailable
+//! for just one record.
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Duration, Instant};
@@ -14,38 +16,41 @@ use crate::{
     state::failures::evidence::FailureTick,
 };
 
-/// Which records the stream may deliver.
+/// Specifies which records the stream may deliver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryFilter {
     pub(crate) allows_new: bool,
     pub(crate) allows_redeliveries: bool,
-    /// None if the breaker is closed.
+    /// When the next probe is due. `None` if the breaker is closed.
     pub(crate) next_probe_at: Option<Instant>,
 }
 
 impl DeliveryFilter {
+    /// The filter for a closed breaker, which allows every record.
     pub(super) const ALL: Self = Self { allows_new: true, allows_redeliveries: true, next_probe_at: None };
 }
 
-/// See the module.
+/// The schedule and size of the probes during one outage.
 #[derive(Debug)]
 pub(super) struct OutageProbes {
     backoff: ExponentialBackoff,
     next_at: Instant,
-    /// The records of the current probe, and how many of them are not delivered yet.
+    /// The number of records in the current probe. `remaining` of them have not been delivered yet.
     size: usize,
     remaining: usize,
     has_failed: bool,
     turn: u64,
-    /// When the current probe began. None before the first one.
+    /// The tick at which the current probe started. `None` before the first probe.
     start_tick: Option<FailureTick>,
-    /// When the handler said that the sink is unavailable, if that was the last failure.
+    /// The time of the last failure, if that failure was an `unavailable` result.
     declared_at: Option<Instant>,
 }
 
 impl OutageProbes {
+    /// Creates the schedule for a breaker that has just opened. The first probe is due after the initial backoff, and
+    /// `seed` seeds the jitter.
     pub(super) fn new(seed: u64, now: Instant) -> Self {
-        // Jitter adds up to the pause itself.
+        // Jitter can double a delay, so the base delay is capped at half of the maximum.
         let backoff =
             ExponentialBuilder::new().with_min_delay(INITIAL_OUTAGE_BACKOFF).with_max_delay(MAX_OUTAGE_BACKOFF / 2);
         let mut backoff = backoff.without_max_times().with_jitter().with_jitter_seed(seed).build();
@@ -53,13 +58,18 @@ impl OutageProbes {
         Self { backoff, next_at, size: 1, remaining: 0, has_failed: true, turn: 0, start_tick: None, declared_at: None }
     }
 
-    /// Notes a failure. Returns the time until the next probe.
+    /// Records a failure, and returns the time until the next probe. `is_declared` is whether the handler reported the
+    /// sink as `unavailable`.
     pub(super) fn on_failure(&mut self, is_declared: bool, now: Instant) -> Duration {
         self.has_failed = true;
         self.declared_at = is_declared.then_some(now);
         self.next_at - now
     }
 
+    /// Returns which records the stream may deliver now, and starts the next probe if it is due.
+    ///
+    /// In a declared outage, every fourth probe uses new records, and the others use redeliveries. In an inferred
+    /// outage, the two kinds alternate.
     pub(super) fn delivery_filter(&mut self, clock: FailureTick, now: Instant) -> DeliveryFilter {
         let is_declared = self.declared_at.is_some();
         if now >= self.next_at {
@@ -67,7 +77,7 @@ impl OutageProbes {
             self.start_tick = Some(clock);
         }
         let takes_new = if is_declared { self.turn.is_multiple_of(4) } else { !self.turn.is_multiple_of(2) };
-        // After the longest pause, no failed record is left to probe with.
+        // No failure within the maximum backoff means that no failed record is left to probe with.
         let has_no_redeliveries = self.declared_at.is_some_and(|at| now - at > MAX_OUTAGE_BACKOFF);
         DeliveryFilter {
             allows_new: self.remaining > 0 && (takes_new || has_no_redeliveries),
@@ -76,17 +86,20 @@ impl OutageProbes {
         }
     }
 
-    /// Whether a call that began at this tick is one of the current probe.
+    /// Returns whether a call that started at `start_tick` belongs to the current probe.
     pub(super) fn includes(&self, start_tick: FailureTick) -> bool {
         self.start_tick.is_some_and(|probe| probe <= start_tick)
     }
 
-    /// Notes that the stream has delivered a record of the current probe.
+    /// Records that the stream delivered a record of the current probe.
     pub(super) fn on_delivered(&mut self) {
         self.remaining = self.remaining.saturating_sub(1);
     }
 
-    /// Begins the next probe. After a failed one it has at most `largest` records.
+    /// Starts the next probe, and schedules the probe after it.
+    ///
+    /// The size doubles if the previous probe was delivered in full. It is capped at `max_size` if there was a failure
+    /// since the previous probe started.
     fn start_next(&mut self, max_size: usize, now: Instant) {
         let grown = if self.remaining == 0 { self.size.saturating_mul(2) } else { self.size };
         self.size = if self.has_failed { grown.min(max_size) } else { grown };

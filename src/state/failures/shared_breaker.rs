@@ -1,5 +1,5 @@
-//! The [`Breaker`] of a subscription, shared by its deliveries and its stream. While nothing fails, it costs a record
-//! only loads of a flag and of the clock.
+//! The subscription's [`Breaker`], shared by its deliveries and its stream. While nothing fails, the only cost per
+//! record is atomic loads of a flag and of the logical clock.
 
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
@@ -27,23 +27,25 @@ use crate::{
     util::{backoff::Jitter, mutex::lock},
 };
 
-/// Puts the breaker behind a lock, which an ack takes only after a failure. [`Breaker`] documents the methods.
+/// Wraps the [`Breaker`] in a lock, which an ack takes only after a failure. Most methods delegate to [`Breaker`], and
+/// are documented there.
 #[derive(Debug)]
 pub(crate) struct SharedBreaker {
-    /// Copies of what the breaker says, which change only under its lock.
+    /// Lock-free copies of the breaker's `awaits_success` and `clock`. They are written only under the breaker's lock.
     ///
     /// `Relaxed` suffices. A stale copy can only be read concurrently with a change of the breaker. It has the same
     /// effect as if the ack or the start of the call had come just before that change.
     awaits_success: AtomicBool,
     clock: AtomicU64,
     breaker: Mutex<Breaker>,
-    /// For the pauses before retries.
+    /// The source of jitter for retry delays.
     pub(crate) jitter: Jitter,
     backoff: Mutex<JitteredBackoff>,
 }
 
 impl SharedBreaker {
-    /// The names seed the jitter, so that instances probe at different times.
+    /// Creates a closed breaker. `owner` and `stream` seed the jitter, so that different instances probe at different
+    /// times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
         let breaker = Breaker::new(settings.pause_on_outage, settings.outage_grace(), seed);
@@ -56,7 +58,7 @@ impl SharedBreaker {
         }
     }
 
-    /// The tick of a call that begins now.
+    /// Returns the start tick for a call that starts now.
     #[inline]
     pub(crate) fn current_tick(&self) -> FailureTick {
         FailureTick(self.clock.load(Relaxed))
@@ -76,7 +78,7 @@ impl SharedBreaker {
         self.update(|breaker| breaker.on_failure(attempt, history, reason, Instant::now()))
     }
 
-    /// See [`JitteredBackoff::delay_after`].
+    /// Returns the jittered delay before a record's next attempt. See [`JitteredBackoff::delay_after`].
     pub(crate) fn jittered_delay(&self, attempts: u32, retries: &RetrySettings, has_recent_recovery: bool) -> Duration {
         lock(&self.backoff).delay_after(attempts, (retries, &self.jitter), has_recent_recovery, Instant::now())
     }
@@ -85,6 +87,7 @@ impl SharedBreaker {
         self.update(|breaker| breaker.on_success(success, Instant::now()))
     }
 
+    /// Runs `change` on the locked breaker, and refreshes the lock-free copies before releasing the lock.
     fn update<R>(&self, change: impl FnOnce(&mut Breaker) -> R) -> R {
         let mut breaker = lock(&self.breaker);
         let result = change(&mut breaker);
@@ -107,6 +110,8 @@ impl SharedBreaker {
         lock(&self.breaker).is_suspected_poison(history)
     }
 
+    /// Returns which records the stream may deliver now. Takes the lock only if a failure is awaiting a success, since
+    /// the breaker is otherwise closed.
     #[inline]
     pub(crate) fn delivery_filter(&self, now: Instant) -> DeliveryFilter {
         if self.awaits_success() { lock(&self.breaker).delivery_filter(now) } else { DeliveryFilter::ALL }

@@ -1,5 +1,5 @@
-//! The failures of one function between two of its successes, and what they mean for an attempt (B2, B3, A15): pure,
-//! with the time passed in.
+//! Tracks the failures of one function between two of its successes, and decides whether they indicate an outage (B2,
+//! B3, A15). The logic is pure: callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 
@@ -12,48 +12,52 @@ use crate::{
     status::{stall::OutageKind, stats::SinkFailure},
 };
 
-/// How many different records fail in a row before the function or the process is to blame.
+/// The number of different records that must fail in a row before the failures are attributed to the function or the
+/// process, rather than to the records.
 pub(crate) const MIN_OUTAGE_RECORDS: u64 = 10;
 
-/// How long a leftover may fail while no other record is tried (A17). Probes with new records are closer together.
+/// How long an inherited unsettled record may keep failing while no other record is tried (A17). Probes with new
+/// records occur more often than this.
 const INHERITED_UNSETTLED_GRACE: Duration = Duration::from_secs(10);
 
-/// What a failure says about its cause.
+/// The kind of a failure, as a hint at its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureSymptom {
     /// An error, a nack or a drop.
     Error,
-    /// The handler says that the sink is unavailable.
+    /// The handler reported that the sink is unavailable.
     Unavailable,
-    /// The library has cancelled the call, which is never clearly the fault of its record.
+    /// The library cancelled the call at its timeout. That is never clearly the record's fault.
     Timeout,
     Panic,
 }
 
-/// See the module.
+/// An unbroken run of failures of one function.
 #[derive(Debug)]
 pub(super) struct FunctionFailureStreak {
-    /// The first failure.
+    /// The tick of the first failure. `since` is its time.
     pub(super) first_failure: FailureTick,
     pub(super) since: Instant,
-    /// How many different records have failed, apart from leftovers (A17).
+    /// The number of different records that have failed, excluding inherited unsettled records (A17).
     records: u64,
-    /// When a record last failed for the first time, or remembered acks last kept new records from being tried.
+    /// When a record last failed for the first time, or when skipping remembered acks last kept new records from being
+    /// tried. The grace period starts here.
     pub(super) grew_at: Instant,
-    /// For how long after `grew_at` a failure may be that of an outage, unless the circuit breaker is open.
+    /// How long after `grew_at` a failure may still be attributed to an outage. Its end does not close an open circuit
+    /// breaker.
     grace_period: Duration,
-    /// How many of these have panicked, and when they became too many.
+    /// How many of `records` panicked. `broken_at` is when that count reached [`MIN_OUTAGE_RECORDS`].
     panics: u64,
     broken_at: Option<Instant>,
-    /// The last failure.
+    /// The time of the last failure. `reason` and `last_symptom` describe the same failure.
     failed_at: Instant,
     reason: NackReason,
     pub(super) last_symptom: FailureSymptom,
-    /// When a handler last said that the sink is unavailable.
+    /// When a handler last reported that the sink is unavailable.
     declared_at: Option<Instant>,
-    /// A record kept its last attempt, because nothing showed that the function works.
+    /// Whether some record's last attempt was not counted, because no success had shown that the function works.
     has_exempted_last_attempt: bool,
-    /// The failure that has opened the circuit breaker.
+    /// The tick and time of the failure that opened the circuit breaker, if any.
     opened: Option<(FailureTick, Instant)>,
 }
 
@@ -76,7 +80,7 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Notes a failure, of this many records that have not failed in the streak before.
+    /// Records a failure. `new_records` is the number of failed records that had not failed earlier in this streak.
     pub(super) fn record_failure(
         &mut self,
         symptom: FailureSymptom,
@@ -102,7 +106,10 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Opens the circuit breaker at this failure if the streak calls for that. `infers`: `pause_on_outage` is set.
+    /// Opens the circuit breaker at the failure with this `tick` if the streak indicates an outage.
+    ///
+    /// That is the case after an `unavailable` result, after [`MIN_OUTAGE_RECORDS`] records have panicked, or with
+    /// `pause_on_outage` after that many records have failed in any way.
     pub(super) fn open_if_due(&mut self, pause_on_outage: bool, tick: FailureTick, now: Instant) {
         if self.last_symptom == FailureSymptom::Unavailable
             || self.panics >= MIN_OUTAGE_RECORDS
@@ -116,64 +123,81 @@ impl FunctionFailureStreak {
         self.opened.is_some()
     }
 
-    /// Why the streak has opened the circuit breaker, if it has.
+    /// Returns whether the outage was declared by a handler or inferred, or `None` if this streak has not opened the
+    /// circuit breaker.
     pub(super) fn outage(&self) -> Option<OutageKind> {
         self.is_open().then_some(if self.declared_at.is_some() { OutageKind::Declared } else { OutageKind::Inferred })
     }
 
-    /// Whether the function is taken to be down. Timeouts alone do not pause delivery: the slots limit such calls.
-    /// They count as an outage only for the grace, or ten records that hang would keep a backfill from ending.
+    /// Returns whether the function is considered down: the streak has opened the breaker, or many records have failed
+    /// and the last failure was a timeout.
+    ///
+    /// Timeouts alone do not pause delivery, because the slots already limit such calls. They count as an outage only
+    /// during the grace period. Otherwise ten records that always hang would keep a backfill from ending.
     pub(super) fn is_outage(&self) -> bool {
         let is_in_grace = self.failed_at - self.grew_at < self.grace_period;
         self.is_open() || self.last_symptom == FailureSymptom::Timeout && self.has_many_records() && is_in_grace
     }
 
-    /// Whether the grace period has passed without a new sign of an outage: no record has begun to fail, and no handler
-    /// has declared the sink unavailable. A streak of panics never expires, because it ends the process (A15).
+    /// Returns whether the grace period has passed without a new sign of an outage: no further record has started to
+    /// fail, and no handler has declared the sink unavailable. A streak of panics never expires, because it ends the
+    /// process (A15).
     pub(super) fn has_outlasted_grace(&self) -> bool {
         let last_evidence_at = self.declared_at.map_or(self.grew_at, |declared_at| declared_at.max(self.grew_at));
         self.failed_at - last_evidence_at >= self.grace_period && self.panics < MIN_OUTAGE_RECORDS
     }
 
-    /// Whether so many records have failed in a row that they are hardly all bad.
+    /// Returns whether enough different records have failed in a row that they are unlikely to all be poison.
     pub(super) fn has_many_records(&self) -> bool {
         self.records >= MIN_OUTAGE_RECORDS
     }
 
-    /// Whether the last failure may be that of an outage rather than of its record.
+    /// Returns whether the last failure may have been caused by an outage rather than by its record.
     pub(super) fn is_possible_outage(&self, pause_on_outage: bool) -> bool {
         pause_on_outage
             || self.panics >= MIN_OUTAGE_RECORDS
             || matches!(self.last_symptom, FailureSymptom::Unavailable | FailureSymptom::Timeout)
     }
 
-    /// Whether it takes other records than those at hand to tell poison from an outage (A17).
+    /// Returns whether the records being tried have failed for too long to tell poison from an outage, so that the
+    /// records skipped through remembered acks are needed to test the sink (A17).
     pub(super) fn needs_other_records(&self) -> bool {
-        // Ten new records have failed too, so this is probably an outage, which repeats would not end.
+        // If ten new records have failed too, this is probably an outage, which redelivering the skipped records would
+        // not end. So wait for the full grace period.
         let threshold =
             if self.has_many_records() { self.grace_period } else { self.grace_period.min(INHERITED_UNSETTLED_GRACE) };
         self.last_symptom != FailureSymptom::Unavailable && self.failed_at - self.grew_at >= threshold
     }
 
-    /// Whether the process is broken. The calls that ran at the tenth panic, and some probes, have had their time.
+    /// Returns whether the process is considered broken: [`MIN_OUTAGE_RECORDS`] records have panicked, and no call has
+    /// succeeded for `PANIC_GRACE_PERIOD` since.
+    ///
+    /// That period gives the calls that were running at the tenth panic, and a few probes, time to succeed.
     pub(super) fn panics_for_every_record(&self, now: Instant) -> bool {
         self.broken_at.is_some_and(|at| now - at >= PANIC_GRACE_PERIOD)
     }
 
-    /// Whether a success of the function ends the streak. Only a later call ends an outage that has lasted for a
-    /// second. Until then any call does: of calls that run together, those that fail often end first.
+    /// Returns whether a successful call that started at `start_tick` ends the streak.
+    ///
+    /// Once the breaker has been open for `SAME_CALL_WINDOW` (one second), only a call that started after it opened
+    /// does. Until then any success ends the streak, because among concurrent calls the failures often finish first.
     pub(super) fn is_ended_by(&self, start_tick: FailureTick, now: Instant) -> bool {
         self.opened.is_none_or(|(tick, at)| start_tick >= tick || now - at < SAME_CALL_WINDOW)
     }
 
-    /// The pause of a record that keeps its last attempt. None once no new record has failed for the grace.
+    /// Exempts a record's last attempt from counting, and returns the delay before it is repeated. Returns `None`, so
+    /// that the attempt counts, once no new record has failed for the grace period.
     pub(super) fn exempt_last_attempt(&mut self, backoff: Duration, now: Instant) -> Option<Duration> {
         let delay = exempt_attempt_delay(backoff, now - self.grew_at, self.grace_period)?;
         self.has_exempted_last_attempt = true;
         Some(delay)
     }
 
-    /// The streak, if the sink is to blame for it.
+    /// Describes the streak as a [`SinkFailure`] if it is attributed to the sink, and returns `None` otherwise.
+    ///
+    /// The sink is held responsible if the breaker is open, if many records have failed over more than a single call,
+    /// or if a last attempt was exempted and records are still in flight (`has_unsettled`). With no records in flight,
+    /// the streak is reported only for `FAILURE_RETENTION` after its last failure.
     pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
         if !has_unsettled && now - self.failed_at >= FAILURE_RETENTION {
             return None;
@@ -189,9 +213,11 @@ impl FunctionFailureStreak {
     }
 }
 
-/// The pause of a record that keeps its last attempt and has `waited` for a success. None once the grace is over.
+/// Returns the delay before an exempted last attempt is repeated, given how long the record has `waited` for a success.
+/// Returns `None` once `grace` has elapsed.
 ///
-/// The pause doubles up to a quarter of the grace, because an ordered shard stays stopped for as long after an outage.
+/// The delay doubles with each repeat, but only up to a quarter of `grace`, because an ordered shard stays stopped for
+/// up to one delay after the outage ends.
 fn exempt_attempt_delay(backoff: Duration, waited: Duration, grace: Duration) -> Option<Duration> {
     (waited < grace).then(|| backoff.max(waited.min(grace / 4)).min(grace.saturating_sub(waited)))
 }

@@ -1,9 +1,12 @@
-//! Which drops of deliveries acknowledge nothing under `ack_on_drop()`, because their pipeline is being dropped (A2).
+//! Detects deliveries that are dropped because their whole pipeline is being dropped. Such a drop must not count as an
+//! ack under `ack_on_drop()` (A2).
 //!
-//! A drop of the subscription does not always mean that: `chain`, `select_all` and `for_each_concurrent` drop a stream
-//! that has ended, and their calls go on to finish its last deliveries. A pipeline that is dropped runs nothing but
-//! destructors. So the *teardown* that a drop begins lasts until the task yields, completes an operation of tokio or
-//! reads a payload. Where that is too long, records repeat, and none is lost.
+//! Dropping the subscription does not always mean that the pipeline is being dropped: `chain`, `select_all` and
+//! `for_each_concurrent` drop a stream that has ended, and their calls continue to process its last deliveries.
+//!
+//! A pipeline that is being dropped runs nothing but destructors. So dropping a subscription starts a *teardown*, which
+//! lasts until the task yields, completes a tokio operation or reads a payload. If a teardown lasts too long, records
+//! are repeated, but none is lost.
 
 use std::{
     cell::Cell,
@@ -17,22 +20,24 @@ use tokio::time::{Duration, Instant};
 
 use crate::util::{coop_snapshot::CoopSnapshot, mutex::lock};
 
-/// The longest time for which the mark of a stream's end is trusted. A task without a budget shows no yield.
+/// How long the `CoopSnapshot` taken at the end of a stream is trusted. A time limit is needed because the snapshot
+/// cannot detect a yield in a task that has no cooperative budget.
 const MAX_STREAM_END_AGE: Duration = Duration::from_millis(10);
 
 thread_local! {
-    /// The serial number of the last teardown on this thread, and when that began.
+    /// The serial number of the last teardown on this thread, and the task's cooperative budget when it started.
     static TEARDOWN: Cell<Option<(u64, CoopSnapshot)>> = const { Cell::new(None) };
 }
 
-/// The teardown that is under way on this thread.
+/// Returns the serial number of the teardown in progress on this thread, if any.
 fn current_teardown() -> Option<u64> {
     let teardown = TEARDOWN.get().filter(|(_, mark)| mark.is_current());
-    // One that is over is forgotten, because a later poll could come to the budget of its mark by chance.
+    // Clear a teardown that has ended, because a later poll could match its budget snapshot by chance.
     TEARDOWN.set(teardown);
     teardown.map(|(serial, _)| serial)
 }
 
+/// Starts a teardown on this thread, and returns its unique serial number.
 fn start_teardown() -> u64 {
     static SERIALS: AtomicU64 = AtomicU64::new(0);
     let serial = SERIALS.fetch_add(1, Relaxed);
@@ -40,13 +45,15 @@ fn start_teardown() -> u64 {
     serial
 }
 
-/// Notes that the program is still working on its records.
+/// Ends any teardown on this thread. Called when the program reads a payload, which shows that it is still processing
+/// records.
 #[inline]
 pub(crate) fn end_teardown() {
     TEARDOWN.set(None);
 }
 
-/// How a subscription has yielded its end.
+/// Describes how a subscription's stream ended: by a close, or at the stop position of a bounded read. The latter
+/// carries the time and the task's cooperative budget at that point.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StreamEnd {
     Closed,
@@ -59,6 +66,8 @@ impl StreamEnd {
     }
 }
 
+/// Specifies which dropped deliveries count as abandoned: none, only deliveries dropped during the teardown with this
+/// serial number, or all.
 #[derive(Clone, Copy, Debug, Default)]
 enum AbandonedScope {
     #[default]
@@ -67,31 +76,35 @@ enum AbandonedScope {
     All,
 }
 
-/// The deliveries of one subscription that nobody will handle.
+/// Tracks which deliveries of one subscription are abandoned, meaning that they are dropped without being handled.
 #[derive(Debug, Default)]
 pub(crate) struct AbandonedDeliveries(Mutex<AbandonedScope>);
 
 impl AbandonedDeliveries {
+    /// Treats every delivery that is dropped from now on as abandoned.
     pub(crate) fn abandon_all(&self) {
         *lock(&self.0) = AbandonedScope::All;
     }
 
-    /// Notes the drop of the subscription, which may not have yielded its end.
+    /// Records that the subscription was dropped, and decides which later drops of deliveries count as abandoned.
+    ///
+    /// `end` describes how the stream ended. It is `None` if the stream was dropped before its end, which abandons all
+    /// deliveries.
     pub(crate) fn on_subscription_drop(&self, end: Option<StreamEnd>) {
         let mut abandoned = lock(&self.0);
         *abandoned = match (*abandoned, end) {
             (AbandonedScope::All, _) | (_, None) => AbandonedScope::All,
-            // The combinator that has got the end drops the subscription. That holds only for a bounded read, because
-            // one signal may both close a subscription and drop its pipeline.
+            // The combinator that just received the end of the stream is dropping the subscription. Assume this only
+            // for a bounded read, because one signal may both close a subscription and drop its pipeline.
             (_, Some(StreamEnd::AtStop(time, mark))) if mark.is_current() && time.elapsed() < MAX_STREAM_END_AGE => {
                 AbandonedScope::Nothing
             }
-            // The subscriptions of one pipeline share its teardown.
+            // All subscriptions of one pipeline share the same teardown.
             (_, Some(_)) => AbandonedScope::InTeardown(current_teardown().unwrap_or_else(start_teardown)),
         };
     }
 
-    /// Whether a delivery that is dropped now is abandoned.
+    /// Returns whether a delivery that is dropped now, on this thread, counts as abandoned.
     pub(crate) fn is_drop_abandoned(&self) -> bool {
         match *lock(&self.0) {
             AbandonedScope::Nothing => false,

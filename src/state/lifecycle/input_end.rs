@@ -1,13 +1,14 @@
-//! Tells `handle` that a step such as `take_until` has ended the input of an earlier step (B9).
+//! Signals to `handle` that a combinator such as `take_until` has ended the input of an upstream step (B9).
 //!
-//! The end of a stream comes after its last item, so it cannot reach a step that hangs and takes no more items.
+//! A side channel is needed because the end of a stream follows its last item, so it never reaches a step that hangs
+//! and takes no more items.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-/// What the steps of one subscription have announced.
+/// Counters through which the steps of one subscription announce that their input has ended.
 ///
 /// The counters are `Relaxed` because each is read on its own: they publish no other data and guard no wake-up.
 #[derive(Debug, Default)]
@@ -18,23 +19,26 @@ pub(crate) struct InputEnd {
 }
 
 impl InputEnd {
+    /// Returns whether any step has announced that its input has ended.
     #[inline]
     pub(crate) fn is_announced(&self) -> bool {
         self.ended_steps.load(Relaxed) > 0
     }
 
-    /// How many items those steps still have.
+    /// Returns how many items are still held by the steps whose input has ended.
     pub(crate) fn pending_items(&self) -> usize {
         self.pending_items.load(Relaxed)
     }
 
-    /// Changes for as long as one of those steps has items and is polled.
+    /// Returns a counter that keeps changing as long as a step whose input has ended still holds items and is being
+    /// polled.
     pub(crate) fn busy_polls(&self) -> usize {
         self.busy_polls.load(Relaxed)
     }
 }
 
-/// The announcement of one step. Dropping it withdraws it, because the program may read on with another pipeline.
+/// One step's announcement that its input has ended. Dropping the guard withdraws the announcement, because the program
+/// may continue reading with another pipeline.
 #[derive(Debug)]
 pub(crate) struct InputEndGuard {
     end: Arc<InputEnd>,
@@ -42,6 +46,7 @@ pub(crate) struct InputEndGuard {
 }
 
 impl InputEndGuard {
+    /// Announces that a step's input has ended, and that the step still holds `items` items.
     pub(crate) fn new(end: &Arc<InputEnd>, items: usize) -> Self {
         end.ended_steps.fetch_add(1, Relaxed);
         end.pending_items.fetch_add(items, Relaxed);

@@ -11,30 +11,34 @@ use crate::{
     wire::{aggregate::UserRecords, envelope, hash_keys::ShardHashRange},
 };
 
-/// See the module. It has at least one entry: a record without user records has to be settled as well.
+/// A cursor over the user records of one aggregated record.
+///
+/// It has at least one entry, because an aggregated record without user records must be settled too.
 #[derive(Debug)]
 pub(super) struct OpenAggregate {
     sequence_number: SequenceNumber,
     arrived_at: Option<i64>,
     user_records: UserRecords,
-    /// The sub-sequence number of the next entry, and how many entries are left.
+    /// The sub-sequence number of the next entry. `remaining` is the number of entries left.
     next: u64,
     remaining: u64,
 }
 
-/// How many entries an aggregated record has, with this many user records.
+/// Returns the number of page entries for an aggregated record with `user_records` user records. An empty aggregated
+/// record still has one entry, so that it gets settled.
 pub(super) fn entry_count(user_records: u64) -> u64 {
     user_records.max(1)
 }
 
-/// Whether a user record of this aggregated record does not belong to these hash keys.
+/// Returns whether the aggregated `record` contains a user record whose hash key is outside `hash_keys`.
 pub(super) fn has_foreign_records(record: &RecordView, hash_keys: ShardHashRange) -> bool {
     UserRecords::new(&record.data)
         .any(|user| !hash_keys.contains_record(&user.partition_key, user.explicit_hash_key.as_deref()))
 }
 
 impl OpenAggregate {
-    /// A record with this many user records, without those before `first`.
+    /// Opens an aggregated `record` that contains `user_records` user records, and skips to the sub-sequence number
+    /// `first`.
     pub(super) fn new(sequence_number: SequenceNumber, record: &RecordView, user_records: u64, first: u64) -> Self {
         let mut open = Self {
             sequence_number,
@@ -55,7 +59,8 @@ impl OpenAggregate {
         self.remaining
     }
 
-    /// The next entry. A user record is foreign if it does not belong to these hash keys.
+    /// Removes and returns the next entry. A user record whose hash key is outside `hash_keys` is returned as
+    /// [`PageEntry::Foreign`].
     pub(super) fn take(&mut self, hash_keys: Option<ShardHashRange>) -> PageEntry {
         let sub_sequence_number = self.next;
         self.next += 1;

@@ -12,9 +12,10 @@ use crate::{
 /// A record of a page, decoded from its wire form.
 #[derive(Debug)]
 pub(crate) enum PageEntry {
-    /// One user record.
+    /// An ordinary record, or one user record of an aggregated record.
     Plain(RetainedRecord),
-    /// An aggregated record that is not split into its user records (R12).
+    /// An aggregated record that is not split into its user records (R12). `lacks_keys` is `true` if it cannot be
+    /// split, because a user record refers to a key that the record does not contain.
     Aggregated { record: RetainedRecord, lacks_keys: bool },
     /// An aggregated record without user records.
     EmptyAggregate,
@@ -23,7 +24,8 @@ pub(crate) enum PageEntry {
 }
 
 impl PageEntry {
-    /// An entry for a whole record. `aggregate`: what it holds, if it is an aggregated one.
+    /// Creates the entry for a whole Kinesis record. `aggregate` summarizes the contents if the record is aggregated.
+    /// Otherwise the record's envelope is decoded into headers and payload.
     #[inline]
     pub(super) fn new(
         record: RecordView,

@@ -1,6 +1,6 @@
-//! Spent records, those that have used up their attempts, on their way to the dead-letter stream.
+//! The queue of given-up records that are waiting to be written as dead letters.
 //!
-//! Any thread may push a record, without a runtime: dropping a delivery may end up here.
+//! Any thread may push a record, even without a runtime, because dropping a delivery can push its record.
 
 use std::sync::Mutex;
 
@@ -12,7 +12,8 @@ use crate::{
     util::mutex::lock,
 };
 
-/// See the module. The shards bound it: it never holds more than their unsettled records.
+/// A FIFO queue of records for the dead-letter writer. It needs no limit itself: every queued record is unsettled, and
+/// each shard limits its unsettled records.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterQueue {
     state: Mutex<DeadLetterQueueState>,
@@ -21,10 +22,10 @@ pub(crate) struct DeadLetterQueue {
 
 #[derive(Debug, Default)]
 struct DeadLetterQueueState {
-    /// Ordered by arrival.
+    /// The queued records, in order of arrival.
     waiting: ShardQueue<u64, NackedRecord>,
     last_sequence: u64,
-    /// How many records were taken and are not [done](DeadLetterQueue::mark_done).
+    /// The number of records that were taken and are not yet [marked done](DeadLetterQueue::mark_done).
     in_flight: usize,
 }
 
@@ -35,7 +36,7 @@ impl DeadLetterQueue {
         self.notify.notify_one();
     }
 
-    /// Queues a record at the end and wakes no one: the writer calls this, and it looks at the queue afterwards.
+    /// Queues a record without waking the writer. The writer calls this itself, and checks the queue afterwards.
     pub(crate) fn requeue(&self, record: NackedRecord) {
         let mut state = lock(&self.state);
         state.last_sequence += 1;
@@ -43,7 +44,8 @@ impl DeadLetterQueue {
         state.waiting.insert(sequence, record);
     }
 
-    /// Takes the first record. The caller has to call [`done`](Self::mark_done) afterwards.
+    /// Takes the oldest record. The caller must call [`mark_done`](Self::mark_done) once it has finished with the
+    /// record.
     pub(crate) fn take(&self) -> Option<NackedRecord> {
         let mut state = lock(&self.state);
         let record = state.waiting.pop_first()?;
@@ -51,32 +53,33 @@ impl DeadLetterQueue {
         Some(record)
     }
 
-    /// The outcome of a taken record is known: it is settled, queued here again, in the events, or dropped.
+    /// Marks a record from [`take`](Self::take) as finished: it was settled, requeued, passed to the stream's events,
+    /// or dropped.
     pub(crate) fn mark_done(&self) {
         let mut state = lock(&self.state);
         state.in_flight = state.in_flight.saturating_sub(1);
     }
 
-    /// Drops queued records of a shard that need no dead letter, because this generation and all before it are over.
-    /// Returns how many.
+    /// Drops the queued records of `shard` from `generation` and all earlier generations. These generations have ended,
+    /// so the records need no dead letter. Returns the number of records dropped.
     pub(crate) fn remove_stale(&self, shard: &ShardId, generation: u64) -> usize {
         // Dropping a record may wake a task, which must not happen under the lock.
         let stale = lock(&self.state).waiting.remove(shard, generation);
         stale.len()
     }
 
-    /// Whether no record is queued.
+    /// Returns whether no record is queued. Records may still be in the process of being written.
     pub(crate) fn is_empty(&self) -> bool {
         lock(&self.state).waiting.is_empty()
     }
 
-    /// Whether no record is queued or being written, so that nothing more comes from here.
+    /// Returns whether no record is queued or being written, so that the writer can produce no further event.
     pub(crate) fn is_idle(&self) -> bool {
         let state = lock(&self.state);
         state.waiting.is_empty() && state.in_flight == 0
     }
 
-    /// Notified when a record is pushed.
+    /// Returns a future that completes when a record is pushed.
     pub(crate) fn wait_for_push(&self) -> Notified<'_> {
         self.notify.notified()
     }

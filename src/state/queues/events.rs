@@ -1,13 +1,13 @@
-//! What the tasks of a subscription pass to its stream: errors, redeliveries, and the end.
+//! The events that a subscription's tasks send to its stream: errors, redeliveries, and the end of the stream.
 //!
-//! Any thread may call this, without a runtime: dropping a delivery ends up here.
+//! Any thread may send an event, even without a runtime, because dropping a delivery sends one.
 //!
-//! **The stream keeps at most one untaken error per shard** of the kind that the library deals with. A newer one
-//! replaces it, so that a user who is away for an hour does not return to an hour of errors. A loss, and a failure that
-//! lasts, are never replaced: of each kind the first one stays. The first loss names the place from which records may
-//! be missing, and `stats()` counts them all.
+//! **At most one transient error is queued per shard.** A newer error replaces it, so that a user who does not poll for
+//! an hour does not then receive an hour of errors. A loss or a lasting failure is never replaced: the first error of
+//! each kind is kept. The first loss names the position from which records may be missing, and `stats()` counts all
+//! losses.
 //!
-//! **Dropping nacked records when a generation ends:** see `state/progress/settlement.rs`.
+//! See `state/progress/settlement.rs` for how nacked records are dropped when a generation ends.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -32,32 +32,32 @@ use crate::{
     util::{atomics::AtomicBool, mutex::lock},
 };
 
-/// A record that was nacked.
+/// A nacked record, with the state needed to redeliver it or give it up.
 #[derive(Debug)]
 pub(crate) struct NackedRecord {
     pub(crate) record_id: RecordId,
     pub(crate) shard: ShardId,
     pub(crate) record: RetainedRecord,
-    /// How often the record was delivered.
+    /// The number of times that the record has been delivered.
     pub(crate) attempts: u32,
     pub(crate) history: Option<FailureHistory>,
     pub(crate) is_rejected: bool,
-    /// Why the record was nacked the last time.
+    /// The reason for the most recent nack.
     pub(crate) reason: NackReason,
-    /// Why the record's dead letter will never be written.
+    /// The error with which the destination permanently refused the record's dead letter, if it did.
     pub(crate) dead_letter_error: Option<Box<ServiceFailure>>,
-    /// Tells `buffer_by_key` the outcome of the record.
+    /// Notifies `buffer_by_key` of the record's outcome.
     pub(crate) settlement: Option<SettlementNotifier>,
-    /// Counts the bytes of the record while it waits.
+    /// Counts the record's size towards the waiting bytes until this is dropped.
     pub(crate) _counted: WaitingBytesGuard,
 }
 
-/// A record that waits until it is due.
+/// A nacked record that is scheduled to return to the stream.
 #[derive(Debug)]
 pub(crate) enum Redelivery {
-    /// The record is redelivered.
+    /// The record is delivered again.
     Retry(NackedRecord),
-    /// The record has used up its attempts, so the stream yields it as an error.
+    /// The record has exhausted its attempts, so the stream yields it inside an error.
     Exhausted(NackedRecord),
 }
 
@@ -88,11 +88,11 @@ impl Redelivery {
     }
 }
 
-/// The errors and redeliveries that wait for the stream to yield them.
+/// The queue of errors and redeliveries for the stream to yield.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionEvents {
-    /// Something changed since the stream last looked. The stream checks it for every record, so it is outside the
-    /// lock.
+    /// Whether the queue has changed since the stream last checked. The stream reads this flag for every record, so it
+    /// is outside the lock.
     ///
     /// A stale `false` loses no wake-up. The stream checks the flag again after `register`, which synchronizes with
     /// `wake`: either the stream sees the flag, or the writer sees the waker.
@@ -101,29 +101,31 @@ pub(crate) struct SubscriptionEvents {
     queue: Mutex<EventQueue>,
 }
 
+/// The state of [`SubscriptionEvents`] that is behind the lock.
 #[derive(Debug, Default)]
 struct EventQueue {
-    /// At most one error per shard and rank, and one for the whole stream (no shard).
+    /// At most one error per shard and priority. Errors about the whole stream have `None` as their shard.
     errors: BTreeMap<(Option<ShardId>, ErrorPriority), KinesisError>,
-    /// Errors, each with the time before which the stream does not yield it.
+    /// Errors paired with the earliest time at which the stream may yield them.
     deferred_errors: VecDeque<(Instant, KinesisError)>,
     /// Ordered by due time, then by arrival.
     redeliveries: ShardQueue<(Instant, u64), Redelivery>,
     last_sequence: u64,
     fatal: Option<KinesisError>,
-    /// Nothing more will be read: the stream ends once it has delivered everything.
+    /// Whether reading has finished, so that the stream ends once it has delivered everything.
     finishing: bool,
     ended: bool,
 }
 
-/// Errors of one shard and one rank take each other's place.
+/// The kind of a queued error. Only one error per shard and kind is kept, and a shard's errors are yielded in the order
+/// of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ErrorPriority {
     CheckpointLost,
     ShardGone,
     OtherLoss,
     Lasting(Option<SubscriptionWork>),
-    /// The newest error of this rank stays. In all other ranks, the first error stays.
+    /// A newer error of this kind replaces the queued error. For all other kinds, the first error is kept.
     Transient,
 }
 
@@ -139,21 +141,24 @@ impl ErrorPriority {
     }
 }
 
-/// What the stream takes from the events.
+/// An event that the stream takes from [`SubscriptionEvents`].
 #[derive(Debug)]
 pub(crate) enum SubscriptionEvent {
     /// An error to yield.
     Error(KinesisError),
-    /// An error to yield at this time. A tolerant stream hides it at once.
+    /// An error to yield at the given time. A tolerant stream hides it immediately instead.
     DeferredError(Instant, KinesisError),
-    /// A record that is due.
+    /// A nacked record whose redelivery is due.
     Redelivery(Redelivery),
     /// The subscription is over.
     End,
 }
 
 impl SubscriptionEvents {
-    /// Adds an error about one shard, or about the stream.
+    /// Queues an error about `shard`, or about the whole stream for `None`.
+    ///
+    /// If an error of the same kind is already queued for that shard, a transient error replaces it, and any other
+    /// error is discarded.
     pub(crate) fn push_error(&self, shard: Option<ShardId>, error: KinesisError) {
         self.update(|queue| {
             let priority = ErrorPriority::for_error(&error);
@@ -164,12 +169,12 @@ impl SubscriptionEvents {
         });
     }
 
-    /// Adds an error that the stream does not yield before this time.
+    /// Queues an error that the stream must not yield before `at`.
     pub(crate) fn push_deferred_error(&self, at: Instant, error: KinesisError) {
         self.update(|queue| queue.deferred_errors.push_back((at, error)));
     }
 
-    /// Sets the last error: the subscription ends after it. The first one counts.
+    /// Ends the stream with `error` as its final item. If a fatal error is already queued, that error is kept instead.
     pub(crate) fn set_fatal_error(&self, error: KinesisError) {
         self.update(|queue| {
             queue.fatal.get_or_insert(error);
@@ -177,7 +182,7 @@ impl SubscriptionEvents {
         });
     }
 
-    /// Ends the subscription's stream. Records that wait for a redelivery are dropped: they stay unsettled.
+    /// Ends the subscription's stream. Records that are waiting for redelivery are dropped, and stay unsettled.
     pub(crate) fn end(&self) {
         let dropped = self.update(|queue| {
             queue.ended = true;
@@ -186,20 +191,21 @@ impl SubscriptionEvents {
         drop(dropped);
     }
 
-    /// Sets whether nothing more will be read, so that the stream ends once it has delivered everything.
+    /// Sets whether reading has finished. If so, the stream ends once it has delivered everything.
     pub(crate) fn set_finishing(&self, finishing: bool) {
         if lock(&self.queue).finishing != finishing {
             self.update(|queue| queue.finishing = finishing);
         }
     }
 
-    /// Whether nothing more will be read and no event is left.
+    /// Returns whether reading has finished, and no redelivery or error is queued. Deferred errors are not considered.
     pub(crate) fn is_finished(&self) -> bool {
         let queue = lock(&self.queue);
         queue.finishing && queue.redeliveries.is_empty() && queue.errors.is_empty()
     }
 
-    /// Adds a record that is due at this time.
+    /// Schedules a redelivery for the time `at`. If the stream has ended, the record is dropped instead, outside the
+    /// lock.
     pub(crate) fn schedule_redelivery(&self, redelivery: Redelivery, at: Instant) {
         let refused = self.update(|queue| {
             if queue.ended {
@@ -212,35 +218,35 @@ impl SubscriptionEvents {
         drop(refused);
     }
 
-    /// Drops waiting records of a shard that will not be redelivered, because this generation and all before it are
-    /// over.
+    /// Drops the scheduled redeliveries of `shard` from `generation` and all earlier generations, which have ended.
     pub(crate) fn remove_stale(&self, shard: &ShardId, generation: u64) {
         let dropped = self.update(|queue| queue.redeliveries.remove(shard, generation));
         drop(dropped);
     }
 
-    /// Wakes the stream to look again.
+    /// Wakes the stream so that it rechecks its state.
     pub(crate) fn wake(&self) {
         self.update(|_| ());
     }
 
-    /// Whether anything changed since the last call.
+    /// Clears the change flag, and returns whether anything changed since the last call.
     #[inline]
     pub(crate) fn take_changed(&self) -> bool {
         self.changed.load(Ordering::Relaxed) && self.changed.swap(false, Ordering::Acquire)
     }
 
-    /// Whether anything changed since the last call of [`take_changed`](Self::take_changed).
+    /// Returns whether anything changed since the last call to [`take_changed`](Self::take_changed).
     pub(crate) fn has_changed(&self) -> bool {
         self.changed.load(Ordering::Acquire)
     }
 
-    /// Sets the waker for the next change.
+    /// Registers the waker to wake at the next change.
     pub(crate) fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }
 
-    /// Takes the most urgent event: the end, then errors, then due records if `redelivers`.
+    /// Takes the most urgent event: the fatal error or the end of the stream first, then errors, then deferred errors.
+    /// Redeliveries that are due come last, and only if `allows_redeliveries` is `true`.
     pub(crate) fn take(&self, now: Instant, allows_redeliveries: bool) -> Option<SubscriptionEvent> {
         let mut queue = lock(&self.queue);
         if queue.ended {
@@ -256,13 +262,15 @@ impl SubscriptionEvents {
         queue.redeliveries.pop_first().map(SubscriptionEvent::Redelivery)
     }
 
-    /// When the next record is due.
+    /// Returns when the next redelivery is due.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         lock(&self.queue).redeliveries.first_key().map(|(at, _)| at)
     }
 
-    /// The caller drops the result of `change`: dropping a record may wake a task, which must not happen under the
-    /// lock.
+    /// Runs `change` on the locked queue, then sets the change flag and wakes the stream.
+    ///
+    /// Records that `change` removes must be returned, and dropped by the caller. Dropping a record may wake a task,
+    /// which must not happen under the lock.
     fn update<T>(&self, change: impl FnOnce(&mut EventQueue) -> T) -> T {
         let result = change(&mut lock(&self.queue));
         self.changed.store(true, Ordering::Release);

@@ -1,21 +1,21 @@
-//! A queue of the records of all shards, from which the records of one shard can be dropped without a look at the
-//! others: when every shard ends its generation at once, as at a seek, the work stays linear.
+//! A queue of records from all shards, from which one shard's records can be removed without scanning the others. This
+//! keeps the work linear when every shard ends its generation at the same time, as in a seek.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::id::ShardId;
 
-/// An item that knows its shard and the generation in which it was read.
+/// An item that belongs to one generation of one shard.
 pub(crate) trait ShardScoped {
     fn shard(&self) -> &ShardId;
     fn generation(&self) -> u64;
 }
 
-/// See the module. `K` is the order of the queue, and each key occurs once.
+/// A queue ordered by the key `K`, with an index by shard and generation. Each key must be unique.
 #[derive(Debug)]
 pub(crate) struct ShardQueue<K, V> {
     entries: BTreeMap<K, V>,
-    /// The keys of each generation of each shard. No set is empty.
+    /// The keys in `entries`, grouped by shard and generation. No set is empty.
     keys_by_generation: BTreeMap<(ShardId, u64), BTreeSet<K>>,
 }
 
@@ -48,7 +48,7 @@ impl<K: Ord + Copy, V: ShardScoped> ShardQueue<K, V> {
         Some(value)
     }
 
-    /// Removes the records of a shard up to this generation, and returns them in the order of their generations.
+    /// Removes the records of `shard` up to and including `last_generation`, and returns them in generation order.
     pub(crate) fn remove(&mut self, shard: &ShardId, last_generation: u64) -> Vec<V> {
         let stale_groups: Vec<_> = self
             .keys_by_generation

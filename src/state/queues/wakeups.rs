@@ -1,4 +1,5 @@
-//! How the other tasks wake the renewer and the coordinator. Needs no runtime and never blocks.
+//! Signals with which other tasks wake the renewer and the coordinator. Sending a signal needs no runtime and never
+//! blocks.
 
 use std::{
     collections::BTreeSet,
@@ -13,10 +14,11 @@ use tokio::sync::{Notify, futures::Notified};
 
 use crate::{types::id::ShardId, util::mutex::lock};
 
-/// Requests for the renewer and the coordinator. Each is kept until its task takes it, and repeats count as one.
+/// Pending wake-up requests for the renewer and the coordinator. A request stays pending until its task takes it, and
+/// repeated requests are coalesced.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeups {
-    /// Shards with a store call that is due.
+    /// The shards for which a lease store call is due.
     shards: Mutex<BTreeSet<ShardId>>,
     renewer: Notify,
     list: Notify,
@@ -28,14 +30,14 @@ pub(crate) struct Wakeups {
 }
 
 impl Wakeups {
-    /// Wakes the renewer: a store call for this shard is due.
+    /// Wakes the renewer because a lease store call is due for `shard`.
     pub(crate) fn wake_renewer(&self, shard: &ShardId) {
         if lock(&self.shards).insert(shard.clone()) {
             self.renewer.notify_one();
         }
     }
 
-    /// Waits until shards have a store call that is due, and takes them all.
+    /// Waits until a lease store call is due for at least one shard, and takes all such shards.
     ///
     /// # Cancel safety
     ///
@@ -50,50 +52,50 @@ impl Wakeups {
         }
     }
 
-    /// Wakes the coordinator to list the shards at once: a shard has ended, so its children may start.
+    /// Wakes the coordinator to list the shards immediately, because a shard has ended and its children may start.
     pub(crate) fn on_shard_ended(&self) {
         self.shard_ended.store(true, Ordering::Relaxed);
         self.request_listing();
     }
 
-    /// Whether a shard has ended since the last call.
+    /// Returns whether a shard has ended since the last call.
     pub(crate) fn take_shard_ended(&self) -> bool {
         self.shard_ended.swap(false, Ordering::Relaxed)
     }
 
-    /// Wakes the coordinator to list the shards at once, for example because a shard has been removed.
+    /// Wakes the coordinator to list the shards immediately, for example because a shard has been removed.
     pub(crate) fn request_listing(&self) {
         self.list.notify_one();
     }
 
-    /// Notified by [`request_listing`](Self::request_listing).
+    /// Returns a future that completes after [`request_listing`](Self::request_listing) is called.
     pub(crate) fn listing_requested(&self) -> Notified<'_> {
         self.list.notified()
     }
 
-    /// Wakes the coordinator to make a pass without listing.
+    /// Wakes the coordinator to run a pass without listing the shards.
     pub(crate) fn request_pass(&self) {
         self.pass.notify_one();
     }
 
-    /// Notified by [`request_pass`](Self::request_pass).
+    /// Returns a future that completes after [`request_pass`](Self::request_pass) is called.
     pub(crate) fn pass_requested(&self) -> Notified<'_> {
         self.pass.notified()
     }
 
-    /// Makes the next listing check whether the stream is still the same one, because the service rejected a call in a
-    /// way that makes this doubtful.
+    /// Makes the next listing check whether the stream has been recreated. Called when Kinesis rejects a call in a way
+    /// that suggests this.
     pub(crate) fn request_stream_check(&self) {
         self.needs_stream_check.store(true, Ordering::Relaxed);
     }
 
-    /// Asks for the check of [`check_stream`](Self::check_stream), and lists at once.
+    /// Like [`request_stream_check`](Self::request_stream_check), but also requests an immediate listing.
     pub(crate) fn request_stream_check_now(&self) {
         self.request_stream_check();
         self.request_listing();
     }
 
-    /// Whether a check of the stream was asked for since the last call.
+    /// Returns whether a stream check was requested since the last call.
     pub(crate) fn take_stream_check(&self) -> bool {
         self.needs_stream_check.swap(false, Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! Which consumer of enhanced fan-out the readers of a subscription use, if any.
+//! Tracks which enhanced fan-out consumer a subscription's readers use, if any.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,33 +6,34 @@ use tokio::time::Instant;
 
 use crate::{error::service::ServiceFailure, util::mutex::lock};
 
-/// A registered consumer that is active.
+/// A registered enhanced fan-out consumer that is active.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ActiveConsumer {
     pub(crate) stream_arn: Arc<str>,
     pub(crate) arn: Arc<str>,
 }
 
-/// The consumer that the readers use from their next subscription on. Without one they poll.
+/// The consumer that the readers use for their next `SubscribeToShard` call. Without a consumer, the readers poll.
 #[derive(Debug, Default)]
 pub(crate) struct FanOutState {
     current: Mutex<Option<ActiveConsumer>>,
-    /// Held by the reader that asks whether the consumer still exists, with the last answer and its time.
+    /// The time and result of the last check that the consumer still exists. A reader holds this lock during the check,
+    /// so that the other readers can reuse the result.
     pub(crate) last_check: tokio::sync::Mutex<Option<(Instant, Result<(), ServiceFailure>)>>,
 }
 
 impl FanOutState {
-    /// The consumer. None if the readers poll.
+    /// Returns the current consumer, or `None` if the readers poll.
     pub(crate) fn get(&self) -> Option<ActiveConsumer> {
         lock(&self.current).clone()
     }
 
-    /// Has the readers use this consumer.
+    /// Switches all readers to `consumer`.
     pub(crate) fn set(&self, consumer: ActiveConsumer) {
         *lock(&self.current) = Some(consumer);
     }
 
-    /// Has the readers use another consumer, unless they no longer use this one.
+    /// Replaces `used` with `consumer`. Does nothing if `used` is not the current consumer any more.
     pub(crate) fn replace(&self, used: &ActiveConsumer, consumer: ActiveConsumer) {
         let current = &mut *lock(&self.current);
         if current.as_ref() == Some(used) {
@@ -40,7 +41,7 @@ impl FanOutState {
         }
     }
 
-    /// Has the readers poll. False if they do already.
+    /// Switches all readers to polling. Returns `false` if they were already polling.
     pub(crate) fn switch_to_polling(&self) -> bool {
         lock(&self.current).take().is_some()
     }

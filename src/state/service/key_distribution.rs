@@ -1,8 +1,9 @@
-//! Whether the stream places its records by their keys (S1), which discarding foreign user records rests on (R12).
+//! Tracks whether the stream assigns records to shards by their keys (S1). Discarding foreign user records is only safe
+//! if it does (R12).
 //!
-//! In the mode AUTO the service ignores the keys, so most user records look foreign although they are the only copy.
-//! The owner of the stream can switch to it at any time. So a user record is discarded only after a call that was sent
-//! after its page arrived has shown another mode. In doubt it is delivered: that costs a duplicate at most.
+//! In AUTO mode Kinesis ignores the keys, so most user records look foreign although they are the only copy. The
+//! stream's owner can switch to AUTO at any time. So a user record is discarded only if a describe call, sent after its
+//! page arrived, reports another mode. When in doubt the record is delivered, which costs at most a duplicate.
 
 use std::sync::{
     Once,
@@ -21,22 +22,22 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// The log target that users' filters name. A target stays when its module moves.
+/// The log target. It is fixed because users' log filters refer to it, even if this module moves.
 const LOG_TARGET: &str = "kinesis_stream::state::distribution";
 
-/// The least time between two calls. The readers share each call.
+/// The minimum time between two describe calls. All readers share each call.
 const MIN_DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A call that hangs for so long has failed.
+/// The timeout for a describe call.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// Decides whether foreign user records may be discarded, based on the stream's record distribution mode.
 #[derive(Debug)]
 pub(crate) struct KeyDistribution {
-    /// Whether the stream was ever seen in the mode AUTO. The flag stays set: records that were written under AUTO stay
-    /// where they are after a switch back.
+    /// Whether the stream was ever seen in AUTO mode. The flag is never cleared, because records written under AUTO
+    /// stay in their shards after a switch back.
     was_auto: AtomicBool,
-    /// When the last call was sent, and whether it was answered.
+    /// When the last describe call was sent, and whether it succeeded.
     last_call: Mutex<Option<(Instant, bool)>>,
     first_discard: Once,
     first_failure: Once,
@@ -50,7 +51,7 @@ impl Default for KeyDistribution {
 }
 
 impl KeyDistribution {
-    /// Notes the mode that the service told, and warns the first time that it is AUTO.
+    /// Records the distribution mode from a stream description, and warns the first time that it is AUTO.
     pub(crate) fn on_described(&self, stream: &str, described: &StreamSummary) {
         if described.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -65,11 +66,15 @@ impl KeyDistribution {
         self.was_auto.load(Ordering::Relaxed)
     }
 
-    /// The hash keys by which to filter a page that has just arrived, given those of its shard. None keeps all.
+    /// Returns the hash key range by which to filter a page that has just arrived, or `None` to keep all its user
+    /// records.
+    ///
+    /// The result is `shard_hash_keys` if the page has foreign user records, and a describe call confirms that the
+    /// stream is not in AUTO mode.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: the next caller makes the call again.
+    /// Cancel safe: the next caller repeats the describe call.
     pub(crate) async fn hash_key_filter(
         &self,
         service: &dyn Service,
@@ -81,6 +86,10 @@ impl KeyDistribution {
         self.allows_discarding(service, stream).await.then_some(hash_keys)
     }
 
+    /// Returns whether foreign user records may be discarded from a page that has just arrived.
+    ///
+    /// That requires a successful describe call that was sent after this method was called, and a stream that was never
+    /// seen in AUTO mode. Concurrent callers share such a call, and calls are at least `MIN_DESCRIBE_INTERVAL` apart.
     async fn allows_discarding(&self, service: &dyn Service, stream: &str) -> bool {
         let arrived_at = Instant::now();
         let mut last_call = self.last_call.lock().await;
@@ -105,7 +114,7 @@ impl KeyDistribution {
         allows
     }
 
-    /// Asks for the mode. False if no answer came.
+    /// Describes the stream, and records its distribution mode. Returns `false` if the call failed or timed out.
     async fn refresh_mode(&self, service: &dyn Service, stream: &str) -> bool {
         let error = match timeout(DESCRIBE_TIMEOUT, service.describe(stream)).await {
             Ok(Ok(described)) => {

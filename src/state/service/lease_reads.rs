@@ -1,17 +1,17 @@
-//! How long one read of all lease rows may take.
+//! The adaptive timeout for reading all lease rows.
 //!
-//! A large or throttled table needs many round trips, so a fixed limit would make it unusable. A read that is abandoned
-//! doubles the limit of the next one, and a good read sets it to twice its own time. A single round trip is bounded by
-//! the store itself.
+//! A large or throttled table needs many round trips, so a fixed timeout would make it unusable. A read that times out
+//! doubles the timeout for the next read, and a successful read sets it to twice the read's duration. The store itself
+//! limits the time of a single round trip.
 
 use std::{sync::Mutex, time::Duration};
 
 use crate::util::mutex::lock;
 
-/// The longest limit, so that a store that hangs for long is tried again in the end.
+/// The maximum timeout, so that a read from a store that hangs for a long time is eventually retried.
 const MAX_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// See the module.
+/// The current timeout for reading all lease rows, adapted to the duration of the previous read.
 #[derive(Debug)]
 pub(crate) struct LeaseReadTimeout {
     min_timeout: Duration,
@@ -19,7 +19,7 @@ pub(crate) struct LeaseReadTimeout {
 }
 
 impl LeaseReadTimeout {
-    /// The first read may take `least`, and no read gets less.
+    /// Creates a timeout that starts at `min_timeout` and never falls below it.
     pub(crate) fn new(min_timeout: Duration) -> Self {
         Self { min_timeout, current: Mutex::new(min_timeout) }
     }
@@ -28,16 +28,17 @@ impl LeaseReadTimeout {
         *lock(&self.current)
     }
 
-    /// A read was answered after this time.
+    /// Records that a read succeeded after `elapsed`, and sets the next timeout to twice that.
     pub(crate) fn on_response(&self, elapsed: Duration) {
         self.set_to_double(elapsed);
     }
 
-    /// A read was abandoned after this limit. Returns the next limit.
+    /// Records that a read timed out after `limit`. Doubles the timeout, and returns the new value.
     pub(crate) fn on_timeout(&self, limit: Duration) -> Duration {
         self.set_to_double(limit)
     }
 
+    /// Sets the timeout to twice `elapsed`, clamped to the minimum and maximum, and returns it.
     fn set_to_double(&self, elapsed: Duration) -> Duration {
         let next = elapsed.saturating_mul(2).min(MAX_TIMEOUT).max(self.min_timeout);
         *lock(&self.current) = next;

@@ -1,12 +1,13 @@
-//! Whether this instance can read from Kinesis, judged by its own reads (R10).
+//! Tracks whether this instance can read from Kinesis, based on the results of its own reads (R10).
 //!
-//! **Why.** An instance may reach the lease store and not Kinesis. Without this, it would ask for its share, give up
-//! reading, release the leases, and ask again without an end. Each round would stop the shards for seconds.
+//! An instance may be able to reach the lease store but not Kinesis. Without this check, it would request its share of
+//! the leases, fail to read, release the leases, and request them again forever. Each round would stop the shards for
+//! seconds.
 //!
-//! **What follows.** Once a reader gave up, the instance asks for no leases, and takes only leases that stood free for
-//! a while, so that an instance that can read takes them first. If it holds no lease, it makes a trial now and then.
-//! Each trial that fails doubles the pause. One that passes without a read lets the instance take leases again, and the
-//! pause doubles if its readers still give up. The first good read ends all that.
+//! After a reader gives up, the instance stops requesting leases. It takes only leases that have been free for a while,
+//! so that a healthy instance takes them first. If it holds no lease, it occasionally makes a read probe, and each
+//! failed probe doubles the backoff. A probe that succeeds without reading lets the instance take leases again, and the
+//! backoff doubles if its readers still give up. The first successful read resets all of this.
 
 use std::sync::Mutex;
 
@@ -14,29 +15,33 @@ use tokio::time::{Duration, Instant};
 
 use crate::util::mutex::lock;
 
-/// The longest pause between two trials that fail.
+/// The maximum backoff between failed read probes.
 const MAX_READ_PROBE_BACKOFF: Duration = Duration::from_mins(1);
 
-/// The longest pause after trials that passed, although no reader could read then. A trial with enhanced fan-out does
-/// not read: it does not show whether the key of the stream can be used.
+/// The maximum backoff after read probes that succeeded although the readers then failed. This can happen with enhanced
+/// fan-out, where a probe reads no records and so does not show whether the stream's encryption key is usable.
 const MAX_BACKOFF_AFTER_FALSE_RECOVERY: Duration = Duration::from_hours(1);
 
-/// What the own reads have shown. Pure, with the time passed in.
+/// The state machine behind [`ReadHealth`]. It is pure: callers pass the time in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadHealthState {
-    /// No reader gave up since the last good read.
+    /// No reader has given up since the last successful read.
     Healthy,
-    /// A reader gave up, and no read was good since.
+    /// A reader gave up, and no read has succeeded since.
     Failing {
         backoff: Duration,
-        /// When the next trial may begin. Failures before that belong to the last trial.
+        /// When the next read probe may start. Failures before this time do not increase the backoff again.
         next_probe_at: Instant,
     },
-    /// A trial passed that read nothing. The next reader shows whether reads are good.
+    /// A read probe succeeded without reading anything. The next reader will show whether reads work.
     Recovering { backoff: Duration },
 }
 
 impl ReadHealthState {
+    /// Returns the state after a reader gave up or a read probe failed.
+    ///
+    /// The backoff starts at `initial_backoff` and doubles with each further failure, up to a cap. Failures before
+    /// `next_probe_at` change nothing.
     fn after_failure(self, initial_backoff: Duration, now: Instant) -> Self {
         let backoff = match self {
             Self::Healthy => initial_backoff,
@@ -50,7 +55,7 @@ impl ReadHealthState {
     }
 }
 
-/// [`ReadHealthState`] as the tasks of a subscription share it.
+/// A [`ReadHealthState`] behind a lock, shared by the tasks of a subscription.
 #[derive(Debug)]
 pub(crate) struct ReadHealth {
     initial_backoff: Duration,
@@ -62,12 +67,13 @@ impl ReadHealth {
         Self { initial_backoff, state: Mutex::new(ReadHealthState::Healthy) }
     }
 
-    /// A read was good.
+    /// Records a successful read, which marks the instance as healthy.
     pub(crate) fn on_read_success(&self) {
         *lock(&self.state) = ReadHealthState::Healthy;
     }
 
-    /// A trial passed that read nothing.
+    /// Records a read probe that succeeded without reading anything. The instance may take leases again, but keeps its
+    /// backoff in case its readers fail.
     pub(crate) fn on_empty_probe_success(&self) {
         let mut state = lock(&self.state);
         if let ReadHealthState::Failing { backoff, .. } = *state {
@@ -75,13 +81,14 @@ impl ReadHealth {
         }
     }
 
-    /// A reader gave up, or a trial read failed.
+    /// Records that a reader gave up, or that a read probe failed.
     pub(crate) fn on_read_failure(&self, now: Instant) {
         let mut state = lock(&self.state);
         *state = state.after_failure(self.initial_backoff, now);
     }
 
-    /// How long a lease must have stood free before this instance takes it. None if it can read, or may be able to.
+    /// Returns how long a lease must have been free before this instance takes it. Returns `None` if the instance is
+    /// healthy or may have recovered.
     pub(crate) fn backoff(&self) -> Option<Duration> {
         match *lock(&self.state) {
             ReadHealthState::Healthy | ReadHealthState::Recovering { .. } => None,
@@ -91,7 +98,7 @@ impl ReadHealth {
         }
     }
 
-    /// Whether this instance, which could not read, may try again now.
+    /// Returns whether reads have been failing and the backoff has elapsed, so that a read probe is due.
     pub(crate) fn is_read_probe_due(&self, now: Instant) -> bool {
         matches!(*lock(&self.state), ReadHealthState::Failing { next_probe_at, .. } if now >= next_probe_at)
     }

@@ -1,7 +1,8 @@
-//! How long the stream keeps records, read when a reader needs to know it.
+//! Caches the stream's retention period, which is fetched when a reader needs it.
 //!
-//! The retention can be raised and lowered while a subscription runs. Readers need it seldom, but often all at once:
-//! after an outage, every shard may stand at a record that was trimmed. So they share one call.
+//! The retention period can be raised or lowered while a subscription runs. Readers rarely need it, but then often all
+//! at the same time: after an outage, every shard may be positioned at a record that has been trimmed. So the readers
+//! share one call.
 
 use tokio::{
     sync::Mutex,
@@ -10,35 +11,36 @@ use tokio::{
 
 use crate::{error::service::ServiceFailure, kinesis::Service};
 
-/// The log target that users' filters name. A target stays when its module moves.
+/// The log target. It is fixed because users' log filters refer to it, even if this module moves.
 const LOG_TARGET: &str = "kinesis_stream::state::retention";
 
-/// How long one response serves all readers.
+/// How long a successful response is cached.
 const CACHE_TTL: Duration = Duration::from_secs(30);
 
-/// How long a failure serves all readers. A call that hangs for so long counts as one.
+/// How long a failure is cached. This is also the timeout for the call.
 const FAILURE_TTL: Duration = Duration::from_secs(5);
 
-/// The retention could not be read. It is read again later.
+/// The error returned when the retention period could not be fetched. A later call tries again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RetentionUnavailable;
 
 type RetentionResult = Result<Option<Duration>, RetentionUnavailable>;
 
-/// See the module.
+/// A cache of the stream's retention period, shared by all readers.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionCache {
     last: Mutex<Option<(Instant, RetentionResult)>>,
-    /// What the service said when the subscription started.
+    /// The retention period that Kinesis reported when the subscription started.
     pub(crate) at_start: std::sync::OnceLock<Option<Duration>>,
 }
 
 impl RetentionCache {
-    /// The retention, at most half a minute old. None if the service does not tell.
+    /// Returns the retention period, from the cache if that is at most [`CACHE_TTL`] old. Returns `Ok(None)` if the
+    /// service does not report a retention period.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: the next caller makes the call again.
+    /// Cancel safe: the next caller repeats the call.
     pub(crate) async fn read(&self, service: &dyn Service, stream: &str) -> RetentionResult {
         let mut last = self.last.lock().await;
         if let Some((at, response)) = *last

@@ -1,7 +1,7 @@
-//! The service's clock, as far as its responses have told it (A8).
+//! Estimates the Kinesis service's clock from the times in its responses (A8).
 //!
-//! **It is a lower bound.** The service tells whole seconds, and a host that was suspended counts too little time since
-//! then, until the next response tells it. So a record never seems older than it is.
+//! **The estimate is a lower bound.** The service reports whole seconds, and a host that was suspended undercounts the
+//! elapsed time until the clock is next calibrated. So a record never appears older than it is.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -9,16 +9,16 @@ use tokio::time::Instant;
 
 use crate::kinesis::ServiceTime;
 
-/// The value of a time that no response has told yet.
+/// The sentinel for a time that no response has reported yet.
 const UNKNOWN: i64 = i64::MIN;
 
-/// See the module.
+/// A lower bound on the service's current time, advanced by the local monotonic clock.
 #[derive(Debug)]
 pub(crate) struct ServiceClock {
     started_at: Instant,
-    /// What the service's clock showed at `began`, in Unix milliseconds.
+    /// The service's time at `started_at`, in Unix milliseconds.
     millis_at_start: AtomicI64,
-    /// The time in the last response that told one.
+    /// The time in the last response that reported a time, in Unix milliseconds.
     last_reported: AtomicI64,
 }
 
@@ -31,26 +31,28 @@ impl ServiceClock {
         }
     }
 
-    /// Notes that the service shows this time, in Unix milliseconds, or a later one. The newest response counts, so an
-    /// error of one response does not last.
+    /// Records that the service's clock is at least `unix_millis` at `now`. Each call replaces the previous
+    /// calibration, so a wrong time in one response does not persist.
     pub(crate) fn calibrate(&self, unix_millis: i64, now: Instant) {
         let millis_at_start = unix_millis.saturating_sub(self.elapsed_millis(now)).max(UNKNOWN + 1);
         self.millis_at_start.store(millis_at_start, Ordering::Relaxed);
     }
 
-    /// Notes the time of a response, if it tells one.
+    /// Stores the time that a response reported, if any, for [`last_reported`](Self::last_reported).
     pub(crate) fn on_response(&self, reported: Option<ServiceTime>) {
         if let Some(ServiceTime(unix_millis)) = reported {
             self.last_reported.store(unix_millis, Ordering::Relaxed);
         }
     }
 
-    /// The time that the service told last. The service has passed it, however wrong the clocks of this host are.
+    /// Returns the time that the service last reported, in Unix milliseconds. The service's clock has passed this time,
+    /// however wrong this host's clocks are.
     pub(crate) fn last_reported(&self) -> Option<i64> {
         Some(self.last_reported.load(Ordering::Relaxed)).filter(|reported| *reported != UNKNOWN)
     }
 
-    /// The time that the service's clock has certainly reached. None if it is not known.
+    /// Returns a time that the service's clock has certainly reached, in Unix milliseconds. Returns `None` before the
+    /// first calibration.
     pub(crate) fn lower_bound(&self, now: Instant) -> Option<i64> {
         let millis_at_start = self.millis_at_start.load(Ordering::Relaxed);
         (millis_at_start != UNKNOWN).then(|| millis_at_start.saturating_add(self.elapsed_millis(now)))

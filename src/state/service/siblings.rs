@@ -1,8 +1,9 @@
-//! What the subscriptions of one instance share that have the same consumer and lease store (E7).
+//! State shared by *sibling* subscriptions: subscriptions of one instance that have the same consumer and lease store
+//! (E7).
 //!
-//! **A shared read is as fresh as a separate one.** Subscriptions that ask at about the same time get their rows from
-//! one call, which begins after all of them have asked. It is consistent if one of them needs that. Nothing is cached,
-//! so no lease can look older than it is.
+//! **A batched read is as fresh as a separate read.** Subscriptions that request their rows at about the same time get
+//! them from one call, which starts after all the requests. The call is strongly consistent if any request needs that.
+//! Nothing is cached, so no lease can look older than it is.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +24,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// What an instance holds or has asked for.
+/// The leases that one instance holds or has requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaseShare {
     pub(crate) leases: usize,
@@ -47,35 +48,38 @@ impl Sub for LeaseShare {
     }
 }
 
-/// The share of each instance.
+/// The lease share of each instance, by owner id.
 pub(crate) type LeaseShares = BTreeMap<Arc<str>, LeaseShare>;
 
-/// A subscription that waits for its rows.
+/// A subscription's request for its lease rows, waiting for the next batched read.
 #[derive(Debug)]
 struct WaitingRead {
     stream: Arc<str>,
     consistency: Consistency,
-    /// Gets none if the store reads one stream at a time.
+    /// Receives the rows, or `None` if the store does not support reading several streams in one call.
     rows: oneshot::Sender<Option<Result<Leases, StoreError>>>,
 }
 
-/// See the module.
+/// Batches the lease reads of sibling subscriptions, and totals their lease shares so that the fleet is balanced across
+/// streams.
 #[derive(Debug)]
 pub(crate) struct SiblingSubscriptions {
     pub(crate) endpoints: Arc<Endpoints>,
     started_at: Instant,
-    /// The subscriptions that wait for the read that is about to begin. None if there is no such read.
+    /// The requests collected for the next batched read. `None` if no batch is being collected.
     pending_batch: Mutex<Option<Vec<WaitingRead>>>,
     shares: Mutex<SharesByStream>,
 }
 
+/// The lease shares in each stream, and their sum over all streams.
 #[derive(Debug, Default)]
 struct SharesByStream {
     streams: BTreeMap<Arc<str>, LeaseShares>,
     total: LeaseShares,
 }
 
-/// Ends the gathering of a read, also if its leader is dropped. Its waiters then ask again.
+/// A guard that closes the pending batch, even if the future that leads the read is dropped. In that case the other
+/// waiters retry.
 struct ReadBatchGuard<'a>(&'a Mutex<Option<Vec<WaitingRead>>>);
 
 impl Drop for ReadBatchGuard<'_> {
@@ -96,14 +100,16 @@ impl Default for SiblingSubscriptions {
 }
 
 impl SiblingSubscriptions {
-    /// The time from which all count their intervals, so that they ask for their rows together. None while there is
-    /// only one.
+    /// Returns the instant from which all siblings count their intervals, so that they request their rows at the same
+    /// time. Returns `None` while there is at most one stream.
     pub(crate) fn interval_origin(&self) -> Option<Instant> {
         (lock(&self.shares).streams.len() > 1).then_some(self.started_at)
     }
 
-    /// Runs a step of one stream, which sees the shares of all others and returns its own. None removes the stream.
-    /// Steps take turns, so that two streams do not ask for leases to make up the same difference.
+    /// Runs `step` with the total shares of all other streams, and stores its result as the shares of `stream`. A
+    /// result of `None` removes the stream.
+    ///
+    /// `step` runs under a lock, so that two streams do not both request leases to correct the same imbalance.
     pub(crate) fn with_shares(&self, stream: &Arc<str>, step: impl FnOnce(&LeaseShares) -> Option<LeaseShares>) {
         let SharesByStream { streams, total } = &mut *lock(&self.shares);
         for (owner, share) in streams.remove(stream).into_iter().flatten() {
@@ -119,11 +125,12 @@ impl SiblingSubscriptions {
         }
     }
 
-    /// The rows of a stream, read together with those of the siblings that ask within `window`.
+    /// Reads the lease rows of `stream`, in one call with the siblings that request their rows within `window`. Without
+    /// siblings, this reads from the store directly.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: if this future made the call, the others make a new one.
+    /// Cancel safe: if this future was leading the batched read, the other waiters start a new read.
     pub(crate) async fn read_leases(
         &self,
         store: &dyn LeaseStore,
@@ -161,6 +168,11 @@ impl SiblingSubscriptions {
         store.read_leases(consumer, stream).await
     }
 
+    /// Leads one batched read: collects requests for `window`, reads all their streams in one store call, and sends
+    /// each waiter its rows.
+    ///
+    /// The read is eventually consistent only if every waiter allows that. If the store has no such multi-stream call,
+    /// each waiter receives `None` and reads its own stream.
     async fn run_batched_read(&self, store: &dyn LeaseStore, consumer: &str, window: Duration) {
         let guard = ReadBatchGuard(&self.pending_batch);
         sleep(window).await;
@@ -176,7 +188,7 @@ impl SiblingSubscriptions {
         };
         let mut rows = rows.into_iter();
         for waiter in waiters {
-            // The send fails only if that subscription no longer waits.
+            // The send fails only if that subscription has stopped waiting.
             let _ = waiter.rows.send(rows.next());
         }
     }

@@ -1,5 +1,5 @@
-//! Whether the calls for a shard still end. Only calls without a timeout count, because a timeout says how long a call
-//! may take.
+//! Detects that the calls for a shard have stopped completing. Only calls without a timeout are tracked, because a
+//! timeout already defines how long a call may take.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -7,22 +7,24 @@ use tokio::time::{Duration, Instant};
 
 use crate::config::timing::{STALL_LIMIT, UNSETTLED_LIMIT};
 
-/// For how long at least no call has ended, and a shard has been kept from delivering, before the calls are blamed for
-/// the wait of a record.
+/// The minimum time for which no call must have completed, and a shard must have been unable to deliver, before a
+/// record's wait is attributed to hung calls.
 pub(crate) const MIN_HANG_DURATION: Duration = Duration::from_secs(5);
 
-/// Calls that are merely slow end in bursts. A silence counts once it is this many times as long as any earlier one.
+/// A period without a completed call counts as a hang once it is this many times as long as any earlier such period.
+/// The margin is needed because calls that are merely slow complete in bursts.
 const HANG_FACTOR: u32 = 4;
 
-/// What the steps report of their calls for one shard.
+/// Counters through which the steps report their calls for one shard.
 #[derive(Debug, Default)]
 pub(crate) struct CallCounts {
-    /// How many steps run such calls.
+    /// The number of steps that are running calls without a timeout for the shard.
     running_steps: AtomicUsize,
     ended: AtomicUsize,
 }
 
 impl CallCounts {
+    /// Records that a step has started running calls for the shard.
     pub(crate) fn on_step_started(&self) {
         self.running_steps.fetch_add(1, Relaxed);
     }
@@ -32,27 +34,30 @@ impl CallCounts {
         self.ended.fetch_add(1, Relaxed);
     }
 
-    /// The last call of a step has ended.
+    /// Records that a step's last running call for the shard has ended.
     pub(crate) fn on_step_ended(&self) {
         self.on_call_ended();
         self.running_steps.fetch_sub(1, Relaxed);
     }
 
-    /// A number that changes whenever a call ends. None while no call runs.
+    /// Returns a counter that changes whenever a call ends, or `None` while no call is running.
     pub(crate) fn progress(&self) -> Option<usize> {
         (self.running_steps.load(Relaxed) > 0).then(|| self.ended.load(Relaxed))
     }
 }
 
-/// The times in which calls ran and none ended: pure, with the time passed in.
+/// Detects hung calls by measuring the periods in which calls are running but none ends. The logic is pure: callers
+/// pass the time in.
 #[derive(Debug, Default)]
 pub(super) struct CallHangDetector {
-    /// The [progress](CallCounts::progress) at the last check, and since when.
+    /// The [progress](CallCounts::progress) counter at the last check, and when that value was first seen.
     current: Option<(usize, Instant)>,
     max_idle: Duration,
 }
 
 impl CallHangDetector {
+    /// Records the current `progress` counter, which is `None` while no call is running. A change ends the current idle
+    /// period, and updates the longest idle period seen.
     pub(super) fn sample(&mut self, progress: Option<usize>, now: Instant) {
         if self.current.map(|(before, _)| before) != progress {
             self.max_idle = self.max_idle.max(self.idle_for(now));
@@ -60,17 +65,21 @@ impl CallHangDetector {
         }
     }
 
-    /// Whether the calls seem to hang.
+    /// Returns whether the calls appear to hang: none has ended for [`HANG_FACTOR`] times the longest earlier idle
+    /// period, clamped to between [`MIN_HANG_DURATION`] and `STALL_LIMIT`.
     pub(super) fn is_hanging(&self, now: Instant) -> bool {
         self.idle_for(now) >= (HANG_FACTOR * self.max_idle).clamp(MIN_HANG_DURATION, STALL_LIMIT)
     }
 
-    /// Whether a single call seems to hang. Unlike a silence of many calls, a call is no surprise if an earlier call
-    /// has taken about as long.
+    /// Returns whether a single call appears to hang.
+    ///
+    /// This is stricter than [`is_hanging`](Self::is_hanging), because a long call is normal if an earlier call took
+    /// about as long. The call must also have run twice as long as any earlier call, or for half of `UNSETTLED_LIMIT`.
     pub(super) fn is_single_call_hanging(&self, now: Instant) -> bool {
         self.is_hanging(now) && self.idle_for(now) >= (2 * self.max_idle).min(UNSETTLED_LIMIT / 2)
     }
 
+    /// Returns how long calls have been running without any of them ending.
     fn idle_for(&self, now: Instant) -> Duration {
         self.current.map_or(Duration::ZERO, |(_, since)| now - since)
     }

@@ -1,4 +1,5 @@
-//! The running calls of the steps that write chunks. Such a call can hold records of any shard of the subscription.
+//! Tracks the running calls of the steps that write chunks. Such a call can hold records from any shard of the
+//! subscription.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -13,20 +14,20 @@ pub(crate) enum CallLimit {
     None,
 }
 
-/// The calls for chunks of one subscription.
+/// The running chunk calls of one subscription.
 #[derive(Debug, Default)]
 pub(crate) struct RunningChunkCalls(Mutex<RunningCalls>);
 
 #[derive(Debug, Default)]
 struct RunningCalls {
-    /// How many calls have begun.
+    /// The id of the most recently started call.
     last_id: usize,
-    /// The start and the limit of each running call, by its number.
+    /// The start time and limit of each running call, by id.
     by_id: BTreeMap<usize, (Instant, CallLimit)>,
 }
 
 impl RunningChunkCalls {
-    /// Notes that a call begins now, and returns its number.
+    /// Records that a call starts now, and returns the id to pass to [`end`](Self::end).
     pub(crate) fn start(&self, limit: CallLimit) -> usize {
         let mut calls = lock(&self.0);
         calls.last_id = calls.last_id.wrapping_add(1);
@@ -39,13 +40,13 @@ impl RunningChunkCalls {
         lock(&self.0).by_id.remove(&id);
     }
 
-    /// The number of the oldest running call that has no timeout.
+    /// Returns the id of the oldest running call that has no timeout.
     pub(super) fn oldest_without_timeout(&self) -> Option<usize> {
         let calls = lock(&self.0);
         calls.by_id.iter().find(|(_, (_, limit))| *limit == CallLimit::None).map(|(id, _)| *id)
     }
 
-    /// Whether a call has been running for at least this long.
+    /// Returns whether any call has been running for at least `time`.
     pub(crate) fn has_run_for(&self, time: Duration) -> bool {
         lock(&self.0).by_id.values().any(|(started_at, _)| started_at.elapsed() >= time)
     }

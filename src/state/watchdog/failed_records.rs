@@ -1,10 +1,11 @@
-//! The records of a shard that have failed and are not settled: pure, with the time passed in.
+//! Tracks the records of a shard that have failed and are not yet settled. The logic is pure: callers pass the time in.
 //!
-//! **The age of a failure does not start anew with an attempt or an owner.** When a lease ends, its first failure is
-//! carried into the next one. While another instance has the shard, the failure stands until the checkpoint moves.
+//! **The age of a failure is not reset by a new attempt or a new owner.** When a lease ends, the first failed record is
+//! carried over into the next lease. While another instance holds the shard, the failure is still reported until the
+//! checkpoint advances.
 //!
-//! **A part that is retried alone has its own failures, which end with its success.** Among the many parts of one
-//! record, some fail at any time, and yet the record advances.
+//! **A part that is retried alone has a separate failure history, which ends when the part succeeds.** In a record with
+//! many parts, some part may be failing at any given time although the record is making progress.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -20,29 +21,31 @@ use crate::{
     types::id::SequenceNumber,
 };
 
-/// How many failed records or parts are remembered: the first ones. In an outage all fail, and the first tells as much.
+/// The maximum number of failed records or parts to track. The earliest in shard order are kept: in an outage all
+/// records fail, and the first is as informative as the rest.
 const MAX_TRACKED_RECORDS: usize = 256;
 
-/// An attempt that has failed.
+/// Describes a failed attempt to the watchdog.
 #[derive(Debug)]
 pub(crate) struct AttemptFailure<'a> {
     pub(crate) reason: &'a NackReason,
-    /// The pause before the next attempt.
+    /// The delay before the next attempt.
     pub(crate) retry_delay: Duration,
-    /// The user chose that pause with `nack_after`, which may only put the record off.
+    /// Whether the user chose the delay with `nack_after`, which may only postpone the record rather than report a
+    /// failure.
     pub(crate) is_deferral: bool,
-    /// The part that has failed, unless its whole record comes again.
+    /// The part that failed, if it is retried alone. `None` if the whole record is redelivered.
     pub(crate) part: Option<u64>,
-    /// The record has failed together with its whole batch, so another record may be the cause.
+    /// Whether the record failed together with its whole batch, so that another record may be the cause.
     pub(crate) is_in_batch: bool,
 }
 
-/// A batch of several records that has failed as a whole.
+/// Describes a batch of several records that failed as a whole.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedBatch<'a> {
     pub(crate) shards: usize,
     pub(crate) records: usize,
-    /// The range of the records in one of the shards.
+    /// `first` and `last` give the range of the batch's records in one of its shards.
     pub(crate) first: &'a SequenceNumber,
     pub(crate) last: &'a SequenceNumber,
 }
@@ -53,22 +56,22 @@ impl<'a> AttemptFailure<'a> {
     }
 }
 
-/// The failed attempts of one record or part, or of the sets of a shard.
+/// The failed attempts of one record, one part, or a shard's `AckSet`s.
 #[derive(Clone, Debug)]
 struct AttemptHistory {
     since: Instant,
-    /// The epoch of the first failed attempt.
+    /// The lease epoch at the first failed attempt.
     epoch: u64,
     attempts: u64,
     deferrals: u64,
     reason: NackReason,
-    /// The last attempt has failed for a whole batch.
+    /// Whether the last attempt failed as part of a whole batch.
     is_in_batch: bool,
     failed_at: Instant,
     retry_at: Instant,
-    /// The record gets no more attempts, and waits for its dead letter.
+    /// Whether the record gets no more attempts, and is waiting for its dead letter.
     is_given_up: bool,
-    /// When an earlier lease gave the record up, and ended before the dead letter was written.
+    /// When the record was given up under an earlier lease that ended before the dead letter was written.
     dead_letter_pending_since: Option<Instant>,
 }
 
@@ -88,8 +91,9 @@ impl AttemptHistory {
         }
     }
 
+    /// Adds a failed attempt to the history. A reason that the user gave is replaced only by another such reason.
     fn record_failure(&mut self, failure: &AttemptFailure<'_>, now: Instant) {
-        // The parts of a record fail in one attempt.
+        // Failures before `retry_at` come from other parts of the record in the same attempt, so count them once.
         if now >= self.retry_at {
             self.attempts += 1;
             self.deferrals += u64::from(failure.is_deferral);
@@ -106,52 +110,64 @@ impl AttemptHistory {
         LastFailure { reason: self.reason.clone(), repeated_for, is_in_batch: self.is_in_batch }
     }
 
+    /// Returns whether the record has failed repeatedly and is still being retried.
     fn keeps_failing(&self) -> bool {
         !self.is_given_up && self.has_repeated()
     }
 
+    /// Returns whether the record has failed repeatedly: twice, or three times if deferrals by `nack_after` are
+    /// included.
     fn has_repeated(&self) -> bool {
         self.attempts - self.deferrals >= 2 || self.attempts >= 3
     }
 }
 
-/// A failure of an earlier lease.
+/// A failure from an earlier lease of the shard, kept so that its stall timer continues.
 #[derive(Debug)]
 struct CarriedOverFailure {
     number: SequenceNumber,
     part: Option<u64>,
     history: AttemptHistory,
-    /// Sets have failed. That ends only once a set is settled and the checkpoint has moved.
+    /// Whether an `AckSet` failed, rather than a single record. Such a failure ends only once an `AckSet` is settled
+    /// and the checkpoint has advanced.
     is_ack_set_failure: bool,
-    /// The latest epoch of the shard, and when this instance last held the shard or saw that epoch change.
+    /// The latest epoch seen for the shard. `seen_at` is when this instance last held the shard or saw the epoch
+    /// change.
     epoch: u64,
     seen_at: Instant,
 }
 
 impl CarriedOverFailure {
+    /// Describes this failure for a stall report. It counts as repeated if it repeated on this instance, or has
+    /// probably recurred on another instance.
     fn last_failure(&self, now: Instant) -> LastFailure {
-        // A lease that another instance has given up in turn, without a checkpoint, stands for a failure there.
+        // If another instance has also taken and lost the lease without advancing the checkpoint, assume that the
+        // record failed there too.
         let has_failed_elsewhere = !self.history.is_given_up && self.epoch.saturating_sub(self.history.epoch) >= 2;
         let repeated_for = (self.history.keeps_failing() || has_failed_elsewhere).then(|| now - self.history.since);
         self.history.last_failure(repeated_for)
     }
 }
 
-/// See the module.
+/// The failure histories of one shard's unsettled records, used to detect and explain stalls.
 #[derive(Debug, Default)]
 pub(crate) struct FailedRecords {
-    /// By record, and then by part.
+    /// The histories of the current generation, by record and then by part.
     open: BTreeMap<(RecordId, Option<u64>), AttemptHistory>,
     carried_over: Option<CarriedOverFailure>,
-    /// When the first failed record was last settled, or the shard paused. Records that have not failed since may
-    /// merely wait for their turn.
+    /// When the first failed record was last settled, or the shard was last paused. Failure timers count from this time
+    /// at the earliest, because records that have not failed since may only be queued for their retry.
     timers_reset_at: Option<Instant>,
-    /// The failures of the record that was given up last, and the last one that the sink had taken by then.
+    /// The history of the most recently given-up record, if it had failed repeatedly, and the last record that the sink
+    /// had accepted at that time.
     last_given_up: Option<(AttemptHistory, Option<RecordId>)>,
 }
 
 impl FailedRecords {
-    /// Notes a failed attempt of an open record, under the lease with this epoch.
+    /// Records a failed attempt of an open record, under the lease with `epoch`.
+    ///
+    /// A record's first failure continues an earlier history if the same record failed under an earlier lease, or if
+    /// another record was just given up and nothing has succeeded since.
     pub(crate) fn on_failure(
         &mut self,
         (record_id, epoch): (RecordId, u64),
@@ -164,7 +180,8 @@ impl FailedRecords {
             !carried.is_ack_set_failure && is_same_part && tracker.sequence_number(record_id) == Some(&carried.number)
         };
         let first_failure = || {
-            // Records that spend their attempts one after another, without a success between, are one failure.
+            // Records that exhaust their attempts one after another, with no success in between, count as a single
+            // ongoing failure.
             let before = self.last_given_up.as_ref().filter(|(before, last_written)| {
                 *last_written == tracker.last_written() && now < before.failed_at + STALL_LIMIT
             });
@@ -181,7 +198,8 @@ impl FailedRecords {
         }
     }
 
-    /// Forgets the failures of a part that has succeeded.
+    /// Removes the history of a part that has succeeded. If it was the first failed entry, this also resets the timers
+    /// of the other failures.
     pub(crate) fn on_part_recovered(&mut self, record_id: RecordId, part: u64, now: Instant) {
         let key = (record_id, Some(part));
         if self.open.first_key_value().is_some_and(|(first, _)| *first == key) {
@@ -190,17 +208,19 @@ impl FailedRecords {
         self.open.remove(&key);
     }
 
-    /// The failures of a record, and those of each of its parts.
+    /// Returns the histories of a record and of its parts, each with its part number (`None` for the whole record).
     fn histories(&self, record_id: RecordId) -> impl Iterator<Item = (Option<u64>, &AttemptHistory)> {
         self.open.range((record_id, None)..=(record_id, Some(u64::MAX))).map(|((_, part), history)| (*part, history))
     }
 
-    /// The failures that stand for a record: the oldest that have repeated, or else the oldest.
+    /// Returns the history that represents a record, with its part number: the oldest history that has repeated, or
+    /// else the oldest history.
     fn worst_history(&self, record_id: RecordId) -> Option<(Option<u64>, &AttemptHistory)> {
         self.histories(record_id).min_by_key(|(_, history)| (Reverse(history.has_repeated()), history.since))
     }
 
-    /// Notes that a record gets no more attempts.
+    /// Marks a record as given up. If it had failed repeatedly, its history is also stored so that the next failing
+    /// record can continue it.
     pub(super) fn mark_given_up(&mut self, record_id: RecordId, tracker: &Tracker) {
         let Some((_, history)) = self.worst_history(record_id) else { return };
         self.last_given_up = history.keeps_failing().then(|| (history.clone(), tracker.last_written()));
@@ -209,7 +229,8 @@ impl FailedRecords {
         }
     }
 
-    /// Notes a failed set, which ends the lease of this epoch. `number` is the first unsettled record of the shard.
+    /// Records a failed `AckSet`, which ends the lease with `epoch`. `number` is the sequence number of the shard's
+    /// first unsettled record.
     pub(crate) fn on_ack_set_failed(&mut self, number: SequenceNumber, reason: &NackReason, epoch: u64, now: Instant) {
         let mut history =
             self.carried_over.take().map_or_else(|| AttemptHistory::new(now, epoch), |carried| carried.history);
@@ -218,7 +239,10 @@ impl FailedRecords {
             Some(CarriedOverFailure { number, part: None, history, is_ack_set_failure: true, epoch, seen_at: now });
     }
 
-    /// Carries the first failure over into the next generation. Call it before the tracker begins that.
+    /// Carries the first failed open record over into the next generation, and clears the other histories. A
+    /// carried-over `AckSet` failure takes precedence.
+    ///
+    /// Call this before the tracker starts the next generation.
     pub(crate) fn end_generation(&mut self, tracker: &Tracker, epoch: u64, now: Instant) {
         if let Some(record_id) =
             self.open.keys().map(|(record_id, _)| *record_id).find(|record_id| tracker.is_open(*record_id))
@@ -235,7 +259,10 @@ impl FailedRecords {
         self.open.clear();
     }
 
-    /// Notes the epoch of the lease row. `has_moved`: its checkpoint is not the one that this instance left.
+    /// Updates the carried-over failure from a lease row with `epoch`.
+    ///
+    /// `has_moved` is whether the row's checkpoint differs from the checkpoint that this instance left. If it moved
+    /// under a later epoch, the failure is cleared.
     pub(crate) fn on_lease_row(&mut self, epoch: u64, has_moved: bool, now: Instant) {
         self.carried_over.take_if(|carried| has_moved && epoch > carried.history.epoch);
         if let Some(carried) = self.carried_over.as_mut().filter(|carried| epoch > carried.epoch) {
@@ -243,12 +270,16 @@ impl FailedRecords {
         }
     }
 
-    /// Forgets the failure of an earlier lease: the shard has moved on.
+    /// Clears the failure from an earlier lease, because the shard has advanced past it.
     pub(crate) fn clear_carried_over(&mut self) {
         self.carried_over = None;
     }
 
-    /// Forgets the records that are settled.
+    /// Removes the histories of records that are no longer open. If the first failed record was among them and was not
+    /// given up, this resets the timers of the other failures.
+    ///
+    /// The carried-over failure is removed once the shard has passed its record, or once it has not been refreshed for
+    /// `FAILURE_RETENTION`. `is_held` is whether this instance holds the lease, which refreshes it.
     pub(super) fn prune_settled(&mut self, tracker: &Tracker, is_held: bool, now: Instant) {
         let first = self.open.first_key_value();
         if first.is_some_and(|((first, _), history)| !history.is_given_up && !tracker.is_open(*first)) {
@@ -266,37 +297,43 @@ impl FailedRecords {
         });
     }
 
+    /// Restarts the timers of all failures, so that the time before `now` does not count towards a stall.
     pub(super) fn reset_timers(&mut self, now: Instant) {
         self.timers_reset_at = Some(now);
     }
 
-    /// Takes the time since the last check off the records whose pause is over: they wait for an overloaded sink.
+    /// Subtracts one watchdog interval from the failure age of each record whose retry is overdue. Such records are
+    /// queued behind an overloaded sink, so that time must not count towards a stall.
     pub(super) fn discount_overload_wait(&mut self, now: Instant) {
         for history in self.open.values_mut().filter(|history| history.retry_at < now) {
             history.since = now.min(history.since + WATCHDOG_INTERVAL);
         }
     }
 
-    /// The first record that keeps failing.
+    /// Returns the first open record that has failed repeatedly and is still being retried.
     pub(crate) fn first_repeatedly_failing(&self, tracker: &Tracker) -> Option<RecordId> {
         let mut repeated =
             self.open.iter().filter(|(_, history)| history.keeps_failing()).map(|((record_id, _), _)| *record_id);
         repeated.find(|record_id| tracker.is_open(*record_id))
     }
 
-    /// Whether a record is in the pause before its next attempt.
+    /// Returns whether the record, or any of its parts, is in the backoff before its next attempt.
     pub(super) fn awaits_retry(&self, record_id: RecordId, now: Instant) -> bool {
         self.histories(record_id).any(|(_, history)| now < history.retry_at)
     }
 
-    /// How long a record has waited for its dead letter, if an earlier lease has given it up, too.
+    /// Returns how long a given-up record has been waiting for its dead letter, if it was already given up under an
+    /// earlier lease. Returns `None` otherwise.
     pub(super) fn dead_letter_pending_for(&self, record_id: RecordId, now: Instant) -> Option<Duration> {
         let mut given_up = self.histories(record_id).filter(|(_, history)| history.is_given_up);
         let since = given_up.find_map(|(_, history)| history.dead_letter_pending_since)?;
         Some(now - since.max(self.timers_reset_at.unwrap_or(since)))
     }
 
-    /// The failures of a record that has kept failing until it was given up, before its dead letter or error is late.
+    /// Returns the last failure of a record that failed repeatedly and was given up less than `STALL_LIMIT` ago.
+    ///
+    /// Until its dead letter or error is overdue, such a record is still reported as failing. Returns `None` if its
+    /// dead letter was already pending under an earlier lease.
     pub(super) fn just_given_up_failure(&self, record_id: RecordId, now: Instant) -> Option<LastFailure> {
         let (_, history) = self.worst_history(record_id)?;
         let is_recent = history.dead_letter_pending_since.is_none() && now - history.failed_at < STALL_LIMIT;
@@ -304,6 +341,8 @@ impl FailedRecords {
             .then(|| history.last_failure(Some(now - history.since)))
     }
 
+    /// Returns the record's last failure, or `None` if it has no history. If the record keeps failing, the result
+    /// includes for how long, counted from the last timer reset at the earliest.
     pub(crate) fn last_failure(&self, record_id: RecordId, now: Instant) -> Option<LastFailure> {
         let (_, history) = self.worst_history(record_id)?;
         let since =
@@ -311,14 +350,15 @@ impl FailedRecords {
         Some(history.last_failure(history.keeps_failing().then(|| now - since)))
     }
 
-    /// The record that has failed under an earlier lease. `given_up` holds it if it has exhausted its attempts.
+    /// Describes the record that failed under an earlier lease, for the stall assessment. `given_up_holder` is reported
+    /// as its holder if the record was given up.
     pub(super) fn carried_over_record(&self, given_up_holder: HeldBy, now: Instant) -> Option<WatchedRecord> {
         let carried = self.carried_over.as_ref()?;
         let AttemptHistory { since, failed_at, is_given_up, dead_letter_pending_since, .. } = carried.history;
         let (holder, idle_for) = match (is_given_up, carried.is_ack_set_failure) {
             (true, _) => (given_up_holder, now - dead_letter_pending_since.unwrap_or(failed_at)),
             (false, false) => (HeldBy::NextLease, now - since),
-            // The next set may stay open for long before it shows whether it fails, too.
+            // Report no idle time, because the next `AckSet` may stay open for a long time before it succeeds or fails.
             (false, true) => (HeldBy::NextLease, Duration::ZERO),
         };
         let (sequence_number, failure, zero) =
@@ -326,7 +366,7 @@ impl FailedRecords {
         Some(WatchedRecord { sequence_number, holder, age: zero, idle_for, awaited_for: zero, failure })
     }
 
-    /// The last failure of the sets of the shard.
+    /// Returns the last failure of the shard's `AckSet`s, if that failure is still ongoing.
     pub(crate) fn last_ack_set_failure(&self, now: Instant) -> Option<LastFailure> {
         self.carried_over.as_ref().filter(|carried| carried.is_ack_set_failure).map(|carried| carried.last_failure(now))
     }

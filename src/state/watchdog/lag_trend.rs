@@ -1,13 +1,14 @@
-//! Detects a subscription that keeps falling behind an overloaded sink (B13): pure, with the time passed in.
+//! Detects a subscription that keeps falling behind an overloaded sink (B13). The logic is pure: callers pass the time
+//! in.
 //!
-//! The lag is a sawtooth, which drops whenever a batch is written. So the trend compares the *minimum* of each minute
-//! with that of the minute before.
+//! The lag is a sawtooth that drops whenever a batch is written. So the trend compares the *minimum* lag of each minute
+//! with the minimum of the previous minute.
 //!
-//! Both the largest lag and the sum of all lags have to grow. The largest alone also grows while one shard waits for
+//! Both the largest lag and the sum of all lags must grow. The largest lag alone also grows while one shard waits for
 //! its turn and the others catch up. The sum alone is too noisy when there are many shards.
 //!
-//! Ending the condition takes more than one level minute, because which refused record gets through is chance, and the
-//! health would flap. The sum has to be back where it was three minutes before.
+//! One minute without growth does not clear the condition, because it is random which refused record gets through, and
+//! the health status would flap. While refusals continue, the sum must return to its level of three minutes earlier.
 
 use std::collections::VecDeque;
 
@@ -16,13 +17,13 @@ use tokio::time::{Duration, Instant};
 /// The period over which a minimum is taken.
 const WINDOW: Duration = Duration::from_mins(1);
 
-/// How many windows in a row must show growth.
+/// The number of consecutive windows that must show growth.
 const MIN_WINDOWS: u32 = 3;
 
-/// Growth of up to this much per window counts as level. The lag is only accurate to a second.
+/// Growth of up to this much per window is ignored, because the lag is only accurate to a second.
 const TOLERANCE: Duration = Duration::from_secs(2);
 
-/// The work lag of the shards that are held and not paused.
+/// The maximum and the sum of the work lags of the shards that are held and not paused.
 #[derive(Clone, Copy, Debug, Default)]
 struct Lag {
     max: Duration,
@@ -30,20 +31,22 @@ struct Lag {
 }
 
 impl Lag {
+    /// Returns the field-wise minimum of two lags.
     fn min(self, other: Self) -> Self {
         Self { max: self.max.min(other.max), sum: self.sum.min(other.sum) }
     }
 
+    /// Returns whether both the maximum and the sum have grown by more than [`TOLERANCE`] since `earlier`.
     fn exceeds(self, earlier: Self) -> bool {
         self.max > earlier.max + TOLERANCE && self.sum > earlier.sum + TOLERANCE
     }
 }
 
-/// What one check of the watchdog sees of one shard, or of all.
+/// The lag and counters at one watchdog check, for one shard or merged over all shards.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LagSample {
     lag: Lag,
-    /// The counters of acknowledged and of refused items.
+    /// The total number of acknowledged items so far. `refused` is the same for items refused as overloaded.
     acked: u64,
     refused: u64,
 }
@@ -58,36 +61,38 @@ impl LagSample {
         Self { lag, acked: self.acked + other.acked, refused: self.refused + other.refused }
     }
 
-    /// Whether there was at least one refusal for every 100 acks since the `earlier` sample. That includes a wait in
-    /// which nothing was acknowledged, and excludes a stray refusal amid many successes.
+    /// Returns whether there was at least one refusal per 100 acks since the `earlier` sample. That includes a wait in
+    /// which nothing was acknowledged, and excludes a stray refusal among many successes.
     fn has_significant_refusals(self, earlier: Self) -> bool {
         100 * self.refused.saturating_sub(earlier.refused) >= self.acked.saturating_sub(earlier.acked)
     }
 }
 
+/// The samples accumulated over one [`WINDOW`].
 #[derive(Debug)]
 struct LagWindow {
     start: Instant,
     min_lag: Lag,
     samples: u32,
-    /// The samples at which refusals held the work up.
+    /// The number of samples at which refusals were holding up the work.
     throttled: u32,
 }
 
-/// Follows the lag of one subscription, and decides whether it keeps growing amid refusals.
+/// Tracks the lag of one subscription, and decides whether it keeps growing while the sink refuses records.
 #[derive(Debug, Default)]
 pub(crate) struct LagTrend {
     last_sample: LagSample,
     window: Option<LagWindow>,
     /// The minima of the last [`MIN_WINDOWS`] complete windows, oldest first.
     minima: VecDeque<Lag>,
-    /// How many complete windows in a row were throttled for a quarter of their time, and showed growth.
+    /// The number of consecutive complete windows that showed growth and were throttled for at least a quarter of their
+    /// samples.
     growing_windows: u32,
     is_falling_behind: bool,
 }
 
 impl LagTrend {
-    /// Adds a sample. `has_refused` says whether a refused record is waiting for the sink.
+    /// Adds a sample, and updates the trend. `has_refused` is whether a refused record is waiting for the sink.
     pub(crate) fn record(&mut self, sample: LagSample, has_refused: bool, now: Instant) {
         if let Some(window) = self.window.take_if(|window| now - window.start >= WINDOW) {
             self.complete_window(&window);
@@ -103,6 +108,10 @@ impl LagTrend {
         self.last_sample = sample;
     }
 
+    /// Evaluates a finished window, and stores its minimum.
+    ///
+    /// The subscription counts as falling behind after [`MIN_WINDOWS`] consecutive windows that were throttled and
+    /// showed growth. A window that was not throttled clears the condition.
     fn complete_window(&mut self, window: &LagWindow) {
         let has_grown = self.minima.back().is_some_and(|previous| window.min_lag.exceeds(*previous));
         let was_throttled = 4 * window.throttled >= window.samples;
@@ -114,12 +123,12 @@ impl LagTrend {
         self.minima.push_back(window.min_lag);
     }
 
-    /// Whether the lag has kept growing for minutes while the sink refused records.
+    /// Returns whether the lag has kept growing for minutes while the sink refused records.
     pub(crate) fn is_falling_behind(&self) -> bool {
         self.is_falling_behind
     }
 
-    /// The largest lag of a shard in the last sample.
+    /// Returns the largest lag of any shard in the last sample.
     pub(crate) fn lag(&self) -> Duration {
         self.last_sample.lag.max
     }

@@ -1,8 +1,9 @@
-//! The records that an overloaded sink refuses, and for how long one is stuck (B13, L10): pure, with the time passed
-//! in.
+//! Tracks the records that an overloaded sink refuses, and how long each has been stuck (B13, L10). The logic is pure:
+//! callers pass the time in.
 //!
-//! **Which refused record gets through is chance.** Behind a slow sink with many slots, some wait for minutes although
-//! nothing is wrong. So the time that other records have lately needed to get through does not count.
+//! **It is random which refused record gets through.** Behind a slow sink with many slots, some records wait for
+//! minutes although nothing is wrong. So a record gets an allowance, based on how long other records recently needed to
+//! get through, before its wait counts as being stuck.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +17,10 @@ use crate::{
     state::progress::tracker::RecordId,
 };
 
-/// A record may be refused this many times as long as one that has got through.
+/// A record's allowance, as a multiple of the time for which a recently accepted record was refused.
 const REFUSAL_ALLOWANCE_FACTOR: u32 = 3;
 
-/// Names the refusals of one item or batch.
+/// Identifies one refused item or batch across its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OverloadId {
     /// The serial number of the shard.
@@ -27,32 +28,34 @@ pub(crate) struct OverloadId {
     number: u64,
 }
 
-/// A refused item, or the first one of a batch.
+/// A refused item, or the first item of a refused batch.
 #[derive(Debug)]
 pub(crate) struct RefusedRecord {
     pub(crate) record_id: RecordId,
     pub(crate) since: Instant,
-    /// The end of the current pause.
+    /// When the current backoff ends.
     pub(crate) due_at: Instant,
     pub(crate) reason: NackReason,
 }
 
 impl RefusedRecord {
-    /// Long after the pause, the next call hangs or the step is not polled. The last refusal explains neither.
+    /// Returns whether the last refusal still explains the record's wait. Once `SILENCE_LIMIT` has passed since the
+    /// backoff ended, the cause must be something else: the next call hangs, or the step is not being polled.
     fn is_current(&self, now: Instant) -> bool {
         now < self.due_at + SILENCE_LIMIT
     }
 }
 
-/// The refused records of one subscription.
+/// Tracks the refused records of one subscription.
 #[derive(Debug, Default)]
 pub(crate) struct OverloadTracker {
     refused: BTreeMap<OverloadId, RefusedRecord>,
     last_id: u64,
     last_reason: Option<NackReason>,
-    /// When a refused record last got through.
+    /// When the sink last accepted a record that it had refused before.
     accepted_at: Option<Instant>,
-    /// The time from now until then is put down to bad luck, so the allowance shrinks as it ages.
+    /// Defines the allowance: the time left until this instant is attributed to chance, and does not count as being
+    /// stuck. The allowance therefore shrinks as time passes.
     allowance_until: Option<Instant>,
 }
 
@@ -67,12 +70,13 @@ impl OverloadTracker {
         self.refused.insert(id, record);
     }
 
-    /// The reason of the latest refusal, even if its record has got through since.
+    /// Returns the reason for the latest refusal, even if that record has been accepted since.
     pub(crate) fn last_reason(&self) -> Option<&NackReason> {
         self.last_reason.as_ref()
     }
 
-    /// Records that the pause of a refused record has lasted until `now`.
+    /// Records that a refused record's backoff has been extended until at least `now`, so that its refusal stays
+    /// current.
     pub(crate) fn extend_backoff(&mut self, id: OverloadId, now: Instant) {
         if let Some(record) = self.refused.get_mut(&id) {
             record.due_at = record.due_at.max(now);
@@ -83,25 +87,29 @@ impl OverloadTracker {
         self.refused.remove(&id);
     }
 
-    /// Notes that a record has got through after it was refused for this long.
+    /// Records that the sink accepted a record after refusing it for `waited`. This extends the allowance of the other
+    /// refused records.
     pub(crate) fn on_accepted(&mut self, waited: Duration, now: Instant) {
         self.accepted_at = Some(now);
         self.allowance_until =
             self.allowance_until.max(Some(now + REFUSAL_ALLOWANCE_FACTOR * waited.min(UNSETTLED_LIMIT)));
     }
 
-    /// Whether a record of any shard is being refused.
+    /// Returns whether a record of any shard is currently being refused.
     pub(crate) fn has_any(&self, now: Instant) -> bool {
         self.refused.values().any(|record| record.is_current(now))
     }
 
+    /// Returns the records that are currently being refused in the shard with the serial number `shard`.
     pub(crate) fn refused_in_shard(&self, shard: usize, now: Instant) -> impl Iterator<Item = &RefusedRecord> {
         let ids = OverloadId { shard, number: 0 }..=OverloadId { shard, number: u64::MAX };
         self.refused.range(ids).map(|(_, record)| record).filter(move |record| record.is_current(now))
     }
 
-    /// For how long a record that is refused `since` then has been refused beyond bad luck, or no record has got
-    /// through.
+    /// Returns how long a record that was first refused at `since` counts as stuck.
+    ///
+    /// This is the longer of two times: the record's wait minus the allowance, and the part of its wait in which the
+    /// sink has accepted no refused record.
     pub(crate) fn stuck_for(&self, since: Instant, now: Instant) -> Duration {
         let allowance = self.allowance_until.map_or(Duration::ZERO, |until| until - now);
         let without_success = now - self.accepted_at.map_or(since, |at| at.max(since));

@@ -1,8 +1,8 @@
-//! Runs in which nearly all records of a shard are given up (A13): pure, with the time passed in.
+//! Detects runs in which nearly all records of a shard are given up (A13). The logic is pure: callers pass the time in.
 //!
-//! **A run is measured in the order of the shard, not in that of the verdicts.** The bad records of a batch are
-//! rejected before its good ones are acknowledged, and poison records spend their last attempts long after their
-//! neighbours have succeeded. Neither is a run.
+//! **A run is measured in shard order, not in the order in which outcomes arrive.** The bad records of a batch are
+//! rejected before its good records are acknowledged, and poison records exhaust their attempts long after their
+//! neighbours have succeeded. Neither case is a run.
 
 use std::{
     collections::BTreeSet,
@@ -19,29 +19,30 @@ use crate::{
     state::progress::tracker::{RecordId, Tracker},
 };
 
-/// How many other records may lie among the [`MIN_REJECTION_RUN`] that are given up.
+/// The maximum number of other records that may lie among [`MIN_REJECTION_RUN`] given-up records in a run.
 const MAX_SUCCESSES_IN_RUN: u64 = 2;
 
-/// How many records are remembered, so that a run is found although its records are given up out of order.
+/// The maximum number of given-up records to remember, so that a run is detected even if its records are given up out
+/// of order.
 const MAX_TRACKED_RECORDS: usize = 1_024;
 
-/// See the module.
+/// Detects a run of given-up records in one shard.
 #[derive(Debug, Default)]
 pub(super) struct RejectionRunDetector {
-    /// The last records of this generation that were given up.
+    /// The latest given-up records of the current generation, in shard order.
     recent: BTreeSet<RecordId>,
     run: Option<RejectionRun>,
 }
 
-/// Records that were given up with hardly a success between them.
+/// A range of records that were given up with almost no success between them.
 #[derive(Clone, Debug)]
 pub(crate) struct RejectionRun {
     pub(crate) records: u64,
     pub(crate) since: Instant,
-    /// Why the last record was given up.
+    /// The reason why the last record was given up.
     pub(crate) reason: NackReason,
     grew_at: Instant,
-    /// The last record that the sink had taken by then.
+    /// The last record that the sink had accepted at `grew_at`.
     last_written: Option<RecordId>,
     /// The first and the last record of the run.
     first: RecordId,
@@ -49,7 +50,8 @@ pub(crate) struct RejectionRun {
 }
 
 impl RejectionRunDetector {
-    /// Notes a record that is given up. Returns the run, if the record has made it grow.
+    /// Records that a record was given up. Returns the run if this record started or extended a run, and `None`
+    /// otherwise.
     pub(super) fn record_given_up(
         &mut self,
         record_id: RecordId,
@@ -71,7 +73,7 @@ impl RejectionRunDetector {
             run.records += 1;
             has_grown = true;
         }
-        // The record may also have closed a gap before later ones.
+        // Also try the latest given-up record, because this record may have filled a gap before it.
         for end in [record_id, *self.recent.last()?] {
             has_grown |= self.extend_to(end, tracker, now);
         }
@@ -85,7 +87,10 @@ impl RejectionRunDetector {
         Some(run.clone())
     }
 
-    /// Makes this record the end of the run, or of a new one, if hardly a record was spared before it.
+    /// Extends the current run to `end`, or starts a new run that ends there. Returns whether it did either.
+    ///
+    /// This requires that at most [`MAX_SUCCESSES_IN_RUN`] other records lie among the last [`MIN_REJECTION_RUN`]
+    /// given-up records up to `end`.
     fn extend_to(&mut self, end: RecordId, tracker: &Tracker, now: Instant) -> bool {
         if self.run.as_ref().is_some_and(|run| (run.first..=run.last).contains(&end)) {
             return false;
@@ -116,7 +121,10 @@ impl RejectionRunDetector {
         true
     }
 
-    /// The run, unless records are written again, or none has come for long.
+    /// Returns the run, unless it has expired.
+    ///
+    /// A run expires `REJECTION_RUN_RETENTION` after it last grew if the sink has accepted a record since, and
+    /// otherwise after `UNSETTLED_LIMIT`.
     pub(super) fn current_run(&self, tracker: &Tracker, now: Instant) -> Option<&RejectionRun> {
         let expiry = |run: &RejectionRun| {
             if run.last_written == tracker.last_written() { UNSETTLED_LIMIT } else { REJECTION_RUN_RETENTION }

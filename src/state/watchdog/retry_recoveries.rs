@@ -1,28 +1,31 @@
-//! Whether records exhaust their attempts while many others succeed at a retry, as behind a sink at its limit (B13):
-//! pure, with the time passed in. No rule on attempts depends on the answer.
+//! Detects that records exhaust their attempts while many others succeed on a retry, which suggests an overloaded sink
+//! (B13). The result does not affect how attempts are counted. The logic is pure: callers pass the time in.
 
 use std::collections::VecDeque;
 
 use tokio::time::{Duration, Instant};
 
-/// So many successes at a retry within this time are many.
+/// The number of successful retries within [`RECOVERY_WINDOW`] that suggests an overloaded sink.
 const MIN_RECOVERIES: usize = 20;
+/// How long a successful retry counts as recent.
 const RECOVERY_WINDOW: Duration = Duration::from_mins(2);
 
-/// Fewer records that exhaust their attempts meanwhile may well be poison.
+/// The number of records in a row that must exhaust their attempts among these successful retries. Fewer records may
+/// simply be poison.
 const MIN_EXHAUSTED_RECORDS: usize = 3;
 
-/// See the module.
+/// Tracks recent *recoveries*, which are successes after a failed attempt, and the records that exhaust their attempts
+/// meanwhile.
 #[derive(Debug, Default)]
 pub(crate) struct RetryRecoveries {
-    /// The times of the last successes at a retry.
+    /// The times of the latest recoveries, oldest first.
     recent: VecDeque<Instant>,
-    /// How many records in a row have exhausted their attempts amid many such successes.
+    /// The number of consecutive records that exhausted their attempts while recoveries were frequent.
     exhausted_in_a_row: usize,
 }
 
 impl RetryRecoveries {
-    /// Notes that an item has succeeded after a failed attempt.
+    /// Records that an item succeeded after a failed attempt.
     pub(crate) fn record_recovery(&mut self, now: Instant) {
         if self.recent.len() == MIN_RECOVERIES {
             self.recent.pop_front();
@@ -30,15 +33,16 @@ impl RetryRecoveries {
         self.recent.push_back(now);
     }
 
-    /// Whether an item has lately succeeded after a failed attempt.
+    /// Returns whether an item has succeeded after a failed attempt within [`RECOVERY_WINDOW`].
     pub(crate) fn has_recent(&self, now: Instant) -> bool {
         self.recent.back().is_some_and(|at| now - *at <= RECOVERY_WINDOW)
     }
 
-    /// Notes that a record has exhausted its attempts, which took the time `lasted`. Returns whether that looks like
-    /// overload.
+    /// Records that a record exhausted its attempts, `elapsed` after its delivery. Returns whether the recent pattern
+    /// of failures suggests an overloaded sink.
     pub(crate) fn record_exhausted(&mut self, elapsed: Duration, now: Instant) -> bool {
-        // When a run of bad records begins, stray errors of earlier records still recover for a moment.
+        // Require a recovery in the last two thirds of the record's attempts. When a run of poison records starts,
+        // earlier records with stray errors still recover for a short time.
         let is_current = self.recent.back().is_some_and(|at| now - *at <= elapsed * 2 / 3);
         if is_current && self.recent.len() == MIN_RECOVERIES && now - self.recent[0] <= RECOVERY_WINDOW {
             self.exhausted_in_a_row += 1;

@@ -1,4 +1,4 @@
-//! What the watchdog keeps for the whole subscription.
+//! The watchdog's subscription-wide state.
 
 use std::{
     sync::{Mutex, atomic::AtomicBool},
@@ -8,28 +8,29 @@ use std::{
 use super::{chunk_calls::RunningChunkCalls, overloads::OverloadTracker, retry_recoveries::RetryRecoveries};
 use crate::{error::KinesisError, util::mutex::lock};
 
-/// See the module.
+/// Watchdog state that applies to all shards of a subscription.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionWatchdogState {
     intended_waits: Mutex<IntendedWaits>,
-    /// Never lock a shard while you hold this lock.
+    /// The records that an overloaded sink refuses. Never lock a shard while holding this lock.
     pub(crate) overloads: Mutex<OverloadTracker>,
     pub(crate) recoveries: Mutex<RetryRecoveries>,
     pub(crate) chunk_calls: RunningChunkCalls,
-    /// At the last check, some shard had long been unable to deliver records that it has read.
+    /// Whether, at the last check, some shard had been unable to deliver its buffered records for a long time.
     pub(crate) is_delivery_blocked: AtomicBool,
-    /// At the last check, a call for a chunk had run for unusually long.
+    /// Whether, at the last check, a chunk call had been running for unusually long.
     pub(crate) is_chunk_call_hanging: AtomicBool,
-    /// At the last check, the lag had kept growing for minutes while the sink refused records.
+    /// Whether, at the last check, the lag had kept growing for minutes while the sink refused records.
     pub(crate) is_falling_behind: AtomicBool,
-    /// The error with which the subscription ends once its dead letters are written.
+    /// The error from `stop_after_rejections`, with which the subscription ends once its pending dead letters are
+    /// written.
     pub(super) deferred_stop: Mutex<Option<KinesisError>>,
 }
 
-/// How long adapters hold a record on purpose.
+/// How long adapters hold a record intentionally. This time does not count towards a stall.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IntendedWaits {
-    /// The wait in batches and chunks, where the record stays open.
+    /// The wait in batches and chunks, during which the record stays open.
     pub(crate) batches: Duration,
     pub(crate) folds: Duration,
 }
@@ -39,7 +40,7 @@ impl SubscriptionWatchdogState {
         *lock(&self.intended_waits)
     }
 
-    /// Notes waits that an adapter has declared. The longest ones count.
+    /// Registers the waits that an adapter declares. The longest wait of each kind is kept.
     pub(crate) fn register_intended_waits(&self, waits: IntendedWaits) {
         let mut intended = lock(&self.intended_waits);
         (intended.batches, intended.folds) = (intended.batches.max(waits.batches), intended.folds.max(waits.folds));

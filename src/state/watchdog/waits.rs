@@ -1,13 +1,16 @@
-//! How long the first unsettled records of a shard have made no progress: pure, with the time passed in.
+//! Measures how long a shard's first unsettled records have made no progress. The logic is pure: callers pass the time
+//! in.
 //!
-//! **A record that is queued behind older ones is not stuck.** So its clock starts anew whenever a record advances that
-//! was delivered no later than it, in any shard. Only so many are older, so a record that is stuck is found.
+//! **A record that is queued behind older records is not stuck.** So its timer restarts whenever a record that was
+//! delivered no later than it advances, in any shard. There are only finitely many older records, so a stuck record is
+//! still detected eventually.
 
 use tokio::time::{Duration, Instant};
 
 use crate::{config::timing::MAX_WAIT_REPORT_GAP, state::progress::tracker::RecordId};
 
-/// When the oldest records were delivered that have advanced since the last check.
+/// The earliest delivery time among the records that have advanced since the last check, separately for open records
+/// and for records in an `AckSet`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OldestProgress {
     pub(super) open_delivered_at: Option<Instant>,
@@ -15,12 +18,13 @@ pub(crate) struct OldestProgress {
 }
 
 impl OldestProgress {
-    /// Counts a record that was delivered at this time, and that an overloaded sink refuses, as one that advances. Such
-    /// a record has a clock of its own, and younger ones may be queued behind it.
+    /// Treats a record that an overloaded sink refuses, and that was delivered at `delivered_at`, as having advanced. A
+    /// refused record has a separate timer, and younger records may be queued behind it.
     pub(crate) fn with_refused(self, delivered_at: Option<Instant>) -> Self {
         self.merge(Self { open_delivered_at: delivered_at, set_delivered_at: None })
     }
 
+    /// Combines the progress of two shards, keeping the earlier delivery time in each field.
     pub(super) fn merge(self, other: Self) -> Self {
         let earlier = |one: Option<Instant>, other| one.into_iter().chain(other).min();
         Self {
@@ -30,23 +34,27 @@ impl OldestProgress {
     }
 }
 
-/// The clock of the first open record of a shard, or of the first one in a set.
+/// The stall timer for a shard's first open record, or for its first record in an `AckSet`.
 #[derive(Debug, Default)]
 pub(super) struct HeadOfLineTimer {
-    /// The record at the last check, and when it was delivered.
+    /// The record that was first at the last check, and its delivery time.
     record: Option<(RecordId, Instant)>,
     restarted_at: Option<Instant>,
 }
 
 impl HeadOfLineTimer {
-    /// Notes which record is first now. Returns when the one before was delivered, if it has advanced.
+    /// Stores `first`, the record that is first now, with its delivery time.
+    ///
+    /// Returns the delivery time of the previous first record if that record has advanced within `generation`, and
+    /// `None` otherwise.
     pub(super) fn sample(&mut self, first: Option<(RecordId, Instant)>, generation: u64) -> Option<Instant> {
         let (before, delivered_at) = std::mem::replace(&mut self.record, first)?;
         (before.generation() == generation && first.is_none_or(|(record_id, _)| before < record_id))
             .then_some(delivered_at)
     }
 
-    /// Starts the clock anew if a record that is no younger has advanced.
+    /// Restarts the timer if a record that was delivered no later than the timed record has advanced. `progress` is the
+    /// earliest delivery time among the records that advanced.
     pub(super) fn restart_on_progress(&mut self, progress: Option<Instant>, now: Instant) {
         if progress.zip(self.record).is_some_and(|(progress, (_, delivered_at))| progress <= delivered_at) {
             self.restart(now);
@@ -61,7 +69,8 @@ impl HeadOfLineTimer {
         self.record.map(|(record_id, _)| record_id)
     }
 
-    /// How long this record has been first without progress. Zero for any other one.
+    /// Returns the time since `record_id` was delivered or the timer last restarted, whichever is later. Returns zero
+    /// if `record_id` was not the first record at the last check.
     pub(super) fn idle_for(&self, record_id: RecordId, now: Instant) -> Duration {
         let Some((_, delivered_at)) = self.record.filter(|(first, _)| *first == record_id) else {
             return Duration::ZERO;
@@ -70,27 +79,32 @@ impl HeadOfLineTimer {
     }
 }
 
-/// Which adapter waits for a record.
+/// The kind of adapter that is waiting for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitingAdapter {
-    /// A resequencer or a fold, for which a record in a set has arrived.
+    /// A resequencer or a fold. For these adapters, a record that has joined an `AckSet` counts as having arrived.
     Resequencer,
-    /// `in_order`, before a call.
+    /// `in_order`, which waits before it calls the sink.
     Sink,
 }
 
-/// The first record for which an adapter waits while the shard can deliver nothing more (A12, Z4).
+/// The earliest record that an adapter is waiting for, and how long the shard has been unable to deliver anything more
+/// during that wait (A12, Z4).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AwaitedRecord {
     pub(super) record_id: RecordId,
-    /// `in_order` waits until a set with the record is settled.
+    /// Whether `in_order` is waiting for an `AckSet` that contains the record to be settled.
     pub(super) is_for_set: bool,
     pub(super) blocked_for: Duration,
     reported_at: Instant,
 }
 
 impl AwaitedRecord {
-    /// Notes a report of an adapter. `is_blocked`: nothing but the holder of the record can end the wait.
+    /// Updates `wait` with an adapter's report that it is waiting for `record_id`.
+    ///
+    /// Only the earliest awaited record is tracked, until its reports stop. `is_blocked` is whether only the record's
+    /// holder can end the wait. While it is `true`, `blocked_for` grows by the time between reports, and otherwise it
+    /// is reset.
     pub(super) fn report(
         wait: &mut Option<Self>,
         record_id: RecordId,
@@ -114,7 +128,8 @@ impl AwaitedRecord {
         }
     }
 
-    /// Whether the adapter still waits, and is polled.
+    /// Returns whether the wait was reported recently, which shows that the adapter is still waiting and is being
+    /// polled.
     pub(super) fn is_current(&self, now: Instant) -> bool {
         now - self.reported_at <= MAX_WAIT_REPORT_GAP
     }

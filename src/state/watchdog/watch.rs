@@ -1,4 +1,5 @@
-//! What the watchdog keeps for one shard, and the facts that it takes from that: pure, with the time passed in.
+//! The watchdog's per-shard state, and the inputs for the stall assessment that are derived from it. The logic is pure:
+//! callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 
@@ -21,28 +22,28 @@ use crate::{
     types::id::SequenceNumber,
 };
 
-/// See the module.
+/// The timers, failure histories and logging state that the watchdog keeps for one shard.
 #[derive(Debug, Default)]
 pub(crate) struct ShardWatchdogState {
     pub(crate) failed_records: FailedRecords,
-    /// Set if the last failed attempt of any record came while the circuit breaker was open.
+    /// The time of the shard's last failed attempt, if the circuit breaker was open at that time.
     pub(crate) failed_in_outage_at: Option<Instant>,
     first_open: HeadOfLineTimer,
     first_in_set: HeadOfLineTimer,
     awaited: Option<AwaitedRecord>,
     rejections: RejectionRunDetector,
-    /// How many records the generation had delivered at the last check, and since when.
+    /// The number of records that the generation had delivered at the last check, and when that number was first seen.
     delivered: Option<(u64, Instant)>,
     calls: CallHangDetector,
-    /// The explanations that were logged for the current stall. None stands for a record that keeps failing.
+    /// The causes already logged for the current stall. `None` stands for a record that keeps failing.
     logged_causes: Vec<Option<HeldBy>>,
-    /// The last check that found the current stall.
+    /// The time of the last check that found the current stall.
     stalled_at: Option<Instant>,
-    /// The last record whose age was logged.
+    /// The last record for which an age warning was logged.
     logged_old_record: Option<SequenceNumber>,
 }
 
-/// What a check has found that the log does not say yet.
+/// A change in a shard's stall status that has not been logged yet.
 #[derive(Debug)]
 pub(crate) enum StallUpdate {
     Raised(StallAssessment),
@@ -50,7 +51,10 @@ pub(crate) enum StallUpdate {
 }
 
 impl ShardWatchdogState {
-    /// The first step of a check. Returns what has advanced since the last one.
+    /// Runs the first phase of a watchdog check: samples the tracker, and prunes the failures of settled records.
+    /// `is_held` is whether this instance holds the lease.
+    ///
+    /// Returns the delivery times of the first records that have advanced since the last check.
     pub(crate) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) -> OldestProgress {
         self.failed_records.prune_settled(tracker, is_held, now);
         self.delivered.take_if(|(records, _)| *records != tracker.delivered_count());
@@ -61,23 +65,25 @@ impl ShardWatchdogState {
         }
     }
 
-    /// Notes the progress of the calls, in the first step of a check.
+    /// Samples the shard's call progress counter, in the first phase of a watchdog check.
     pub(crate) fn sample_calls(&mut self, progress: Option<usize>, now: Instant) {
         self.calls.sample(progress, now);
     }
 
-    /// Whether calls run, and none has ended for unusually long.
+    /// Returns whether calls are running and none has ended for unusually long.
     pub(crate) fn are_calls_hanging(&self, now: Instant) -> bool {
         self.calls.is_hanging(now)
     }
 
-    /// The second step of a check, with the progress of all shards.
+    /// Runs the second phase of a watchdog check: restarts the timers of records that are queued behind advancing
+    /// records. `progress` is merged over all shards.
     pub(crate) fn apply_progress(&mut self, progress: OldestProgress, now: Instant) {
         self.first_open.restart_on_progress(progress.open_delivered_at, now);
         self.first_in_set.restart_on_progress(progress.set_delivered_at, now);
     }
 
-    /// Notes that an overloaded sink refuses records. Neither a retry nor a fold that waits for a record is late then.
+    /// Adjusts the timers at a check during which an overloaded sink refuses records. That time does not count against
+    /// an overdue retry, or against a fold that is waiting for a record.
     pub(crate) fn on_overload(&mut self, now: Instant) {
         self.failed_records.discount_overload_wait(now);
         if self.awaited.is_some_and(|awaited| awaited.is_current(now) && !awaited.is_for_set) {
@@ -85,15 +91,17 @@ impl ShardWatchdogState {
         }
     }
 
-    /// Starts all clocks anew, because no work may start: the shard is paused, or its lease is in doubt.
+    /// Restarts all timers. Called while no work may start, because the shard is paused or its lease may have expired.
     pub(crate) fn reset_timers(&mut self, now: Instant) {
         self.first_open.restart(now);
         self.first_in_set.restart(now);
         self.failed_records.reset_timers(now);
     }
 
-    /// Notes that an adapter waits for a record. `is_stopped`: the shard delivers nothing more, and no pause, outage
-    /// or overload is to blame.
+    /// Records that an adapter is waiting for `record`. `is_stopped` is whether the shard can deliver nothing more, for
+    /// a reason other than a pause, an outage or overload.
+    ///
+    /// The wait does not count as blocked while the library itself holds the record, for a retry or after giving it up.
     pub(crate) fn report_wait(
         &mut self,
         record: &BlockingRecord,
@@ -107,7 +115,8 @@ impl ShardWatchdogState {
         AwaitedRecord::report(&mut self.awaited, record.record_id, is_for_set, is_stopped && !is_with_library, now);
     }
 
-    /// Notes a record that gets no more attempts. Returns the run of rejections that it belongs to.
+    /// Records that a record gets no more attempts. Returns the run of rejections if this record started or extended a
+    /// run.
     pub(crate) fn on_given_up(
         &mut self,
         record_id: RecordId,
@@ -116,7 +125,7 @@ impl ShardWatchdogState {
         now: Instant,
     ) -> Option<RejectionRun> {
         self.failed_records.mark_given_up(record_id, tracker);
-        // The time of its attempts is no wait for its dead letter.
+        // Restart the timer, so that the time spent on attempts does not count as waiting for the dead letter.
         if self.first_open.record_id() == Some(record_id) {
             self.first_open.restart(now);
         }
@@ -127,7 +136,8 @@ impl ShardWatchdogState {
         self.rejections.current_run(tracker, now)
     }
 
-    /// How long the oldest unsettled record was queued behind older ones that advanced, or its shard was paused.
+    /// Returns the part of the oldest unsettled record's age that does not count towards a stall, because the record
+    /// was queued behind older records that advanced, or its shard was paused.
     pub(crate) fn queued_for(&self, tracker: &Tracker, now: Instant) -> Duration {
         let idle =
             [&self.first_open, &self.first_in_set].map(|first| first.record_id().map(|it| first.idle_for(it, now)));
@@ -137,12 +147,16 @@ impl ShardWatchdogState {
         (now - since).saturating_sub(idle)
     }
 
-    /// The time since the shard last delivered a new record.
+    /// Returns the time since the shard last delivered a new record.
     pub(crate) fn since_last_delivery(&self, now: Instant) -> Duration {
         self.delivered.map_or(Duration::ZERO, |(_, since)| now - since)
     }
 
-    /// The gravest judgement of the records that may hold the shard up. `last_stage` is that of the pipeline.
+    /// Assesses the records that may be holding up the shard, and returns the most severe assessment. Returns `None` if
+    /// there is no such record. `last_stage` is the pipeline's last resequencing stage.
+    ///
+    /// The candidates are a failure carried over from an earlier lease, the record that an adapter is waiting for, the
+    /// first record that keeps failing, the first open record, and the first record in an `AckSet`.
     pub(crate) fn assess(
         &self,
         tracker: &Tracker,
@@ -153,7 +167,8 @@ impl ShardWatchdogState {
         let awaited = self.awaited.filter(|awaited| awaited.is_current(now));
         let watched = |record_id| {
             let (record, delivered_at) = tracker.unsettled_record(record_id)?;
-            // A record that has joined a set since the last report is no longer what its adapter waited for.
+            // Ignore an outdated report: if the record has joined an `AckSet` since, the adapter is not waiting for it
+            // to arrive any more.
             let awaited = awaited.filter(|awaited| {
                 awaited.record_id == record_id
                     && if awaited.is_for_set { record.hold_count > 0 } else { record.stage.is_some() }
@@ -168,7 +183,8 @@ impl ShardWatchdogState {
                 None if record.sink.is_some_and(|sink| sink != SinkId::default()) => HeldBy::Fold,
                 None => HeldBy::AckSet,
                 Some(stage) if stage < last_stage => HeldBy::Step,
-                // Behind a mere resequencer there may be more steps, of which no record has told yet.
+                // Only an exactly-once sink is known to be last. A plain resequencer may be followed by more steps that
+                // no record has reached yet.
                 Some(ResequenceStage::SINK) if stall_context.is_exactly_once => HeldBy::Sink,
                 Some(_) => stall_context.user_code_holder,
             };
@@ -189,7 +205,8 @@ impl ShardWatchdogState {
                 failure,
             })
         };
-        // A fold that has long waited for a record in a step is not to blame, although its own records are older.
+        // Do not blame a fold that has been waiting a long time for a record in an upstream step, even though the
+        // fold's own records are older.
         let is_in_step = |record: WatchedRecord| record.holder == HeldBy::Step && record.idle_for >= STALL_LIMIT / 2;
         let is_fold_held_up = awaited.and_then(|awaited| watched(awaited.record_id)).is_some_and(is_in_step);
         let record_ids = [
@@ -204,7 +221,10 @@ impl ShardWatchdogState {
         records.map(|record| assess(record, stall_context)).max_by_key(StallAssessment::severity_key)
     }
 
-    /// What is new in a judgement. A stall is logged once for each explanation, and an old record once.
+    /// Compares `assessment` with what has been logged, and returns the update to log, if any.
+    ///
+    /// A stall is reported once per cause, and an old record is reported once. A stall is reported as cleared only
+    /// after `RECOVERY_LOG_DELAY` without a stall.
     pub(crate) fn stall_update(&mut self, assessment: Option<StallAssessment>, now: Instant) -> Option<StallUpdate> {
         let alarm = assessment.as_ref().map_or(StallAction::None, |assessment| assessment.action);
         if alarm >= StallAction::WarnStalled {
