@@ -116,9 +116,8 @@ pub(crate) struct SubscriptionContext {
     /// The circuit breaker, which tracks whether the user's sink is available.
     pub(crate) breaker: SharedBreaker,
     pub(crate) failing_shard: Mutex<FailingShardDetector>,
-    /// Caches
-    /// [`SinkResponses::has_outlived_leases`](crate::position::sink::lineage_snapshot::SinkResponses::has_outlived_leases)
-    /// for all shards.
+    /// Caches `SinkResponses::has_outlived_leases` for all shards: whether a sink without epochs has a position for a
+    /// shard that has no lease row.
     pub(crate) sink_outlived_leases: OnceCell<bool>,
     /// Whether the sink has progress for any shard under the stream identifier (name or ARN) that this subscription
     /// uses (S2).
