@@ -1,30 +1,34 @@
-//! Publishing records: PutRecord for one, PutRecords for many.
+//! Publishes records to a stream, singly with PutRecord or in batches with PutRecords.
 //!
 //! ```text
 //! publish, feed ─► admission ─► accumulator: queued by key ─► ready ─► in flight ─► settled ─► completion
 //!                    ▲                                          ▲          │          (caller, acker or sink)
-//!                    └ room in bytes, shared fairly             └ backoff ◄┘ a retryable failure
+//!                    └ capacity in bytes, shared fairly         └ backoff ◄┘ a retryable failure
 //! ```
 //!
-//! Read in this order:
+//! Suggested reading order:
 //!
-//! - [`record`]: the record to publish and its receipt; [`options`]: the settings of a sink; [`error`], [`stats`].
-//! - [`publisher`]: the public API, `Publisher`.
+//! - [`record`]: the record to publish and its receipt. [`options`]: the settings of a sink. [`error`] and [`stats`]:
+//!   the public error and statistics types.
+//! - [`publisher`]: `Publisher`, the entry point of the public API.
 //! - [`sink`]: `PublishSink`, the handle that a pipeline feeds.
-//! - [`shared`]: the state that all handles of a sink share with its sender.
-//! - [`held`]: a record in a sink, in memory that is reused. `prepared`: its bytes. `pending`: who waits for it.
-//! - [`relays`]: a record with an `Acker` is sent only under its lease, and not past a failed record of its key.
-//! - [`admission`]: the pure rules of room in bytes. No key and no shard takes the room of the others.
-//! - [`accumulator`]: the pure rules. They choose the entries of the next request and decide what each response means
-//!   for each record: settle, retry, back off or split. They pace the shards that throttle.
-//! - `shard_map`: which shard owns a hash, learned from the responses, or listed for aggregates across keys.
-//! - `missing_stream`: how long a stream that the service does not find may still appear.
-//! - [`single`]: one record with PutRecord, by the same rules.
-//! - [`sender`]: the task that makes the calls. `completion` tells the caller, the acker or the sink.
-//! - `unreported`: which handle gets a failure.
-//! - `meter`: the metrics, with the feature `metrics`. `warning`: what a sink logs once.
+//! - [`shared`]: the state that all handles of a sink share with its sender task.
+//! - [`pending_record`]: a record inside a sink, and the pool that reuses its memory. `prepared` holds the record's
+//!   bytes, and `sink_record` the sink's bookkeeping for it.
+//! - [`relays`]: holds back a record with an `Acker` if its lease is not valid, or if an earlier record of its key has
+//!   failed.
+//! - [`admission`]: the pure logic that limits the bytes in a sink, so that no key or shard takes all the capacity.
+//! - [`accumulator`]: the pure logic of sending. It chooses the entries of the next request, decides after each
+//!   response whether to settle, retry, back off or split, and paces throttled shards.
+//! - `shard_map`: maps hash keys to shards. The map is learned from responses, or listed for aggregation across keys.
+//! - `missing_stream`: the grace period for a stream that the service does not find yet.
+//! - [`single`]: publishes one record with PutRecord, using the same accumulator.
+//! - [`sender`]: the task that makes the calls. `completion` passes each result to the caller, the acker or the sink.
+//! - `unreported`: decides which handle returns a failure.
+//! - `meter`: the metrics, with the feature `metrics`. `warning`: the warnings that a sink logs once.
 //!
-//! `broker` and `prelude` use this folder. It uses `delivery` (ackers), `state`, `connection` and `kinesis`.
+//! This module is used by `broker` and `prelude`. It depends on `delivery` (for ackers), `state`, `connection` and
+//! `kinesis`.
 
 pub(crate) mod accumulator;
 mod admission;

@@ -1,22 +1,24 @@
-//! Which records of a sink have room, and which wait for it. Pure rules.
+//! Admission control: reserves a sink's capacity for records, and queues the records that do not fit. The logic is
+//! pure.
 //!
 //! ```text
-//! try_enter ─► room ──────────────► release (the record is settled)
-//!     │ none     ▲                      │
-//!     └► wait ───┴────── admit_next ◄───┘
+//! try_reserve ─────► admitted ─────────► release (the record is settled)
+//!     │ no capacity     ▲                   │
+//!     └► enqueue ───────┴──── admit_next ◄──┘
 //! ```
 //!
-//! **No caller has to be polled for a waiting record to get its room.** The record itself waits here, not a future that
-//! fetches the room. So a program can stop polling some of its futures, and nothing stands still.
+//! **A waiting record is admitted without any caller being polled.** The queue holds the record itself, rather than a
+//! future that acquires the capacity. So a program can stop polling some of its futures without stalling the sink.
 //!
-//! **A throttled key or shard never takes the room of the others** ([`shares`] has the formula). A record that is over
-//! the share of its key or shard waits, and records of other keys overtake it. Only a record that finds no room *in
-//! all* stops the others, so that small records cannot starve a large one.
+//! **A throttled key or shard never takes all the capacity** ([`shares`] has the formula). A record that exceeds the
+//! share of its key or shard waits, and records of other keys overtake it. A record blocks other keys only if the sink
+//! *as a whole* lacks capacity for it, so that small records cannot starve a large record.
 //!
-//! **A throttled shard has room for what it can store in time.** Its other records wait, and use no delivery timeout.
+//! **A throttled shard gets only as much capacity as it can store in time.** Its other records wait here, where their
+//! delivery timeout has not started yet.
 //!
-//! **Order.** A record never overtakes an earlier one of its key: waiting records queue by key, and a pass looks at the
-//! first record of each queue.
+//! **Order.** A record never overtakes an earlier record of its key: waiting records are queued by key, and only the
+//! head of each queue can be admitted.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -31,27 +33,29 @@ use self::shares::{CapacityShares, ShareAvailability};
 use super::shard_map::{Route, ShardKey};
 pub(super) use crate::publishing::admission::shares::Reservation;
 
-/// The records of a sink that wait, and the bytes of those that have room.
+/// Tracks the bytes that a sink's admitted records have reserved, and queues the records that wait for capacity.
 #[derive(Debug)]
 pub(super) struct Admission<T> {
     shares: CapacityShares,
-    /// Waiting records by key, each queue in order.
+    /// The waiting records by key id, oldest first.
     queues: HashMap<u64, VecDeque<CapacityWaiter<T>>, RandomState>,
-    /// What the first record of each queue needs, by its ticket.
+    /// The request of each queue's first record, keyed by that record's serial.
     heads: BTreeMap<u64, CapacityRequest>,
     next_serial: u64,
     waiting: usize,
-    /// The oldest waiting record that is within its share finds no room in all.
+    /// Whether the oldest waiting record that is within its share does not fit into the sink's free capacity. No other
+    /// record is admitted meanwhile.
     is_full: bool,
 }
 
-/// What a record needs.
+/// The capacity that a record needs, with the route that selects its key's and shard's shares.
 #[derive(Clone, Copy, Debug)]
 struct CapacityRequest {
     route: Route,
     bytes: usize,
 }
 
+/// A record that waits for capacity.
 #[derive(Debug)]
 struct CapacityWaiter<T> {
     serial: u64,
@@ -78,8 +82,9 @@ impl<T> Admission<T> {
         }
     }
 
-    /// Room for a record, if there is room now and no earlier record has to come first. `of_key` is the room that the
-    /// records of its key have.
+    /// Reserves `bytes` for a record. Returns `None` if there is no capacity now, or if a waiting record must go first.
+    ///
+    /// `key_bytes` is the capacity that the records of the same key have already reserved.
     pub(super) fn try_reserve(&mut self, route: Route, key_bytes: usize, bytes: usize) -> Option<Reservation> {
         if self.is_full || self.queues.contains_key(&route.key) {
             return None;
@@ -94,7 +99,7 @@ impl<T> Admission<T> {
         }
     }
 
-    /// Queues a record that found no room.
+    /// Queues a record for which [`try_reserve`](Self::try_reserve) failed, and returns an id for its wait.
     pub(super) fn enqueue(&mut self, route: Route, bytes: usize, record: T) -> AdmissionWaitId {
         let (key, serial, request) = (route.key, self.next_serial, CapacityRequest { route, bytes });
         self.next_serial += 1;
@@ -107,23 +112,25 @@ impl<T> Admission<T> {
         AdmissionWaitId { key, serial }
     }
 
-    /// Takes back the room of a settled record.
+    /// Releases the capacity of a settled or recalled record.
     pub(super) fn release(&mut self, reservation: Reservation) {
         self.shares.release(reservation);
     }
 
-    /// Notes which shard stored a record.
+    /// Records which shard stored a record with this route, so that later records count towards that shard's share.
     pub(super) fn learn_shard(&mut self, route: Route, shard: ShardKey) {
         self.shares.learn_shard(route, shard);
     }
 
-    /// Limits the room of these shards to these bytes, and lifts the limits of all others.
+    /// Limits each given shard to the given number of bytes, and removes the limits of all other shards.
     pub(super) fn limit_shards(&mut self, capacities: impl Iterator<Item = (ShardKey, usize)>) {
         self.shares.limit_shards(capacities);
     }
 
-    /// The oldest waiting record that has room now. `from` is 0 at first, and notes how far the calls have looked.
-    /// `of_key` tells the room that the records of a key have.
+    /// Removes the oldest waiting record that fits now, and returns it with its reservation.
+    ///
+    /// `cursor` must be 0 at the start of a series of calls, and lets each call resume the scan where the previous call
+    /// ended. `key_bytes` returns the capacity that the records of a key have reserved.
     pub(super) fn admit_next(
         &mut self,
         cursor: &mut u64,
@@ -140,8 +147,10 @@ impl<T> Admission<T> {
         Some((self.remove(route.key, 0)?, self.shares.reserve(route, bytes)))
     }
 
-    /// Removes a record that still waits. Also returns whether another one may have room now: the record held none, but
-    /// it may have been in the way.
+    /// Removes a record from the queue, or returns `None` if it is no longer waiting.
+    ///
+    /// The `bool` is `true` if other records may be admissible now: the record held no capacity, but it may have
+    /// blocked them.
     pub(super) fn withdraw(&mut self, AdmissionWaitId { key, serial }: AdmissionWaitId) -> Option<(T, bool)> {
         let queue = self.queues.get(&key)?;
         let index = queue.binary_search_by_key(&serial, |waiting| waiting.serial).ok()?;
@@ -149,7 +158,8 @@ impl<T> Admission<T> {
         Some((self.remove(key, index)?, was_blocking))
     }
 
-    /// Removes such waiting records, in no order. Others may have room afterwards.
+    /// Removes and returns the matching waiting records, in no particular order. Other records may be admissible
+    /// afterwards.
     pub(super) fn recall(&mut self, matches: impl Fn(&T) -> bool) -> Vec<T> {
         let matching = self.queues.values().flatten().filter(|waiting| matches(&waiting.record));
         let wait_ids: Vec<_> = matching
@@ -158,7 +168,7 @@ impl<T> Admission<T> {
         wait_ids.into_iter().filter_map(|wait_id| self.withdraw(wait_id)).map(|(record, _)| record).collect()
     }
 
-    /// Removes all waiting records, whether or not there is room. The sink takes no record after that.
+    /// Admits all waiting records in order, regardless of capacity. The sink must accept no records afterwards.
     pub(super) fn admit_all(&mut self) -> Vec<(T, Reservation)> {
         self.heads.clear();
         self.waiting = 0;
@@ -175,26 +185,27 @@ impl<T> Admission<T> {
         queue.is_some_and(|queue| queue.binary_search_by_key(&serial, |waiting| waiting.serial).is_ok())
     }
 
-    /// The ticket of the oldest waiting record, or the next one.
+    /// Returns the serial of the oldest waiting record, or the next serial if no record is waiting.
     pub(super) fn first_waiting_serial(&self) -> u64 {
         self.heads.keys().next().copied().unwrap_or(self.next_serial)
     }
 
-    /// The ticket that the next waiting record gets.
+    /// Returns the serial that the next waiting record will get. These serials are separate from the accumulator's.
     pub(super) fn next_serial(&self) -> u64 {
         self.next_serial
     }
 
-    /// How many records wait.
+    /// Returns the number of records that wait for capacity.
     pub(super) fn waiting_count(&self) -> usize {
         self.waiting
     }
 
-    /// The bytes of the records that have room.
+    /// Returns the total bytes reserved by admitted records.
     pub(super) fn reserved_bytes(&self) -> usize {
         self.shares.total()
     }
 
+    /// Removes the record at `index` from a key's queue, and updates `heads` if it was the first record.
     fn remove(&mut self, key: u64, index: usize) -> Option<T> {
         let queue = self.queues.get_mut(&key)?;
         let removed = queue.remove(index)?;

@@ -1,25 +1,26 @@
-//! Where the result of a record goes.
+//! Delivers the result of a record to the caller, the acker or the sink.
 
 use tokio::sync::oneshot;
 
 use super::error::PublishError;
 use crate::{delivery::Acker, error::chain::ErrorChain, publishing::record::Published};
 
-/// See the module.
+/// The recipient of a record's result.
 #[derive(Debug, Default)]
 pub(super) enum Completion {
-    /// To the sink, failures only.
+    /// The sink reports a failure. A success is not reported.
     #[default]
     Sink,
-    /// To the delivery that the record was made from. A failure goes to the sink as well, unless it makes a dead
-    /// letter.
+    /// The result settles the delivery that the record was made from. The sink also reports a failure, unless the
+    /// delivery becomes a dead letter.
     Acker(Acker),
-    /// To the caller that waits for this record.
+    /// The result goes to the caller that awaits this record.
     Caller(oneshot::Sender<Result<Published, PublishError>>),
 }
 
 impl Completion {
-    /// A delivery that waits for its result lets go of the page that it was read in.
+    /// Detaches the acker, if any, from the page that its record was read in, so that a long wait for the result does
+    /// not keep the whole page in memory.
     #[inline]
     pub(super) fn detach(&mut self) {
         if let Self::Acker(acker) = self {
@@ -27,14 +28,15 @@ impl Completion {
         }
     }
 
-    /// The record is not sent, and that is no attempt of its delivery.
+    /// Gives up an unsent record: nacks its delivery, if any, without counting an attempt.
     pub(super) fn give_back(self) {
         if let Self::Acker(acker) = self {
             acker.nack_unseen();
         }
     }
 
-    /// The record failed. Returns the error, unless a dead letter reports it.
+    /// Reports a failure to the record's acker, if any. Returns `Ok` if the delivery was rejected and becomes a dead
+    /// letter. Otherwise nacks the delivery, and returns the error for the caller to report.
     pub(super) fn fail(self, error: PublishError) -> Result<(), PublishError> {
         let Self::Acker(acker) = self else { return Err(error) };
         if error.is_poison() && acker.has_dead_letters() {
@@ -54,7 +56,7 @@ impl Completion {
                 None
             }
             (acker @ Self::Acker(_), Err(error)) => acker.fail(error).err(),
-            // The caller dropped its future.
+            // The send fails only if the caller has dropped its future, so its error is ignored.
             (Self::Caller(caller), outcome) => {
                 let _ = caller.send(outcome.map(|receipt| receipt.expect("a caller's record wants a receipt")));
                 None

@@ -1,4 +1,4 @@
-//! A record that was not published.
+//! The error for a record that was not published.
 
 use std::{error::Error, fmt};
 
@@ -7,19 +7,19 @@ use crate::{
     publishing::record::Outgoing,
 };
 
-/// A record that was not published, and the cause. It carries the record, so nothing is lost: keep it, or send it
-/// again. `{:#}` also prints the causes.
+/// The error for a record that was not published. It contains the record, so you can store it or publish it again. The
+/// alternate format `{:#}` also prints the causes.
 ///
-/// The [`cause`](Self::cause) tells what to do:
+/// Use the [`cause`](Self::cause) to decide what to do:
 ///
-/// | cause | means |
+/// | cause | meaning |
 /// |---|---|
-/// | [`Invalid`](KinesisError::Invalid) | the record, the stream's name or a setting is outside a limit; nothing was sent |
-/// | [`Refused`](KinesisError::Refused) | the service refuses this record: too large for its stream, say |
-/// | [`Stream`](KinesisError::Stream), [`Denied`](KinesisError::Denied) | the stream was not found for five seconds; the credentials may not put: it concerns every record until somebody fixes it |
-/// | [`GaveUp`](KinesisError::GaveUp) | any other failure was retried until the time or the attempts were used up; the record may be in the stream |
-/// | [`NotConnected`](KinesisError::NotConnected) | the broker is not connected yet, or was shut down; nothing was sent |
-/// | [`Interrupted`](KinesisError::Interrupted) | the runtime ended first; it may be in the stream |
+/// | [`Invalid`](KinesisError::Invalid) | The record, the stream name or a setting is outside its limits. Nothing was sent. |
+/// | [`Refused`](KinesisError::Refused) | The service refuses this record, for example because it is too large for the stream. |
+/// | [`Stream`](KinesisError::Stream), [`Denied`](KinesisError::Denied) | The stream was not found for five seconds, or the credentials lack permission to put records. This affects every record until it is fixed. |
+/// | [`GaveUp`](KinesisError::GaveUp) | Any other failure was retried until the time or the attempts ran out. The record may be in the stream. |
+/// | [`NotConnected`](KinesisError::NotConnected) | The broker is not connected yet, or was shut down. Nothing was sent. |
+/// | [`Interrupted`](KinesisError::Interrupted) | The runtime shut down before the record had a result. The record may be in the stream. |
 #[derive(Clone, Debug)]
 pub struct PublishError(Box<PublishFailure>);
 
@@ -35,29 +35,29 @@ impl PublishError {
         Self(Box::new(PublishFailure { record, attempts, cause }))
     }
 
-    /// Whether the record itself is the cause, so that no retry can succeed.
+    /// Returns whether the record itself caused the failure, so that no retry can succeed.
     pub(super) fn is_poison(&self) -> bool {
         matches!(self.0.cause, KinesisError::Invalid { .. } | KinesisError::Refused { .. })
     }
 
-    /// The record as the caller gave it.
+    /// Returns the record as it was submitted.
     pub fn record(&self) -> &Outgoing {
         &self.0.record
     }
 
-    /// Why the record was not published.
+    /// Returns the reason why the record was not published.
     #[must_use]
     pub fn cause(&self) -> &KinesisError {
         &self.0.cause
     }
 
-    /// How often the record was sent.
+    /// Returns how many times the record was sent.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.0.attempts
     }
 
-    /// The record, to be sent again or put aside, and why it was not published.
+    /// Returns the record, which you can publish again or store elsewhere, and the reason why it was not published.
     pub fn into_parts(self) -> (Outgoing, KinesisError) {
         (self.0.record, self.0.cause)
     }
@@ -76,7 +76,7 @@ impl Error for PublishError {
     }
 }
 
-/// The cause alone: the record is dropped.
+/// Keeps only the cause, and drops the record.
 impl From<PublishError> for KinesisError {
     fn from(error: PublishError) -> Self {
         error.0.cause

@@ -1,10 +1,11 @@
-//! The metrics of publishing, for the feature `metrics`. Without the feature a [`PublishMeter`] does nothing.
+//! Publishing metrics, with the feature `metrics`. Without that feature, [`PublishMeter`] is a no-op.
 //!
-//! The sender exports its statistics once a second, so a record costs the same with and without the feature. The
-//! recorder is looked up at each export. Install it before you make a sink.
+//! The sender exports its statistics once per second, so the feature adds no cost per record. The recorder is looked up
+//! at each export. Install it before creating a sink.
 //!
-//! Several sinks may write to one stream. So counters and gauges change by what was new since the last export, and show
-//! the sum of all sinks. The age of the oldest record is their maximum.
+//! Several sinks may write to the same stream. So each sink applies only the change since its last export to the
+//! counters and gauges, which then show the sum over all sinks. The age of the oldest record is the maximum over all
+//! sinks.
 
 #[cfg(feature = "metrics")]
 pub(super) use self::exporter::PublishMeter;
@@ -24,7 +25,7 @@ mod nothing {
 
     use crate::publishing::stats::PublishStats;
 
-    /// Measures nothing.
+    /// The no-op meter that is used without the feature `metrics`.
     #[derive(Debug)]
     pub(in crate::publishing) struct PublishMeter;
 

@@ -1,31 +1,32 @@
-//! How long a stream that the service does not find may still appear. Pure, with the time passed in.
+//! The grace period for a stream that the service does not find. The logic is pure: callers pass the time in.
 //!
-//! After CreateStream, some hosts of the service do not know the stream for seconds. A producer that gave up at the
-//! first `ResourceNotFoundException` would lose its first records.
+//! After CreateStream, some Kinesis hosts do not find the new stream for several seconds. A producer that gave up at
+//! the first `ResourceNotFoundException` would lose its first records.
 
 use tokio::time::{Duration, Instant};
 
-/// How long a stream may stay missing without a response between. Some seconds are enough for a new stream, and a
-/// mistyped name is reported soon.
+/// How long a stream may be continuously missing before its records fail. A few seconds are enough for a new stream to
+/// appear, and short enough to report a mistyped name promptly.
 pub(super) const NOT_FOUND_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// After this long without a request the count begins anew. It is longer than any pause between two attempts.
+/// The grace period restarts if the last "not found" response is this old. It is longer than any backoff between
+/// attempts.
 const RESET_AFTER_IDLE: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// Tracks how long a stream has been missing, to tell a newly created stream from a stream that does not exist.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct MissingStream {
-    /// When it was not found first and last, without an answer between.
+    /// The times of the first and the latest "not found" response since the last successful call.
     missing: Option<(Instant, Instant)>,
 }
 
 impl MissingStream {
-    /// Notes that the stream answered.
+    /// Records a successful call, which ends the grace period.
     pub(super) fn on_found(&mut self) {
         self.missing = None;
     }
 
-    /// Notes that the stream was not found. Returns whether it has been missing for too long to wait any longer.
+    /// Records a "not found" response. Returns `true` if the grace period is over, so that the failure is permanent.
     pub(super) fn on_not_found(&mut self, now: Instant) -> bool {
         let before = self.missing.filter(|(_, last)| now < *last + RESET_AFTER_IDLE);
         let since = before.map_or(now, |(since, _)| since);

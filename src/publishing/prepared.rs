@@ -1,40 +1,40 @@
-//! A record that passed all checks.
+//! A validated record, encoded for sending.
 
 use bytes::Bytes;
 
 use crate::{error::KinesisError, kinesis::BatchWriter, publishing::record::Outgoing, wire::envelope};
 
-/// The memory that a record takes in addition to its data and key, roughly.
+/// The approximate memory that a record uses in addition to its data and key, in bytes.
 const RECORD_OVERHEAD: usize = 256;
 
-/// What a record counts at least, in bytes. A shard stores 1,000 records or 1 MiB a second, so a smaller record uses as
-/// much of it as one of this size.
+/// The minimum size that a record counts as, in bytes. A shard stores 1,000 records or 1 MiB per second, so a smaller
+/// record uses as much of the quota as a record of this size.
 pub(super) const MIN_RECORD_COST: usize = 1 << 10;
 
-/// The largest buffer that serves a later record. The room of any record covers it.
+/// The largest buffer that is kept for reuse. Even the smallest record's reservation covers a buffer of this size.
 const MAX_PLAIN_BYTES: usize = MIN_RECORD_COST + RECORD_OVERHEAD / 4;
 
-/// A record that is within its limits, in the form in which it waits.
+/// A validated record, in the compact form in which a sink holds it.
 #[derive(Debug, Default)]
 pub(super) struct PreparedRecord {
-    /// The key, and then the payload in the envelope of its headers. It is a copy: the payload may be a slice of a page
-    /// that was read, and would hold all of it in memory for as long as the target stream is away.
+    /// The partition key, followed by the payload in its header envelope. The payload is copied because it may be a
+    /// slice of a page that was read, and would keep that whole page in memory while the target stream is unavailable.
     bytes: Vec<u8>,
     data_offset: usize,
     extras: Option<Box<RecordExtras>>,
 }
 
-/// What most records do not have.
+/// The fields that most records do not need, boxed to keep `PreparedRecord` small.
 #[derive(Debug, Default)]
 struct RecordExtras {
     headers: Vec<(String, Bytes)>,
-    /// The size of the envelope.
+    /// The size of the envelope in front of the payload.
     payload_offset: usize,
     explicit_hash_key: Option<u128>,
 }
 
 impl PreparedRecord {
-    /// Checks a record, and copies it.
+    /// Validates a record, and copies it with its headers encoded in the envelope.
     pub(super) fn new(record: &Outgoing) -> Result<Self, KinesisError> {
         let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
         let data = envelope::encode(headers, payload.clone())?;
@@ -47,7 +47,8 @@ impl PreparedRecord {
         Ok(Self { bytes: [partition_key.as_bytes(), &data].concat(), data_offset: partition_key.len(), extras })
     }
 
-    /// Whether a record is valid, small, and only a key and a payload.
+    /// Returns whether a record is valid, fits into a reusable buffer, and needs neither an envelope nor an explicit
+    /// hash key.
     #[inline]
     pub(super) fn is_plain(record: &Outgoing) -> bool {
         let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
@@ -57,7 +58,8 @@ impl PreparedRecord {
             && record.check(payload).is_ok()
     }
 
-    /// Copies a [plain](Self::is_plain) record into the buffer of one that has [shrunk](Self::shrink).
+    /// Overwrites `self` with a [plain](Self::is_plain) record, reusing the buffer. `self` must be empty or have been
+    /// [shrunk](Self::shrink).
     #[inline]
     pub(super) fn copy_from(&mut self, Outgoing { partition_key, payload, .. }: &Outgoing) {
         self.bytes.clear();
@@ -67,7 +69,7 @@ impl PreparedRecord {
         self.data_offset = partition_key.len();
     }
 
-    /// Frees its memory, except for a buffer that a plain record can use.
+    /// Prepares the record for reuse: frees its memory, unless it holds only a buffer of the size of a plain record.
     #[inline]
     pub(super) fn shrink(&mut self) {
         if self.bytes.capacity() > MAX_PLAIN_BYTES || self.extras.is_some() {
@@ -75,7 +77,7 @@ impl PreparedRecord {
         }
     }
 
-    /// The payload in the envelope of its headers.
+    /// Returns the data to send: the payload, in its header envelope if it needs an envelope.
     pub(super) fn data(&self) -> &[u8] {
         &self.bytes[self.data_offset..]
     }
@@ -88,23 +90,24 @@ impl PreparedRecord {
         self.extras.as_ref()?.explicit_hash_key
     }
 
-    /// In bytes, as the service counts.
+    /// Returns the size in bytes as Kinesis counts it: partition key plus data.
     pub(super) fn size(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The bytes that it occupies until it is settled.
+    /// Returns the bytes of the sink's capacity that the record reserves until it is settled.
     pub(super) fn reservation_size(&self) -> usize {
         self.size().max(MIN_RECORD_COST) + RECORD_OVERHEAD
     }
 
-    /// Writes an entry with its keys, and with this aggregate or else its own data.
+    /// Appends a Kinesis record with this record's keys to `request`. Its data is `aggregate` if given, and otherwise
+    /// this record's own data.
     #[inline]
     pub(super) fn write(&self, request: &mut BatchWriter, aggregate: Option<&[u8]>) {
         request.push(self.partition_key(), self.explicit_hash_key(), aggregate.unwrap_or_else(|| self.data()));
     }
 
-    /// The record as the caller gave it.
+    /// Reconstructs the record as it was submitted.
     pub(super) fn into_outgoing(mut self) -> Outgoing {
         let RecordExtras { headers, payload_offset, explicit_hash_key } = *self.extras.take().unwrap_or_default();
         let key = String::from_utf8(self.partition_key().to_vec()).expect("it was copied from a string");

@@ -1,4 +1,4 @@
-//! [`Publisher`]: one record with PutRecord, many records with PutRecords, or a sink for a continuous flow.
+//! [`Publisher`]: publishes one record with PutRecord, many records with PutRecords, or a flow through a sink.
 
 use std::{fmt, sync::Arc};
 
@@ -22,8 +22,10 @@ use crate::{
     },
 };
 
-/// Publishes records over the connection of a broker. Cheap to clone. It can be taken from a broker that is not
-/// connected yet, and works as soon as the broker is connected.
+/// Publishes records over a broker's connection.
+///
+/// A `Publisher` is cheap to clone. You can get it from a broker that is not connected yet, and it works as soon as the
+/// broker is connected.
 #[derive(Clone)]
 pub struct Publisher {
     connection: Arc<Connection>,
@@ -35,9 +37,10 @@ impl Publisher {
         Self { connection }
     }
 
-    /// Publishes one record with `PutRecord`. Returns the shard and the sequence number that the service assigned. For
-    /// more than a few records a second, a [`sink`](Self::sink) needs fewer calls and less CPU. `stream` is a name, or
-    /// a [`PublishTo`] with settings, of which [`delivery_timeout`](PublishTo::delivery_timeout) and
+    /// Publishes one record with `PutRecord`, and returns the shard and the sequence number that the service assigned.
+    ///
+    /// For more than a few records per second, a [`sink`](Self::sink) needs fewer calls and less CPU. `stream` is a
+    /// name or a [`PublishTo`]. Of its settings, [`delivery_timeout`](PublishTo::delivery_timeout) and
     /// [`max_attempts`](PublishTo::max_attempts) apply.
     ///
     /// ```no_run
@@ -53,13 +56,14 @@ impl Publisher {
     /// # }
     /// ```
     ///
-    /// This method has the contract of [`PublishSink::publish`]: a failure that can pass is retried after 0.1 s,
-    /// doubling to 5 s with jitter, for two minutes by default. So this call waits for the end of an outage. Each
-    /// attempt is one call: the SDK does not retry it.
+    /// This method has the same contract as [`PublishSink::publish`]: a transient failure is retried for two minutes by
+    /// default, with a backoff that starts at 0.1 s and doubles up to 5 s, plus jitter. So this call waits for an
+    /// outage to end. Each attempt is a single call, which the SDK does not retry.
     ///
     /// # Errors
     ///
-    /// The causes that [`PublishError`] lists, without the record: clone it before if you need it again.
+    /// Returns one of the causes that [`PublishError`] lists. The error does not contain the record, so clone the
+    /// record first if you need it again.
     ///
     /// # Cancel safety
     ///
@@ -68,9 +72,10 @@ impl Publisher {
         single::publish(&self.connection, stream.into(), record).await
     }
 
-    /// Publishes many records, up to 500 in a request. Returns one result for each record, in the order given. It sends
-    /// like a [`sink`](Self::sink); use it when all records are at hand. `stream` is a name, or a [`PublishTo`] with
-    /// settings.
+    /// Publishes many records, up to 500 per request, and returns one result per record in the order given.
+    ///
+    /// The records are sent in the same way as by a [`sink`](Self::sink). Use this method when all records are
+    /// available up front. `stream` is a name, or a [`PublishTo`] with settings.
     ///
     /// ```no_run
     /// # use kinesis_stream::prelude::*;
@@ -83,8 +88,8 @@ impl Publisher {
     ///
     /// # Errors
     ///
-    /// Each record has its own [`PublishError`]. An error that concerns all records, such as an invalid setting, is
-    /// returned for each of them, so that every record comes back to the caller.
+    /// Each failed record has its own [`PublishError`]. An error that affects all records, such as an invalid setting,
+    /// is returned for each record, so that the caller gets every record back.
     ///
     /// # Cancel safety
     ///
@@ -129,11 +134,13 @@ impl Publisher {
         results
     }
 
-    /// A sink for records to one stream. It batches records, keeps the order of each partition key, retries failed
-    /// entries, and bounds the bytes in flight: see [`PublishSink`]. `stream` is a name, or a [`PublishTo`] with
-    /// settings.
+    /// Creates a [`PublishSink`] for one stream.
     ///
-    /// Creating the sink makes no call. The broker must be connected before the first record is sent, not before.
+    /// The sink batches records, keeps the order of each partition key, retries failed entries, and bounds the bytes in
+    /// flight. `stream` is a name, or a [`PublishTo`] with settings.
+    ///
+    /// Creating the sink makes no call to Kinesis. The broker only has to be connected by the time you send the first
+    /// record.
     ///
     /// ```no_run
     /// # use kinesis_stream::prelude::*;
@@ -146,11 +153,11 @@ impl Publisher {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the stream's name or a setting is outside its limits.
+    /// Returns [`KinesisError::Invalid`] if the stream name or a setting is outside its limits.
     ///
     /// # Panics
     ///
-    /// If called outside a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn sink(&self, stream: impl Into<PublishTo>) -> Result<PublishSink, KinesisError> {
         Ok(PublishSink::start(SinkShared::new(Arc::clone(&self.connection), stream.into())?))
     }

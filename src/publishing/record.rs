@@ -15,7 +15,7 @@ use crate::{
     util::redacted::ByteCount,
 };
 
-/// A record to publish: a partition key, a payload, and headers if any.
+/// A record to publish: a partition key, a payload, and optional headers.
 ///
 /// ```
 /// use kinesis_stream::Outgoing;
@@ -23,7 +23,7 @@ use crate::{
 /// let order = Outgoing::new("customer-17", r#"{"order":4711}"#).header("content-type", "application/json");
 /// ```
 ///
-/// `Debug` shows lengths and the names of headers, so that keys and payloads do not end up in logs.
+/// The `Debug` output shows only lengths and header names, so that keys and payloads do not end up in logs.
 #[derive(Clone, PartialEq, Eq)]
 #[must_use = "a record does nothing until it is published"]
 pub struct Outgoing {
@@ -31,9 +31,9 @@ pub struct Outgoing {
     pub(crate) payload: Bytes,
     pub(crate) headers: Vec<(String, Bytes)>,
     pub(crate) explicit_hash_key: Option<u128>,
-    /// `SequenceNumberForOrdering`.
+    /// The `SequenceNumberForOrdering` parameter of PutRecord.
     ordering_sequence_number: Option<SequenceNumber>,
-    /// The record stands for one whose dead letter has no payload, so it must not be published.
+    /// Set if the record was restored from a dead letter without a payload. Such a record must not be published.
     lacks_payload: bool,
 }
 
@@ -49,14 +49,15 @@ impl fmt::Debug for Outgoing {
 }
 
 impl Outgoing {
-    /// A record without headers. Its payload goes out as it is, so any consumer can read it.
+    /// Creates a record without headers. Its payload is sent unchanged, so any consumer can read it.
     ///
-    /// Records of one partition key go to one shard, unless the record distribution strategy of the stream is `AUTO`.
-    /// The shard orders them by arrival, so publish each after the previous one was acknowledged. AWS calls that order
-    /// coarse, and guarantees it only with [`sequence_number_for_ordering`](Self::sequence_number_for_ordering).
+    /// Records with the same partition key go to the same shard, unless the stream's record distribution strategy is
+    /// `AUTO`. The shard orders them by arrival, so publish each record after the previous record was acknowledged. AWS
+    /// describes that order as coarse, and guarantees it only with
+    /// [`sequence_number_for_ordering`](Self::sequence_number_for_ordering).
     ///
-    /// The key has 1 to 256 Unicode characters; key and data together have at most 10 MiB. Publishing refuses a record
-    /// that breaks a limit before it sends anything.
+    /// The key must have 1 to 256 Unicode characters, and key and data together must not exceed 10 MiB. Publishing a
+    /// record that violates a limit fails before anything is sent.
     pub fn new(partition_key: impl Into<String>, payload: impl Into<Bytes>) -> Self {
         Self {
             partition_key: partition_key.into(),
@@ -68,18 +69,21 @@ impl Outgoing {
         }
     }
 
-    /// Adds a header. Kinesis has no headers, so they travel in a small envelope in front of the payload. The consumer
-    /// must know that envelope. A name can occur more than once; the order is kept.
+    /// Adds a header. A name can occur more than once, and the order of headers is preserved.
+    ///
+    /// Kinesis has no headers, so they are encoded in a small envelope in front of the payload. The consumer must be
+    /// able to decode that envelope.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push((name.into(), value.into()));
         self
     }
 
-    /// Sends the record to the shard that owns this hash, and not to the shard that owns the MD5 of the partition key.
-    /// Use it to address one shard, or to spread one key over shards. Every 128-bit number is valid.
+    /// Sends the record to the shard that owns `hash`, instead of the shard that owns the MD5 hash of the partition
+    /// key. Use it to address a specific shard, or to spread one key over several shards. Every 128-bit number is
+    /// valid.
     ///
-    /// Order still follows the partition key: a sink in [`PublishOrder::ByKey`] has one record of a *partition key* in
-    /// flight, with any hash keys.
+    /// Ordering still follows the partition key: with [`PublishOrder::ByKey`], a sink has one record per *partition
+    /// key* in flight, regardless of the hash keys.
     ///
     /// ```
     /// # use kinesis_stream::Outgoing;
@@ -92,11 +96,11 @@ impl Outgoing {
         self
     }
 
-    /// Has the service give the record a higher sequence number than this one, that of the previous record of its
-    /// partition key. This is the only order that AWS guarantees. Not set by default.
+    /// Makes the service assign this record a higher sequence number than `previous`, the sequence number of the
+    /// previous record with the same partition key. This is the only ordering that AWS guarantees. Not set by default.
     ///
-    /// Only [`Publisher::publish`](crate::Publisher::publish) can send it. `PutRecords` has no such field, so sinks and
-    /// `publish_all` refuse the record with [`KinesisError::Invalid`].
+    /// Only [`Publisher::publish`](crate::Publisher::publish) can send such a record. `PutRecords` has no such field,
+    /// so sinks and `publish_all` refuse the record with [`KinesisError::Invalid`].
     ///
     /// ```no_run
     /// # use kinesis_stream::prelude::*;
@@ -112,30 +116,30 @@ impl Outgoing {
         self
     }
 
-    /// The partition key.
+    /// Returns the partition key.
     #[must_use]
     pub fn partition_key(&self) -> &str {
         &self.partition_key
     }
 
-    /// The payload, without the headers.
+    /// Returns the payload, without the headers.
     #[must_use]
     pub fn payload(&self) -> &Bytes {
         &self.payload
     }
 
-    /// The names and values of the headers, in order.
+    /// Returns the names and values of the headers, in order.
     pub fn headers(&self) -> impl ExactSizeIterator<Item = (&str, &Bytes)> {
         self.headers.iter().map(|(name, value)| (name.as_str(), value))
     }
 
-    /// The [explicit hash key](Self::explicit_hash_key), if one is set.
+    /// Returns the [explicit hash key](Self::explicit_hash_key), if it is set.
     #[must_use]
     pub fn hash_key(&self) -> Option<u128> {
         self.explicit_hash_key
     }
 
-    /// A record with this value as JSON, with the feature `json`.
+    /// Creates a record whose payload is `value` serialized as JSON. Requires the feature `json`.
     ///
     /// ```
     /// # use kinesis_stream::{KinesisError, Outgoing};
@@ -151,7 +155,8 @@ impl Outgoing {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the value has no JSON, for example a map whose keys are no strings.
+    /// Returns [`KinesisError::Invalid`] if the value cannot be serialized as JSON, such as a map whose keys are not
+    /// strings.
     #[cfg(feature = "json")]
     pub fn json<T: serde::Serialize + ?Sized>(
         partition_key: impl Into<String>,
@@ -162,7 +167,8 @@ impl Outgoing {
         Ok(Self::new(partition_key, payload))
     }
 
-    /// Checks the limits of the service. `data` is the payload in the envelope of its headers.
+    /// Checks that the record is within the service's limits, does not lack its payload, and has no sequence number for
+    /// ordering. `data` is the payload in its header envelope.
     pub(crate) fn check(&self, data: &Bytes) -> Result<(), KinesisError> {
         if self.ordering_sequence_number.is_some() {
             let problem = "PutRecords has no such field: publish the record with `Publisher::publish`";
@@ -176,7 +182,8 @@ impl Outgoing {
         limits::check_record(&self.partition_key, data.len())
     }
 
-    /// Takes the sequence number for ordering out, for a call that can send it.
+    /// Removes and returns the sequence number for ordering, so that PutRecord can send it separately. Fails unless it
+    /// has 1 to 129 digits.
     pub(super) fn take_ordering_sequence_number(&mut self) -> Result<Option<SequenceNumber>, KinesisError> {
         let is_number = |text: &str| (1..=129).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
         match self.ordering_sequence_number.take() {
@@ -190,18 +197,21 @@ impl Outgoing {
 }
 
 impl DeadLetter {
-    /// The original record, to be published again: its partition key, headers and payload, and the explicit hash key if
-    /// it came in an aggregated record. A record without a partition key gets its sequence number as its key.
+    /// Returns the original record, ready to be published again.
     ///
-    /// If the letter [lacks the payload](Self::has_payload), publishing the result fails with
-    /// [`KinesisError::Invalid`], so that no empty record takes the place of the original.
+    /// It has the original's partition key, headers and payload, and its explicit hash key if it came in an aggregated
+    /// record. A record without a partition key gets its sequence number as its key.
+    ///
+    /// If the dead letter [lacks the payload](Self::has_payload), publishing the result fails with
+    /// [`KinesisError::Invalid`], so that an empty record cannot replace the original.
     pub fn original(&self) -> Outgoing {
         Outgoing { lacks_payload: !self.has_payload(), ..self.record().clone().into() }
     }
 }
 
-/// A copy of a record that was read: its partition key, headers and payload, and the explicit hash key if it came in an
-/// aggregated record. A record without a partition key gets its sequence number as its key.
+/// Converts a record that was read into a record to publish. It keeps the partition key, headers and payload, and the
+/// explicit hash key if the record came in an aggregated record. A record without a partition key gets its sequence
+/// number as its key.
 ///
 /// ```
 /// use kinesis_stream::prelude::*;
@@ -229,33 +239,33 @@ impl From<Record> for Outgoing {
 
 /// How a [`PublishSink`](crate::PublishSink) orders records.
 ///
-/// `PutRecords` promises no order, and a failed record is resent after others of its request were stored. Order has a
-/// cost: only one record of a key can be in flight.
+/// `PutRecords` promises no order, and a failed record is resent after other records of its request were stored.
+/// Keeping the order therefore has a cost: only one record per key can be in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum PublishOrder {
-    /// The records of a partition key are stored in the order in which the sink accepted them. A request holds at most
-    /// one record of a key, and the next one waits until that one is stored or has failed. Different keys do not wait
-    /// for each other.
+    /// The records of each partition key are stored in the order in which the sink accepted them. A request holds at
+    /// most one record per key, and the key's next record waits until the previous record is stored or has failed.
+    /// Different keys do not wait for each other.
     ///
-    /// The rate that follows is about one record per key and round trip: at 20 ms, 50 a second of each key. Many keys
-    /// make up for it, and so does aggregation (feature `kpl`), where everything that waits of a key goes out as one
-    /// entry. A sink warns once if this has limited a key for 3 s.
+    /// This limits each key to about one record per round trip: 50 records per second at 20 ms. To raise the
+    /// throughput, use many keys, or aggregation (feature `kpl`), which sends all waiting records of a key as one
+    /// entry. A sink logs one warning if ordering has limited a key for 3 s.
     ///
-    /// A request whose answer was lost is sent again, so a record may be stored twice, and after a timeout its second
-    /// copy may come after later ones: the *first* copies are in order.
+    /// A request whose response was lost is sent again, so a record may be stored twice. After a timeout, its second
+    /// copy may come after later records: only the *first* copies are in order.
     ///
-    /// The order holds within one sink, its clones included: two sinks do not know of each other. The order rests on
-    /// the service numbering a record after those that it has acknowledged, which AWS does not guarantee for
-    /// `PutRecords`, and on a stream whose record distribution strategy is not `AUTO`.
+    /// The order holds within one sink and its clones, but separate sinks do not coordinate. It relies on the service
+    /// giving a record a higher sequence number than the records that it has already acknowledged, which AWS does not
+    /// guarantee for `PutRecords`. It also requires that the stream's record distribution strategy is not `AUTO`.
     #[default]
     ByKey,
-    /// Records go out as soon as there is room, any number of a key at a time. No order is promised, not even inside a
-    /// request.
+    /// Records are sent as soon as there is capacity, with any number of records per key in flight. No order is
+    /// guaranteed, not even within a request.
     Relaxed,
 }
 
-/// Where a published record stands: the service stored it.
+/// The receipt for a record that the service has stored: its position in the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
     pub(crate) shard: ShardId,
@@ -264,20 +274,20 @@ pub struct Published {
 }
 
 impl Published {
-    /// The shard that the partition key picked.
+    /// Returns the shard that stored the record.
     #[must_use]
     pub fn shard(&self) -> &ShardId {
         &self.shard
     }
 
-    /// The place of the record in its shard.
+    /// Returns the record's sequence number, which is its position in the shard.
     #[must_use]
     pub fn sequence_number(&self) -> &SequenceNumber {
         &self.sequence_number
     }
 
-    /// The place inside its aggregate, from 0, of a record that was aggregated: those of one aggregate share a sequence
-    /// number. None for any other record.
+    /// Returns the record's zero-based index within its aggregate, or `None` if the record was not aggregated. All
+    /// records of an aggregate share one sequence number.
     #[must_use]
     pub fn sub_sequence_number(&self) -> Option<u64> {
         self.sub_sequence_number

@@ -1,4 +1,4 @@
-//! Decides whether the records that came with an `Acker` may be sent (P6).
+//! Decides whether relayed records, which are submitted with an `Acker`, may be sent (P6).
 //!
 //! ```text
 //! submit ─► source ─► admission ─► accumulator ─► in flight
@@ -8,11 +8,13 @@
 //!            └─► given back unsent
 //! ```
 //!
-//! A `source` is one generation of one shard. `policy` decides whether a record is sent, held back or left to the next
-//! owner. `failed_keys` has the records that wait for a redelivery, and `successors` watches the released leases.
+//! A *source* is one generation of one shard, and `source` tracks its records. `policy` decides whether a record is
+//! sent, held back, or left to the shard's next owner. `failed_keys` holds the records that wait for a redelivery, and
+//! `successors` checks whether another reader has taken a released lease.
 //!
-//! **A record that is held back has no room in the sink,** because the redelivery for which it waits needs that room.
-//! Its bytes count against the bound of its subscription, which stops new records and lets redeliveries pass.
+//! **A held-back record reserves no capacity in the sink,** because the redelivery that it waits for needs that
+//! capacity. Instead, its bytes count against its subscription's bound, which stops new records but lets redeliveries
+//! pass.
 
 use std::{collections::BTreeMap, mem};
 
@@ -38,19 +40,22 @@ mod successors;
 
 pub(super) use self::{policy::SinkInputState, successors::SuccessorSearch};
 
-/// How old the last look at the leases may be when a request is built. A look takes a lock of each shard.
+/// The maximum age of the last lease check when a request is built. Checks are rate-limited because each check takes a
+/// lock of every source shard.
 const MAX_LEASE_CHECK_AGE: Duration = Duration::from_millis(20);
 
-/// How often the sink looks at the leases while it sends nothing.
+/// How often the sink checks the leases while it sends nothing.
 const IDLE_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the rows of released leases are read. A subscription with default settings reads them as often.
+/// How often the rows of released leases are read. A subscription with default settings reads them at the same
+/// interval.
 const SUCCESSOR_SEARCH_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long a flush waits at most until a redelivery is due. Other keys wait meanwhile in a loop of `send`.
+/// The maximum time that a flush waits for a redelivery to become due. In a loop of `send` calls, this wait also delays
+/// the records of other keys.
 const MAX_REDELIVERY_WAIT: Duration = Duration::from_secs(10);
 
-/// Whether the sink reads the rows of released leases.
+/// The state of the periodic [`SuccessorSearch`], which reads the rows of released leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SearchState {
     Idle,
@@ -58,17 +63,19 @@ enum SearchState {
     Running,
 }
 
-/// See the module.
+/// Tracks a sink's relayed records by source, and sends, holds back or gives back each record according to its lease
+/// and to earlier failures of its key.
 #[derive(Debug)]
 pub(super) struct Relays {
     order: PublishOrder,
     sources: BTreeMap<SourceId, RelaySource>,
     pub(super) outbox: RelayOutbox,
-    /// When the record that has failed last is redelivered, as far as a flush waits for that.
+    /// When the redelivery of the most recently failed record is due, capped by `MAX_REDELIVERY_WAIT`. A flush waits
+    /// for held-back records until then.
     pub(super) redelivery_due: Instant,
-    /// Records may be on their way that must not be sent.
+    /// Set if admission or the accumulator may hold records that must not be sent.
     pub(super) needs_recall: bool,
-    /// None while the sink holds no relayed record.
+    /// When the leases were last checked, or `None` while the sink holds no relayed records.
     leases_checked_at: Option<Instant>,
     search: SearchState,
 }
@@ -86,7 +93,8 @@ impl Relays {
         }
     }
 
-    /// Takes a new record. Returns it if it may be sent. Records that have waited for it are then in the departures.
+    /// Registers a new record. Returns it if it may be sent now, or `None` if it was held back or given back. Any
+    /// held-back records that it unblocks are left in `outbox`.
     #[inline]
     pub(super) fn submit(&mut self, record: BoxedSinkRecord, now: Instant) -> Option<BoxedSinkRecord> {
         let Some(acker) = record.context.acker() else { return Some(record) };
@@ -103,31 +111,33 @@ impl Relays {
         self.outbox.to_send.pop_front()
     }
 
-    /// Notes that a record was stored, or has failed with this error.
+    /// Records that a record was stored, or failed with `error`. With ordering by key, a failure blocks the later
+    /// records of that key and source until the failed record is redelivered.
     #[inline]
     pub(super) fn on_settled(&mut self, record: &SinkRecord, error: Option<&PublishError>, now: Instant) {
         let Some(source) = source_id(record).and_then(|id| self.sources.get_mut(&id)) else { return };
         source.record_count -= 1;
-        // A record that can never be published would block its key for ever.
+        // Skip poison records: a record that can never be published would block its key forever.
         if self.order == PublishOrder::ByKey && error.is_some_and(|error| !error.is_poison()) {
             source.failed_keys.mark_missing(record.route.key, source_position(record));
             let delay = record.context.acker().map(redelivery_delay).unwrap_or_default();
-            // The nack follows a moment later.
+            // The nack happens slightly after this call, so add `MAX_LEASE_CHECK_AGE` as a margin.
             self.redelivery_due = now + delay.min(MAX_REDELIVERY_WAIT) + MAX_LEASE_CHECK_AGE;
             self.needs_recall = true;
         }
     }
 
+    /// Returns whether a relayed record must not be sent now, and so has to be removed from the sink's queues.
     pub(super) fn must_recall(&self, record: &SinkRecord) -> bool {
         self.source_of(record).is_some_and(|source| source.decide(record) != RelayDecision::Send)
     }
 
-    /// Whether another reader sends this record, whatever becomes of it here.
+    /// Returns whether another reader will relay this record, regardless of its result in this sink.
     pub(super) fn is_superseded(&self, record: &SinkRecord) -> bool {
         self.source_of(record).is_some_and(|source| source.policy == SendPolicy::GiveBack)
     }
 
-    /// Takes the records that were recalled.
+    /// Dispatches recalled records again in their original order, so that they are held back or given back.
     pub(super) fn on_recalled(&mut self, mut records: Vec<BoxedSinkRecord>) {
         records.sort_unstable_by_key(|record| (source_id(record), record.context.arrival_order));
         for record in records {
@@ -140,13 +150,15 @@ impl Relays {
         self.leases_checked_at.is_some_and(|at| at + MAX_LEASE_CHECK_AGE <= now)
     }
 
-    /// Looks at the leases, and lets the records depart that need not wait.
+    /// Refreshes each source's policy from its lease, and moves the records that need not wait any longer to `outbox`.
+    /// Also removes unused sources, and schedules or cancels the search for successors.
     pub(super) fn check_leases(&mut self, input_state: SinkInputState, now: Instant) {
         let mut later_shard = None;
         let mut unused = Vec::new();
         for (id, source) in self.sources.iter_mut().rev() {
-            // Without an acker in the sink, a look could drop the last reference to a subscription under the sink's
-            // lock. The subscription may own a handle of the sink.
+            // Only check sources that have an acker in the sink. Otherwise the check's temporary reference could be the
+            // last reference to the subscription, and drop it under the sink's lock. The subscription may own a handle
+            // of the sink, whose drop takes that lock.
             if source.record_count > 0 {
                 let before = source.policy;
                 source.input_state = source.input_state.max(input_state);
@@ -170,12 +182,12 @@ impl Relays {
         };
     }
 
-    /// When to review the leases if nothing happens before.
+    /// Returns when the leases must next be checked, or `None` if the sink holds no relayed records.
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         self.leases_checked_at.map(|at| at + IDLE_LEASE_CHECK_INTERVAL)
     }
 
-    /// The read of the lease rows that is due.
+    /// Returns a search for the successors of released leases if it is due, and marks it as running.
     pub(super) fn take_search(&mut self, now: Instant) -> Option<SuccessorSearch> {
         if !matches!(self.search, SearchState::DueAt(due) if due <= now) {
             return None;
@@ -188,7 +200,7 @@ impl Relays {
         Some(search)
     }
 
-    /// Takes the result of a search.
+    /// Handles the result of a search: the sources in `taken` have a new owner, so their records will be given back.
     pub(super) fn on_successors_found(&mut self, taken: &[SourceId]) {
         self.search = SearchState::Idle;
         for id in taken {
@@ -199,7 +211,7 @@ impl Relays {
         }
     }
 
-    /// Gives back all that is held back: the sender has ended.
+    /// Gives back all held-back records. Called when the sender has stopped.
     pub(super) fn abandon(&mut self) {
         for mut source in mem::take(&mut self.sources).into_values() {
             source.policy = SendPolicy::GiveBack;
@@ -207,16 +219,17 @@ impl Relays {
         }
     }
 
-    /// How many records wait for a lease or a redelivery.
+    /// Returns the number of records that wait for a lease renewal or a redelivery.
     pub(super) fn held_back_count(&self) -> usize {
         self.sources.values().map(|source| source.held_back_count).sum()
     }
 
+    /// Returns whether any record waits for an expired lease to be renewed or lost.
     pub(super) fn has_suspended(&self) -> bool {
         self.sources.values().any(RelaySource::has_suspended)
     }
 
-    /// How many records of the sink the next start would read again.
+    /// Returns how many of the sink's records the next start of the program would read again from the checkpoint.
     pub(super) fn resumable_count(&self) -> usize {
         self.sources.values().filter(|source| source.is_resumable).map(|source| source.record_count).sum()
     }
@@ -225,7 +238,7 @@ impl Relays {
         self.sources.get(&source_id(record)?)
     }
 
-    /// The sources whose records are sent without a lease, until another reader takes over.
+    /// Returns the sources whose records are sent without a lease until another reader takes over.
     fn awaiting_successor(&self) -> impl Iterator<Item = (&SourceId, &RelaySource)> {
         self.sources.iter().filter(|(_, source)| source.record_count > 0 && source.policy == SendPolicy::SendUntilTaken)
     }

@@ -1,11 +1,11 @@
-//! The task of a sink: makes the requests that the accumulator asks for, and passes the responses back.
+//! The sender task of a sink, which sends the accumulator's requests and passes the responses back to it.
 //!
-//! **A sink has a task.** Lingering, backing off and sending must continue while nobody polls: the acks of a pipeline
-//! depend on it, and a pipeline that waits for its source does not poll its sink. `publish_all` needs no task, because
-//! its future is polled until every record is settled.
+//! **A sink needs a task.** Lingering, backoff and sending must continue while the sink is not polled: a pipeline's
+//! acks depend on them, and a pipeline that waits for its source does not poll its sink. `publish_all` needs no task,
+//! because its future is polled until every record is settled.
 //!
-//! **An attempt has the timeout of a call; a record has `delivery_timeout`.** The sender waits for a call that is in
-//! flight even past the record's timeout, because only its response says what happened.
+//! **The call timeout limits an attempt, and `delivery_timeout` limits a record.** The sender waits for a call in
+//! flight even after the record's timeout, because only the response shows whether the record was stored.
 
 use std::sync::Arc;
 
@@ -33,10 +33,10 @@ use crate::{
     util::timer::sleep_until_some,
 };
 
-/// Sends accepted records until none is left and no handle remains. If it is dropped earlier or panics, it settles all
-/// open records as interrupted.
+/// Returns the sender's future, which sends accepted records until no record and no handle is left. If the future is
+/// dropped early or panics, it fails all unsettled records as interrupted.
 pub(super) fn run(shared: Arc<SinkShared>) -> impl Future<Output = ()> + Send + 'static {
-    // At the level of errors, so that it is there for each line that is logged.
+    // The span has the error level, so that it is enabled for events of every level.
     let span = tracing::error_span!("publish", stream = %shared.stream);
     let meter = PublishMeter::new(&shared.stream);
     #[cfg(feature = "cloudwatch-metrics")]
@@ -57,7 +57,7 @@ pub(super) fn run(shared: Arc<SinkShared>) -> impl Future<Output = ()> + Send + 
     async move { sender.run().await }.instrument(span)
 }
 
-/// The running sender of a sink.
+/// The state of a sink's running sender task.
 struct Sender {
     shared: Arc<SinkShared>,
     meter: PublishMeter,
@@ -66,6 +66,8 @@ struct Sender {
 }
 
 impl Sender {
+    /// Runs the event loop until the sink is closed and drained. Each iteration starts the calls that are due, and then
+    /// waits for a response, new work or a timer.
     async fn run(&mut self) {
         let Self { shared, meter, .. } = self;
         let (mut calls, mut listings) = (FuturesUnordered::new(), FuturesUnordered::new());
@@ -98,7 +100,7 @@ impl Sender {
     }
 }
 
-/// Settles every open record when the sender ends, so that no caller waits without an end.
+/// Settles all remaining records when the sender stops, so that no caller waits forever.
 impl Drop for Sender {
     fn drop(&mut self) {
         self.shared.abandon();
@@ -106,6 +108,7 @@ impl Drop for Sender {
     }
 }
 
+/// Returns a future that makes one PutRecords call, and yields the request id, the response and the call's duration.
 fn send_request(
     service: &Arc<dyn Service>,
     stream: &Arc<str>,
@@ -121,7 +124,9 @@ fn send_request(
     call.instrument(span).boxed()
 }
 
-/// Lists the shards. The description is optional: responses also show that a stream ignores keys, only later.
+/// Lists the shards and, if `should_describe`, concurrently checks whether the stream ignores partition keys.
+///
+/// A failed or slow description is ignored, because the PutRecords responses reveal the same fact later.
 async fn fetch_listing(
     service: Arc<dyn Service>,
     shared: &SinkShared,
@@ -132,7 +137,8 @@ async fn fetch_listing(
             should_describe.then(|| shared.connection.describes.describe_cached(&*service, &shared.stream))?;
         Some(timeout(MAX_LISTING_WAIT / 2, describe).await.ok()?.result.ok()?.ignores_keys)
     };
-    // A stream that ignores keys needs no map, and that news must not wait for a slow listing.
+    // A stream that ignores keys needs no shard map. Map that case to `Err`, so that `try_join` returns without waiting
+    // for a slow listing.
     let uses_keys =
         ignores_keys.map(|ignores_keys| if ignores_keys == Some(true) { Err(()) } else { Ok(ignores_keys) });
     let listed = try_join(list_all_shards(&*service, &shared.stream).map(Ok), uses_keys).await;
@@ -140,6 +146,7 @@ async fn fetch_listing(
     ListResponse { shards, ignores_keys }
 }
 
+/// Fetches all pages of ListShards for the stream.
 async fn list_all_shards(service: &dyn Service, stream: &str) -> Result<Vec<ListedShard>, ServiceFailure> {
     let mut pages = ListingPages::default();
     loop {

@@ -1,9 +1,10 @@
-//! Which shard owns a hash, as far as responses have told. Pure.
+//! Learns from responses which shard owns each hash. The logic is pure.
 //!
-//! **Pacing needs no listing.** A response names the shard of each stored record. A shard owns one range of hashes, so
-//! it owns everything between two of its records. A split or a merge corrects itself with the next responses.
+//! **Pacing needs no listing.** A response names the shard of each stored record. A shard owns one contiguous hash
+//! range, so it owns every hash between two of its records. After a split or merge, the next responses correct the map.
 //!
-//! Aggregates of several keys need the exact ranges: `listed` has them, and decides when to list the shards.
+//! Aggregates of several keys need the exact ranges. The `listed` module holds these, and decides when to list the
+//! shards.
 
 use std::{collections::BTreeMap, hash::BuildHasher};
 
@@ -15,10 +16,10 @@ mod listed;
 
 pub(super) use self::listed::{ListRequest, ListResponse, ListedShardMap, MAX_LISTING_WAIT};
 
-/// Bounds the memory if a server does not assign shards by hash.
+/// Bounds the map's memory if a server does not assign records to shards by hash. The map is cleared at this size.
 const MAX_KNOWN_RANGES: usize = 1 << 16;
 
-/// Identifies a shard: the hash of its id, or the number of an assumed shard.
+/// A compact shard identifier: the hash of the shard's id, or the number of an assumed shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ShardKey(u64);
 
@@ -27,12 +28,14 @@ impl ShardKey {
         Self(FixedState::default().hash_one(shard.as_ref()))
     }
 
+    /// Returns the key of a placeholder shard, which admission uses until responses show the real shards.
     pub(super) fn assumed(number: u16) -> Self {
         Self(number.into())
     }
 }
 
-/// The hash key of a record. A `u128` would pad each record that waits to its alignment.
+/// The 128-bit hash key of a record, in two halves. The alignment of a `u128` would add padding to every waiting
+/// record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HashKey {
     pub(super) upper: u64,
@@ -52,26 +55,27 @@ impl From<HashKey> for u128 {
     }
 }
 
-/// What decides where a record waits.
+/// The key and hash of a record, which select its queues, its capacity shares and its pacing lane.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Route {
-    /// The id of its partition key.
+    /// The id of the record's partition key.
     pub(super) key: u64,
     pub(super) hash_key: HashKey,
-    /// The sink held no other record of its key when it accepted this one.
+    /// Whether the accumulator held no other record of the same key when it accepted this record.
     pub(super) is_quiet_key: bool,
 }
 
-/// See the module.
+/// A partial map from hash prefixes (the upper 64 bits of a hash key) to shards, learned from stored records.
 #[derive(Debug, Default)]
 pub(super) struct LearnedShardMap {
-    /// By their first hash. They do not overlap.
+    /// The known ranges, keyed by their first hash. They do not overlap.
     ranges: BTreeMap<u64, KnownRange>,
-    /// One of them, which confirmed the last record.
+    /// A cache of the range that contained the last stored record, which usually saves the lookup in `ranges`.
     last_confirmed: Option<KnownRange>,
     names: BTreeMap<ShardKey, ShardId>,
 }
 
+/// An inclusive range of hash prefixes that one shard is known to own.
 #[derive(Clone, Copy, Debug)]
 struct KnownRange {
     first: u64,
@@ -80,7 +84,7 @@ struct KnownRange {
 }
 
 impl LearnedShardMap {
-    /// Notes which shard stored a record.
+    /// Records that the shard with the id `name` stored a record with this hash, and returns the shard's key.
     #[inline]
     pub(super) fn learn(&mut self, hash: u64, name: impl AsRef<[u8]>) -> ShardKey {
         let shard = ShardKey::from_shard_id(&name);
@@ -91,6 +95,8 @@ impl LearnedShardMap {
         shard
     }
 
+    /// Adds `hash` to the known range of `shard`, merging it with adjacent ranges of the same shard. If another shard's
+    /// range contained the hash, that shard was closed by a split or merge, so its range is removed.
     fn update_ranges(&mut self, hash: u64, shard: ShardKey, name: &[u8]) {
         let containing = self.containing(hash);
         self.last_confirmed = containing.filter(|known| known.shard == shard);
@@ -109,12 +115,12 @@ impl LearnedShardMap {
         self.names.entry(shard).or_insert_with(|| String::from_utf8_lossy(name).as_ref().into());
     }
 
-    /// The shard that is known to own a hash.
+    /// Returns the shard that is known to own `hash`, if any.
     pub(super) fn owner(&self, hash: u64) -> Option<ShardId> {
         self.names.get(&self.containing(hash)?.shard).cloned()
     }
 
-    /// The known shard that is closest to a hash.
+    /// Returns the shard whose known range is closest to `hash`, or the default key if the map is empty.
     pub(super) fn nearest(&self, hash: u64) -> ShardKey {
         let below = self.below(hash).map(|known| (hash.saturating_sub(known.last), known.shard));
         let above = self.above(hash).map(|known| (known.first - hash, known.shard));
@@ -125,10 +131,12 @@ impl LearnedShardMap {
         self.below(hash).filter(|known| hash <= known.last)
     }
 
+    /// Returns the last range that starts at or before `hash`. The range may contain `hash`.
     fn below(&self, hash: u64) -> Option<KnownRange> {
         self.ranges.range(..=hash).next_back().map(|(_, known)| *known)
     }
 
+    /// Returns the first range that starts at or after `hash`.
     fn above(&self, hash: u64) -> Option<KnownRange> {
         self.ranges.range(hash..).next().map(|(_, known)| *known)
     }

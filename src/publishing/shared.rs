@@ -1,9 +1,9 @@
-//! The state that all handles of a sink share with its sender.
+//! The state that all handles of a sink share with its sender task.
 //!
-//! **A record holds its room, in bytes, until it is settled** (`admission`). While there is no room for a record, the
-//! record itself waits in this state, in order. So nobody has to poll anything for it to be sent.
+//! **A record reserves capacity, in bytes, until it is settled** (see `admission`). If there is no capacity, the record
+//! itself is queued in this state, in order. So it is sent later without any future or handle being polled.
 //!
-//! Each record's completion is notified exactly once, also if the task is dropped with its runtime.
+//! Each record's completion is notified exactly once, even if the sender task is dropped with its runtime.
 
 use std::{
     fmt,
@@ -46,27 +46,27 @@ pub(super) use crate::publishing::shared::{
     sender_side::SenderStep,
 };
 
-/// See the module.
+/// The core of a sink, shared by its handles and its sender: the locked [`SinkState`], and the signals that wake them.
 pub(super) struct SinkShared {
     pub(super) stream: Arc<str>,
     pub(super) connection: Arc<Connection>,
     state: Mutex<SinkState>,
-    /// The service of the first record: accepted records are sent even if the connection closes meanwhile.
+    /// The service client, cached at the first record so that accepted records are sent even if the connection closes.
     service: OnceLock<Arc<dyn Service>>,
-    /// Wakes the sender: there may be something to send.
+    /// Wakes the sender when there may be something to send.
     sender_notify: Notify,
-    /// Wakes flushes and senders that wait for room. Everything before this ticket is settled. No code changes it while
-    /// it holds the lock of the state, because those who wait take that lock.
+    /// The serial before which all records are settled. Modifying it wakes flushes, and submitters that wait for
+    /// capacity. Never modify it while holding the lock of `state`, because the waiters take that lock.
     settled_watermark: Watched<u64>,
-    /// How many failed records no handle was left to report.
+    /// The number of failures that were only logged, because no handle was left to return them.
     unreported_count: AtomicU64,
 }
 
-/// A record that the sink took.
+/// The result of a successful [`SinkShared::submit`].
 pub(super) struct Submitted {
-    /// It has no room yet.
+    /// Set if the record is waiting for capacity.
     pub(super) wait_id: Option<AdmissionWaitId>,
-    /// Whether [`SinkShared::take_failure`] may have one.
+    /// Whether [`SinkShared::take_failure`] may return a failure for the submitting handle.
     pub(super) has_failures: bool,
 }
 
@@ -85,8 +85,11 @@ impl SinkShared {
         })
     }
 
-    /// Takes a record, or returns it with the cause. If there is no room for it, the record waits: see
-    /// [`admitted`](Self::wait_for_admission).
+    /// Validates a record and adds it to the sink. If there is no capacity, the record is queued: see
+    /// [`wait_for_admission`](Self::wait_for_admission).
+    ///
+    /// Returns the record in the error if it is invalid, the broker is not connected, or the sender has stopped. An
+    /// invalid record whose delivery becomes a dead letter is not an error.
     #[inline]
     pub(super) fn submit(
         &self,
@@ -95,7 +98,8 @@ impl SinkShared {
         handle: HandleId,
     ) -> Result<Submitted, PublishError> {
         completion.detach();
-        // Only a plain record is copied under the lock, into the memory that an earlier one left.
+        // Prepare other records before taking the lock. Only a plain record is copied under the lock, into a recycled
+        // buffer.
         let prepared = match (!PreparedRecord::is_plain(&record)).then(|| PreparedRecord::new(&record)).transpose() {
             Ok(prepared) => prepared,
             Err(cause) => {
@@ -131,7 +135,7 @@ impl SinkShared {
         lock(&self.state)
     }
 
-    /// Whether the connection takes another record.
+    /// Returns an error if the broker is not connected or was shut down. Caches the service client on first use.
     #[inline]
     fn ensure_connected(&self) -> Result<(), KinesisError> {
         if self.service.get().is_none() || self.connection.is_closed() {
@@ -141,20 +145,21 @@ impl SinkShared {
         Ok(())
     }
 
-    /// Waits until a record has room. Without this wait a sender could fill the memory.
+    /// Waits until a queued record is no longer waiting for capacity. This is the backpressure that keeps a producer
+    /// from exhausting memory.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: the record stays where it is.
+    /// Cancel safe: the record stays in the queue.
     pub(super) async fn wait_for_admission(&self, wait_id: AdmissionWaitId) {
         self.settled_watermark.wait_for(|_| (!self.state().admission.is_waiting(wait_id)).then_some(())).await;
     }
 
-    /// Takes a record at once, and returns the wait for its result.
+    /// Submits a record immediately, and returns a future for its result.
     ///
     /// # Cancel safety
     ///
-    /// A dropped future takes its record back if the record still waits for room. Otherwise the record is sent.
+    /// Dropping the future withdraws the record if it is still waiting for capacity. Otherwise the record is sent.
     pub(super) fn publish(
         &self,
         record: Outgoing,
@@ -168,14 +173,15 @@ impl SinkShared {
         }))
     }
 
-    /// Sends all accepted records without lingering.
+    /// Wakes the sender to send all accepted records without lingering. Returns the serial that the next record will
+    /// get.
     fn skip_linger(&self) -> u64 {
         let end_serial = self.state().accumulator.skip_linger();
         self.sender_notify.notify_one();
         end_serial
     }
 
-    /// Waits until all records submitted so far are settled, or are held back.
+    /// Waits until all records submitted so far are settled or held back.
     ///
     /// # Cancel safety
     ///
@@ -188,17 +194,18 @@ impl SinkShared {
         self.settled_watermark.wait_for(|settled| (*settled >= end_serial).then_some(())).await;
     }
 
-    /// The next failure that this handle has to report.
+    /// Removes and returns the next failure that `handle` has to report, if any.
     pub(super) fn take_failure(&self, handle: HandleId) -> Option<PublishError> {
         self.state().failures.take(handle)
     }
 
-    /// Discards what was kept for a handle that is dropped.
+    /// Discards the copy of a failure that was kept for `handle`. Called when the handle is dropped.
     pub(super) fn forget_handle(&self, handle: HandleId) {
         self.state().failures.forget_handle(handle);
     }
 
-    /// The last handle is gone.
+    /// Marks the sink as closed after its last handle is dropped. The sender sends the remaining records without
+    /// lingering and then stops. Failures that were not reported yet are logged.
     pub(super) fn close(&self) {
         let mut state = self.state();
         state.is_closed = true;
@@ -217,7 +224,8 @@ impl SinkShared {
         KinesisError::Interrupted { stream: Arc::clone(&self.stream) }
     }
 
-    /// Logs failures that no handle can report. Only the first is a warning: an outage fails thousands of records.
+    /// Logs failures that no handle is left to report. Only the first is logged as a warning, because an outage fails
+    /// thousands of records.
     fn log_unreported(&self, failures: impl IntoIterator<Item = PublishError>) {
         for failure in failures {
             let (stream, error) = (&self.stream, ErrorChain(&failure));
@@ -270,7 +278,7 @@ impl Drop for SinkShared {
     }
 }
 
-/// Takes a record back that still waits for room when its future is dropped.
+/// Withdraws a record that is still waiting for capacity when its `publish` future is dropped.
 struct WithdrawOnDrop<'a> {
     shared: &'a SinkShared,
     wait_id: AdmissionWaitId,
@@ -280,7 +288,8 @@ impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
         let withdrawn = self.shared.state().withdraw(self.wait_id, Instant::now());
         if withdrawn.is_some() {
-            // The records behind it may have room now.
+            // The records queued behind the withdrawn record may have been admitted, so wake the sender and the
+            // waiters.
             self.shared.sender_notify.notify_one();
             self.shared.settled_watermark.modify(|_| ());
         }

@@ -1,7 +1,7 @@
-//! One record with PutRecord.
+//! Publishes a single record with PutRecord.
 //!
-//! The accumulator decides what each response means, as it does for a sink. So both have one contract: the same
-//! failures are retried, for the same time, and end in the same errors.
+//! An accumulator handles each response, as it does for a sink. So both paths have the same contract: they retry the
+//! same failures for the same time, and return the same errors.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::{
     util::timer::sleep_until_some,
 };
 
-/// Publishes a record, and waits for its result.
+/// Publishes one record with PutRecord, retrying transient failures, and returns its receipt.
 pub(super) async fn publish(
     connection: &Connection,
     to: PublishTo,
@@ -34,7 +34,7 @@ pub(super) async fn publish(
     let (name, rules, _) = to.validate()?;
     let ordering_sequence_number = record.take_ordering_sequence_number()?;
     let prepared = PreparedRecord::new(&record)?;
-    // Its payload may keep a whole page in memory.
+    // Drop the original early, because its payload may keep a whole page in memory.
     drop(record);
     let service = connection.service(&name)?;
     let stream: Arc<str> = name.into();
@@ -59,18 +59,18 @@ pub(super) async fn publish(
     Ok(published)
 }
 
-/// The record that is being sent.
+/// The state of one `Publisher::publish` call.
 struct SingleRecord {
     accumulator: Accumulator<()>,
-    /// What it counts as in the metrics while it is in flight.
+    /// The record's size in the `in_flight_bytes` metric.
     bytes: usize,
     meter: PublishMeter,
-    /// `SequenceNumberForOrdering`.
+    /// The `SequenceNumberForOrdering` parameter of PutRecord.
     ordering_sequence_number: Option<SequenceNumber>,
 }
 
 impl SingleRecord {
-    /// Sends the record until it is settled.
+    /// Sends the record, and retries as the accumulator schedules, until it is stored or has failed.
     async fn send(
         mut self,
         connection: &Connection,
@@ -107,7 +107,7 @@ impl SingleRecord {
 
 impl Drop for SingleRecord {
     fn drop(&mut self) {
-        // If the future was dropped, the record counts as interrupted.
+        // If the future was dropped before the record had a result, count the record as interrupted in the metrics.
         let interrupted = KinesisError::Interrupted { stream: self.accumulator.stream() };
         self.accumulator.abandon(&interrupted);
         self.meter.finish(|| self.accumulator.stats(Instant::now()));

@@ -1,4 +1,4 @@
-//! What a sink keeps with a record until its result.
+//! The context that a sink stores with each record until the record has a result.
 
 use crate::{
     budget::WaitingBytesGuard,
@@ -6,21 +6,22 @@ use crate::{
     publishing::{admission::Reservation, completion::Completion, pending_record::PendingRecord, unreported::HandleId},
 };
 
-/// A record of a sink.
+/// A pending record with the sink's context.
 pub(super) type SinkRecord = PendingRecord<SinkRecordContext>;
 pub(super) type BoxedSinkRecord = Box<SinkRecord>;
 
-/// See the module.
+/// The sink's bookkeeping for one record: who receives its result, and which capacity it holds.
 #[derive(Debug, Default)]
 pub(super) struct SinkRecordContext {
     pub(super) completion: Completion,
-    /// The handle that has submitted the record.
+    /// The handle that submitted the record.
     pub(super) handle: HandleId,
-    /// The record's room, once it has some.
+    /// The capacity reserved for the record, once it is admitted.
     pub(super) reservation: Reservation,
-    /// Orders a relayed record among those of its source.
+    /// The order of a relayed record among the records of its source.
     pub(super) arrival_order: u64,
-    /// Set once a relayed record was held back. Its drop can wake a task, so it must not happen under the sink's lock.
+    /// Set once a relayed record has been held back. Dropping the guard can wake a task, so it must not be dropped
+    /// under the sink's lock.
     pub(super) waiting_bytes: Option<Box<WaitingBytesGuard>>,
 }
 
@@ -30,7 +31,8 @@ impl SinkRecordContext {
         if let Completion::Acker(acker) = &self.completion { Some(acker) } else { None }
     }
 
-    /// Counts the bytes of a relayed record against the bound of its subscription, until the record has a result.
+    /// Counts the bytes of a relayed record against its subscription's bound until the record has a result. Repeated
+    /// calls have no effect.
     pub(super) fn count_as_waiting(&mut self, bytes: usize) {
         if self.waiting_bytes.is_none() {
             self.waiting_bytes = self.acker().map(|acker| Box::new(count_waiting_bytes(acker, bytes)));

@@ -1,7 +1,7 @@
-//! The failures that a sink has yet to report, and which handle gets each (P3). Pure.
+//! Queues the failures that a sink has not reported yet, and decides which handle returns each (P3). The logic is pure.
 //!
-//! A handle that waits in a flush gets the failures of its own records. Any other failure goes to the handle that asks
-//! next, since its own handle may never be used again.
+//! A handle that is waiting in a flush *claims* the failures of its own records. Any other failure goes to the next
+//! handle that checks for failures, because the handle that submitted the record may never be used again.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,26 +16,29 @@ use super::error::PublishError;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HandleId(pub(super) u64);
 
-/// Whether a claim shows that its handle still waits.
+/// Whether a claim reliably shows that its handle is still waiting in a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClaimKind {
+    /// The claim is released when the flush's future completes or is dropped.
     EndsWithFlush,
-    /// The trait `Sink` does not tell of a flush that was cancelled.
+    /// The claim may outlive its flush, because the `Sink` trait does not signal that a flush was cancelled.
     MayBeStale,
 }
 
-/// See the module.
+/// The failures that no handle has returned yet, queued by the handle that submitted each record.
 #[derive(Debug, Default)]
 pub(super) struct UnreportedFailures {
-    /// The failures of each handle's records, with numbers that grow and their times. No queue is empty.
+    /// The failures of each handle's records, each with an increasing number and the time of the failure. No queue is
+    /// empty.
     queues: BTreeMap<HandleId, VecDeque<(u64, Instant, PublishError)>>,
-    /// The handles that have failures and no claim, by the number of their first failure.
+    /// The handles that have failures but no claim, keyed by the number of their first failure.
     unclaimed: BTreeMap<u64, HandleId>,
     claims: BTreeMap<HandleId, ClaimKind>,
-    /// A failure for each claim that was broken, in case its handle was only not polled.
+    /// A copy of the first failure of each handle whose claim was broken, in case its flush was not cancelled but only
+    /// not polled for a while.
     broken_claim_copies: BTreeMap<HandleId, PublishError>,
     next_number: u64,
-    /// A failure was reported, and the program has submitted no record since.
+    /// Whether a failure was reported and the program has submitted no record since.
     pub(super) has_just_reported: bool,
 }
 
@@ -44,17 +47,20 @@ impl UnreportedFailures {
         self.queues.is_empty()
     }
 
+    /// Returns whether a copy of a failure was kept for `handle` when its claim was broken.
     pub(super) fn has_copy(&self, handle: HandleId) -> bool {
         self.broken_claim_copies.contains_key(&handle)
     }
 
+    /// Queues the failure of a record that the handle `owner` submitted.
     pub(super) fn push(&mut self, owner: HandleId, failure: PublishError, now: Instant) {
         self.queues.entry(owner).or_default().push_back((self.next_number, now, failure));
         self.next_number += 1;
         self.list_if_unclaimed(owner);
     }
 
-    /// The next failure for this handle. Its own come first.
+    /// Removes and returns the next failure for `handle`. Its own failures come first, then the copy from a broken
+    /// claim, and then the oldest unclaimed failure of another handle.
     pub(super) fn take(&mut self, handle: HandleId) -> Option<PublishError> {
         if !self.queues.contains_key(&handle)
             && let Some(copy) = self.broken_claim_copies.remove(&handle)
@@ -73,12 +79,13 @@ impl UnreportedFailures {
         Some(failure)
     }
 
+    /// Removes and returns the queued failures of all handles, regardless of claims.
     pub(super) fn take_all(&mut self) -> Vec<PublishError> {
         self.unclaimed.clear();
         mem::take(&mut self.queues).into_values().flatten().map(|(.., failure)| failure).collect()
     }
 
-    /// Keeps the failures of this handle's records for it.
+    /// Reserves the failures of this handle's records for it, so that no other handle takes them.
     pub(super) fn claim(&mut self, handle: HandleId, claim: ClaimKind) {
         self.claims.insert(handle, claim);
         if let Some(first) = self.first_failure_number(handle) {
@@ -86,16 +93,19 @@ impl UnreportedFailures {
         }
     }
 
+    /// Ends the handle's claim, so that any handle may take its failures.
     pub(super) fn release(&mut self, handle: HandleId) {
         self.claims.remove(&handle);
         self.list_if_unclaimed(handle);
     }
 
-    /// Notes that this handle was dropped.
+    /// Discards the copy of a failure that was kept for a handle, because the handle was dropped.
     pub(super) fn forget_handle(&mut self, handle: HandleId) {
         self.broken_claim_copies.remove(&handle);
     }
 
+    /// Ends a claim that appears stale, so that other handles can take its failures. The handle keeps a copy of its
+    /// first failure, because its flush may still be pending and must not report success.
     pub(super) fn break_claim(&mut self, handle: HandleId) {
         self.release(handle);
         if let Some((.., failure)) = self.queues.get(&handle).and_then(VecDeque::front) {
@@ -103,8 +113,11 @@ impl UnreportedFailures {
         }
     }
 
-    /// If all failures are claimed by other handles, each of these handles with the number of its first failure. Only a
-    /// close, after which the program may end, counts the claims that cannot be stale.
+    /// Returns the other handles whose claims withhold failures from `handle`, each with the number of its first
+    /// failure. The result is empty if `handle` can take a queued failure.
+    ///
+    /// Only claims that may be stale are included, unless `is_close` is set: the program may exit after a close, so a
+    /// close includes all claims.
     pub(super) fn withheld_from(&self, handle: HandleId, is_close: bool) -> BTreeMap<HandleId, u64> {
         if self.queues.contains_key(&handle) || !self.unclaimed.is_empty() {
             return BTreeMap::new();
@@ -114,7 +127,7 @@ impl UnreportedFailures {
         owners.filter_map(|owner| Some((*owner, self.first_failure_number(*owner)?))).collect()
     }
 
-    /// When the first failure of this handle has happened.
+    /// Returns the time of the oldest queued failure of this handle's records.
     pub(super) fn failed_at(&self, handle: HandleId) -> Option<Instant> {
         Some(self.queues.get(&handle)?.front()?.1)
     }
@@ -123,7 +136,7 @@ impl UnreportedFailures {
         Some(self.queues.get(&handle)?.front()?.0)
     }
 
-    /// Lets any handle take the first failure of this one, unless that is claimed.
+    /// Makes the first failure of `owner` available to all handles, unless `owner` holds a claim.
     fn list_if_unclaimed(&mut self, owner: HandleId) {
         if !self.claims.contains_key(&owner)
             && let Some(first) = self.first_failure_number(owner)

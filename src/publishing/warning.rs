@@ -1,25 +1,26 @@
-//! What makes a sink slower or dearer than its user expects, or lets it send less.
+//! Warnings that a sink is slower or more expensive than its user expects, or leaves records unsent.
 
 use crate::{
     connection::Connection,
     error::{chain::ErrorChain, service::ServiceFailure},
 };
 
-/// See the module.
+/// A condition that is logged as a warning once per connection and stream.
 #[derive(Debug)]
 pub(super) enum PublishWarning {
-    /// Order by key limits the rate.
+    /// Ordering by key limits the throughput.
     BusyKeys,
-    /// The listing failed, or has not shown all open shards in time.
+    /// The shard listing failed, or did not show all open shards in time.
     NoShardMap(Option<ServiceFailure>),
-    /// The stream does not place records by their keys.
+    /// The stream does not assign records to shards by their partition keys.
     KeysIgnored,
-    /// Relayed records are not sent, because the failed record before them does not come back in time.
+    /// Relayed records stay unsent, because the failed record before them is not redelivered in time.
     LeftBehindFailure,
 }
 
 impl PublishWarning {
-    /// Logs it once for a connection and a stream: each call of `publish_all` has a separate sink.
+    /// Logs the warning once per connection and stream. Once per sink would be too often, because each call to
+    /// `publish_all` creates its own sink.
     pub(super) fn log_once(self, connection: &Connection, stream: &str) {
         let topic = match self {
             Self::BusyKeys => "busy keys",
@@ -32,6 +33,7 @@ impl PublishWarning {
         }
     }
 
+    /// Logs the warning unconditionally.
     fn write(self, stream: &str) {
         match self {
             Self::BusyKeys => tracing::warn!(

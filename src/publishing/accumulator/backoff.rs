@@ -1,7 +1,7 @@
-//! How long to wait before a retry.
+//! Computes the delay before a retry.
 //!
-//! **Entries that failed back off together.** One pause covers all entries of one response that failed as often;
-//! otherwise five hundred of them would return as five hundred requests.
+//! **Entries that fail together back off together.** All entries of one response that are at the same backoff step
+//! share one delay. Otherwise the jitter would turn 500 failed entries into 500 separate requests.
 
 use std::time::Duration;
 
@@ -9,23 +9,24 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 
 use super::shard_window::QUOTA_PERIOD;
 
-/// The first pause, before jitter. It is a part of the second for which a shard's limits count.
+/// The first retry delay, before jitter. It is a fraction of the one-second period of a shard's quota.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Pauses double up to this, before jitter.
+/// The limit up to which retry delays double, before jitter.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// From this number of attempts on, all pauses are the longest one.
+/// The backoff step at which the delay reaches `MAX_RETRY_DELAY`.
 pub(super) const MAX_BACKOFF_STEPS: u32 = 7;
 
-/// The least pause of a throttled entry of this size: until a shard has quota for two of them, at 1 MiB a second. A
-/// shard saves up no more than the quota of a second.
+/// Returns the minimum backoff for a throttled entry of `bytes`: the time in which a shard gains quota for two such
+/// entries, at 1 MiB per second. The result is capped at one second, because a shard accumulates no more quota than
+/// that.
 pub(super) fn quota_refill_time(bytes: usize) -> Duration {
     Duration::from_micros(2 * bytes as u64).min(QUOTA_PERIOD)
 }
 
-/// Pauses that double, each with up to as much again as jitter, so that producers that failed together do not retry
-/// together. The jitter depends on the seed alone.
+/// Exponential backoff with jitter of up to 100%, so that producers that failed together do not retry together. The
+/// jitter depends only on the seed.
 #[derive(Debug)]
 pub(super) struct Backoff {
     seed: u64,
@@ -36,7 +37,7 @@ impl Backoff {
         Self { seed }
     }
 
-    /// The pause after this number of attempts in a row, at least one.
+    /// Returns the delay after `attempts` consecutive failed attempts. Zero counts as one attempt.
     pub(super) fn delay(&mut self, attempts: u32) -> Duration {
         self.seed = self.seed.wrapping_add(1);
         let delays = ExponentialBuilder::new()

@@ -1,7 +1,7 @@
-//! One Kinesis record of a request: an entry, or entries of several keys that are predicted for one shard.
+//! Groups entries into the Kinesis records of a request.
 //!
-//! **A bundle lasts for one attempt.** Its entries back off, are paced and expire each on its own, and the next attempt
-//! bundles them by the map of that time.
+//! **A bundle lasts for one attempt.** Its entries back off, are paced and expire individually. The next attempt
+//! bundles them again, using the shard map at that time.
 
 use std::iter;
 
@@ -10,12 +10,13 @@ use bytes::Bytes;
 use super::QueuedEntry;
 use crate::{kinesis::BatchWriter, wire::aggregate::AggregateFormat};
 
-/// See the module. It has the partition key and the explicit hash key of its first entry.
+/// One Kinesis record of a request: a single entry, or entries of several keys that are predicted to go to the same
+/// shard. It is sent with the partition key and the explicit hash key of its first entry.
 #[derive(Debug)]
 pub(super) struct Bundle<T> {
     pub(super) first: QueuedEntry<T>,
     rest: Vec<QueuedEntry<T>>,
-    /// In bytes, as the service counts. With several entries it is an upper bound.
+    /// The size in bytes, as Kinesis counts it. With several entries, this is an upper bound.
     size: usize,
 }
 
@@ -44,7 +45,7 @@ impl<T> Bundle<T> {
         iter::once(self.first).chain(self.rest)
     }
 
-    /// As [`QueuedEntry::for_each_item`].
+    /// Passes each entry to `visit`. Like [`QueuedEntry::for_each_item`], it avoids the cost of an iterator.
     #[inline]
     pub(super) fn for_each_entry(self, mut visit: impl FnMut(QueuedEntry<T>)) {
         visit(self.first);
@@ -53,6 +54,8 @@ impl<T> Bundle<T> {
         }
     }
 
+    /// Returns an upper bound for the bundle's size after adding `entry`, including the overhead of the aggregate
+    /// format.
     pub(super) fn size_with(&self, entry: &QueuedEntry<T>) -> usize {
         let current_size = if self.rest.is_empty() {
             self.first.first.record.partition_key().len()
@@ -64,13 +67,13 @@ impl<T> Bundle<T> {
         current_size + entry.size_in_bundle()
     }
 
-    /// Adds an entry. `size` is what [`size_with`](Self::size_with) has returned for it.
+    /// Adds an entry. `size` must be the result of [`size_with`](Self::size_with) for that entry.
     pub(super) fn add(&mut self, entry: QueuedEntry<T>, size: usize) {
         self.size = size;
         self.rest.push(entry);
     }
 
-    /// The two halves of its entries, or itself if it has one entry.
+    /// Splits the entries into two bundles, keeping their order. A bundle with one entry yields only itself.
     pub(super) fn halves(self) -> impl Iterator<Item = Self> {
         let mut older: Vec<_> = self.into_entries().collect();
         let later = older.split_off(older.len() / 2);
@@ -85,12 +88,14 @@ impl<T> Bundle<T> {
         })
     }
 
+    /// Appends the bundle to a request as one Kinesis record, encoded as an aggregate if it holds several records.
     #[inline]
     pub(super) fn write(&self, request: &mut BatchWriter) {
         let aggregate = self.is_aggregate().then(|| self.aggregate());
         self.first.first.record.write(request, aggregate.as_deref());
     }
 
+    /// Encodes the records of all entries as one aggregated record in the KPL format.
     fn aggregate(&self) -> Bytes {
         let keys = self.entries().map(|entry| (entry.aggregate_format(), entry.items().map(|item| item.record.data())));
         AggregateFormat::encode_all(keys, self.size)

@@ -1,14 +1,14 @@
-//! Notices that order by key limits a sink. Pure.
+//! Detects when ordering by key limits the throughput of a sink. The logic is pure.
 //!
-//! It watches one key at a time: the first one that has a backlog, for as long as it has one.
+//! The detector watches one key at a time: the first key that has a backlog, for as long as that backlog lasts.
 
 use tokio::time::{Duration, Instant};
 
-/// A key is busy if it had a backlog for this many round trips in a row, and for this long.
+/// A key is busy once it has had a backlog for this many consecutive round trips, and for `MIN_BUSY_DURATION`.
 const MIN_BUSY_ROUND_TRIPS: u32 = 20;
 const MIN_BUSY_DURATION: Duration = Duration::from_secs(3);
 
-/// See the module.
+/// Finds a key whose backlog persists because only one of its records may be in flight. It reports at most one key.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum BusyKeyDetector {
     #[default]
@@ -22,8 +22,11 @@ pub(super) enum BusyKeyDetector {
 }
 
 impl BusyKeyDetector {
-    /// An entry of this key is settled. `turn` is the present if the next record had to wait for nothing but its round
-    /// trip. Returns true once, when a key is found to be busy.
+    /// Records that an entry of `settled_key` was settled. Returns `true` the first time that a key is found to be
+    /// busy.
+    ///
+    /// `order_limited_at` is the current time if the key's next record was waiting only for that entry's round trip,
+    /// and `None` otherwise.
     pub(super) fn on_settled(&mut self, settled_key: u64, order_limited_at: Option<Instant>) -> bool {
         match (*self, order_limited_at) {
             (Self::None, Some(since)) => *self = Self::Watched { key: settled_key, since, round_trips: 1 },

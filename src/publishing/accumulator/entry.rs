@@ -1,4 +1,4 @@
-//! What one key has under way: a record, or aggregated records.
+//! The unit that the accumulator queues and retries: one record, or several aggregated records of one key.
 
 use std::{iter, mem};
 
@@ -10,32 +10,32 @@ use crate::{
     wire::aggregate::AggregateFormat,
 };
 
-/// After this many aggregates in a wrong shard, a record is sent plain.
+/// A record is sent without aggregation after this many of its aggregates have landed in the wrong shard.
 const MAX_MISPLACEMENTS: u8 = 2;
 
-/// The part of a shard's window that an entry takes while it is in flight or backs off.
+/// The part of a throttled shard's window that an entry occupies while it is in flight or backing off.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WindowSlot {
     pub(super) shard: ShardKey,
     pub(super) cost: usize,
-    /// The shard gets nothing else until this slot is vacated.
+    /// Whether the entry's lane sends nothing else until this slot is released.
     pub(super) is_exclusive: bool,
 }
 
-/// One record, or several aggregated records of one key and hash.
+/// One record, or several aggregated records with the same partition key and explicit hash key.
 #[derive(Debug)]
 pub(super) struct QueuedEntry<T> {
-    /// That of its first record.
+    /// The serial of the entry's first record.
     pub(super) serial: u64,
     pub(super) first: Box<PendingRecord<T>>,
-    /// In bytes, as the service counts.
+    /// The size in bytes, as Kinesis counts it.
     size: usize,
-    /// How many times it was sent.
+    /// How many times the entry was sent.
     pub(super) attempts: u32,
     extras: Option<Box<EntryExtras<T>>>,
 }
 
-/// What the first attempt of a single record does not have.
+/// The rarely used fields of an entry. They are boxed because the first attempt of a single record does not need them.
 #[derive(Debug)]
 struct EntryExtras<T> {
     rest: Vec<Box<PendingRecord<T>>>,
@@ -43,17 +43,18 @@ struct EntryExtras<T> {
     history: EntryHistory,
 }
 
-/// The failures of an entry.
+/// The retry state of an entry.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EntryHistory {
-    /// How many of them count for its next pause.
+    /// The number of failures that count towards the next backoff delay.
     pub(super) backoff_step: u32,
-    /// How many responses to it could not be read. Each of these requests may have stored it.
+    /// How many responses for the entry could not be parsed. Each of these requests may have stored it.
     pub(super) unreadable_responses: u32,
-    /// How many times it was stored in an aggregate that readers may drop.
+    /// How many times the entry was stored in an aggregate that landed in the wrong shard, where readers may drop it.
     pub(super) misplacements: u8,
     pub(super) last_failure: Option<ServiceFailure>,
-    /// Since when its retry waits for a request, apart from the time that is excused.
+    /// When the retry started to wait for a request. [`QueuedEntry::exempt_wait_until`] advances this past the time
+    /// that it has already exempted from the delivery timeout.
     pub(super) ready_at: Option<Instant>,
 }
 
@@ -92,16 +93,17 @@ impl<T> QueuedEntry<T> {
         self.size
     }
 
-    /// How much of a shard's quota it uses, in bytes.
+    /// Returns how much of a shard's quota the entry uses, in bytes.
     pub(super) fn quota_cost(&self) -> usize {
         self.size.max(MIN_RECORD_COST)
     }
 
-    /// The ticket of its first record, and when that was accepted.
+    /// Returns the serial of the entry's first record, and the time at which that record was accepted.
     pub(super) fn serial_and_accepted_at(&self) -> (u64, Instant) {
         (self.serial, self.first.accepted_at)
     }
 
+    /// Returns the upper 64 bits of the hash key, which are precise enough for pacing.
     pub(super) fn hash_prefix(&self) -> u64 {
         self.first.route.hash_key.upper
     }
@@ -110,13 +112,15 @@ impl<T> QueuedEntry<T> {
         self.first.route.hash_key.into()
     }
 
+    /// Postpones the delivery timeout of every record in the entry.
     pub(super) fn extend_timeout(&mut self, by: Duration) {
         for item in iter::once(&mut self.first).chain(self.extras.iter_mut().flat_map(|extras| &mut extras.rest)) {
             item.timeout_start += by;
         }
     }
 
-    /// Keeps the wait for a request up to this time from using up the delivery timeout. Attempts and pauses count.
+    /// Exempts the time that the entry has waited for a request, up to `until`, from its delivery timeout. The time of
+    /// earlier attempts and backoffs still counts.
     #[inline]
     pub(super) fn exempt_wait_until(&mut self, until: Instant) {
         if self.attempts == 0 {
@@ -127,6 +131,7 @@ impl<T> QueuedEntry<T> {
         }
     }
 
+    /// Returns whether the entry's most recent failure was a throttle.
     pub(super) fn is_throttled(&self) -> bool {
         self.last_failure().is_some_and(|failure| failure.kind() == FailureKind::Throttled)
     }
@@ -135,23 +140,24 @@ impl<T> QueuedEntry<T> {
         AggregateFormat::new(self.first.record.partition_key(), self.first.record.explicit_hash_key())
     }
 
-    /// The most bytes that it adds to an aggregate of several keys.
+    /// Returns the maximum number of bytes that the entry adds to an aggregate of several keys.
     pub(super) fn size_in_bundle(&self) -> usize {
         self.aggregate_format().max_added_size(self.items().map(|item| item.record.data().len()))
     }
 
-    /// Whether it may be aggregated. A plain record is in the right place in any shard, so this ends all resending.
+    /// Returns whether the entry may be aggregated, which ends after `MAX_MISPLACEMENTS`. A plain record is valid in
+    /// any shard, so this bounds how often a misplaced record is resent.
     pub(super) fn may_aggregate(&self) -> bool {
         self.extras.as_ref().is_none_or(|extras| extras.history.misplacements < MAX_MISPLACEMENTS)
     }
 
-    /// Takes out all records but the first.
+    /// Removes and returns all records except the first.
     pub(super) fn take_rest(&mut self) -> Vec<Box<PendingRecord<T>>> {
         self.size = self.first.record.size();
         mem::take(&mut self.extras_mut().rest)
     }
 
-    /// The number of records.
+    /// Returns the number of records.
     pub(super) fn len(&self) -> usize {
         1 + self.rest().len()
     }
@@ -160,14 +166,15 @@ impl<T> QueuedEntry<T> {
         iter::once(&self.first).chain(self.rest()).map(Box::as_ref)
     }
 
-    /// The room that its records take in the sink.
+    /// Returns the bytes of the sink's capacity that the entry's records have reserved.
     pub(super) fn reserved_bytes(&self) -> usize {
         self.rest()
             .iter()
             .fold(self.first.record.reservation_size(), |total, item| total + item.record.reservation_size())
     }
 
-    /// Hands over each record. An iterator would cost more than all else that happens to a single one.
+    /// Passes each record to `visit`. For an entry with a single record, an iterator would cost more than all the rest
+    /// of its processing.
     #[inline]
     pub(super) fn for_each_item(self, mut visit: impl FnMut(Box<PendingRecord<T>>)) {
         visit(self.first);
@@ -176,7 +183,8 @@ impl<T> QueuedEntry<T> {
         }
     }
 
-    /// Splits before the first record that does not match. The older part comes first.
+    /// Splits the entry before the first record that does not match. Returns the older part and the later part, each
+    /// `None` if it is empty. Both parts keep the entry's attempts and history.
     pub(super) fn split_at(mut self, matches: impl Fn(&PendingRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
         let (attempts, history, mut older) = (self.attempts, self.history_mut().clone(), Vec::new());
         self.for_each_item(|item| older.push(item));
@@ -191,7 +199,8 @@ impl<T> QueuedEntry<T> {
         (entry(older), entry(later))
     }
 
-    /// Whether a record has the same key and hash, and fits into an aggregate of this size.
+    /// Returns whether `item` has the entry's partition key and explicit hash key, and whether the aggregate would stay
+    /// within `limit` bytes with it.
     pub(super) fn can_add(&self, item: &PendingRecord<T>, limit: usize) -> bool {
         let (first, other) = (&self.first.record, &item.record);
         first.partition_key() == other.partition_key()
@@ -204,6 +213,7 @@ impl<T> QueuedEntry<T> {
         self.extras_mut().rest.push(item);
     }
 
+    /// Returns the entry's size after adding `item`, including the overhead of the aggregate format.
     fn size_with(&self, item: &PendingRecord<T>) -> usize {
         let format = self.aggregate_format();
         let current_size = if self.rest().is_empty() {

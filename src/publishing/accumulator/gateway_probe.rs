@@ -1,31 +1,31 @@
-//! How fast the upload window grows after a gateway's timeout (P4). Pure.
+//! Decides how fast the upload window grows after a gateway timeout (P4). The logic is pure.
 //!
-//! A 504 does not say whether the line is slow or the server was down. Neither does one slow response afterwards, but
-//! two responses do: on a slow line, more bytes take more time, and on a slow server they take the same time. So the
-//! probe keeps the response with the fewest bytes as its baseline, and extrapolates from the baseline to each larger
-//! upload.
+//! A 504 does not show whether the uplink is slow or the server was down. One slow response afterwards does not show it
+//! either, but two responses do: on a slow uplink more bytes take more time, whereas on a slow server they take the
+//! same time. So the probe keeps the response with the fewest bytes as its baseline, and extrapolates from the baseline
+//! to each larger upload.
 
 use std::time::Duration;
 
 use super::upload_sample::{SLOW_CALL_THRESHOLD, UploadSample};
 
-/// A response, with all bytes that may have shared the line with its request.
+/// The reference measurement: the duration of a request, and all bytes that may have shared the uplink with it.
 #[derive(Clone, Copy, Debug)]
 struct Baseline {
     bytes: usize,
     elapsed: Duration,
 }
 
-/// Estimates from the responses how many bytes get through the gateway in time.
+/// Estimates from successful calls how many bytes can pass through the gateway before it times out.
 #[derive(Debug)]
 pub(super) struct GatewayProbe {
-    /// The duration of the last call that the gateway has timed out.
+    /// The duration of the last call that ended in a gateway timeout.
     timeout: Duration,
     baseline: Option<Baseline>,
-    /// The load of the last request that got through.
+    /// The peak bytes in flight during the last successful request.
     last_load: usize,
-    /// How often timeouts have narrowed the window since it last had room for all records. Timeouts in a row count
-    /// once.
+    /// How many times timeouts have narrowed the window since it last had capacity for all records. Consecutive
+    /// timeouts count once.
     narrowings: u32,
 }
 
@@ -43,11 +43,11 @@ impl GatewayProbe {
         self.last_load
     }
 
-    /// Records another timeout. `is_repeated` says that the window has not grown since the previous timeout.
+    /// Records another gateway timeout. `is_repeated` means that the window has not grown since the previous timeout.
     pub(super) fn on_timeout(&mut self, elapsed: Duration, is_repeated: bool) {
         self.timeout = elapsed;
-        // Single timeouts amid a backlog are normal on a slow line. Any other timeout may be an outage, after which the
-        // server's latency can differ.
+        // Isolated timeouts during a backlog are normal on a slow uplink. Any other timeout may be an outage, after
+        // which the server's latency can differ, so the baseline is discarded.
         if is_repeated || self.narrowings == 0 {
             self.baseline = None;
         }
@@ -56,12 +56,13 @@ impl GatewayProbe {
         }
     }
 
-    /// Records that the window has room for all waiting records.
+    /// Records that the window has capacity for all waiting records.
     pub(super) fn on_caught_up(&mut self) {
         self.narrowings = 0;
     }
 
-    /// Records a response, and returns the window that it justifies. The result may be below the current `window`.
+    /// Records a successful call, and returns the window size that it justifies, which may be below the current
+    /// `window`.
     pub(super) fn on_response(&mut self, upload: UploadSample, window: usize) -> usize {
         let transferred = upload.bytes + upload.concurrent_bytes;
         let load = upload.peak_load;
@@ -71,22 +72,23 @@ impl GatewayProbe {
             _ => *self.baseline.insert(Baseline { bytes: load, elapsed: upload.elapsed }),
         };
         if transferred < baseline.bytes + baseline.bytes / 3 {
-            // The sizes are too similar to compare.
+            // The upload is too close to the baseline in size for a comparison.
             return window.saturating_add(self.exploratory_growth(upload));
         }
         let extra_bytes = (transferred - baseline.bytes) as u128;
         let extra_millis = upload.elapsed.saturating_sub(baseline.elapsed).as_millis().max(1);
         let growth = extra_bytes * self.headroom(upload.elapsed).as_millis() / extra_millis;
         let growth = usize::try_from(growth).unwrap_or(usize::MAX).min(self.max_growth(transferred));
-        // Large records leave a part of the window unused. Small steps must add up until another record fits.
+        // Large records leave part of the window unused, so the load can stay below it. Also grow from the window
+        // itself, so that small steps add up until another record fits.
         let stepped = window.saturating_add(growth.min(upload.bytes / 4));
         load.saturating_add(growth).max(stepped)
     }
 
-    /// The step that makes the next request large enough for a comparison.
+    /// Returns the bytes to add to the window so that the next request is large enough to compare with the baseline.
     fn exploratory_growth(&self, upload: UploadSample) -> usize {
         if upload.elapsed < SLOW_CALL_THRESHOLD {
-            // A quick response widens the window without the probe's help.
+            // `UploadWindow::on_response` already widens the window after a fast response.
             0
         } else if self.narrowings <= 1 {
             upload.bytes / 2
@@ -95,8 +97,8 @@ impl GatewayProbe {
         }
     }
 
-    /// The limit of one step. Varying latency can hide a slow line, and each step that is too large wastes the time of
-    /// a timeout. So each further narrowing makes the steps smaller.
+    /// Returns the maximum bytes by which one response may grow the window. Varying latency can hide a slow uplink, and
+    /// each step that is too large wastes a whole timeout, so the limit shrinks with each further narrowing.
     fn max_growth(&self, transferred: usize) -> usize {
         match self.narrowings {
             0 | 1 => transferred.saturating_mul(15),
@@ -105,12 +107,13 @@ impl GatewayProbe {
         }
     }
 
-    /// How much longer the next calls may take: a quarter, but only half of the time that is left until the timeout.
+    /// Returns how much longer than `elapsed` the next calls may take: a quarter of `elapsed`, but at most half of the
+    /// time that remains until the gateway's timeout.
     fn headroom(&self, elapsed: Duration) -> Duration {
         if elapsed < self.timeout {
             (elapsed / 4).min(self.timeout.saturating_sub(elapsed) / 2)
         } else {
-            // The call has outlasted the timeout, so that was not the gateway's limit for a call.
+            // This call succeeded although it outlasted `self.timeout`, so that is not the gateway's real limit.
             elapsed / 4
         }
     }

@@ -1,7 +1,7 @@
-//! What a sink holds of each partition key: the room that its records take, and those that wait for their turn.
+//! The state of each partition key in a sink: its reserved bytes, and the records queued behind its entry.
 //!
-//! Only a new record looks its key up by hash. From then on it knows the *place* of its key, so settling a response
-//! probes no table. A key also remembers its MD5, which would otherwise be a tenth of a sink's CPU.
+//! Only a new record looks up its key by hash. The record then stores the key's slab index, so settling a response
+//! needs no hash lookup. Each key also caches its MD5 hash, which would otherwise take a tenth of a sink's CPU time.
 
 use std::{collections::VecDeque, hash::BuildHasher, num::NonZeroU64};
 
@@ -16,16 +16,16 @@ use crate::publishing::{
     shard_map::{HashKey, Route},
 };
 
-/// The records that wait behind the entry of their key, in order.
+/// The records that wait behind their key's entry, oldest first.
 type Queue<T> = VecDeque<Box<PendingRecord<T>>>;
 
-/// The keys that have open records.
+/// The partition keys that have unsettled records.
 #[derive(Debug)]
 pub(super) struct KeyTable<T> {
     keys: Slab<PartitionKeyState<T>>,
-    /// The places in `keys`, by id. Without the ids it is small enough to stay in the cache.
+    /// The indices into `keys`, hashed by key id. The table omits the ids so that it is small enough for the CPU cache.
     indices: HashTable<u32>,
-    /// Makes the id of a key. Two keys with one id wait for each other, and share their room.
+    /// Hashes a partition key to its id. Two keys with the same id wait for each other, and share their capacity.
     id_hasher: RandomState,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct KeyTable<T> {
 struct PartitionKeyState<T> {
     id: u64,
     reserved_bytes: usize,
-    /// The upper half of its MD5, once a record without an explicit hash key has needed it.
+    /// The upper half of the key's MD5 hash, cached once a record without an explicit hash key has needed it.
     hash_prefix: Option<NonZeroU64>,
     queue: Queue<T>,
 }
@@ -47,8 +47,11 @@ impl<T> KeyTable<T> {
         self.keys.len()
     }
 
-    /// Where a record goes, and the room that its key has. Unless the hash key must be exact, it may lack its lower
-    /// half, or be that of another key with the same id: only shares and pacing then use it.
+    /// Returns the route of a record, and the bytes that the records of its key have reserved.
+    ///
+    /// Unless `is_exact` is set, the route's hash key may come from the cache. It then lacks its lower half, and may
+    /// belong to another key with the same id. That is precise enough for capacity shares and pacing, its only uses in
+    /// that case.
     #[inline]
     pub(super) fn route(&self, record: &PreparedRecord, is_exact: bool) -> (Route, usize) {
         let key = self.id_hasher.hash_one(record.partition_key());
@@ -61,12 +64,13 @@ impl<T> KeyTable<T> {
         (Route { key, hash_key, is_quiet_key: false }, known.map_or(0, |known| known.reserved_bytes))
     }
 
-    /// The bytes of room that the records of a key take.
+    /// Returns the bytes of the sink's capacity that the records of the key `id` have reserved.
     pub(super) fn reserved_bytes(&self, id: u64) -> usize {
         self.get(id).map_or(0, |key| key.reserved_bytes)
     }
 
-    /// Adds a record. Returns it, unless order is kept and it has to wait behind another one.
+    /// Adds a record to its key. Returns the record if it is ready to send, or `None` if `keeps_order` is set and the
+    /// record was queued behind an earlier record of the key.
     #[inline]
     pub(super) fn add_record(
         &mut self,
@@ -88,7 +92,8 @@ impl<T> KeyTable<T> {
         None
     }
 
-    /// Takes back the room of settled records. Returns the id of their key, and its next record if it is its turn.
+    /// Releases `bytes` from the key at `index` after some of its records were settled or recalled, and removes the key
+    /// if it has no records left. Returns the key's id and, if `is_unblocked`, its next queued record.
     #[inline]
     pub(super) fn release(
         &mut self,
@@ -106,7 +111,8 @@ impl<T> KeyTable<T> {
         (id, next)
     }
 
-    /// Removes such records from the queues. Each key keeps the room of its entry, and so its place.
+    /// Removes and returns the matching records from all key queues. No key is removed, because each key with a queue
+    /// still has bytes reserved for its entry.
     pub(super) fn remove_queued(&mut self, matches: impl Fn(&PendingRecord<T>) -> bool) -> Vec<Box<PendingRecord<T>>> {
         let mut removed = Vec::new();
         for (_, key) in self.keys.iter_mut().filter(|(_, key)| key.queue.iter().any(|item| matches(item))) {
@@ -122,7 +128,7 @@ impl<T> KeyTable<T> {
         removed
     }
 
-    /// The queue of the key of an open record.
+    /// Returns the queue of the key that an unsettled record belongs to.
     pub(super) fn queue_mut(&mut self, item: &PendingRecord<T>) -> &mut Queue<T> {
         &mut self.keys[item.key_index].queue
     }
@@ -132,11 +138,13 @@ impl<T> KeyTable<T> {
         self.index_of(id).map(|index| &self.keys[index])
     }
 
+    /// Returns the slab index of the key `id`, if that key has unsettled records.
     #[inline]
     fn index_of(&self, id: u64) -> Option<usize> {
         self.indices.find(id, |index| self.keys[*index as usize].id == id).map(|index| *index as usize)
     }
 
+    /// Adds a key without records, and returns its slab index.
     fn insert(&mut self, id: u64) -> usize {
         let index =
             self.keys.insert(PartitionKeyState { id, reserved_bytes: 0, hash_prefix: None, queue: Queue::new() });

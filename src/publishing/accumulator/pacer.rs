@@ -1,13 +1,14 @@
-//! Holds entries back so that a throttled shard gets what it accepts. Pure.
+//! Paces entries, so that a throttled shard receives them at the rate that it accepts. The logic is pure.
 //!
-//! A shard gets a *lane* with its first throttle: a [`ShardWindow`], and a [`ShardBacklog`] of the entries that do not fit into
-//! it. Entries of other shards never come here.
+//! A shard's first throttle creates a *lane* for it: a [`ShardWindow`], and a [`ShardBacklog`] of the entries that do
+//! not fit into the window. Entries for other shards bypass the pacer.
 //!
-//! **A throttled entry keeps its slot in the window while it backs off.** So a full shard gets a pause, and the retry
-//! is the probe: a lane needs no timer.
+//! **A throttled entry keeps its slot in the window while it backs off.** Traffic to a full shard therefore pauses, and
+//! the retry tests whether the shard has recovered, so a lane needs no timer.
 //!
-//! **A lane covers only the hashes between those that were throttled.** A throttled entry has no shard id, so it goes
-//! to the lane of the nearest known shard. If that is the wrong one, the records of that shard still pass.
+//! **A lane covers only the hashes between its lowest and highest throttled hash.** The result of a throttled entry has
+//! no shard id, so the entry joins the lane of the nearest known shard. If that guess is wrong, the records that really
+//! belong to that shard still bypass the lane.
 
 use std::{collections::BTreeMap, mem, ops::RangeInclusive};
 
@@ -23,40 +24,43 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Pacing ends after this long without a throttle. It is longer than any backoff.
+/// Pacing of a shard ends after this long without a throttle. It is longer than any backoff.
 const PACING_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An entry that a full shard throttles in this attempt or a later one closes its lane while it backs off. Otherwise a
-/// few keys, too few to fill the window, can take all quota as it arrives.
+/// If a full shard throttles an entry on this attempt or a later attempt, the entry closes its lane while it backs off.
+/// Otherwise a few keys, too few to fill the window, could starve it by using all quota as soon as it refills.
 const STARVATION_THRESHOLD: u32 = 4;
 
-/// See the module.
+/// Limits the rate of entries to each throttled shard, with one lane per shard.
 #[derive(Debug)]
 pub(super) struct Pacer<T> {
     map: LearnedShardMap,
     lanes: BTreeMap<ShardKey, PacingLane<T>>,
-    /// When any shard last stored a record. A new lane takes it for that of its own.
+    /// When any shard last stored a record. A new lane uses this as the initial value for its own shard.
     last_stored_at: Option<Instant>,
 }
 
+/// The pacing state of one throttled shard.
 #[derive(Debug)]
 struct PacingLane<T> {
     hashes: RangeInclusive<u64>,
     throttled_at: Instant,
     window: ShardWindow,
-    /// The cost of all slots.
+    /// The total cost of the entries that hold a slot, in bytes.
     in_flight_cost: usize,
     exclusive_slots: usize,
     backlog: ShardBacklog<T>,
-    /// The room in the sink that stored records gave back.
+    /// The rate at which the shard's stored records release capacity in the sink.
     release_rate: Throughput,
 }
 
 impl<T> PacingLane<T> {
+    /// Returns whether new entries must still go through this lane, because it was throttled recently or has a backlog.
     fn is_pacing(&self, now: Instant) -> bool {
         now < self.throttled_at + PACING_IDLE_TIMEOUT || self.backlog.oldest().is_some()
     }
 
+    /// Returns whether the lane may send another entry: its window has capacity, and no entry holds an exclusive slot.
     fn is_open(&self) -> bool {
         self.in_flight_cost < self.window.size() && self.exclusive_slots == 0
     }
@@ -67,34 +71,35 @@ impl<T> Pacer<T> {
         Self { map: LearnedShardMap::default(), lanes: BTreeMap::new(), last_stored_at: None }
     }
 
+    /// Returns whether no shard is being paced.
     pub(super) fn is_idle(&self) -> bool {
         self.lanes.is_empty()
     }
 
-    /// Whether an entry has to go through a lane.
+    /// Returns whether the entry's hash is covered by an active lane, so that the entry must go through that lane.
     pub(super) fn is_paced(&self, entry: &QueuedEntry<T>, now: Instant) -> bool {
         let covers = |lane: &PacingLane<T>| lane.hashes.contains(&entry.hash_prefix()) && lane.is_pacing(now);
         self.lanes.get(&self.map.nearest(entry.hash_prefix())).is_some_and(covers)
     }
 
-    /// Lets an entry wait for its turn.
+    /// Adds an entry to the backlog of its lane, and creates the lane if necessary.
     pub(super) fn enqueue(&mut self, entry: QueuedEntry<T>, now: Instant) {
         self.ensure_lane(entry.hash_prefix(), now).backlog.push(entry, now);
     }
 
-    /// The lanes that can send now, each with its oldest entry.
+    /// Returns the lanes that may send now and have a backlog, each with its oldest entry.
     pub(super) fn open_lanes(&self) -> impl Iterator<Item = (ShardKey, &QueuedEntry<T>)> {
         let open = self.lanes.iter().filter(|(_, lane)| lane.is_open());
         open.filter_map(|(shard, lane)| Some((*shard, lane.backlog.oldest()?)))
     }
 
-    /// The next entry of a lane, if the window is open and the entry fits. Call [`occupy`](Self::acquire_slot) once its size
-    /// is final.
+    /// Removes the next entry of a lane, if the lane is open and the entry `fits`. Call
+    /// [`acquire_slot`](Self::acquire_slot) once the entry's size is final.
     pub(super) fn pop_if(&mut self, shard: ShardKey, fits: impl Fn(&QueuedEntry<T>) -> bool) -> Option<QueuedEntry<T>> {
         self.lanes.get_mut(&shard).filter(|lane| lane.is_open())?.backlog.pop_if(fits)
     }
 
-    /// Gives an entry a slot in the window of a lane.
+    /// Reserves the entry's cost in the window of the shard's lane.
     pub(super) fn acquire_slot(&mut self, shard: ShardKey, entry: &mut QueuedEntry<T>) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
             lane.in_flight_cost += entry.quota_cost();
@@ -102,7 +107,7 @@ impl<T> Pacer<T> {
         }
     }
 
-    /// Takes back the slot of an entry, if it has one.
+    /// Releases the entry's window slot, if it holds a slot.
     #[inline]
     pub(super) fn release_slot(&mut self, entry: &mut QueuedEntry<T>) {
         let Some(WindowSlot { shard, cost, is_exclusive }) = entry.slot() else { return };
@@ -113,7 +118,7 @@ impl<T> Pacer<T> {
         }
     }
 
-    /// Notes which shard stored an entry, and returns its key.
+    /// Records that the shard with the id `shard` stored an entry, and returns that shard's key.
     #[inline]
     pub(super) fn on_stored(&mut self, entry: &QueuedEntry<T>, shard: &[u8], now: Instant) -> ShardKey {
         let shard = self.map.learn(entry.hash_prefix(), shard);
@@ -124,6 +129,8 @@ impl<T> Pacer<T> {
         shard
     }
 
+    /// Credits a stored entry to the release rate of the shard that stored it, and to the window of the lane that sent
+    /// it.
     fn widen_window(&mut self, entry: &QueuedEntry<T>, shard: ShardKey, now: Instant) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
             lane.release_rate.add(entry.reserved_bytes(), now);
@@ -134,7 +141,10 @@ impl<T> Pacer<T> {
         }
     }
 
-    /// Notes that an entry was throttled. Returns whether its shard is merely full: it has stored others lately.
+    /// Records that an entry was throttled, and narrows the window of its lane.
+    ///
+    /// Returns `true` if the shard is only full, rather than refusing everything: it stored other records within the
+    /// last two seconds.
     pub(super) fn on_throttled(&mut self, entry: &mut QueuedEntry<T>, now: Instant) -> bool {
         self.ensure_lane(entry.hash_prefix(), now).throttled_at = now;
         let Some(lane) = self.sending_lane(entry, self.map.nearest(entry.hash_prefix())) else { return false };
@@ -150,7 +160,8 @@ impl<T> Pacer<T> {
         is_full
     }
 
-    /// Ends the lanes that are no longer needed, and removes the entries whose delivery timeout is over.
+    /// Removes and returns the entries whose delivery timeout has passed, and drops the lanes that are no longer
+    /// needed.
     pub(super) fn handle_timeouts(&mut self, timeout: Duration, now: Instant) -> Vec<QueuedEntry<T>> {
         let mut expired = Vec::new();
         self.lanes.retain(|_, lane| {
@@ -166,16 +177,18 @@ impl<T> Pacer<T> {
         self.lanes.values().map(|lane| &lane.backlog)
     }
 
-    /// The room in the sink that each throttled shard frees in this time.
+    /// Returns how many bytes of the sink's capacity each throttled shard is expected to release within `period`.
+    /// Shards whose rate has not been measured for long enough are omitted.
     pub(super) fn capacities(&self, period: Duration, now: Instant) -> impl Iterator<Item = (ShardKey, usize)> {
         self.lanes.iter().filter_map(move |(shard, lane)| Some((*shard, lane.release_rate.expected_in(period, now)?)))
     }
 
+    /// Returns the shard that owns `hash`, if earlier responses have shown it.
     pub(super) fn shard_of(&self, hash: u64) -> Option<ShardId> {
         self.map.owner(hash)
     }
 
-    /// Removes such entries from the backlogs.
+    /// Removes and returns the matching entries from all backlogs.
     pub(super) fn remove(&mut self, matches: impl Fn(&QueuedEntry<T>) -> bool) -> Vec<QueuedEntry<T>> {
         self.lanes.values_mut().flat_map(|lane| lane.backlog.remove(&matches)).collect()
     }
@@ -185,14 +198,17 @@ impl<T> Pacer<T> {
         mem::take(&mut self.lanes).into_values().flat_map(|lane| lane.backlog.into_entries())
     }
 
-    /// The lane that the result of an entry of this shard counts for. After a split, that of the parent still sends its
-    /// backlog.
+    /// Returns the lane to which the result of an entry for `shard` is attributed, if that lane covers the entry's
+    /// hash.
+    ///
+    /// The lane of the entry's slot takes precedence, because after a split the parent's lane still sends its backlog.
     fn sending_lane(&mut self, entry: &QueuedEntry<T>, shard: ShardKey) -> Option<&mut PacingLane<T>> {
         let lane = self.lanes.get_mut(&entry.slot().map_or(shard, |slot| slot.shard));
         lane.filter(|lane| lane.hashes.contains(&entry.hash_prefix()))
     }
 
-    /// The lane for a hash, which covers it from now on.
+    /// Returns the lane of the shard nearest to `hash`, after creating it if necessary and extending it to cover
+    /// `hash`.
     fn ensure_lane(&mut self, hash: u64, now: Instant) -> &mut PacingLane<T> {
         let lane = self.lanes.entry(self.map.nearest(hash)).or_insert_with(|| PacingLane {
             hashes: hash..=hash,

@@ -1,4 +1,4 @@
-//! A request that is being built, and what still fits into it.
+//! Packs entries into a request within its record and byte limits.
 
 use std::collections::HashMap;
 
@@ -6,28 +6,31 @@ use foldhash::fast::RandomState;
 
 use super::{Bundle, QueuedEntry};
 
-/// How many Kinesis records and bytes a request, or a part of it, may have.
+/// The maximum number of Kinesis records and bytes in a request, or in a part of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestLimits {
     pub(super) records: usize,
     pub(super) bytes: usize,
 }
 
-/// See the module. A `shard` is the number of the predicted shard; without one, an entry shares no aggregate.
+/// A request that is being built.
+///
+/// In its methods, `shard` is the index of the entry's predicted shard. An entry without a predicted shard never shares
+/// an aggregate with other entries.
 #[derive(Debug)]
 pub(super) struct RequestPacker<T> {
     pub(super) bundles: Vec<Bundle<T>>,
     /// The number of entries in all bundles.
     pub(super) entries: usize,
     bytes: usize,
-    /// How large a bundle may become.
+    /// The maximum size to which a bundle may grow.
     max_bundle_bytes: usize,
-    /// The index of the bundle that takes the next entries of each shard.
+    /// For each shard, the index of the bundle that its next entries join.
     open_bundles: HashMap<usize, usize, RandomState>,
 }
 
 impl<T> RequestPacker<T> {
-    /// `expected` is the number of bundles to reserve memory for.
+    /// Creates an empty request, with memory preallocated for `expected` bundles.
     pub(super) fn new(expected: usize, max_bundle_bytes: usize) -> Self {
         Self {
             bundles: Vec::with_capacity(expected),
@@ -38,12 +41,13 @@ impl<T> RequestPacker<T> {
         }
     }
 
-    /// The bytes that one more Kinesis record may have.
+    /// Returns the maximum size of one more Kinesis record, or zero if the record limit is reached.
     pub(super) fn remaining_bytes(&self, limits: RequestLimits) -> usize {
         if self.bundles.len() < limits.records { limits.bytes.saturating_sub(self.bytes) } else { 0 }
     }
 
-    /// Whether an entry fits. The first one does with any size.
+    /// Returns whether an entry fits, as a new Kinesis record or in its shard's open bundle. The first entry of a
+    /// request is exempt from the byte limit.
     #[inline]
     pub(super) fn fits(&self, entry: &QueuedEntry<T>, shard: Option<usize>, limits: RequestLimits) -> bool {
         self.bundles.is_empty() && limits.records > 0
@@ -51,12 +55,13 @@ impl<T> RequestPacker<T> {
             || self.bundle_for(entry, shard, limits).is_some()
     }
 
-    /// Whether it has all its Kinesis records, and some of them may still grow.
+    /// Returns whether the request has reached its record limit, but has open bundles that further entries may join.
     pub(super) fn can_only_extend_bundles(&self, limits: RequestLimits) -> bool {
         self.bundles.len() >= limits.records && !self.open_bundles.is_empty()
     }
 
-    /// Adds an entry that fits.
+    /// Adds an entry that [`fits`](Self::fits), and counts the attempt. The entry joins its shard's open bundle if
+    /// possible, and otherwise starts a new bundle.
     #[inline]
     pub(super) fn push(&mut self, mut entry: QueuedEntry<T>, shard: Option<usize>, limits: RequestLimits) {
         entry.attempts += 1;
@@ -67,7 +72,8 @@ impl<T> RequestPacker<T> {
             return;
         }
         if let Some(shard) = shard {
-            // The emptier one stays open, so that a large record does not end a bundle.
+            // Keep the smaller of the two bundles open, so that one large record does not close a bundle that has space
+            // left.
             let open = self.open_bundles.entry(shard).or_insert(self.bundles.len());
             if self.bundles.get(*open).is_some_and(|bundle| bundle.size() > entry.size()) {
                 *open = self.bundles.len();
@@ -77,7 +83,7 @@ impl<T> RequestPacker<T> {
         self.bundles.push(Bundle::new(entry));
     }
 
-    /// The index of the bundle that an entry can join, and its size afterwards.
+    /// Returns the index of the open bundle that an entry can join, and the size of that bundle with the entry.
     fn bundle_for(
         &self,
         entry: &QueuedEntry<T>,

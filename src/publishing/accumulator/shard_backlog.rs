@@ -1,11 +1,11 @@
-//! The entries that wait for one throttled shard, and which of them goes next. Pure.
+//! Queues the entries that wait for one throttled shard, and chooses which is sent next. The logic is pure.
 //!
-//! **Quiet keys and busy keys take turns,** each kind with its oldest entry. So a key with one record does not wait
-//! for the backlog of a hot key. An entry that failed twice needs no turn: it may be large, and fit into the quota only
-//! if nothing goes before it.
+//! **Quiet keys and busy keys take turns,** and each group sends its oldest entry. A key with a single record therefore
+//! does not wait behind the backlog of a hot key. An entry that has failed twice skips the rotation, because it may be
+//! so large that it fits into the quota only if nothing is sent before it.
 //!
-//! **Waiting here uses no delivery timeout while the shard stores records.** The sink has accepted many records before
-//! the first response tells it how slow the shard is.
+//! **Waiting here does not count towards the delivery timeout while the shard stores records.** The sink has already
+//! accepted many records by the time the first response shows how slow the shard is.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use tokio::time::{Duration, Instant};
 
 use super::QueuedEntry;
 
-/// See the module.
+/// The entries that wait for capacity in the window of one throttled shard.
 #[derive(Debug)]
 pub(super) struct ShardBacklog<T> {
-    /// Of busy keys and of quiet keys, by ticket, with the time at which each entry came.
+    /// The entries of busy keys (index 0) and of quiet keys (index 1), by serial, each with the time it was queued.
     queues: [BTreeMap<u64, (QueuedEntry<T>, Instant)>; 2],
-    /// The queue that had the last turn.
+    /// The index of the queue that had the last turn.
     last_served: usize,
     /// When the shard last stored a record.
     pub(super) last_stored_at: Option<Instant>,
@@ -33,20 +33,21 @@ impl<T> ShardBacklog<T> {
         self.queues[usize::from(entry.first.route.is_quiet_key)].insert(entry.first.serial, (entry, now));
     }
 
-    /// Removes the next entry, if it fits.
+    /// Removes the next entry if it `fits`. The two queues alternate, but a head entry with two or more attempts has
+    /// priority.
     pub(super) fn pop_if(&mut self, fits: impl Fn(&QueuedEntry<T>) -> bool) -> Option<QueuedEntry<T>> {
         let next = self.heads().min_by_key(|(queue, entry, _)| (entry.attempts < 2, *queue == self.last_served));
         self.last_served = next.filter(|(_, entry, _)| fits(entry))?.0;
         self.pop(self.last_served)
     }
 
-    /// Removes an entry whose delivery timeout is over.
+    /// Removes the head entry of either queue if its delivery timeout has passed.
     pub(super) fn pop_expired(&mut self, timeout: Duration, now: Instant) -> Option<QueuedEntry<T>> {
         let (queue, ..) = self.heads().find(|(.., timeout_start)| *timeout_start + timeout <= now)?;
         self.pop(queue)
     }
 
-    /// When the delivery timeout began of the entry that expires next.
+    /// Returns the start of the delivery timeout of the entry that expires next.
     pub(super) fn earliest_timeout_start(&self) -> Option<Instant> {
         self.heads().map(|(.., timeout_start)| timeout_start).min()
     }
@@ -55,12 +56,13 @@ impl<T> ShardBacklog<T> {
         self.heads().map(|(_, entry, _)| entry).min_by_key(|entry| entry.first.serial)
     }
 
+    /// Removes and returns the matching entries, with their exempt wait added to their delivery timeout.
     pub(super) fn remove(&mut self, matches: impl Fn(&QueuedEntry<T>) -> bool) -> Vec<QueuedEntry<T>> {
         let mut removed = Vec::new();
         for queue in &mut self.queues {
             removed.extend(queue.extract_if(.., |_, (entry, _)| matches(entry)).map(|(_, waited)| waited));
         }
-        // The next record of each key inherits the time.
+        // Apply the exemption here too, because the next record of each key inherits the entry's timeout.
         for (entry, queued_at) in &mut removed {
             entry.extend_timeout(self.exempt_wait(*queued_at));
         }
@@ -71,7 +73,8 @@ impl<T> ShardBacklog<T> {
         self.queues.into_iter().flatten().map(|(_, (entry, _))| entry)
     }
 
-    /// Each queue with its oldest entry, and when the delivery timeout of that entry began.
+    /// Returns, for each non-empty queue, its index, its oldest entry, and the effective start of that entry's delivery
+    /// timeout.
     fn heads(&self) -> impl Iterator<Item = (usize, &QueuedEntry<T>, Instant)> {
         self.queues.iter().enumerate().filter_map(|(queue, entries)| {
             let (entry, queued_at) = entries.values().next()?;
@@ -79,13 +82,15 @@ impl<T> ShardBacklog<T> {
         })
     }
 
+    /// Removes the oldest entry of a queue, and extends its delivery timeout by the exempt part of its wait.
     fn pop(&mut self, queue: usize) -> Option<QueuedEntry<T>> {
         let (_, (mut entry, queued_at)) = self.queues[queue].pop_first()?;
         entry.extend_timeout(self.exempt_wait(queued_at));
         Some(entry)
     }
 
-    /// The part of a wait that does not count against the delivery timeout.
+    /// Returns the part of a wait that does not count towards the delivery timeout: from `queued_at` until the shard
+    /// last stored a record.
     fn exempt_wait(&self, queued_at: Instant) -> Duration {
         self.last_stored_at.map_or(Duration::ZERO, |last_stored_at| last_stored_at.saturating_duration_since(queued_at))
     }

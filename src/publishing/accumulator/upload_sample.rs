@@ -1,19 +1,19 @@
-//! The size and the duration of an answered request, from which the upload window estimates the line.
+//! The size and duration of a successful request, from which the upload window estimates the uplink's bandwidth.
 
 use std::time::Duration;
 
-/// A call that fails after this long has probably timed out.
+/// The duration from which a call counts as slow. A call that fails after this long has probably timed out.
 pub(super) const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// What an answered request shows of the line.
+/// The measurements of one successful request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UploadSample {
     pub(super) bytes: usize,
-    /// The bytes of other requests that were both sent and answered while this one was under way.
+    /// The bytes of other requests that were both sent and completed while this request was in flight.
     pub(super) concurrent_bytes: usize,
-    /// The bytes of later requests that are still under way.
+    /// The bytes of later requests that are still in flight.
     pub(super) later_bytes: usize,
-    /// The most bytes that are known to have shared the line during this request, with its own bytes.
+    /// The most bytes known to have shared the uplink during this request, including the request itself.
     pub(super) peak_load: usize,
     pub(super) elapsed: Duration,
 }

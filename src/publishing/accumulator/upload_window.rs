@@ -1,5 +1,5 @@
-//! How many bytes the line to Kinesis may carry at once (P4). On a slow line, more of them would make all requests time
-//! out. Pure.
+//! Limits the total bytes in flight to Kinesis (P4). On a slow uplink, too many concurrent bytes would make every
+//! request time out. The logic is pure.
 
 use std::time::Duration;
 
@@ -9,18 +9,20 @@ use super::{
     upload_sample::{SLOW_CALL_THRESHOLD, UploadSample},
 };
 
-/// What even 64 kbit/s carry within the default timeout of a call.
+/// A window that even a 64 kbit/s uplink can send within the default call timeout.
 const SAFE_WINDOW_BYTES: usize = 200 << 10;
 
-/// See the module.
+/// The limit on the bytes in flight across all requests of a sink. It is unlimited at first, shrinks after timeouts,
+/// and grows with successful calls.
 #[derive(Debug)]
 pub(super) struct UploadWindow {
     window: usize,
-    /// How long a full window may take: half the time of the last call that timed out.
+    /// How long uploading a full window may take: half the duration of the last call that timed out, but at least
+    /// `SLOW_CALL_THRESHOLD`.
     target_duration: Duration,
-    /// No response has widened the window since the last timeout.
+    /// Whether a timeout has narrowed the window, and no response has widened it since.
     is_narrowed: bool,
-    /// Set if the last timeout was that of a gateway.
+    /// Set if the last timeout came from a gateway.
     gateway: Option<GatewayProbe>,
 }
 
@@ -29,30 +31,35 @@ impl UploadWindow {
         Self { window: usize::MAX, target_duration: SLOW_CALL_THRESHOLD, is_narrowed: false, gateway: None }
     }
 
-    /// The most bytes that may be under way.
+    /// Returns the maximum bytes that may be in flight.
     pub(super) fn window(&self) -> usize {
         self.window
     }
 
-    /// Whether another request may join these bytes. Tiny requests in the rest of a nearly full window would each take
-    /// as much of a slow line as the large one beside them.
+    /// Returns whether another request may start while `bytes` are in flight.
+    ///
+    /// The last eighth of the window does not count. Tiny requests in that remainder would each take the same share of
+    /// a slow uplink as the large request that runs concurrently.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         bytes < self.window - self.window / 8
     }
 
-    /// Whether the window has grown since a gateway's timeout, and still limits a backlog.
+    /// Returns whether the window has grown since a gateway timeout, and still limits a backlog.
     pub(super) fn is_probing(&self) -> bool {
         !self.is_narrowed && self.gateway.as_ref().is_some_and(GatewayProbe::has_backlog)
     }
 
-    /// Notes a call without a response, with these bytes under way. One timeout may be stray, and halves the window.
-    /// A record has the time for only a few within its `timeout`, so the next ones shrink a large window faster.
+    /// Narrows the window after a call got no response. A call that failed within `SLOW_CALL_THRESHOLD` is ignored.
+    ///
+    /// A single timeout may be a fluke, so it only sets the window to half of `in_flight_bytes`. But a record's
+    /// `delivery_timeout` covers only a few timed-out calls, so further timeouts shrink a large window faster.
     pub(super) fn on_no_response(&mut self, in_flight_bytes: usize, elapsed: Duration, delivery_timeout: Duration) {
         if elapsed < SLOW_CALL_THRESHOLD {
             return;
         }
         let half = in_flight_bytes.div_ceil(2);
-        // Under a shortened timeout, records would expire while they wait for a narrow window.
+        // Shrink fast at the first timeout if the delivery timeout covers at most three such calls. A shortened
+        // delivery timeout is excluded, because records would expire while they wait for a narrow window.
         let has_few_calls = delivery_timeout >= DEFAULT_DELIVERY_TIMEOUT && 3 * elapsed >= delivery_timeout;
         self.window = if self.is_narrowed || has_few_calls {
             SAFE_WINDOW_BYTES.clamp(in_flight_bytes.div_ceil(16), half)
@@ -64,8 +71,12 @@ impl UploadWindow {
         self.gateway = None;
     }
 
-    /// Notes that a gateway has timed a call out, while the bytes `beside` it got through. If few bytes are under way,
-    /// or as many got through, the server behind the gateway is slow, and a narrow window would only add to the delay.
+    /// Narrows the window after a gateway timed out a call, during which `concurrent_bytes` of other requests
+    /// succeeded.
+    ///
+    /// The window is unchanged if the call failed quickly, if few bytes are in flight, or if at least as many bytes got
+    /// through concurrently. In the last two cases the server behind the gateway is slow, and a narrow window would
+    /// only add delay.
     pub(super) fn on_gateway_timeout(
         &mut self,
         in_flight_bytes: usize,
@@ -84,17 +95,18 @@ impl UploadWindow {
             };
             self.on_no_response(in_flight_bytes, elapsed, delivery_timeout);
             if was_probing {
-                // Half of a large step would time out too.
+                // Fall back to the last load that succeeded, because half of a large step could time out too.
                 self.window = self.window.min(probe.last_load().max(SAFE_WINDOW_BYTES));
             }
             self.gateway = Some(probe);
         }
     }
 
-    /// Notes a response, while `demand` bytes are under way or wait for a request.
+    /// Widens the window as far as a successful call justifies. `demand` is the bytes in flight or ready to be sent.
     ///
-    /// A small request is quick on any line. So amid a backlog it proves only its own rate, or room for one more of its
-    /// size. Without a backlog nothing can prove a rate, and each quick response doubles the window.
+    /// A small request is fast on any uplink. During a backlog, it therefore proves only its own rate, or capacity for
+    /// one more request of its size. Without a backlog no request can prove a rate, so each fast response doubles the
+    /// window.
     pub(super) fn on_response(&mut self, upload: UploadSample, demand: usize) {
         let UploadSample { bytes, concurrent_bytes, later_bytes, elapsed, .. } = upload;
         let rate_based_window =
@@ -107,7 +119,7 @@ impl UploadWindow {
                 proven_window = proven_window.max(self.window.saturating_mul(2));
             }
         }
-        // If the server is slow, no response is ever quick enough to prove a rate.
+        // With a slow server, no response is ever fast enough to prove a rate, so also use the probe's estimate.
         if let Some(probe) = &mut self.gateway {
             proven_window = proven_window.max(probe.on_response(upload, self.window));
             if is_caught_up {

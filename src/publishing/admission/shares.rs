@@ -1,14 +1,15 @@
-//! How much room each key and each shard has in a sink. Pure.
+//! Divides a sink's capacity among partition keys and shards. The logic is pure.
 //!
-//! **The formula.** A record has room while the bytes of its key, of its shard and of the whole sink are together
-//! within the limit. So one busy key holds a third of the limit at most, and one busy shard half of it. The more of
-//! them are busy, the less each may hold, and some room is always left for the others. Switches share the memory of
-//! their ports in this way ("dynamic thresholds").
+//! **The formula.** A record is admitted while the bytes of its key, the bytes of its shard and the bytes of the whole
+//! sink add up to at most the limit. So one busy key holds at most a third of the limit, and one busy shard at most
+//! half. The more keys or shards are busy, the less each may hold, and some capacity always remains for the others.
+//! Network switches share buffer memory among their ports in the same way ("dynamic thresholds").
 //!
-//! A throttled shard has a limit of its own, by the same formula: one key holds half of it at most.
+//! A throttled shard has an additional limit with the same formula, so one key holds at most half of that limit.
 //!
-//! **A part of the hashes counts for a shard only once that shard has stored a record of it.** There are 4,096 equal
-//! parts. Until then the sink assumes sixteen shards of equal size, so a new sink can use most of its room.
+//! **A hash range counts towards a shard only after that shard has stored a record from the range.** The hash space is
+//! divided into 4,096 equal ranges. Until a range's owner is known, the sink assumes 16 shards of equal size, so that a
+//! new sink can use most of its capacity.
 
 use std::collections::HashMap;
 
@@ -16,50 +17,51 @@ use foldhash::fast::RandomState;
 
 use crate::publishing::shard_map::{Route, ShardKey};
 
-/// The number of parts of all hashes: the upper 12 bits of a hash.
+/// The number of equal ranges in the hash space. The upper 12 bits of a hash select its range.
 const HASH_RANGES: u16 = 1 << RANGE_BITS;
 const RANGE_BITS: u32 = 12;
 
-/// How many shards a stream is assumed to have.
+/// How many shards a stream is assumed to have until responses show the real shards.
 const ASSUMED_SHARDS: u16 = 16;
 
-/// A record counts as at most this part of the limit when it asks for room. So a large record finds room while one
-/// shard holds its half.
+/// The check for free capacity counts a record as at most the limit divided by this number, so that a large record is
+/// still admitted while one shard holds its half of the limit.
 const RECORD_SIZE_CAP_DIVISOR: usize = 4;
 
-/// If a sink holds fewer bytes than this for a shard, some fifty records, it is not what fills the shard.
+/// The lowest limit for a throttled shard, about 50 records. A sink that holds less for a shard is not the cause of
+/// that shard's throttling.
 const MIN_SHARD_CAPACITY: usize = 64 << 10;
 
-/// The room of one record. It is given back with [`CapacityShares::release`].
+/// The capacity reserved for one record. Return it with [`CapacityShares::release`].
 #[derive(Clone, Copy, Debug, Default)]
 #[must_use = "room that is not given back is lost"]
 pub(in crate::publishing) struct Reservation {
-    /// The number of the shard that was known when the record got its room.
+    /// The index in `CapacityShares::shards` of the shard that was charged for the record.
     shard: usize,
     bytes: usize,
 }
 
-/// Whether there is room for a record.
+/// Whether a record can be admitted, and if not, why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ShareAvailability {
     Free,
-    /// Its key or its shard holds its share already.
+    /// The record's key or shard already holds its share.
     OverShare,
-    /// There is no room for anybody.
+    /// The sink as a whole lacks the capacity for the record.
     Full,
 }
 
-/// The bytes that are held: in all, and by shard. The accumulator knows those of each key.
+/// The bytes reserved in a sink, in total and per shard. The accumulator tracks the bytes per key.
 #[derive(Debug)]
 pub(super) struct CapacityShares {
     limit: usize,
     total: usize,
-    /// Each shard that was assumed or has stored a record, with its bytes, by its number.
+    /// Each shard that is assumed or has stored a record, with its reserved bytes.
     shards: Vec<(ShardKey, usize)>,
     shard_indices: HashMap<ShardKey, u32, RandomState>,
-    /// The number of the shard that owns each part of the hashes.
+    /// For each hash range, the index of its owner in `shards`.
     range_owners: Vec<u32>,
-    /// The limits of throttled shards.
+    /// The limits of the throttled shards, in bytes.
     capacities: HashMap<ShardKey, usize, RandomState>,
 }
 
@@ -75,7 +77,8 @@ impl CapacityShares {
         }
     }
 
-    /// `of_key` is the room that the records of its key have.
+    /// Returns whether a record of `bytes` can be admitted. `key_bytes` is the capacity that its key has already
+    /// reserved.
     #[inline]
     pub(super) fn availability(&self, route: Route, key_bytes: usize, bytes: usize) -> ShareAvailability {
         let (shard, shard_bytes) = self.shards[self.range_owners[range_index(route)] as usize];
@@ -89,6 +92,7 @@ impl CapacityShares {
         }
     }
 
+    /// Charges `bytes` to the sink and to the route's shard, without checking the limits.
     #[inline]
     pub(super) fn reserve(&mut self, route: Route, bytes: usize) -> Reservation {
         let shard = self.range_owners[range_index(route)] as usize;
@@ -103,6 +107,7 @@ impl CapacityShares {
         self.shards[shard].1 -= bytes;
     }
 
+    /// Makes `shard` the owner of the route's hash range, so that later reservations in that range are charged to it.
     #[inline]
     pub(super) fn learn_shard(&mut self, route: Route, shard: ShardKey) {
         let owner = &mut self.range_owners[range_index(route)];
@@ -114,6 +119,7 @@ impl CapacityShares {
         }
     }
 
+    /// Replaces the limits of the throttled shards. Each limit is raised to at least `MIN_SHARD_CAPACITY`.
     pub(super) fn limit_shards(&mut self, capacities: impl Iterator<Item = (ShardKey, usize)>) {
         self.capacities.clear();
         self.capacities.extend(capacities.map(|(shard, bytes)| (shard, bytes.max(MIN_SHARD_CAPACITY))));
@@ -124,6 +130,7 @@ impl CapacityShares {
     }
 }
 
+/// Returns the index of the hash range that contains the route's hash key: the upper `RANGE_BITS` bits of that key.
 fn range_index(route: Route) -> usize {
     let [first, second, ..] = route.hash_key.upper.to_be_bytes();
     usize::from(u16::from_be_bytes([first, second]) >> (u16::BITS - RANGE_BITS))

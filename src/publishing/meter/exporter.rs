@@ -13,7 +13,7 @@ use crate::{
 /// How often the statistics are exported.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A name, and how to read its value from the statistics.
+/// A metric name or label value, with the function that reads its number from the statistics.
 type StatGetter<S> = (&'static str, fn(&S) -> u64);
 
 const TOTALS: [StatGetter<PublishStats>; 4] = [
@@ -41,7 +41,7 @@ const GAUGES: [StatGetter<PublishStats>; 3] = [
 const OLDEST_METRIC: &str = "kinesis_producer_oldest_seconds";
 const CALL_DURATION_METRIC: &str = "kinesis_producer_call_seconds";
 
-/// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
+/// The name, kind, unit and description of every metric. `docs/monitoring.md` has the same list.
 const METRICS: [(&str, MetricKind, Unit, &str); 10] = [
     ("kinesis_producer_records_total", MetricKind::Counter, Unit::Count, "Records stored."),
     (
@@ -60,7 +60,7 @@ const METRICS: [(&str, MetricKind, Unit, &str); 10] = [
     (CALL_DURATION_METRIC, MetricKind::Histogram, Unit::Seconds, "Time of a PutRecord or PutRecords call."),
 ];
 
-/// Exports what a sink, or one call of `publish`, has done.
+/// Exports the metrics of one sink, or of one call to `Publisher::publish`.
 pub(in crate::publishing) struct PublishMeter {
     labels: [(&'static str, Arc<str>); 1],
     totals: Vec<Series>,
@@ -69,11 +69,11 @@ pub(in crate::publishing) struct PublishMeter {
     oldest: Series,
     oldest_age: OldestAge,
     exported: ExportedValues,
-    /// When the next export is due. None before the first one.
+    /// When the next export is due, or `None` before the first export.
     next_export_at: Option<Instant>,
 }
 
-/// What was exported so far.
+/// The values at the last export, from which the next export computes its changes.
 #[derive(Clone, Copy, Default)]
 struct ExportedValues {
     totals: [u64; TOTALS.len()],
@@ -99,18 +99,19 @@ impl PublishMeter {
             exported: ExportedValues::default(),
             next_export_at: None,
         };
-        // Counters begin at 0, so that the first failure is an increase.
+        // Register the counters at 0, so that the first failure shows as an increase.
         meter.export_changes(ExportedValues::default());
         meter
     }
 
-    /// Records the time of a call.
+    /// Records the duration of a call, labelled with the API name `call` and its outcome.
     pub(in crate::publishing) fn record_call(&self, call: &'static str, elapsed: Duration, succeeded: bool) {
         let outcome = if succeeded { "ok" } else { "error" };
         Series::new(CALL_DURATION_METRIC, &self.labels, &[("call", call), ("outcome", outcome)]).record(elapsed);
     }
 
-    /// Exports the statistics, at most once a second. Returns when to call again if nothing else happens.
+    /// Exports the statistics, at most once per second. Returns when to call again, or `None` if the sink is idle and
+    /// needs no timer.
     pub(in crate::publishing) fn export(
         &mut self,
         now: Instant,
@@ -122,15 +123,16 @@ impl PublishMeter {
         let stats = stats();
         self.update(&stats);
         self.next_export_at = Some(now + EXPORT_INTERVAL);
-        // An idle sink changes nothing.
+        // The statistics of an idle sink do not change, so it needs no further export.
         self.next_export_at.filter(|_| stats.in_flight > 0)
     }
 
-    /// Exports the last statistics. Nothing is in flight any more.
+    /// Exports the final statistics. Call it once no records are in flight.
     pub(in crate::publishing) fn finish(&mut self, stats: impl FnOnce() -> PublishStats) {
         self.update(&stats());
     }
 
+    /// Exports `stats` immediately, regardless of `EXPORT_INTERVAL`.
     fn update(&mut self, stats: &PublishStats) {
         let current = ExportedValues {
             totals: TOTALS.map(|(_, read)| read(stats)),
@@ -142,7 +144,10 @@ impl PublishMeter {
         self.oldest_age.update(stats.oldest.unwrap_or_default(), |oldest| gauge.set(oldest.as_secs_f64()));
     }
 
-    /// Looks each metric up: an exporter may forget one that was idle, and then a handle to it leads nowhere.
+    /// Applies the difference between `current` and the last export to each counter and gauge.
+    ///
+    /// Each metric is looked up again every time, because an exporter may evict an idle metric, and updates through a
+    /// cached handle would then be lost.
     fn export_changes(&mut self, current: ExportedValues) {
         let before = std::mem::replace(&mut self.exported, current);
         for (series, (current, before)) in self.totals.iter().zip(current.totals.into_iter().zip(before.totals)) {

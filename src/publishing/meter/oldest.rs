@@ -1,4 +1,5 @@
-//! The age of the oldest record among all senders of a stream. They share one gauge, and ages do not add up.
+//! Tracks the age of the oldest record across all senders to a stream. The senders share one gauge, which must show the
+//! maximum age rather than the sum.
 
 use std::{
     collections::BTreeSet,
@@ -11,11 +12,11 @@ use std::{
 
 use crate::util::mutex::lock;
 
-/// The stream, the age and the id of each sender whose oldest record has an age.
+/// The stream, the age of the oldest record and the sender id, for each sender with a nonzero age.
 static AGES: Mutex<BTreeSet<(Arc<str>, Duration, u64)>> = Mutex::new(BTreeSet::new());
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
-/// The entry of one sender. Its last age must be zero.
+/// One sender's entry in `AGES`. Update it to zero before dropping it, because only that removes the entry.
 pub(super) struct OldestAge {
     stream: Arc<str>,
     age: Duration,
@@ -27,8 +28,8 @@ impl OldestAge {
         Self { stream: Arc::clone(stream), age: Duration::ZERO, id: NEXT_ID.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Replaces the age of this sender, and exports the greatest of its stream. That happens under the lock, so that
-    /// the last export has the last value.
+    /// Replaces this sender's age, and passes the maximum age for its stream to `export`. `export` runs under the lock,
+    /// so that a stale value cannot overwrite a newer value.
     pub(super) fn update(&mut self, age: Duration, export: impl FnOnce(Duration)) {
         let entry = |age, id| (Arc::clone(&self.stream), age, id);
         let mut ages = lock(&AGES);

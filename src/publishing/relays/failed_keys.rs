@@ -1,9 +1,11 @@
-//! The partition keys of one source whose records have failed, and the later records that wait for them. Pure.
+//! Tracks the partition keys of one source that have failed records, and holds the later records of these keys until
+//! the failed records are redelivered. The logic is pure.
 //!
-//! **A record waits only for earlier records of its shard.** So no two records wait for each other, also across keys
+//! **A record waits only for earlier records of its shard.** So two records never wait for each other, even across keys
 //! and sinks.
 //!
-//! **A part does not wait for a part of its own record,** because that is redelivered only once all parts are settled.
+//! **A part does not wait for a failed part of its own record,** because the record is redelivered only after all of
+//! its parts are settled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,27 +14,30 @@ use crate::{
     state::progress::tracker::RecordId,
 };
 
-/// See the module. The keys are ordered by a random hash, so no result may depend on their order.
+/// The keys of one source that are blocked by failed records, by key id. The ids are random hashes, so no result may
+/// depend on the map's order.
 #[derive(Debug)]
 pub(super) struct FailedKeys<T>(BTreeMap<u64, FailedKey<T>>);
 
+/// The failed records of one key, and the records that wait for their redelivery.
 #[derive(Debug)]
 struct FailedKey<T> {
-    /// The records that were nacked, and have not come back.
+    /// The records that were nacked and have not been resubmitted yet.
     missing: BTreeMap<RecordId, MissingRecord>,
     waiting: BTreeMap<WaitOrder, T>,
 }
 
-/// The place of a record in its shard, and then the order of arrival among its parts.
+/// The sort key of a waiting record: its position in the shard, and then the arrival order among its parts.
 pub(super) type WaitOrder = (RecordId, u64);
 
+/// A nacked record, with the parts of it that still have to be resubmitted.
 #[derive(Debug)]
 struct MissingRecord {
     last_failed: SourceOffset,
     parts: BTreeSet<PartRank>,
 }
 
-/// The failure that keeps a record from being sent.
+/// The kind of failure that blocks a record: an earlier record of its key, or another part of the same delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureAhead {
     EarlierRecord,
@@ -40,7 +45,7 @@ pub(super) enum FailureAhead {
 }
 
 impl<T> FailedKey<T> {
-    /// Removes the waiting records before which nothing is missing.
+    /// Removes and yields, in order, the waiting records that have no missing record before them.
     fn take_unblocked(&mut self) -> impl Iterator<Item = (WaitOrder, T)> {
         let first_missing = self.missing.keys().next().copied();
         std::iter::from_fn(move || {
@@ -59,7 +64,7 @@ impl<T> FailedKeys<T> {
         self.0.is_empty()
     }
 
-    /// Notes that a record is nacked.
+    /// Records that the record or part at `position` was nacked, which blocks the later records of `key`.
     pub(super) fn mark_missing(&mut self, key: u64, position: SourceOffset) {
         let key = self.0.entry(key).or_insert_with(|| FailedKey { missing: BTreeMap::new(), waiting: BTreeMap::new() });
         let mut parts = key.missing.remove(&position.record_id).map(|missing| missing.parts).unwrap_or_default();
@@ -67,6 +72,7 @@ impl<T> FailedKeys<T> {
         key.missing.insert(position.record_id, MissingRecord { last_failed: position, parts });
     }
 
+    /// Returns the failure that blocks the record of `key` at `position`, if any.
     pub(super) fn failure_ahead(&self, key: u64, position: &SourceOffset) -> Option<FailureAhead> {
         let missing = &self.0.get(&key)?.missing;
         if missing.get(&position.record_id).is_some_and(|own| own.last_failed.is_sibling_of(position)) {
@@ -75,12 +81,13 @@ impl<T> FailedKeys<T> {
         missing.range(..position.record_id).next().map(|_| FailureAhead::EarlierRecord)
     }
 
-    /// Keeps a record that has an [earlier one](FailureAhead::EarlierRecord) ahead.
+    /// Holds a record that is blocked by an [earlier record](FailureAhead::EarlierRecord) of its key.
     pub(super) fn enqueue(&mut self, key: u64, order: WaitOrder, record: T) {
         self.0.get_mut(&key).expect("a record of the key is missing").waiting.insert(order, record);
     }
 
-    /// Notes that a record is being sent. Returns those that have waited for it, in order.
+    /// Records that the record at `position` of the key `id` is being sent, so that it is no longer missing. Returns
+    /// the records that this unblocks, in order.
     pub(super) fn on_send(&mut self, id: u64, position: &SourceOffset) -> Vec<T> {
         let Some(key) = self.0.get_mut(&id) else { return Vec::new() };
         if let Some(missing) = key.missing.get_mut(&position.record_id) {
@@ -96,7 +103,8 @@ impl<T> FailedKeys<T> {
         unblocked
     }
 
-    /// Stops waiting for the records that will not come back. Returns those that have waited for them, in order.
+    /// Stops waiting for each key's oldest missing records while `is_gone` reports that they will not be redelivered.
+    /// Returns the records that this unblocks, in order.
     pub(super) fn forget_missing(&mut self, is_gone: impl Fn(RecordId) -> bool) -> Vec<T> {
         let mut unblocked = BTreeMap::new();
         self.0.retain(|_, key| {
@@ -109,7 +117,7 @@ impl<T> FailedKeys<T> {
         unblocked.into_values().collect()
     }
 
-    /// Removes all waiting records, in order. The missing ones stay missing.
+    /// Removes and returns all waiting records, in order. The missing records continue to block their keys.
     pub(super) fn take_waiting(&mut self) -> Vec<T> {
         let waiting: BTreeMap<_, _> = self.0.values_mut().flat_map(|key| std::mem::take(&mut key.waiting)).collect();
         waiting.into_values().collect()

@@ -1,22 +1,25 @@
-//! Whether a sink sends the records of a source, or leaves them to the next reader of the shard (P6). Pure.
+//! Decides whether a sink sends the records of a source, or leaves them to the shard's next reader (P6). The logic is
+//! pure.
 //!
-//! **A record is given back only if somebody will read it again.** And a job ends with all its work: after `take` or a
-//! bounded read, the lease is released while the program still waits for its sink.
+//! **A record is given back only if another reader or a later start will read it again.** A finite job must also
+//! publish all of its records, although after `take` or a bounded read its lease is released while the program still
+//! waits for the sink.
 
 use crate::delivery::relayed::{LeaseValidity, RestartPosition, SourceReadStatus, SourceStatus};
 
-/// What a sink does with the records of a source.
+/// How a sink treats the records of a source, given the state of its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendPolicy {
     Send,
-    /// The sink sends, and reads the lease row now and then to see whether another reader has taken over.
+    /// Sends the records, and periodically reads the lease row to detect whether another reader has taken over.
     SendUntilTaken,
-    /// The records wait until the lease is renewed or lost.
+    /// Holds the records back until the lease is renewed or lost.
     Suspend,
+    /// Leaves the records unsent and unsettled, for the shard's next reader.
     GiveBack,
 }
 
-/// What a sink does with a record while an earlier one of its key has failed.
+/// How a sink treats a record after an earlier record of its key has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyFailurePolicy {
     Wait,
@@ -24,20 +27,25 @@ pub(super) enum KeyFailurePolicy {
     Send,
 }
 
-/// Whether the program still gives the sink records of a source.
+/// Whether the program is still submitting a source's records to the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::publishing) enum SinkInputState {
     Open,
-    /// A handle was closed since the last record, or all were dropped. The program may end next.
+    /// A handle was closed since the last record, or all handles were dropped. The program may be about to exit.
     Closed,
-    /// The program has dropped the sink after the failure of an accepted record, as `forward` does.
+    /// The program dropped the sink after an accepted record failed, as `forward` does.
     Failed,
 }
 
+/// Returns whether to send, hold back or give back the records of a source (P6).
+///
+/// The records are given back if the lease has ended and another reader or the next start will read them again. They
+/// are held back while an expired lease may still be renewed.
 pub(super) fn send_policy(facts: SourceStatus, input_state: SinkInputState) -> SendPolicy {
     use SourceReadStatus::{Completed, Running, Stopped};
     match (facts.validity, facts.read_status, facts.restart_position) {
-        // After `take`, the subscription still runs while `forward` closes the sink.
+        // After `take`, the subscription is still running while `forward` closes the sink. Send the records, so that
+        // the close does not hang during an outage of the lease store.
         (LeaseValidity::Expired, Running, _) if input_state == SinkInputState::Closed => SendPolicy::Send,
         (LeaseValidity::Expired, Running, _) | (LeaseValidity::Expired, Stopped, RestartPosition::AtCheckpoint) => {
             SendPolicy::Suspend
@@ -48,7 +56,8 @@ pub(super) fn send_policy(facts: SourceStatus, input_state: SinkInputState) -> S
         (LeaseValidity::Ended, _, RestartPosition::AtCheckpoint) if input_state == SinkInputState::Failed => {
             SendPolicy::GiveBack
         }
-        // The next reader may have another range, and so would not read these records.
+        // After a bounded read or with `start_at`, the next reader may read a different range, and so miss these
+        // records.
         (LeaseValidity::Held | LeaseValidity::Expired, ..) | (_, Completed, _) | (.., RestartPosition::Forced) => {
             SendPolicy::Send
         }
@@ -56,6 +65,10 @@ pub(super) fn send_policy(facts: SourceStatus, input_state: SinkInputState) -> S
     }
 }
 
+/// Returns how to treat the later records of a key whose record has failed.
+///
+/// They wait if the failed record will be redelivered in this generation, and are given back if the shard's next reader
+/// will read them again. Otherwise they are sent out of order, because they would be lost.
 pub(super) fn key_failure_policy(facts: SourceStatus) -> KeyFailurePolicy {
     if facts.redelivers {
         KeyFailurePolicy::Wait

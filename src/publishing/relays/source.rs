@@ -1,4 +1,4 @@
-//! The records that a sink holds of one source, and which of them may be sent.
+//! Tracks the records that a sink holds from one source, and decides which of them may be sent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,16 +13,17 @@ use crate::{
     publishing::sink_record::{BoxedSinkRecord, SinkRecord},
 };
 
-/// The records that have left their sources, in order.
+/// The records that their sources have released, in order, for the sink to send or give back.
 #[derive(Debug, Default)]
 pub(in crate::publishing) struct RelayOutbox {
     pub(in crate::publishing) to_send: VecDeque<BoxedSinkRecord>,
     pub(in crate::publishing) to_give_back: Vec<BoxedSinkRecord>,
-    /// A record is given back because the failed one before it is not redelivered here.
+    /// Set if a record was given back because the failed record before it will not be redelivered to this instance. The
+    /// sender then logs a warning.
     pub(in crate::publishing) has_left_behind: bool,
 }
 
-/// What becomes of one record now.
+/// The action to take for one relayed record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RelayDecision {
     Send,
@@ -31,19 +32,19 @@ pub(super) enum RelayDecision {
     GiveBack,
 }
 
-/// See the module.
+/// The state of one source (a generation of a shard) in a sink: its lease, its policies and its held-back records.
 #[derive(Debug)]
 pub(super) struct RelaySource {
     pub(super) lease: SourceLease,
     pub(super) policy: SendPolicy,
     key_failure_policy: KeyFailurePolicy,
-    /// Whether the next start reads the unsettled records again.
+    /// Whether the next start of the program resumes at the checkpoint, and so reads the unsettled records again.
     pub(super) is_resumable: bool,
-    /// How many records the sink holds, here or on their way.
+    /// How many of the source's records the sink holds, whether held back, queued or in flight.
     pub(super) record_count: usize,
-    /// How many of them wait here.
+    /// How many of these records are held back, in `suspended` or `failed_keys`.
     pub(super) held_back_count: usize,
-    /// The records that wait for the lease, by arrival.
+    /// The records that wait for the lease to be renewed or lost, by arrival order.
     suspended: BTreeMap<u64, BoxedSinkRecord>,
     pub(super) failed_keys: FailedKeys<BoxedSinkRecord>,
     arrival_counter: u64,
@@ -51,7 +52,7 @@ pub(super) struct RelaySource {
 }
 
 impl RelaySource {
-    /// Call [`refresh`](Self::refresh_policy) next.
+    /// Creates a source without records. Call [`refresh_policy`](Self::refresh_policy) before using it.
     pub(super) fn new(lease: SourceLease) -> Self {
         Self {
             lease,
@@ -71,6 +72,8 @@ impl RelaySource {
         !self.suspended.is_empty()
     }
 
+    /// Returns the action for a record. The lease's policy takes precedence over any earlier failure of the record's
+    /// key.
     pub(super) fn decide(&self, record: &SinkRecord) -> RelayDecision {
         match self.policy {
             SendPolicy::GiveBack => return RelayDecision::GiveBack,
@@ -85,7 +88,8 @@ impl RelaySource {
         }
     }
 
-    /// Takes a new record. If it may be sent, it is the first that this adds to the departures.
+    /// Counts and dispatches a new record. If it may be sent, it is the first record that this call adds to
+    /// `outbox.to_send`.
     pub(super) fn submit(&mut self, mut record: BoxedSinkRecord, outbox: &mut RelayOutbox) {
         self.record_count += 1;
         self.input_state = SinkInputState::Open;
@@ -93,9 +97,9 @@ impl RelaySource {
         self.dispatch(record, outbox);
     }
 
-    /// Takes a record that is new or was recalled, and then those that have waited for it.
+    /// Dispatches a new, recalled or released record, followed by all held-back records that it unblocks.
     pub(super) fn dispatch(&mut self, record: BoxedSinkRecord, outbox: &mut RelayOutbox) {
-        // The records that one frees go before all that come after it.
+        // Go depth first, so that the records that a record unblocks are dispatched before any record that follows it.
         let mut stack = Vec::new();
         let mut next = Some(record);
         while let Some(record) = next {
@@ -106,6 +110,8 @@ impl RelaySource {
         }
     }
 
+    /// Moves one record to `outbox` or holds it back, as [`decide`](Self::decide) determines. Returns the held-back
+    /// records that sending it unblocks.
     fn dispatch_one(&mut self, mut record: BoxedSinkRecord, outbox: &mut RelayOutbox) -> Vec<BoxedSinkRecord> {
         let key = record.route.key;
         let position = source_position(&record);
@@ -136,7 +142,7 @@ impl RelaySource {
         Vec::new()
     }
 
-    /// Looks at the lease. A source that was given back stays so.
+    /// Recomputes the policies from the lease's current status. `SendPolicy::GiveBack` is final.
     pub(super) fn refresh_policy(&mut self, now: Instant) {
         if self.policy != SendPolicy::GiveBack
             && let Some(facts) = self.lease.status(now)
@@ -147,7 +153,8 @@ impl RelaySource {
         }
     }
 
-    /// Lets the records depart that have nothing to wait for any more.
+    /// Dispatches the held-back records again under the current policies, so that records with nothing left to wait for
+    /// move to `outbox`.
     pub(super) fn release_unblocked(&mut self, outbox: &mut RelayOutbox) {
         if self.policy == SendPolicy::Suspend {
             return;
@@ -155,7 +162,8 @@ impl RelaySource {
         let gives_up_order = self.key_failure_policy == KeyFailurePolicy::Send
             || self.input_state != SinkInputState::Open && !self.is_resumable;
         let stops_waiting = gives_up_order || self.policy == SendPolicy::GiveBack;
-        // The keys are still blocked here, so the suspended records find their places among those that wait.
+        // Dispatch the suspended records while their keys are still blocked, so that they are sorted in among the
+        // records that wait for a redelivery.
         let suspended = std::mem::take(&mut self.suspended).into_values().collect();
         self.dispatch_held_back(suspended, outbox);
         let unblocked = match self.key_failure_policy {
@@ -166,6 +174,7 @@ impl RelaySource {
         self.dispatch_held_back(unblocked, outbox);
     }
 
+    /// Dispatches records that were held back, after removing them from `held_back_count`.
     fn dispatch_held_back(&mut self, records: Vec<BoxedSinkRecord>, outbox: &mut RelayOutbox) {
         self.held_back_count -= records.len();
         for record in records {
@@ -173,17 +182,20 @@ impl RelaySource {
         }
     }
 
+    /// Counts a record as held back, and charges its bytes to its subscription's bound. The caller stores the record.
     fn hold_back(&mut self, record: &mut SinkRecord) {
         self.held_back_count += 1;
         record.context.count_as_waiting(record.record.reservation_size());
     }
 
+    /// Gives a record the next arrival number, which restores its order if it is later held back or recalled.
     fn assign_arrival_order(&mut self, record: &mut SinkRecord) {
         self.arrival_counter += 1;
         record.context.arrival_order = self.arrival_counter;
     }
 }
 
+/// Returns the position of a relayed record in its source shard. Panics if the record has no acker.
 pub(super) fn source_position(record: &SinkRecord) -> SourceOffset {
     SourceOffset::from_acker(record.context.acker().expect("a relayed record has an acker"))
 }

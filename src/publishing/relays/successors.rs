@@ -1,4 +1,4 @@
-//! Finds out whether another reader has taken the leases of a subscription that has ended.
+//! Detects whether another reader has taken over the leases of a subscription that has ended.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,13 +7,14 @@ use crate::{
     state::context::SubscriptionContext,
 };
 
-/// The sources in question, by subscription.
+/// The sources to check for a new owner, grouped by subscription so that each subscription's lease rows are read once.
 #[derive(Debug, Default)]
 pub(in crate::publishing) struct SuccessorSearch(Vec<(Arc<SubscriptionContext>, ReleasedLeases)>);
 
 type ReleasedLeases = Vec<(SourceId, SourceLease)>;
 
 impl SuccessorSearch {
+    /// Adds a source to the search, unless its subscription no longer exists.
     pub(super) fn add(&mut self, id: SourceId, lease: &SourceLease) {
         let Some(subscription) = lease.subscription() else { return };
         let released = (id, lease.clone());
@@ -23,7 +24,8 @@ impl SuccessorSearch {
         }
     }
 
-    /// Reads the lease rows, and returns the sources that another reader relays. A failed read finds none.
+    /// Reads the lease rows, and returns the sources whose records another reader will relay. If a read fails, the
+    /// sources of that subscription are omitted.
     pub(in crate::publishing) async fn run(self) -> Vec<SourceId> {
         let mut taken = Vec::new();
         for (subscription, released) in self.0 {

@@ -1,14 +1,17 @@
-//! The shards as ListShards reports them, for aggregates of several keys, and when to list them again. Pure.
+//! Holds the hash ranges from ListShards for aggregation across keys, and schedules the listings. The logic is pure.
 //!
-//! **The map predicts; the response decides.** The hash range of a shard never changes. So an aggregate is in the right
-//! place if the response names a shard whose range holds all of its records, however old the map is. Only a stream
-//! that is created anew gives old ids other ranges, so the sink lists again after the stream was missing or unused.
+//! **The map only predicts a shard, and the response confirms it.** A shard's hash range never changes. So however old
+//! the map is, an aggregate is placed correctly if the response names a shard whose range contains all of its records.
+//! Only a recreated stream reuses shard ids for different ranges, so the sink lists the shards again after the stream
+//! was missing or unused.
 //!
-//! **Responses correct the map.** An unknown shard means that the predicted one is closed: its range is a gap until a
-//! listing shows its children. A known shard whose range lacks the hash means that the stream ignores keys.
+//! **Responses correct the map.** An unknown shard in a response means that the predicted shard is closed, and its
+//! range stays uncovered until a listing shows its children. A known shard whose range does not contain the hash means
+//! that the stream ignores partition keys.
 //!
-//! **The sink waits for the first listing, and for the one after a split or merge,** but not for long. Records that go
-//! out singly meanwhile would be throttled, and an aggregate in a merged shard would be repeated without need.
+//! **The sink briefly stops sending for the first listing, and for the listing after a split or merge.** Records sent
+//! without aggregation in the meantime would be throttled, and an aggregate in a merged shard would be resent
+//! needlessly.
 
 use std::collections::HashMap;
 
@@ -23,34 +26,35 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// The longest wait for a listing.
+/// The maximum time that the sink stops sending to wait for a listing.
 pub(in crate::publishing) const MAX_LISTING_WAIT: Duration = Duration::from_secs(3);
 
-/// The pauses between listings that fail or leave a gap double from the first to the longest.
+/// The first delay after a listing that fails or leaves hashes uncovered. It doubles up to `MAX_RETRY_DELAY`.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 
-/// How long a map without gaps serves, and how long a stream that ignores keys is assumed to do so.
+/// How often the shards are listed again if the map is complete, or if the stream ignores partition keys.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
 
-/// After this long without a response, the stream may be another one of the same name.
+/// After this long without a response the map is stale, because the stream may have been recreated under the same name.
 const STALE_AFTER_IDLE: Duration = Duration::from_secs(10);
 
-/// A listing to make.
+/// A request for the sender to list the shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::publishing) struct ListRequest {
-    /// Also describe the stream. The quota for that is small, so it is not done each time.
+    /// Whether to describe the stream too. That call has a low quota, so it is not made with every listing.
     pub(in crate::publishing) should_describe: bool,
 }
 
-/// What came of a [`ListRequest`].
+/// The result of a [`ListRequest`].
 #[derive(Debug)]
 pub(in crate::publishing) struct ListResponse {
     pub(in crate::publishing) shards: Result<Vec<ListedShard>, ServiceFailure>,
-    /// None if the stream was not described.
+    /// Whether the stream ignores partition keys, or `None` if no description is available.
     pub(in crate::publishing) ignores_keys: Option<bool>,
 }
 
+/// The schedule of the next listing.
 #[derive(Clone, Copy, Debug)]
 enum NextListing {
     First,
@@ -58,12 +62,12 @@ enum NextListing {
     InFlight,
 }
 
-/// See the module.
+/// The listed hash ranges of a stream's shards, which predict the shard of each record for aggregation across keys.
 #[derive(Debug)]
 pub(in crate::publishing) struct ListedShardMap {
-    /// Of open and of closed shards.
+    /// The hash ranges of all listed shards, open and closed.
     ranges: HashMap<ShardId, ShardHashRange, RandomState>,
-    /// The ranges of the open shards, in order.
+    /// The ranges of the open shards, in ascending order.
     open: Vec<ShardHashRange>,
     /// Shards that responses have shown to be closed. Listings are eventually consistent, and may show them as open.
     closed: Vec<(ShardId, ShardHashRange)>,
@@ -72,13 +76,13 @@ pub(in crate::publishing) struct ListedShardMap {
     retry_delay: Duration,
     max_wait: Duration,
     wait_deadline: Option<Instant>,
-    /// When the last listing or record was answered.
+    /// When the last listing ended or the last record was stored.
     last_response_at: Option<Instant>,
     warning: Option<PublishWarning>,
 }
 
 impl ListedShardMap {
-    /// An empty map. A wait for a listing takes at most half of the delivery timeout.
+    /// Creates an empty map. A wait for a listing takes at most half of `timeout`, the delivery timeout.
     pub(in crate::publishing) fn new(timeout: Duration) -> Self {
         Self {
             ranges: HashMap::default(),
@@ -94,7 +98,8 @@ impl ListedShardMap {
         }
     }
 
-    /// The number of the open shard that owns a hash key. It is valid until the map changes.
+    /// Returns the index of the open shard that owns `hash_key`, if it is known. The index is valid until the map
+    /// changes.
     pub(in crate::publishing) fn predict(&self, hash_key: u128) -> Option<usize> {
         let index = self.open.partition_point(|range| range.last() < hash_key);
         self.open.get(index).filter(|range| range.contains(hash_key)).map(|_| index)
@@ -108,35 +113,37 @@ impl ListedShardMap {
         self.ranges.get(shard).copied()
     }
 
-    /// Whether nothing is known of the stream. The sink then aggregates by key, as it does without a map.
+    /// Returns whether the map has no information about the stream yet. The sink then aggregates by key, as it does
+    /// without a map.
     pub(in crate::publishing) fn is_unknown(&self) -> bool {
         self.ranges.is_empty() && !self.ignores_keys
     }
 
-    /// Until when the sink waits for a listing, if it does.
+    /// Returns the deadline of the current wait for a listing, or `None` if the sink is not waiting.
     pub(in crate::publishing) fn wait_deadline(&self) -> Option<Instant> {
         self.wait_deadline
     }
 
-    /// When to check again.
+    /// Returns when the next listing is due or the current wait ends, whichever is earlier.
     pub(in crate::publishing) fn next_wakeup(&self) -> Option<Instant> {
         let next = if let NextListing::At(at) = self.next_listing { Some(at) } else { None };
         next.into_iter().chain(self.wait_deadline).min()
     }
 
-    /// Why the sink has fallen back since the last call, if it has.
+    /// Takes the warning, if the sink has had to fall back from aggregation across keys since the last call.
     pub(in crate::publishing) fn take_warning(&mut self) -> Option<PublishWarning> {
         self.warning.take()
     }
 
-    /// Ends a wait that has lasted too long.
+    /// Ends the wait for a listing if its deadline has passed, and raises a warning.
     pub(in crate::publishing) fn handle_timeout(&mut self, now: Instant) {
         if self.wait_deadline.take_if(|until| *until <= now).is_some() {
             self.warning = Some(PublishWarning::NoShardMap(None));
         }
     }
 
-    /// The listing that is due.
+    /// Returns a listing request if a listing is due, and marks it as in flight. The first listing, and the refresh of
+    /// a stale map, also start a wait during which the sink sends nothing.
     pub(in crate::publishing) fn take_request(&mut self, now: Instant) -> Option<ListRequest> {
         let should_describe = match self.next_listing {
             NextListing::First => {
@@ -156,7 +163,11 @@ impl ListedShardMap {
         Some(ListRequest { should_describe })
     }
 
-    /// Takes the answer to a listing.
+    /// Applies the result of a listing, and schedules the next listing: after `REFRESH_INTERVAL` if the map is complete
+    /// or the stream ignores keys, and otherwise with backoff.
+    ///
+    /// A permanent failure ends the wait for a listing and raises a warning. So does any failure after that wait is
+    /// over.
     pub(in crate::publishing) fn on_response(
         &mut self,
         ListResponse { shards, ignores_keys }: ListResponse,
@@ -180,14 +191,15 @@ impl ListedShardMap {
         }
     }
 
-    /// Forgets the shards, because the stream is missing.
+    /// Clears the map because the stream is missing, and may be recreated with different shards.
     pub(in crate::publishing) fn reset(&mut self) {
         if !self.ranges.is_empty() {
             *self = Self { max_wait: self.max_wait, ..Self::new(Duration::ZERO) };
         }
     }
 
-    /// Notes which shard stored a Kinesis record.
+    /// Checks the map against the shard that stored a Kinesis record. A mismatch means that the predicted shard is
+    /// closed, or that the stream ignores partition keys.
     pub(in crate::publishing) fn on_stored(&mut self, hash_key: u128, shard: &ShardId, now: Instant) {
         self.last_response_at = Some(now);
         match self.range_of(shard) {
@@ -197,7 +209,8 @@ impl ListedShardMap {
         }
     }
 
-    /// Removes the shard that was predicted for a hash key.
+    /// Marks the shard that was predicted for `hash_key` as closed. If the map was complete until now, this also
+    /// schedules an immediate listing and starts a wait for it.
     fn mark_shard_closed(&mut self, hash_key: u128, now: Instant) {
         let Some(index) = self.predict(hash_key) else { return };
         if self.covers_all_hashes() {
@@ -211,8 +224,10 @@ impl ListedShardMap {
         self.closed.extend(shards.map(|(shard, range)| (shard.clone(), *range)));
     }
 
+    /// Rebuilds the map from a listing. Shards that responses have shown to be closed stay closed, even if the listing
+    /// still reports them as open.
     fn replace_shards(&mut self, shards: Vec<ListedShard>) {
-        // Listings that have disagreed with a response for this long are right.
+        // If the listings have contradicted a response for the whole backoff sequence, trust the listings.
         if self.retry_delay == MAX_RETRY_DELAY {
             self.closed.clear();
         }
@@ -231,6 +246,8 @@ impl ListedShardMap {
         }
     }
 
+    /// Stops predicting shards because the stream ignores partition keys. Raises a warning, and schedules another check
+    /// after `REFRESH_INTERVAL`.
     fn stop_predicting(&mut self, now: Instant) {
         self.ignores_keys = true;
         self.open.clear();

@@ -1,4 +1,4 @@
-//! The sender's side of the shared state.
+//! The methods of `SinkShared` that the sender task calls.
 
 use std::{mem, sync::Arc};
 
@@ -18,19 +18,22 @@ use crate::{
     },
 };
 
-/// The sender's next step.
+/// The work for one iteration of the sender's loop: the calls to start, and when to wake up next.
 pub(in crate::publishing) struct SenderStep {
     pub(in crate::publishing) requests: Vec<PutRequest>,
     pub(in crate::publishing) listing: Option<ListRequest>,
     pub(in crate::publishing) search: Option<SuccessorSearch>,
     pub(in crate::publishing) service: Option<Arc<dyn Service>>,
     pub(in crate::publishing) wake_at: Option<Instant>,
-    /// Nothing is left to send, and no handle remains.
+    /// Whether the sender should stop, because nothing is left to send and no handle remains.
     pub(in crate::publishing) is_done: bool,
 }
 
 impl SinkShared {
-    /// What to send now, and when to check again.
+    /// Advances the sink's state, and returns the calls to start and the next wakeup time.
+    ///
+    /// This handles timeouts, checks the leases of relayed records and builds the requests that are due. It then
+    /// delivers the results of settled records, after releasing the lock.
     pub(in crate::publishing) fn step(&self) -> SenderStep {
         let now = Instant::now();
         let mut state = self.state();
@@ -71,18 +74,20 @@ impl SinkShared {
         step
     }
 
-    /// Takes the sources whose leases another reader has taken.
+    /// Marks the sources whose leases another reader has taken, so that their records are given back.
     pub(in crate::publishing) fn on_successors_found(&self, taken: &[SourceId]) {
         self.state().relays.on_successors_found(taken);
     }
 
-    /// Takes the answer to a listing of the shards.
+    /// Passes the result of a shard listing to the accumulator.
     pub(in crate::publishing) fn on_listing(&self, response: ListResponse) {
         self.state().accumulator.on_listing(response, Instant::now());
     }
 
-    /// Takes a response. The next step tells the results, once it has built the next requests: those who wait for room
-    /// would otherwise wake up only to wait for the lock.
+    /// Passes a PutRecords response to the accumulator, and records its throttles.
+    ///
+    /// The next [`step`](Self::step) delivers the results, after it has built the next requests. Otherwise the
+    /// submitters that wait for capacity would wake up only to block on the lock.
     pub(in crate::publishing) fn on_response(&self, request_id: u64, response: PutResponse) {
         let throttles = self.state().accumulator.throttles_by_shard(request_id, &response);
         self.connection.full_shards.record_response(&self.stream, &throttles, response.as_ref().ok());
@@ -98,7 +103,8 @@ impl SinkShared {
         self.sender_notify.notified().await;
     }
 
-    /// The sender has ended: no open record will be sent.
+    /// Fails all unsettled records as interrupted, gives back the held-back records, and wakes all waiters. Called when
+    /// the sender stops.
     pub(in crate::publishing) fn abandon(&self) {
         let now = Instant::now();
         let mut state = self.state();
@@ -113,7 +119,11 @@ impl SinkShared {
         self.settled_watermark.close();
     }
 
-    /// Delivers results. It holds no lock meanwhile: a wake-up can drop a task, and that task can call back here.
+    /// Notifies the completions of settled and given-back records, recycles the settled records' memory, and advances
+    /// `settled_watermark`.
+    ///
+    /// The completions run without the lock, because a wakeup can drop a task, and that drop can call back into the
+    /// sink.
     fn deliver_results(&self, settled: Vec<SettledRecord<SinkRecordContext>>, given_back: Vec<BoxedSinkRecord>) {
         let (mut failures, mut reusable) = (Vec::new(), Vec::with_capacity(settled.len()));
         for SettledRecord { mut item, outcome, .. } in settled {
@@ -132,7 +142,7 @@ impl SinkShared {
         }
         let mut state = self.state();
         state.record_pool.recycle(&mut reusable);
-        // An idle sink keeps none. They are freed after the lock is released.
+        // An idle sink keeps no pooled records. `_unused` frees them after the lock is released.
         let _unused = state.accumulator.is_empty().then(|| mem::take(&mut state.record_pool));
         for (handle, failure) in failures {
             state.failures.push(handle, failure, Instant::now());

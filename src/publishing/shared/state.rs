@@ -1,4 +1,4 @@
-//! What a sink knows, behind one lock: the records that wait for room, and those that are being sent.
+//! The mutable state of a sink, which one lock protects.
 
 use std::sync::Arc;
 
@@ -14,18 +14,18 @@ use crate::publishing::{
     unreported::UnreportedFailures,
 };
 
-/// See the module.
+/// The state behind a sink's lock: its waiting, accepted and held-back records, and its unreported failures.
 pub(super) struct SinkState {
     pub(super) admission: Admission<BoxedSinkRecord>,
     pub(super) accumulator: Accumulator<SinkRecordContext>,
     pub(super) record_pool: RecordPool<SinkRecordContext>,
     pub(super) relays: Relays,
-    /// How many relayed records were held back, and have then got new tickets.
+    /// How many held-back relayed records were queued again, with new serials. A flush repeats if this changes.
     pub(super) readmitted: u64,
     pub(super) failures: UnreportedFailures,
-    /// No handle is left.
+    /// Whether all handles were dropped.
     pub(super) is_closed: bool,
-    /// The sender has ended.
+    /// Whether the sender has stopped, so that no further record can be sent.
     pub(super) is_sender_stopped: bool,
 }
 
@@ -43,7 +43,10 @@ impl SinkState {
         }
     }
 
-    /// Accepts a record, or lets it wait. Returns its wait for room, and whether the sender should check.
+    /// Adds a record: accepts it, queues it for capacity, or, if it is relayed, possibly holds it back or gives it
+    /// back.
+    ///
+    /// Returns the wait id if the record is waiting for capacity, and whether the sender must be woken.
     #[inline]
     pub(super) fn submit(&mut self, mut item: BoxedSinkRecord, now: Instant) -> (Option<AdmissionWaitId>, bool) {
         self.failures.has_just_reported = false;
@@ -59,7 +62,8 @@ impl SinkState {
         (wait_id, should_wake_sender || is_first_relayed)
     }
 
-    /// Looks at the leases of the relayed records. `is_closing`: the program may end next.
+    /// Checks the leases of the relayed records, and queues the records that this releases. `is_closing` means that a
+    /// handle is being closed, so the program may be about to exit.
     pub(super) fn check_leases(&mut self, is_closing: bool, now: Instant) {
         let input_state = if self.is_closed && self.failures.has_just_reported {
             SinkInputState::Failed
@@ -72,7 +76,8 @@ impl SinkState {
         self.readmit(now);
     }
 
-    /// Takes the relayed records that must not be sent out of the queues. Returns whether there were any.
+    /// Removes the relayed records that must not be sent from admission and the accumulator, and returns them to
+    /// `relays`. Returns whether any record was removed.
     pub(super) fn recall(&mut self, now: Instant) -> bool {
         if !self.relays.needs_recall {
             return false;
@@ -84,7 +89,7 @@ impl SinkState {
             self.admission.release(item.context.reservation);
         }
         recalled.extend(self.admission.recall(|item| relays.must_recall(item)));
-        // A record that is under way may come back for a retry.
+        // A record in flight cannot be recalled yet, but may return for a retry, so check again at the next step.
         self.relays.needs_recall = self.accumulator.any_in_flight(|item| relays.must_recall(item));
         if recalled.is_empty() {
             return false;
@@ -104,7 +109,10 @@ impl SinkState {
         }
     }
 
-    /// `of_key` is the room that the records of the record's key have.
+    /// Accepts a record if there is capacity, and otherwise queues it. `key_bytes` is the capacity that its key has
+    /// already reserved.
+    ///
+    /// Returns the wait id if the record was queued, and whether the sender must be woken.
     #[inline]
     fn admit_or_enqueue(
         &mut self,
@@ -117,13 +125,13 @@ impl SinkState {
         if let Some(reservation) = self.admission.try_reserve(route, key_bytes, bytes) {
             return (None, self.accept(item, reservation, now));
         }
-        // Room comes from the records before this one, so they linger no longer.
+        // Only the earlier records can free capacity for this record, so send them without lingering.
         let was_lingering = self.accumulator.is_lingering();
         self.accumulator.skip_linger();
         (Some(self.admission.enqueue(route, bytes, item)), was_lingering)
     }
 
-    /// Removes a record that still waits for room.
+    /// Removes a record that is still waiting for capacity, and admits any records that it was blocking.
     pub(super) fn withdraw(&mut self, wait_id: AdmissionWaitId, now: Instant) -> Option<BoxedSinkRecord> {
         let (withdrawn, was_blocking) = self.admission.withdraw(wait_id)?;
         if was_blocking {
@@ -132,7 +140,8 @@ impl SinkState {
         Some(withdrawn)
     }
 
-    /// The records that settled since the last call. Their room goes to records that wait.
+    /// Removes and returns the records that were settled since the last call. Releases their capacity, updates the
+    /// limits of throttled shards, and admits waiting records.
     pub(super) fn take_settled(&mut self, now: Instant) -> Vec<SettledRecord<SinkRecordContext>> {
         let settled = self.accumulator.take_settled();
         for SettledRecord { item, shard, outcome } in &settled {
@@ -149,7 +158,7 @@ impl SinkState {
         settled
     }
 
-    /// Accepts all waiting records, so that they settle with the others.
+    /// Accepts all waiting records regardless of capacity, so that a stopping sender fails them with the other records.
     pub(super) fn admit_all(&mut self, now: Instant) {
         for (item, reservation) in self.admission.admit_all() {
             self.accept(item, reservation, now);
@@ -164,17 +173,20 @@ impl SinkState {
         }
     }
 
+    /// Moves waiting records into the accumulator, oldest first, while there is capacity.
     fn admit_waiting(&mut self, now: Instant) {
         let mut cursor = 0;
         while let Some((item, reservation)) =
             self.admission.admit_next(&mut cursor, |key| self.accumulator.key_reserved_bytes(key))
         {
             self.accept(item, reservation, now);
-            // The record has waited long enough.
+            // The record has already waited for capacity, so it does not linger as well.
             self.accumulator.skip_linger();
         }
     }
 
+    /// Passes an admitted record to the accumulator, together with its reservation. Returns whether the sender must be
+    /// woken.
     fn accept(&mut self, mut item: BoxedSinkRecord, reservation: Reservation, now: Instant) -> bool {
         item.context.reservation = reservation;
         self.accumulator.accept(item, now)
