@@ -1,13 +1,17 @@
-//! The steps between a stream of deliveries and the user's sink. They run only while they are polled, and know the
-//! engine only through [`step`](crate::delivery::step), which has the rules for a new one.
+//! Stream adapters ("steps") that sit between a stream of deliveries and the user's sink. They run only while they are
+//! polled, and reach the engine only through [`step`](crate::delivery::step), which lists the rules that a new adapter
+//! must follow.
 //!
-//! [`delivery_stream_ext`] puts them on every stream of deliveries, and `close_on` on a [`closable`] one.
+//! [`delivery_stream_ext`] adds the adapters as methods to every stream of deliveries, and adds `close_on` to
+//! [`closable`] streams.
 //!
-//! - [`concurrent`] runs a future for each delivery, and [`calls`] builds `handle` and `map_retrying` on that.
-//! - [`batches`] collects deliveries, and [`process`] calls a function for each batch. [`chunks`] collects any items.
-//! - [`overload_queue`] has what an overloaded sink has refused in `calls` or `process`, and says what is called next.
-//! - [`split`] turns one delivery into another, many or none, and [`fold`] turns many into one value.
-//! - [`order`] restores the order of a shard, and [`measure`] boxes the user's functions for keys and weights.
+//! - [`concurrent`] runs a future for each delivery, and [`calls`] builds `handle` and `map_retrying` on top of it.
+//! - [`batches`] collects deliveries into batches, and [`process`] calls a handler for each batch. [`chunks`] collects
+//!   items of any type.
+//! - [`overload_queue`] holds the items that an overloaded sink has refused in `calls` or `process`, and decides which
+//!   item is retried next.
+//! - [`split`] turns a delivery into zero or more deliveries, and [`fold`] turns many deliveries into a single value.
+//! - [`order`] restores the order of a shard, and [`delivery_fn`] boxes the user's key and weight functions.
 
 pub(crate) mod batches;
 pub(super) mod calls;

@@ -1,17 +1,18 @@
-//! The stream of batches, and the methods that make one of a subscription.
+//! The [`Batches`] stream, and the methods that create it from a subscription.
 //!
-//! [`Batches`] polls its source. Which record goes into which [`batch`] is decided in [`batch_builder`].
+//! [`Batches`] polls its source, and [`batch_builder`] decides which [`batch`] each record goes into.
 //!
-//! **A batch is cut when it is delivered,** not when its page is read. Pages stay whole, so a batch has its exact size
-//! even if reads were larger before, or become larger again. Readers look up how much to ask for in one shared cell
-//! before each read.
+//! **Batches are formed at delivery time,** not when a page is read. Pages stay whole, so a batch has its exact size
+//! even if earlier or later reads are larger. Before each read, a reader loads the current read limit from a shared
+//! cell.
 //!
-//! **An impossible size is refused by the call** and not by the first value of the stream. So a `?` after the call is
-//! enough, and a retry loop never sees the error. Behind other combinators nobody knows the subscription before the
-//! first record, so a `max_in_flight` that is too small is a warning there.
+//! **An invalid size is an error of the constructor,** not the first item of the stream. A `?` after the call therefore
+//! handles it, and a retry loop never sees it. After other combinators, the subscription is unknown until the first
+//! record arrives, so a `max_in_flight` that is too small only causes a warning there.
 //!
-//! **An error is yielded at once, except the one that ends the source.** That one comes after the batches. The source's
-//! `size_hint` says that nothing follows it. `stream::select_all` has no such hint, so all its errors come at once.
+//! **Errors are yielded immediately, except for an error that ends the source,** which is yielded after the remaining
+//! batches. That error is recognized by the source's `size_hint`, whose upper bound is then zero. `stream::select_all`
+//! gives no such hint, so all its errors are yielded immediately.
 
 pub(crate) mod batch;
 pub(super) mod batch_builder;
@@ -51,42 +52,42 @@ use crate::{
     util::timer::Timer,
 };
 
-/// How long a batch waits for more records by default: a quarter of the 200 ms between two reads of a shard at full
-/// pace, so that records that are ready in several shards share a batch.
+/// How long a batch waits for more records by default. This is a quarter of the 200 ms between two reads of a busy
+/// shard, so that records that are ready in several shards share a batch.
 const DEFAULT_MAX_WAIT: Duration = Duration::from_millis(50);
 
-/// The setting in errors.
+/// The name of the batch size setting in error messages.
 const SETTING_NAME: &str = "batch size";
 
-/// A [`Subscription`] in batches, or another stream of deliveries. Made by [`Subscription::batches`],
-/// [`DeliveryStreamExt::batches`](crate::DeliveryStreamExt::batches) and the methods like them.
+/// A stream that groups the deliveries of a [`Subscription`], or of another stream, into batches. Created by
+/// [`Subscription::batches`], [`DeliveryStreamExt::batches`](crate::DeliveryStreamExt::batches) and similar methods.
 ///
-/// - **It yields** a [`Batch`] or an error. A batch has at least one and at most `size` deliveries, those of each
-///   shard in their order, and redelivered ones where they came. It is yielded as soon as it is full, and at the
-///   latest [`max_wait`](Self::max_wait) after its first record. If the stream is polled later than that, the batch
-///   also gets the records that are ready by then. It goes out early if its records reach
+/// - **It yields** a [`Batch`] or an error. A batch has between one and `size` deliveries. The deliveries of each shard
+///   are in order, except that redeliveries appear where they arrived. A batch is yielded as soon as it is full, and at
+///   the latest [`max_wait`](Self::max_wait) after its first record. If the stream is polled later than that, the batch
+///   also includes the records that are ready by then. A batch is yielded early if its records reach
 ///   [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
-/// - **An error** is yielded at once, before the batch that is being filled. That batch loses nothing and continues
-///   to fill. Only the error that ends a subscription, of class [`Fatal`](crate::ErrorClass::Fatal), is yielded
-///   after the batch. Behind `stream::select_all`, it also comes at once.
-/// - **It ends** when its source ends. An unfinished batch is yielded at once before that.
+/// - **An error** is yielded immediately, before the batch that is being filled. That batch keeps its records and
+///   continues to fill. Only the error that ends a subscription, of class [`Fatal`](crate::ErrorClass::Fatal), is
+///   yielded after the batch. If the source is a `stream::select_all`, even that error is yielded immediately.
+/// - **It ends** when its source ends. An unfinished batch is yielded first, without waiting.
 ///
 /// Under [`resume_from`](crate::KinesisStream::resume_from), it [resequences](crate::DeliveryStreamExt::resequence) its
 /// source first.
 ///
-/// Records of an unfinished batch count as in flight. Dropping the stream nacks them without counting an attempt,
-/// whatever [`on_drop`](crate::KinesisStream::on_drop) says, and drops the source.
+/// The records in an unfinished batch count as in flight. Dropping the stream drops the source, and nacks these records
+/// without using an attempt, regardless of [`on_drop`](crate::KinesisStream::on_drop).
 ///
 /// # Reading
 ///
-/// Batches of a [`Subscription`] or a [`Tolerant`] one set the size of its reads; behind other combinators, reads
-/// keep their usual size.
+/// If the source is a [`Subscription`] or a [`Tolerant`] subscription, the batch size also sets the size of its reads.
+/// After other combinators, reads keep their usual size.
 ///
-/// Each read asks for as many records as a batch holds, so the library reads hardly more than you take. A shard is
-/// read at most five times a second. Batches of fewer than 200 records therefore read a shard more slowly than the
-/// thousand records a second that it accepts; batches of 10 read fifty records a second from each shard. If a shard
-/// falls behind for that reason, one warning says so. [`keep_read_limit`](Self::keep_read_limit) keeps the reads at
-/// their usual size.
+/// Each read requests as many records as a batch holds, so the library reads little more than you consume. A shard is
+/// read at most five times a second. With batches of fewer than 200 records, a shard is therefore read more slowly than
+/// the thousand records a second that it accepts: batches of 10 read fifty records a second from each shard. If a shard
+/// falls behind for this reason, a warning is logged once. [`keep_read_limit`](Self::keep_read_limit) keeps the reads
+/// at their usual size.
 ///
 /// # Cancel safety
 ///
@@ -105,7 +106,7 @@ pub struct Batches<S = Subscription, T = Bytes, E = KinesisError> {
 
 #[pinned_drop]
 impl<S, T, E> PinnedDrop for Batches<S, T, E> {
-    // No handler saw the records of an unfinished batch, so even `ack_on_drop` does not acknowledge them.
+    // No handler has seen the records of an unfinished batch, so they are nacked even under `ack_on_drop`.
     fn drop(self: Pin<&mut Self>) {
         let state = self.project().state;
         state.builder.nack_matching(|_| true);
@@ -114,47 +115,54 @@ impl<S, T, E> PinnedDrop for Batches<S, T, E> {
     }
 }
 
-/// Whether the step that polls the batches takes one.
+/// Whether the downstream step, which polls the batches, can accept another batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DownstreamCapacity {
     Available,
-    /// All of so many slots are taken.
+    /// All slots of the step are taken. Holds the number of slots.
     Full(usize),
 }
 
-/// All of the batches except their source.
+/// The state of a [`Batches`] stream, apart from its pinned source.
 struct BatchingState<T, E> {
     resequencer: Resequencer<T>,
     builder: BatchBuilder<T>,
-    /// The last item of the source, which comes after the batches.
+    /// The error that ended the source. It is yielded after the remaining batches.
     error: Option<E>,
     ended: bool,
     timer: Timer,
-    /// None behind other combinators.
+    /// Controls the subscription's reads. `None` if other combinators sit between the subscription and this stream.
     read_control: Option<ReadControl>,
     input: StepInput,
-    /// Steps before the batches hold or pace records: one has come although the subscription held back, or the source
-    /// was pending without asking the subscription.
+    /// Whether upstream steps appear to buffer or pace records. Set once a record arrives despite a hold-back request,
+    /// the source returns `Pending` without polling the subscription, or a part of a split record arrives.
     has_upstream_steps: bool,
-    /// What the source has yielded since [`Batches::stop`]. None unless the source is still polled for that.
+    /// The deliveries that the source has yielded since [`Batches::stop`], which are nacked on drop. `Some` only while
+    /// [`Batches::drive_upstream`] should keep polling the source.
     received_after_stop: Option<Buffered<Vec<Delivery<T>>>>,
 }
 
 impl<T, E> BatchingState<T, E> {
-    /// Looks at a record that has passed the resequencer, or at its first part.
+    /// Checks a record that has passed the resequencer: warns if `max_in_flight` is too small for the batch size, and
+    /// rewinds the shard if the record has reached an exactly-once sink before. `first` is the record or its first
+    /// part.
     #[inline]
     fn inspect_record(&self, first: &Delivery<T>) {
         if self.read_control.is_none() && first.handle().settings().max_in_flight / 2 < self.builder.size {
             first.handle().report(StepEvent::MaxInFlightTooSmall(self.builder.size));
         }
-        // A handler has kept it and nacked it. Later batches wait for it, so it can have no place before them.
+        // A handler kept this record beyond its call and then nacked it. Later batches are waiting for the record, but
+        // it cannot be queued ahead of them, so the shard has to be read again.
         if first.stage() == ResequenceStage::SINK && first.take_repeat_flag() {
             first.handle().rewind();
         }
     }
 
-    /// Whether to ask the subscription to hold back (B11). Steps in between would run dry then, and leave batches that
-    /// are due although they are nearly empty. So behind such steps, a full batch is made for each slot first.
+    /// Returns whether to ask the subscription to hold back new records (B11).
+    ///
+    /// Holding back starves any upstream steps, and the next batches would then become due while nearly empty. So if
+    /// there are upstream steps, this waits until a closed batch is ready for every downstream slot. `is_free` receives
+    /// the first record of a batch, and returns whether that batch could be taken.
     fn should_hold_back(&self, downstream: DownstreamCapacity, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
         match downstream {
             _ if !self.resequencer.is_source_open() => true,
@@ -163,7 +171,8 @@ impl<T, E> BatchingState<T, E> {
         }
     }
 
-    /// Tells the subscription whether the next poll follows the last one at once, so that it need not read the clock.
+    /// Signals to the subscription whether the next poll follows the previous poll immediately, in which case the
+    /// subscription can skip reading the clock.
     fn set_filling(&self, is_filling: bool) {
         if let Some(read_control) = &self.read_control {
             read_control.set_filling_batch(is_filling);
@@ -172,13 +181,13 @@ impl<T, E> BatchingState<T, E> {
 }
 
 impl<S, T, E> Batches<S, T, E> {
-    /// Batches of any stream of deliveries.
+    /// Creates batches from any stream of deliveries, without changing the read limit.
     pub(super) fn from_stream(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError> {
         check(size)?;
         Ok(Self::new(source, size, grouping, None))
     }
 
-    /// Batches of a subscription, which set its reads.
+    /// Creates batches directly from a subscription, and sets its read limit to the batch size.
     fn from_subscription(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError>
     where
         S: Closable,
@@ -208,19 +217,22 @@ impl<S, T, E> Batches<S, T, E> {
         Self { source, state }
     }
 
-    /// How long a batch waits for more records after its first one: 50 ms by default, a quarter of the time between two
-    /// reads of a busy shard. There is no limit. With zero, a batch holds only the records that are ready now. If this
-    /// is more than a second, a batch goes out earlier if its shard ends or moves to another instance.
+    /// Sets how long a batch waits for more records after its first record. The default is 50 ms, a quarter of the time
+    /// between two reads of a busy shard.
     ///
-    /// This setting does not bound how long a record takes to arrive; that is
+    /// The value has no upper limit. With zero, a batch holds only the records that are already available. With more
+    /// than a second, a batch is yielded early if its shard ends or moves to another instance.
+    ///
+    /// This setting does not bound how long a record takes to arrive. For that, see
     /// [`poll_interval`](crate::KinesisStream::poll_interval).
     pub fn max_wait(mut self, wait: Duration) -> Self {
         self.state.builder.max_wait = wait;
         self
     }
 
-    /// A hard ceiling on the weight of a batch, such as the bytes of a request. No limit by default. A record that
-    /// would exceed it begins the next batch, and one that is heavier than `limit` goes alone.
+    /// Sets a hard limit on the weight of a batch, such as the bytes of a request. There is no limit by default. A
+    /// record that would exceed the limit starts the next batch, and a record that is heavier than `limit` gets a batch
+    /// to itself.
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;
@@ -233,16 +245,17 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    /// Fills one batch for each key, such as a table, a tenant or an hour. The records of a key keep their order, and
-    /// keys have none among each other. With [`process`](Self::process) and `batches_by_shard`, each shard has its own
-    /// batches. Keys are told apart by what they feed to a hasher.
+    /// Fills a separate batch for each key, such as a table, a tenant or an hour.
     ///
-    /// At most `max_groups` batches are open; 0 counts as 1. A further key makes the oldest one go out early, and a
-    /// warning says so once. With [`in_order`](crate::Process::in_order) under
+    /// The records of a key keep their order, but there is no order between keys. With [`process`](Self::process) and
+    /// `batches_by_shard`, each shard has its own batches. Keys are compared by the data that they feed to a hasher.
+    ///
+    /// At most `max_groups` batches are open at a time; 0 counts as 1. An additional key causes the oldest open batch
+    /// to be yielded early, and a warning is logged once. With [`in_order`](crate::Process::in_order) under
     /// [`resume_from`](crate::KinesisStream::resume_from), a batch ends at each change of key instead.
     ///
-    /// The circuit breaker covers the whole subscription, so a batch that is `unavailable` delays all other keys. Nack
-    /// it instead if only the sink of its key is down.
+    /// The circuit breaker covers the whole subscription, so reporting a batch as `unavailable` delays all other keys.
+    /// If only the sink for that batch's key is down, nack the batch instead.
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;
@@ -259,9 +272,12 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    /// Makes reads ask for the descriptor's [`read_limit`](crate::KinesisStream::read_limit), whatever the size of a
-    /// batch. Use this for small batches of a busy stream. Records that were read wait in their page, within
-    /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes). Behind other combinators this changes nothing.
+    /// Makes each read request the descriptor's [`read_limit`](crate::KinesisStream::read_limit), regardless of the
+    /// batch size.
+    ///
+    /// Use this for small batches of a busy stream. Records that have been read wait in their page, within
+    /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes). After other combinators, this method has no
+    /// effect.
     pub fn keep_read_limit(self) -> Self {
         if let Some(read_control) = &self.state.read_control {
             read_control.reset_limit();
@@ -275,18 +291,19 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    /// For a sink that takes the batches of a shard one after another, and retries each before the next.
+    /// Marks the stream as feeding an ordered sink, which processes a shard's batches one after another and finishes
+    /// the retries of each batch before it takes the next.
     pub(super) fn mark_feeds_sink(&mut self) {
         self.state.resequencer.feeds_sink = true;
     }
 
-    /// Puts all records in order, and not only those under `resume_from`.
+    /// Makes the stream resequence all records. By default it resequences only under `resume_from`.
     pub(super) fn resequencing_all(mut self) -> Self {
         self.state.resequencer = Resequencer::new(ResequenceScope::All);
         self
     }
 
-    /// How many batches are being filled, or wait to be taken.
+    /// Returns the number of batches that are being filled or waiting to be taken.
     pub(super) fn pending_batches(&self) -> usize {
         self.state.builder.len()
     }
@@ -299,7 +316,7 @@ impl<S, T, E> Batches<S, T, E> {
         self.pending_batches() > 0 || !self.state.resequencer.is_empty()
     }
 
-    /// Takes a part once more, as if it were redelivered.
+    /// Feeds a part of a split record back through the resequencer and into a batch, as if it had been redelivered.
     pub(super) fn retry(self: Pin<&mut Self>, part: Delivery<T>) {
         let state = self.project().state;
         if let Some(part) = state.resequencer.offer(part) {
@@ -307,8 +324,11 @@ impl<S, T, E> Batches<S, T, E> {
         }
     }
 
-    /// Takes no more records into batches. Those that are ready still go out. If the source `can_hold_back`, then
-    /// [`drive_upstream`](Self::drive_upstream) goes on polling it. Any other source could yield errors, which nobody takes.
+    /// Stops adding records from the source to batches. Records that are ready are still yielded.
+    ///
+    /// If `can_hold_back` is true, the source honors hold-back requests, and [`drive_upstream`](Self::drive_upstream)
+    /// keeps polling it. Any other source is not polled again, because it could yield errors that nothing would
+    /// receive.
     pub(super) fn stop(self: Pin<&mut Self>, can_hold_back: bool) {
         let state = self.project().state;
         if can_hold_back && state.resequencer.is_source_open() {
@@ -317,12 +337,13 @@ impl<S, T, E> Batches<S, T, E> {
         state.resequencer.stop();
     }
 
-    /// See [`BatchBuilder::lift_backpressure`].
+    /// Lets the shard with this serial number deliver again although it has full batches waiting. See
+    /// [`BatchBuilder::lift_backpressure`].
     pub(super) fn lift_backpressure(self: Pin<&mut Self>, shard: usize) {
         self.project().state.builder.lift_backpressure(shard);
     }
 
-    /// Nacks the batches of shards that are leaving.
+    /// Nacks the waiting batches and resequenced records of shards that are leaving this instance.
     pub(super) fn nack_leaving(self: Pin<&mut Self>) {
         let state = self.project().state;
         state.builder.nack_matching(|shard| !shard.assignment().allows_new_work());
@@ -334,7 +355,7 @@ impl<S, T, E> Batches<S, T, E> {
         &self.source
     }
 
-    /// Whether [`group_by`](Self::group_by) is set.
+    /// Returns whether [`group_by`](Self::group_by) is set.
     pub(super) fn has_keys(&self) -> bool {
         self.state.builder.group_by.is_some()
     }
@@ -344,7 +365,8 @@ impl<S, T, E> Batches<S, T, E>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
 {
-    /// Takes the parts into batches that an error has just overtaken in `split_each`. Those follow the error directly.
+    /// Adds to the batches the parts that an error has just overtaken in `split_each`. The source yields these parts
+    /// directly after the error. The first delivery that is not such a part is nacked.
     pub(super) fn take_overtaken_parts(mut self: Pin<&mut Self>, cx: &mut Context<'_>) {
         while self.state.resequencer.is_source_open() {
             let this = self.as_mut().project();
@@ -357,8 +379,9 @@ where
         }
     }
 
-    /// Lets the steps before the batches finish their calls after a [`stop`](Self::stop): they may hold what the last
-    /// batches need. What they yield is nacked.
+    /// Keeps polling the source after [`stop`](Self::stop), so that upstream steps can finish their calls. The upstream
+    /// calls may hold a resource, such as a connection, that the last batches need. Any deliveries that arrive are
+    /// eventually nacked.
     pub(super) fn drive_upstream(self: Pin<&mut Self>, cx: &mut Context<'_>) {
         let mut this = self.project();
         while let Some(received) =
@@ -372,8 +395,10 @@ where
         }
     }
 
-    /// The next batch for whose first record `is_free` holds. The others continue to fill; the caller polls again once
-    /// one of them is free. A `taker` that is full gets only errors and the end.
+    /// Polls for the next batch whose first record satisfies `is_shard_free`.
+    ///
+    /// Other batches continue to fill, and the caller must poll again once one of their shards becomes free. While
+    /// `downstream` is full, this returns only errors and the end of the stream.
     pub(super) fn poll_next_available(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -396,7 +421,8 @@ where
                     let closed_batch = match record {
                         OrderedRecord::Single(delivery) => {
                             state.inspect_record(&delivery);
-                            // `split_each` holds back what the steps before it yield, which hides them.
+                            // `split_each` honors hold-back requests, which hides any steps before it, so assume that
+                            // there are such steps.
                             state.has_upstream_steps |= delivery.is_part();
                             state.builder.add(delivery)
                         }
@@ -422,7 +448,8 @@ where
                 }
                 Poll::Ready(None) => state.ended = true,
                 Poll::Pending => {
-                    // A step such as `throttle` is waiting by itself, so the next batch needs time to fill.
+                    // If the subscription was not polled, a step such as `throttle` is delaying records, so the next
+                    // batch needs time to fill.
                     state.has_upstream_steps |= state.builder.last_shard().is_some_and(ShardHandle::awaits_next_poll);
                     break BatchSourceStatus::Idle(flush);
                 }
@@ -441,12 +468,13 @@ where
     }
 }
 
-/// Whether a batch can have this size: no read returns more records.
+/// Checks that the batch size is at least 1, and at most the number of records that a single read can return.
 fn check(size: usize) -> Result<(), KinesisError> {
     check_range(SETTING_NAME, size, 1, MAX_READ_RECORDS as usize)
 }
 
-/// Whether a subscription with this `max_in_flight` can fill batches of this size (A5).
+/// Checks that a subscription with this `max_in_flight` can fill a batch of `size` records while another batch is being
+/// processed (A5).
 fn check_max_in_flight(size: usize, max_in_flight: usize) -> Result<(), KinesisError> {
     if max_in_flight / 2 < size {
         let problem = format!(
@@ -460,10 +488,11 @@ fn check_max_in_flight(size: usize, max_in_flight: usize) -> Result<(), KinesisE
 }
 
 impl Subscription {
-    /// The records in batches of at most `size`: 1 to 10,000, and at most half of
-    /// [`max_in_flight`](crate::KinesisStream::max_in_flight), so that one batch is filled while you work on another.
-    /// From its next read on, each shard is asked for `size` records at a time. [`Batches`] says what that means for
-    /// small sizes, and how long a batch waits to fill.
+    /// Groups the records into batches of at most `size`.
+    ///
+    /// `size` must be between 1 and 10,000, and at most half of [`max_in_flight`](crate::KinesisStream::max_in_flight),
+    /// so that one batch can fill while you work on another. Starting with its next read, each shard is read `size`
+    /// records at a time. See [`Batches`] for what that means for small sizes, and for how long a batch waits to fill.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -481,20 +510,22 @@ impl Subscription {
     /// }
     /// ```
     ///
-    /// If you work on several batches at a time, set `max_in_flight` to hold all of them and one more. A shard at this
-    /// bound stops reading, so batches would go out less than full.
+    /// If you work on several batches concurrently, set `max_in_flight` high enough for all of them plus one more. A
+    /// shard stops reading at this bound, so batches would otherwise be yielded before they are full.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if `size` is outside of these limits: it names them and the value. The subscription is
-    /// dropped then.
+    /// Returns [`KinesisError::Invalid`], with the limits and the given value, if `size` is outside these limits. In
+    /// that case the subscription is dropped.
     pub fn batches(self, size: usize) -> Result<Batches, KinesisError> {
         Batches::from_subscription(self, size, Grouping::Mixed)
     }
 
-    /// Like [`batches`](Self::batches), but a batch holds records of one shard only, delivered under one
-    /// [`epoch`](crate::Delivery::epoch). The batches of all shards are filled in parallel, each with a deadline, so
-    /// many quiet shards do not make many tiny batches. They hold at most `size` records for each shard.
+    /// Like [`batches`](Self::batches), but each batch holds records from a single shard, delivered under a single
+    /// [`epoch`](crate::Delivery::epoch).
+    ///
+    /// The batches of all shards fill concurrently, each with its own deadline, so many quiet shards do not produce
+    /// many tiny batches. They hold at most `size` records for each shard.
     ///
     /// # Errors
     ///
@@ -505,7 +536,7 @@ impl Subscription {
 }
 
 impl<F> Tolerant<F> {
-    /// [`Subscription::batches`] without the errors that the library handles.
+    /// Like [`Subscription::batches`], but without the errors that the library handles.
     ///
     /// # Errors
     ///
@@ -514,7 +545,7 @@ impl<F> Tolerant<F> {
         Batches::from_subscription(self, size, Grouping::Mixed)
     }
 
-    /// [`Subscription::batches_by_shard`] without the errors that the library handles.
+    /// Like [`Subscription::batches_by_shard`], but without the errors that the library handles.
     ///
     /// # Errors
     ///

@@ -1,12 +1,12 @@
-//! Chunks of any stream, with a time limit: for what a pipeline made of deliveries.
+//! Adapters that collect the items of any stream into chunks, with a time limit.
 //!
-//! [`batches`](super::batches) are for deliveries. These adapters take any items, so they stand after a `map`.
-//! Each fills an [`open_chunk`], which the [`flush_schedule`] cuts short when a shard is waiting. [`for_each`] and
-//! [`process_chunks`](super::process::process_chunks) end a pipeline with a call for each chunk, and keep the next
-//! chunks in a [`buffer`].
+//! Unlike [`batches`](super::batches), which takes only deliveries, these adapters take items of any type, so they can
+//! follow a `map`. Each adapter fills an [`open_chunk`], which the [`flush_schedule`] flushes early when a shard is
+//! waiting for its records. [`for_each`] and [`process_chunks`](super::process::process_chunks) end a pipeline with a
+//! call for each chunk, and queue the next chunks in a [`buffer`].
 //!
-//! **The item is a type parameter.** With `S::Item` in a field, the compiler cannot prove that a stream over an async
-//! closure is `Send`, and nobody could spawn a pipeline with these adapters behind one.
+//! **The item type is a separate type parameter.** With `S::Item` in a field, the compiler cannot prove that a stream
+//! over an async closure is `Send`, so a pipeline with these adapters after such a closure could not be spawned.
 
 pub(super) mod buffer;
 mod flush_schedule;
@@ -34,9 +34,9 @@ use crate::{
     util::yielding::YieldPoint,
 };
 
-/// Adds chunks with a time limit to every stream. In the [`prelude`](crate::prelude).
+/// An extension trait that adds chunking with a time limit to every stream. It is in the [`prelude`](crate::prelude).
 pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
-    /// Collects items into vectors. A vector is yielded once it has `n` items, or `timeout` after its first one.
+    /// Collects items into vectors. A vector is yielded once it has `n` items, or `timeout` after its first item.
     ///
     /// ```
     /// use std::time::Duration;
@@ -65,17 +65,18 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     /// }
     /// ```
     ///
-    /// - **It yields** vectors of at least 1 and at most `n` items; an `n` of 0 counts as 1. There is no limit for
-    ///   `timeout`; with zero, a vector holds only the items that are ready now.
-    /// - **A vector goes out early** if a shard is waiting for its records: the shard is at
-    ///   [`max_in_flight`](crate::KinesisStream::max_in_flight), has ended, or is being handed over or closed. That
+    /// - **It yields** vectors of between 1 and `n` items; an `n` of 0 counts as 1. `timeout` has no upper limit. With
+    ///   zero, a vector holds only the items that are already available.
+    /// - **A vector is yielded early** if a shard is waiting for its records, because the shard is at
+    ///   [`max_in_flight`](crate::KinesisStream::max_in_flight), has ended, or is being handed over or closed. This
     ///   does not work through a channel.
-    /// - **It ends** with the source. Items that are left are yielded before that, at once.
-    /// - **Errors** are items like all others. [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout) yields
-    ///   them as such. Prefer it to collecting a chunk into a `Result`, which drops the good items with the error.
+    /// - **It ends** when the source ends. Any remaining items are yielded first, without waiting.
+    /// - **Errors** are treated as ordinary items. [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout) yields
+    ///   them as errors. Prefer that method to collecting a chunk into a `Result`, which drops the good items if there
+    ///   is an error.
     ///
-    /// Dropping it drops the source and then the items that it holds. For deliveries, [`DeliveryStreamExt::batches`]
-    /// does more: see there.
+    /// Dropping the stream drops the source first, and then the items that it holds. For deliveries, see also
+    /// [`DeliveryStreamExt::batches`], which has more features.
     ///
     /// # Cancel safety
     ///
@@ -94,11 +95,12 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
 
 impl<S: Stream<Item = T>, T> ChunkStreamExt<T> for S {}
 
-/// Adds chunks with a time limit to every stream of results. In the [`prelude`](crate::prelude).
+/// An extension trait that adds chunking with a time limit to every stream of results. It is in the
+/// [`prelude`](crate::prelude).
 pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
-    /// Like [`chunks_timeout`](ChunkStreamExt::chunks_timeout) for a stream of results. At an error it yields the items
-    /// that it has, and then the error. So a `try_` combinator behind it sees every item before the error, and none is
-    /// lost.
+    /// Like [`chunks_timeout`](ChunkStreamExt::chunks_timeout), for a stream of results. On an error, it first yields
+    /// the items collected so far, and then the error. A downstream `try_` combinator therefore sees every item that
+    /// preceded the error, and no item is lost.
     ///
     /// ```
     /// use std::time::Duration;
@@ -136,12 +138,12 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
 
 impl<S: Stream<Item = Result<T, E>>, T, E> TryChunkStreamExt<T, E> for S {}
 
-/// The chunks of a stream: see [`chunks_timeout`](ChunkStreamExt::chunks_timeout). It is fused.
+/// The stream returned by [`chunks_timeout`](ChunkStreamExt::chunks_timeout). It is fused.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct ChunksTimeout<S, T> {
-    // The first field, so it is dropped first: a delivery that is dropped after its subscription is redelivered,
-    // also under `ack_on_drop`.
+    // Declared first so that it is dropped first. A delivery that is dropped after its subscription is delivered again,
+    // even under `ack_on_drop`.
     #[pin]
     source: S,
     input: StepInput,
@@ -155,8 +157,8 @@ impl<S, T> ChunksTimeout<S, T> {
         &self.source
     }
 
-    /// Like [`try_for_each_chunk`](TryChunksTimeout::try_for_each_chunk), for any items and a function that cannot
-    /// fail. The future ends with the source, after the call for the last chunk.
+    /// Like [`try_for_each_chunk`](TryChunksTimeout::try_for_each_chunk), for items of any type and a function that
+    /// cannot fail. The future completes once the source has ended and the call for the last chunk has finished.
     ///
     /// ```
     /// use std::time::Duration;
@@ -177,8 +179,8 @@ impl<S, T> ChunksTimeout<S, T> {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future cancels the running call, and drops the source and the waiting items. That acknowledges
-    /// nothing.
+    /// Dropping the future cancels the running call, and drops the source and the waiting items. No record is
+    /// acknowledged by this.
     ///
     /// # Panics
     ///
@@ -246,17 +248,16 @@ impl<S: fmt::Debug, T> fmt::Debug for ChunksTimeout<S, T> {
     }
 }
 
-/// The chunks of a stream of results: see [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout). It is
-/// fused.
+/// The stream returned by [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout). It is fused.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct TryChunksTimeout<S, T, E> {
-    // The first field: see `ChunksTimeout`.
+    // Declared first so that it is dropped before the items, which are then not acknowledged under `ack_on_drop`.
     #[pin]
     source: S,
     input: StepInput,
     chunk: OpenChunk<T>,
-    // Comes next, after the chunk in front of it was yielded.
+    // An error to yield at the next poll. The chunk that preceded it has already been yielded.
     error: Option<E>,
     ended: bool,
 }
@@ -267,8 +268,10 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         &self.source
     }
 
-    /// Calls `f` for one chunk at a time, in order. Unlike `try_for_each`, it polls the source during a call. So the
-    /// next chunk fills, a slow write makes no lookup time out, and lookups and writes can share a pool.
+    /// Calls `f` for one chunk at a time, in order.
+    ///
+    /// Unlike `try_for_each`, this keeps polling the source during a call. The next chunk therefore fills meanwhile, a
+    /// slow write does not make upstream lookups time out, and lookups and writes can share a pool.
     ///
     /// ```
     /// use std::time::Duration;
@@ -292,32 +295,36 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// }
     /// ```
     ///
-    /// - **It settles nothing and retries nothing.** A record that `f` nacks comes again after the chunks that are
-    ///   already waiting. To outlast an outage of the sink, call [`Batch::unavailable`](crate::Batch::unavailable) and
-    ///   return `Ok`. A nack spends an attempt of each record, so use [`process_chunks`](Self::process_chunks) to find
-    ///   one bad row.
-    /// - **The future of `f` cannot borrow state mutably.** Keep a connection or a file in a `tokio::sync::Mutex`, and
-    ///   let `f` borrow that.
-    /// - **Backpressure:** once the next chunk is full, the subscription delivers no more, and only the lookups that
-    ///   have begun run on. A channel cannot be held back, so up to 10,000 further items are taken from it.
+    /// - **It neither settles nor retries.** A record that `f` nacks is redelivered after the chunks that are already
+    ///   waiting. To survive an outage of the sink, call [`Batch::unavailable`](crate::Batch::unavailable) and return
+    ///   `Ok`. Nacking a chunk uses an attempt of every record in it, so use [`process_chunks`](Self::process_chunks)
+    ///   to isolate a single bad row.
+    /// - **The future returned by `f` cannot borrow state mutably.** Keep a connection or a file in a
+    ///   `tokio::sync::Mutex`, and let `f` borrow the mutex.
+    /// - **Backpressure:** once the next chunk is full, the subscription stops delivering, and only the lookups that
+    ///   have already started continue. A channel cannot be held back, so up to 10,000 further items are taken from it.
     /// - **A close or a hand-over** flushes the open chunk, except through a channel. Neither cancels a call, so give
-    ///   your writes a timeout. Their `drain_timeout` has to cover three writes, or the last chunks repeat.
+    ///   your writes a timeout. `drain_timeout` has to cover three writes, or the records of the last chunks are
+    ///   delivered again.
     ///
     /// # Errors
     ///
-    /// An error of `f` is returned at once, even a [`HandlerError`](crate::HandlerError). At an error of the source,
-    /// the subscription delivers no more. The items before the error get their calls, which can still commit them, and
-    /// then the error is returned. If one of those calls fails, its error takes that place, unless the subscription has
-    /// [skipped](crate::ErrorClass::Record) a record.
+    /// An error from `f` is returned immediately, even a [`HandlerError`](crate::HandlerError).
     ///
-    /// Items that get no call are never acknowledged. But under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a
-    /// `?` in `f` drops the chunk that `f` owns, and so acknowledges it. Nack that chunk first.
+    /// On an error from the source, the subscription stops delivering. `f` is still called for the items that preceded
+    /// the error, and can still commit them. Then the error is returned. If one of these calls fails, its error is
+    /// returned instead, unless the subscription has [skipped](crate::ErrorClass::Record) a record.
+    ///
+    /// Items that are not passed to `f` are never acknowledged. But under
+    /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a `?` in `f` drops the chunk that `f` owns, and so
+    /// acknowledges it. Nack that chunk first.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future cancels the running call, and drops the source and the waiting items. That acknowledges
-    /// nothing, also under `ack_on_drop`, so their records are delivered again. An error of the source that waits for
-    /// the call is dropped too, with any record that it carries, so configure dead letters.
+    /// Dropping the future cancels the running call, and drops the source and the waiting items. No record is
+    /// acknowledged by this, even under `ack_on_drop`, so the records are delivered again. An error from the source
+    /// that is waiting for the call to finish is dropped too, along with any record that it carries, so configure dead
+    /// letters.
     ///
     /// # Panics
     ///
@@ -331,7 +338,8 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         TryForEachChunk { calls: ChunkCalls::new(source, buffer), f }
     }
 
-    /// The source and the items so far, for a step that makes a call for each chunk.
+    /// Splits the adapter into its source and a buffer with the items collected so far, for a step that makes a call
+    /// for each chunk.
     pub(super) fn into_buffer(self, role: StepRole) -> (S, ChunkBuffer<T, E>) {
         (self.source, ChunkBuffer::new(role, self.chunk, self.error, self.ended))
     }

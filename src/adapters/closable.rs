@@ -1,4 +1,4 @@
-//! The streams that still know their subscription, so that `close_on` works behind them.
+//! Gives access to the subscription through the library's own adapters, so that `close_on` can be called on them.
 
 use super::{
     calls::map_retrying::MapRetrying,
@@ -9,13 +9,13 @@ use super::{
 };
 use crate::subscription::{Subscription, Tolerant};
 
-/// A subscription, or one of the library's steps behind one.
+/// A subscription, or a chain of the library's adapters that starts with a subscription.
 #[diagnostic::on_unimplemented(
     message = "this stream no longer knows its subscription",
     label = "move this call up, to directly after `subscribe(..).await?`"
 )]
 pub trait Closable {
-    /// The subscription at the head of this stream.
+    /// Returns the subscription at the start of this stream.
     fn subscription(&self) -> &Subscription;
 }
 

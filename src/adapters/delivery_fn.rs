@@ -1,4 +1,4 @@
-//! A function of the user's on deliveries, boxed so that the public types of the adapters need no further parameter.
+//! Boxes a user's function on deliveries, so that the public adapter types need no extra type parameter for it.
 
 use std::{
     fmt,
@@ -12,10 +12,10 @@ use crate::delivery::{
 
 type DynDeliveryFn<T, R> = dyn Fn(&Delivery<T>) -> R + Send + Sync;
 
-/// A function that gives each delivery a key or a weight.
+/// A user's function that computes a key or a weight for each delivery.
 pub(super) struct DeliveryFn<T, R>(Box<DynDeliveryFn<T, R>>, StepId);
 
-/// Stands for a key of the user's: 128 bits of a randomly keyed hash, so two keys never share one in practice.
+/// Represents a user's key as a randomly keyed 128-bit hash, so that two keys never collide in practice.
 pub(super) type KeyHash = [u64; 2];
 
 impl<T, R> DeliveryFn<T, R> {
@@ -23,12 +23,14 @@ impl<T, R> DeliveryFn<T, R> {
         Self(Box::new(function), StepId::unique())
     }
 
+    /// Calls the function. Returns an error if it panics and the panic counts as a failed attempt (A15).
     pub(super) fn call(&self, delivery: &Delivery<T>) -> Result<R, CaughtPanic> {
         call_guarded(self.1, delivery, || (self.0)(delivery))
     }
 }
 
 impl<T> DeliveryFn<T, KeyHash> {
+    /// Wraps a key function so that it returns the key's hash, which erases the key's type.
     pub(super) fn hashing<K: Hash>(key: impl Fn(&Delivery<T>) -> K + Send + Sync + 'static) -> Self {
         let hasher = RandomState::new();
         Self::new(move |delivery| {

@@ -1,4 +1,4 @@
-//! The methods that every stream of deliveries has.
+//! The extension trait that adds the adapters to every stream of deliveries.
 
 use std::{fmt::Display, hash::Hash};
 
@@ -22,14 +22,16 @@ use crate::{
     error::KinesisError,
 };
 
-/// Adds to streams of deliveries what the combinators of [`futures`] lack: work on many deliveries at once, on those of
-/// one partition key one after another, and batches. In the [`prelude`](crate::prelude).
+/// An extension trait for streams of deliveries. It adds what the combinators of [`futures`] do not offer: concurrent
+/// processing of deliveries, ordered processing for each partition key, and batches. It is in the
+/// [`prelude`](crate::prelude).
 ///
-/// Every stream of `Result<Delivery<T>, E>` has it: a [`Subscription`](crate::Subscription), a
-/// [`Tolerant`](crate::Tolerant) one, and what `map_ok`, `err_into` and others make of them.
+/// The trait is implemented for every stream of `Result<Delivery<T>, E>`, including a
+/// [`Subscription`](crate::Subscription), a [`Tolerant`](crate::Tolerant) subscription, and the streams that `map_ok`,
+/// `err_into` and other combinators make from them.
 pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized {
-    /// Calls `f` for up to `n` items at a time, settles each as `f` answers, and closes the subscription at the end. An
-    /// `n` of 0 counts as 1.
+    /// Calls `f` for up to `n` items concurrently, settles each item according to the result, and closes the
+    /// subscription at the end. An `n` of 0 counts as 1.
     ///
     /// ```
     /// use kinesis_stream::{payload, prelude::*};
@@ -52,60 +54,64 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// | `f` returns | what happens |
     /// |---|---|
     /// | `Ok(())` | The item is acknowledged. |
-    /// | `Err(error)` | The record is redelivered after a pause, up to [`max_attempts`](crate::KinesisStream::max_attempts). The reason is the error with all its causes. |
-    /// | [`HandlerError::reject`](crate::HandlerError::reject) | The record is given up at once. |
-    /// | [`HandlerError::unavailable`](crate::HandlerError::unavailable) | Delivery pauses until a probe succeeds, and no attempt is spent. |
-    /// | [`HandlerError::overloaded`](crate::HandlerError::overloaded) | The call is repeated after a pause, during which it counts among the `n` calls. No attempt is spent. |
+    /// | `Err(error)` | The record is redelivered after a backoff, up to [`max_attempts`](crate::KinesisStream::max_attempts). The reason is the error with all its causes. |
+    /// | [`HandlerError::reject`](crate::HandlerError::reject) | The record is rejected immediately, without another attempt. |
+    /// | [`HandlerError::unavailable`](crate::HandlerError::unavailable) | Delivery pauses until a probe succeeds, and no attempt is used. |
+    /// | [`HandlerError::overloaded`](crate::HandlerError::overloaded) | The call is repeated after a backoff, during which it counts among the `n` calls. No attempt is used. |
     ///
-    /// The error may be any `std::error::Error`, that of `anyhow`, a `Box<dyn Error>` or a text. A
-    /// [part of a record](Delivery::split) that fails is retried alone, as in [`map_retrying`](Self::map_retrying).
+    /// The error may be any `std::error::Error`, an `anyhow` error, a `Box<dyn Error>` or a string. A [part of a
+    /// record](Delivery::split) that fails is retried individually, as in [`map_retrying`](Self::map_retrying).
     ///
     /// To give your function a client or state, pass an async closure that borrows them, as in
-    /// `async |quake| notify(&client, quake).await`. A plain closure that returns the future does not compile. A clone
-    /// of `f` is called for each item, so do not `move` what is large or not `Clone` into it.
+    /// `async |quake| notify(&client, quake).await`. A plain closure that returns the future does not compile. `f` is
+    /// cloned for each item, so do not `move` values into it that are large or not `Clone`.
     ///
-    /// Calls run in any order unless you add [`in_key_order`](Handle::in_key_order), and for any time unless you add a
-    /// [`timeout`](Handle::timeout). They share one core unless you add [`parallel`](Handle::parallel).
+    /// Calls run in any order unless you add [`in_key_order`](Handle::in_key_order), and have no time limit unless you
+    /// add a [`timeout`](Handle::timeout). They share one core unless you add [`parallel`](Handle::parallel).
     ///
-    /// The shards share the `n` calls. Among several shards, one gets about seven eighths of them at most, so a shard
-    /// whose calls hang leaves some to the others. While `n` calls run, those of earlier steps run on, so they may use
-    /// the same pool or lock as `f`.
+    /// The shards share the `n` calls. If there are several shards, a single shard gets at most about seven eighths of
+    /// the calls, so a shard whose calls hang cannot block the other shards. While `n` calls are running, the calls of
+    /// upstream steps continue, so they may use the same pool or lock as `f`.
     ///
     /// # The end
     ///
-    /// When the stream ends or fails, this [closes](crate::Closer::close) the subscriptions that it reads. It returns
-    /// once their dead letters are sent, checkpoints stored and leases released, so `main` may end there. Calls and
-    /// dead letters that outlast the [`drain_timeout`](crate::KinesisStream::drain_timeout) are cancelled, and the next
-    /// start delivers their records. Behind a channel, it knows only the subscriptions of which it has got an item.
+    /// When the stream ends or fails, the future [closes](crate::Closer::close) the subscriptions that it reads. It
+    /// completes once their dead letters are sent, their checkpoints are stored and their leases are released, so
+    /// `main` can then return. Calls and dead letters that outlast the
+    /// [`drain_timeout`](crate::KinesisStream::drain_timeout) are cancelled, and their records are delivered again
+    /// after a restart. If the items come through a channel, the future can only close the subscriptions from which it
+    /// has received an item.
     ///
-    /// If a step such as `take` or `take_until` ends the stream, this finishes all items that the step has let through,
-    /// and then closes. It cancels its calls, with a warning, only once no item has been finished for `drain_timeout`,
-    /// or for a longer [`timeout`](Handle::timeout). Without a timeout, that limit is five minutes while items wait for
-    /// a call, if the stream states its length: `take` does, and a later `split_each` hides it. To stop within a
-    /// deadline, use [`close_on`](Self::close_on).
+    /// If a step such as `take` or `take_until` ends the stream, the future finishes all items that the step has let
+    /// through, and then closes the subscriptions. It cancels its calls, with a warning, only if no item finishes for
+    /// `drain_timeout`, or for the [`timeout`](Handle::timeout) if that is longer. Without a timeout, that limit is
+    /// five minutes while items are waiting for a call, provided that the stream reports its length: `take` does, but a
+    /// later `split_each` hides it. To stop within a deadline, use [`close_on`](Self::close_on).
     ///
     /// # Errors
     ///
-    /// - The first error of the stream, except for those that [`tolerant`](crate::Subscription::tolerant) hides.
-    ///   Without [dead letters](crate::KinesisStream::dead_letter), a record that is given up is one. The next start
-    ///   delivers that record again.
+    /// - The first error of the stream, except for the errors that [`tolerant`](crate::Subscription::tolerant) hides.
+    ///   Without [dead letters](crate::KinesisStream::dead_letter), a record that is rejected or exhausts its attempts
+    ///   causes such an error. That record is delivered again after a restart.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     /// - [`KinesisError::Store`] if the lease store did not accept the last checkpoint or the release.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future nacks the items in its calls, whatever [`on_drop`](crate::KinesisStream::on_drop) says.
-    /// `try_join!` drops it when another branch fails, and `select!` when another one ends. Nothing then waits for the
-    /// last checkpoints, so await [`shutdown`](crate::ConnectedKinesisBroker::shutdown) before `main` returns.
+    /// Dropping the future nacks the items in its calls, regardless of [`on_drop`](crate::KinesisStream::on_drop).
+    /// `try_join!` drops the future when another branch fails, and `select!` drops it when another branch completes.
+    /// Nothing then waits for the last checkpoints, so await [`shutdown`](crate::ConnectedKinesisBroker::shutdown)
+    /// before `main` returns.
     ///
     /// # Panics
     ///
-    /// With [`max_attempts`](crate::KinesisStream::max_attempts) and dead letters, a panic of `f` is a failed attempt,
-    /// as is one in the function of any other step of this library. The panic goes on without those settings, and once
-    /// ten records in a row have panicked and no later call succeeds for 15 s, as after a poisoned lock.
+    /// With [`max_attempts`](crate::KinesisStream::max_attempts) and dead letters, a panic in `f` counts as a failed
+    /// attempt, as does a panic in the function of any other step of this library. Without these settings, the panic
+    /// propagates. It also propagates once ten records in a row have panicked and no later call succeeds for 15 s, as
+    /// happens after a lock is poisoned.
     ///
-    /// If a panic goes on, also one of a step before it, the future nacks the unfinished items, closes the
-    /// subscriptions as when the stream ends, and then panics too.
+    /// If a panic propagates, including a panic from an upstream step, the future nacks the unfinished items, closes
+    /// the subscriptions as it does when the stream ends, and then panics too.
     fn handle<F, X, Kind>(self, n: usize, f: F) -> Handle<Self, T, F, impl Future<Output = Called<T, ()>>>
     where
         F: AsyncFn(&Delivery<T>) -> Result<(), X> + Clone,
@@ -116,8 +122,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         Handle::new(self, calls)
     }
 
-    /// Replaces each payload with what `f` returns, for up to `n` items at a time, and retries a call that fails. Items
-    /// are yielded as they succeed, in any order, and errors of the source pass at once. An `n` of 0 counts as 1.
+    /// Replaces each payload with the result of `f`, for up to `n` items concurrently, and retries calls that fail.
+    /// Items are yielded as they succeed, in any order, and errors from the source are passed through immediately. An
+    /// `n` of 0 counts as 1.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -128,29 +135,30 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// }
     /// ```
     ///
-    /// A call fails if `f` returns an error, or exceeds the [`timeout`](MapRetrying::timeout) of 5 s. Only that item is
-    /// retried, so the other [parts](Delivery::split) of its record are not looked up again.
+    /// A call fails if `f` returns an error, or exceeds the [`timeout`](MapRetrying::timeout) of 5 s. Only the failed
+    /// item is retried, so `f` is not called again for the other [parts](Delivery::split) of its record.
     ///
-    /// - The first pause is 20 ms. It grows fivefold until it meets that of
+    /// - The first backoff is 20 ms. It grows fivefold until it reaches the backoff set by
     ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). Other items continue meanwhile.
-    /// - Each item has [`max_attempts`](crate::KinesisStream::max_attempts). After the last one its whole record is
-    ///   given up, with that error as the reason. Once a call succeeds, its failures do not count against later steps.
-    /// - `f` and its errors are those of [`handle`](Self::handle), so it can reject a record, or report an outage or
+    /// - Each item gets [`max_attempts`](crate::KinesisStream::max_attempts) attempts. After the last attempt, its
+    ///   whole record is set aside, with the last error as the reason. Once a call succeeds, the item's earlier
+    ///   failures do not count against later steps.
+    /// - `f` and its errors work as in [`handle`](Self::handle), so `f` can reject a record, or report an outage or
     ///   overload.
-    /// - A pause of the shard, a close, a hand-over or a lost lease ends the retries, and nacks the record.
+    /// - Pausing the shard, a close, a hand-over or a lost lease ends the retries, and nacks the record.
     /// - A bounded read waits for the calls and retries.
     /// - The shards share the `n` calls, as in [`handle`](Self::handle).
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream nacks the items that it holds, whatever
-    /// [`on_drop`](crate::KinesisStream::on_drop) says. Calls run only while the stream is polled, unless they are
+    /// `next` is cancel safe. Dropping the stream nacks the items that it holds, regardless of
+    /// [`on_drop`](crate::KinesisStream::on_drop). Calls run only while the stream is polled, unless they are
     /// [`parallel`](MapRetrying::parallel).
     ///
     /// # Panics
     ///
-    /// A panic of `f` is a failed attempt, or goes on, as in [`handle`](Self::handle). If it goes on, polling panics
-    /// and the item is nacked. Do not poll the stream after that.
+    /// A panic in `f` either counts as a failed attempt or propagates, as in [`handle`](Self::handle). If it
+    /// propagates, polling panics and the item is nacked. Do not poll the stream after that.
     fn map_retrying<U, F, X, Kind>(self, n: usize, f: F) -> MapRetrying<Self, T, F, impl Future<Output = Called<T, U>>>
     where
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
@@ -160,8 +168,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         MapRetrying::new(self, calls)
     }
 
-    /// [`Subscription::close_on`](crate::Subscription::close_on), behind `decode_each`, `split_each`, `filter_acking`
-    /// or `map_retrying`.
+    /// Like [`Subscription::close_on`](crate::Subscription::close_on), for use after `decode_each`, `split_each`,
+    /// `filter_acking` or `map_retrying`.
     ///
     /// # Panics
     ///
@@ -175,12 +183,12 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         self
     }
 
-    /// [`Subscription::close_on_signals`](crate::Subscription::close_on_signals), behind `tolerant`, `decode_each`,
-    /// `split_each`, `filter_acking` or `map_retrying`.
+    /// Like [`Subscription::close_on_signals`](crate::Subscription::close_on_signals), for use after `tolerant`,
+    /// `decode_each`, `split_each`, `filter_acking` or `map_retrying`.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the operating system refuses a signal handler.
+    /// Returns [`KinesisError::Invalid`] if the operating system refuses to install a signal handler.
     fn close_on_signals(self) -> Result<Self, KinesisError>
     where
         Self: Closable,
@@ -188,7 +196,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         self.subscription().register_for_signals().map(|()| self)
     }
 
-    /// Runs up to `n` futures at once, at most one for each partition key, and yields their results as they finish.
+    /// Runs up to `n` futures concurrently, at most one for each partition key, and yields their results as they
+    /// finish.
     ///
     /// This adapter works like `try_buffer_unordered`, but keeps the order of each key. (AWS Lambda calls this its
     /// parallelization factor.)
@@ -211,50 +220,54 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// }
     /// ```
     ///
-    /// - **It yields** the result of each future as soon as it finishes, so results of different keys come in any
-    ///   order. It also yields each error of the source, at once. Neither kind of error ends the stream.
+    /// - **It yields** the result of each future as soon as it finishes, so the results for different keys come in any
+    ///   order. It also yields each error from the source immediately. Neither kind of error ends the stream.
     /// - **It ends** once the source has ended and all futures have finished.
-    /// - **Its futures run only while it is polled,** like those of every buffered stream. If your code behind it
-    ///   pauses, a time limit inside of `f` runs on and may end although the work was done. Keep the code behind it
-    ///   short, or write with [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk), which keeps polling.
+    /// - **Its futures run only while it is polled,** as with any buffered stream. If your downstream code stops
+    ///   polling for a while, a timeout inside `f` keeps running, and may expire although the work was done. Keep the
+    ///   downstream code short, or write with [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk),
+    ///   which keeps polling.
     ///
     /// # Order
     ///
-    /// `f` is called for the deliveries of a key in the order in which they arrive, and for each one only after the
-    /// future of the one before has finished.
+    /// `f` is called for the deliveries of a key in the order in which they arrive. Each call starts only after the
+    /// future for the key's previous delivery has finished.
     ///
-    /// A delivery that its future nacked (or dropped, where a drop counts as a nack) blocks its key: later deliveries
-    /// of the key wait until it was redelivered and its next future finished without nacking it. Other keys continue.
-    /// It does not matter where the record is settled. So a record that always fails blocks its key, and in the end,
-    /// through [`max_in_flight`](crate::KinesisStream::max_in_flight), its shard. Three things prevent that:
+    /// If a future nacks its delivery (or drops it, where a drop counts as a nack), the key is blocked. Later
+    /// deliveries with that key wait until the record has been redelivered and its next future has finished without
+    /// nacking it. Other keys continue. It does not matter where the record is settled. A record that always fails
+    /// therefore blocks its key, and eventually, through [`max_in_flight`](crate::KinesisStream::max_in_flight), its
+    /// shard. There are three ways to prevent that:
     ///
-    /// - [Reject](Delivery::reject) a record that no attempt can help. Its key continues at once.
-    /// - Set [`max_attempts`](crate::KinesisStream::max_attempts). The key continues once the
-    ///   [dead letter](crate::KinesisStream::dead_letter) is written, or once the stream has yielded
+    /// - [Reject](Delivery::reject) a record for which no attempt can succeed. Its key continues immediately.
+    /// - Set [`max_attempts`](crate::KinesisStream::max_attempts). The key continues once the [dead
+    ///   letter](crate::KinesisStream::dead_letter) is written, or once the stream has yielded
     ///   [`AttemptsSpent`](crate::KinesisError::AttemptsSpent).
-    /// - Look at [`Delivery::attempt`], before or in `f`, and put the record aside yourself.
+    /// - Check [`Delivery::attempt`], before or in `f`, and set the record aside yourself.
     ///
-    /// A delivery that outlives its future unsettled, in the result or in another task, blocks nothing: the order is
-    /// then that of the futures. If it is nacked later, it is redelivered after those that started meanwhile.
+    /// A delivery that is still unsettled when its future finishes, because it is in the result or in another task,
+    /// does not block its key. Only the futures are then ordered. If that delivery is nacked later, it is redelivered
+    /// after the deliveries that have started in the meantime.
     ///
-    /// A key is the same key wherever it comes from: another shard, after a split or merge or through explicit hash
-    /// keys, and another stream that is merged into this one. A record without a partition key has no order and waits
-    /// for none.
+    /// Equal keys are treated as the same key wherever they come from: from another shard, after a split or merge or
+    /// through explicit hash keys, or from another stream that is merged into this stream. A record without a partition
+    /// key is unordered, and waits for no other record.
     ///
     /// # How many may wait
     ///
     /// - The shards share the `n` futures, and the [`max_waiting`](BufferBy::max_waiting) deliveries that may wait for
-    ///   their key, 1,000 by default. A shard that has its share of either delivers no new records, and the others
-    ///   continue. The source is still polled, so that the futures of earlier steps run on.
-    /// - Deliveries that wait behind one that was nacked do not count, because other keys have to make progress
-    ///   meanwhile. They are unsettled, so the `max_in_flight` of their shard bounds them: choose it with this in mind.
+    ///   their key, 1,000 by default. A shard that has reached its share of either limit delivers no new records, while
+    ///   the other shards continue. The source is still polled, so that the futures of upstream steps keep running.
+    /// - Deliveries that wait behind a nacked delivery do not count, because other keys have to make progress
+    ///   meanwhile. They are unsettled, so their shard's `max_in_flight` bounds them: choose it with this in mind.
     ///
     /// # When a shard is lost
     ///
-    /// If the lease of a shard is lost, or its reading starts over, deliveries of it that wait here are dropped and `f`
-    /// is not called for them: the instance that reads the shard next delivers them again. At a close or a hand-over,
-    /// running futures finish and waiting deliveries are nacked. Only those that precede work that has begun are still
-    /// started, for half of the drain time, so that the checkpoint covers that work.
+    /// If a shard's lease is lost, or its reading restarts, the shard's deliveries that are waiting in this adapter are
+    /// dropped without a call of `f`. The instance that reads the shard next delivers them again. At a close or a
+    /// hand-over, running futures finish and waiting deliveries are nacked. The exception is a waiting delivery that
+    /// precedes work that has already started. It can still start during the first half of the drain time, so that the
+    /// checkpoint covers that work.
     ///
     /// # Cost
     ///
@@ -264,13 +277,13 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # Cancel safety
     ///
     /// `next` is cancel safe. Dropping the stream drops the running futures, with the usual effect on the deliveries in
-    /// them. It nacks waiting deliveries, also under [`OnDrop::Ack`](crate::OnDrop::Ack). `f` was not called for these,
-    /// so they keep the attempts they had.
+    /// them. It nacks the waiting deliveries, even under [`OnDrop::Ack`](crate::OnDrop::Ack). `f` was not called for
+    /// these deliveries, so they use no attempt.
     ///
     /// # Panics
     ///
-    /// A panic of `f` or of its future nacks the delivery and yields nothing, or goes on, as in
-    /// [`handle`](Self::handle). If it goes on, polling panics. Do not poll the stream after that.
+    /// A panic in `f` or in its future either nacks the delivery and yields nothing, or propagates, as in
+    /// [`handle`](Self::handle). If it propagates, polling panics. Do not poll the stream after that.
     fn buffer_by_key<R, F, Fut>(self, n: usize, f: F) -> BufferBy<Self, T, F, Fut>
     where
         F: FnMut(Delivery<T>) -> Fut,
@@ -279,10 +292,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         BufferBy::new(self, QueueBy::PartitionKey, n, f)
     }
 
-    /// Runs up to `n` futures at once, at most one for each shard, and yields their results as they finish. In all else
-    /// it is [`buffer_by_key`](Self::buffer_by_key), with the shard in place of the key.
+    /// Runs up to `n` futures concurrently, at most one for each shard, and yields their results as they finish.
+    /// Otherwise this behaves like [`buffer_by_key`](Self::buffer_by_key), with the shard in place of the key.
     ///
-    /// This adapter keeps the whole order of each shard. The children of a split or merge begin once all records of
+    /// This adapter keeps the complete order of each shard. The children of a split or merge start once all records of
     /// their parents are settled. Under [`resume_from`](crate::KinesisStream::resume_from), it
     /// [resequences](Self::resequence) its source first.
     ///
@@ -310,10 +323,11 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         BufferBy::new(self, QueueBy::Shard, n, f)
     }
 
-    /// Like [`buffer_by_key`](Self::buffer_by_key), with a key of yours, such as a field of the decoded payload.
+    /// Like [`buffer_by_key`](Self::buffer_by_key), but with a key that you choose, such as a field of the decoded
+    /// payload.
     ///
-    /// Once a [part](Delivery::split) has failed, the other parts of its record do not start. They keep their places
-    /// until the record is redelivered or given up.
+    /// Once a [part](Delivery::split) has failed, the other parts of its record do not start. They keep their places in
+    /// the queues of their keys until the record is redelivered or set aside.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -336,8 +350,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         BufferBy::new(self, QueueBy::Key(DeliveryFn::hashing(key)), n, f)
     }
 
-    /// Replaces each payload with what `decode` makes of it. An error [rejects](Delivery::reject) the record with that
-    /// reason. Errors of the source pass, and `next` is cancel safe. To decode on all cores, add
+    /// Replaces each payload with the value that `decode` returns for it. If `decode` fails, the record is
+    /// [rejected](Delivery::reject) with the error as the reason.
+    ///
+    /// Errors from the source are passed through, and `next` is cancel safe. To decode on all cores, add
     /// [`parallel`](DecodeEach::parallel).
     ///
     /// ```
@@ -360,12 +376,15 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         DecodeEach { source: self, decode, id: StepId::unique() }
     }
 
-    /// [Splits](Delivery::split) each delivery into the items that `split` decodes from its payload: the `flat_map` of
-    /// deliveries. An error [rejects](Delivery::reject) the record with that reason. Bounds in bytes count an item by
-    /// its share of the stored record, and not by its decoded size.
+    /// [Splits](Delivery::split) each delivery into the items that `split` decodes from its payload. This is the
+    /// `flat_map` of deliveries.
     ///
-    /// While a later step of the library is full, or has enough items of a shard, the parts wait here, as records wait
-    /// in the subscription. The parts of other shards, and errors, can pass them meanwhile.
+    /// If `split` fails, the record is [rejected](Delivery::reject) with the error as the reason. For limits in bytes,
+    /// an item counts with its share of the stored record, not with its decoded size.
+    ///
+    /// While a downstream step of the library is full, or has enough items from a shard, the parts wait in this
+    /// adapter, just as records wait in the subscription. Errors and the parts of other shards can overtake them
+    /// meanwhile.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -387,8 +406,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         SplitEach::new(self, split)
     }
 
-    /// Yields the deliveries that `keeps` accepts, and acknowledges the others by [`skip`](Delivery::skip). A plain
-    /// `filter` drops them, so they are redelivered for ever. Errors pass, and `next` is cancel safe.
+    /// Yields the deliveries that `keeps` accepts, and acknowledges the others with [`skip`](Delivery::skip). A plain
+    /// `filter` would drop them, so they would be redelivered forever.
+    ///
+    /// Errors are passed through, and `next` is cancel safe.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -401,12 +422,13 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         FilterAcking { source: self, predicate: keeps, id: StepId::unique() }
     }
 
-    /// Puts the deliveries of each shard back into their order, in whole records, whatever the steps before it did.
+    /// Restores the order of each shard's deliveries, in whole records, however the upstream steps reordered them.
     ///
-    /// The stream holds a delivery until its record is whole and every earlier record of the shard has passed or is
-    /// settled. The [parts](Delivery::split) of a record then pass together, in the order of their split. If an
-    /// upstream step nacks one part, the others are discarded and the record is redelivered, so none passes twice. A
-    /// record that a downstream step nacks makes its shard wait, and its redelivery passes first. Errors pass at once.
+    /// The stream holds a delivery until all parts of its record have arrived, and every earlier record of the shard
+    /// has been yielded or is settled. The [parts](Delivery::split) of a record are then yielded together, in the order
+    /// in which they were split. If an upstream step nacks one part, the other parts are discarded and the record is
+    /// redelivered, so no part is yielded twice. If a downstream step nacks a record, the shard waits, and the
+    /// redelivery is yielded first. Errors are passed through immediately.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -417,14 +439,14 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// }
     /// ```
     ///
-    /// Held deliveries count in [`max_in_flight`](crate::KinesisStream::max_in_flight) and
+    /// Held deliveries count towards [`max_in_flight`](crate::KinesisStream::max_in_flight) and
     /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes). If they stop the shard while the missing
-    /// record is in an upstream step, the shard delivers more after a second, up to twice these bounds, in case that
-    /// step waits for input. A record that always fails stops its shard: set
-    /// [`max_attempts`](crate::KinesisStream::max_attempts), or reject it.
+    /// record is in an upstream step, the shard resumes delivering after a second, up to twice these bounds, in case
+    /// that step is waiting for more input. A record that always fails stops its shard: set
+    /// [`max_attempts`](crate::KinesisStream::max_attempts), or reject the record.
     ///
-    /// When a shard leaves, what is whole and in order still passes, and the rest is nacked without spending an
-    /// attempt. Superseded deliveries do not pass.
+    /// When a shard leaves this instance, the records that are complete and in order are still yielded, and the rest
+    /// are nacked without using an attempt. Superseded deliveries are not yielded.
     ///
     /// # Errors
     ///
@@ -433,30 +455,32 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream nacks what it holds.
+    /// `next` is cancel safe. Dropping the stream nacks the deliveries that it holds.
     fn resequence(self) -> Resequence<Self, T> {
         Resequence::new(self, false)
     }
 
-    /// Folds the records of each shard into one value, such as a file, and yields it with an
-    /// [`AckSet`](crate::AckSet). The library keeps no payload, so a fold can take millions of records.
+    /// Folds the records of each shard into one value, such as a file, and yields that value with an
+    /// [`AckSet`](crate::AckSet). The library keeps no payloads, so a fold can take millions of records.
     ///
-    /// `init` makes the value for the first record of a fold. `add` adds each record, the first one too, and returns
-    /// its weight. An error [rejects](Delivery::reject) the record; leave the value unchanged then.
+    /// `init` creates the value, and receives the first record of the fold. `add` adds each record, including the
+    /// first, and returns the record's weight. If `add` fails, the record is [rejected](Delivery::reject); leave the
+    /// value unchanged in that case.
     ///
-    /// A fold closes at [`max_weight`](FoldByShard::max_weight) (64 MiB), after [`max_wait`](FoldByShard::max_wait)
-    /// (1 minute), and when its shard is handed over, ends or closes. Later records then begin the next fold, and
-    /// earlier ones that are still under way join it. Without [`resume_from`](crate::KinesisStream::resume_from), it
-    /// stops waiting for them after a second without one. A fold whose lease was lost is discarded. Errors pass at
-    /// once.
+    /// A fold closes at [`max_weight`](FoldByShard::max_weight) (64 MiB), after [`max_wait`](FoldByShard::max_wait) (1
+    /// minute), and when its shard is handed over, ends or closes. Later records then start the next fold, while
+    /// earlier records that are still upstream join the closing fold. Without
+    /// [`resume_from`](crate::KinesisStream::resume_from), the fold stops waiting for these records once none has
+    /// arrived for a second. A fold whose lease was lost is discarded. Errors are passed through immediately.
     ///
-    /// Under `resume_from`, the position of a fold is exact: the fold is yielded once every record up to there is in a
-    /// fold or settled, also in other `AckSet`s and as a dead letter.
+    /// Under `resume_from`, the position of a fold is exact. The fold is yielded only once every record up to that
+    /// position is in a fold or settled, including records that are in other `AckSet`s or are becoming dead letters.
     ///
-    /// `add` gets the deliveries as they come. Put [`resequence`](Self::resequence) in front if it needs their order,
-    /// or if a step nacks [parts](Delivery::split). Otherwise the other parts of such a record are folded twice. Under
-    /// `resume_from` the library prevents that: it discards the fold and reads the shard again, and if that repeats, it
-    /// makes a fold of each record and warns.
+    /// `add` receives the deliveries in the order in which they arrive. Put [`resequence`](Self::resequence) before
+    /// this adapter if `add` needs them in shard order, or if a step nacks [parts](Delivery::split). Otherwise the
+    /// other parts of a nacked record are folded twice. Under `resume_from`, the library prevents that by discarding
+    /// the fold and reading the shard again. If this happens repeatedly, it logs a warning and makes a separate fold
+    /// for each record.
     ///
     /// ```
     /// use std::io::Write;
@@ -486,7 +510,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         FoldByShard::new(self, init, add)
     }
 
-    /// The deliveries in batches of at most `size`, 1 to 10,000, also of payloads that were mapped before.
+    /// Groups the deliveries into batches of at most `size`, which must be between 1 and 10,000. This also works for
+    /// deliveries whose payloads have been mapped.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -505,28 +530,28 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// }
     /// ```
     ///
-    /// A batch waits for more records for 50 ms ([`max_wait`](Batches::max_wait)). [`Subscription::batches`] does the
-    /// same, and also makes each read ask for as many records as a batch holds. Here, reads keep their
-    /// [`read_limit`](crate::KinesisStream::read_limit). To fill batches, the
-    /// [`max_in_flight`](crate::KinesisStream::max_in_flight) has to be at least twice the size; a warning says so
-    /// once.
+    /// A batch waits up to 50 ms for more records ([`max_wait`](Batches::max_wait)). [`Subscription::batches`] does the
+    /// same, and also makes each read request as many records as a batch holds. With this method, reads keep their
+    /// [`read_limit`](crate::KinesisStream::read_limit). For batches to fill,
+    /// [`max_in_flight`](crate::KinesisStream::max_in_flight) has to be at least twice the size. If it is not, a
+    /// warning is logged once.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if `size` is outside of its limits. The source is dropped then.
+    /// Returns [`KinesisError::Invalid`] if `size` is outside its limits. In that case the source is dropped.
     ///
     /// [`Subscription::batches`]: crate::Subscription::batches
     fn batches(self, size: usize) -> Result<Batches<Self, T, E>, KinesisError> {
         Batches::from_stream(self, size, Grouping::Mixed)
     }
 
-    /// Like [`batches`](Self::batches), but a batch holds records of one shard only, delivered under one
-    /// [`epoch`](Delivery::epoch). The batches of all shards are filled in parallel, each with a deadline.
+    /// Like [`batches`](Self::batches), but each batch holds records from a single shard, delivered under a single
+    /// [`epoch`](Delivery::epoch). The batches of all shards fill concurrently, each with its own deadline.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if `size` is outside of the limits of [`batches`](Self::batches). The source is
-    /// dropped then.
+    /// Returns [`KinesisError::Invalid`] if `size` is outside the limits of [`batches`](Self::batches). In that case
+    /// the source is dropped.
     fn batches_by_shard(self, size: usize) -> Result<Batches<Self, T, E>, KinesisError> {
         Batches::from_stream(self, size, Grouping::ByShard)
     }

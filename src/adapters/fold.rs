@@ -1,7 +1,8 @@
-//! Long batches: the records of each shard are folded into one value, and their ackers into one set (A10).
+//! The `fold_by_shard` adapter, for very large batches. It folds each shard's records into one value, and collects
+//! their ackers in one `AckSet` (A10).
 //!
-//! [`FoldByShard`] polls its source and keeps the time. `shard_folds` decides which fold a record goes into, and when a
-//! fold is complete. [`fold_panics`] keeps a record that has panicked from spoiling further folds.
+//! [`FoldByShard`] polls its source and runs the timer. `shard_folds` decides which fold a record goes into, and when a
+//! fold is complete. [`fold_panics`] prevents a record that has caused a panic from corrupting further folds.
 
 mod fold_panics;
 pub(crate) mod shard_folds;
@@ -37,11 +38,12 @@ use crate::{
     util::timer::Timer,
 };
 
-/// The stream of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard).
+/// The stream returned by [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard).
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct FoldByShard<S, A, I, F> {
-    // The first field, so it is dropped first: open folds are no failure once the subscription is gone.
+    // Declared first so that it is dropped first. Once the subscription is gone, dropping the open folds does not count
+    // as a failure.
     #[pin]
     source: S,
     init: I,
@@ -53,24 +55,30 @@ pub struct FoldByShard<S, A, I, F> {
 /// The serial number and the generation of a shard.
 type FoldKey = (usize, u64);
 
+/// The folds of all shards, and the state that decides when they are yielded.
 struct FoldState<A> {
     limits: FoldLimits,
     step: StepId,
     panics: FoldPanics,
     sink: SinkId,
-    /// The folds belong to a sink of the library.
+    /// Whether the folds feed a built-in sink, which stores their positions.
     is_builtin_sink: bool,
     shards: BTreeMap<FoldKey, ShardFolds<A>>,
-    /// By the serial number of the shard: when a record last came again, and whether one had shortly before.
+    /// For each shard, by serial number: when a record that had already been folded was last redelivered, and whether
+    /// that had also happened within `FOLD_REPEAT_WINDOW` before.
     recent_repeats: BTreeMap<usize, (Instant, bool)>,
     straggler_count: Arc<AtomicU64>,
     closed: VecDeque<Folded<A>>,
     recheck_at: Option<Instant>,
-    /// When the source has ended.
+    /// When the source ended. `None` while it is open.
     source_ended_at: Option<Instant>,
 }
 
 impl<A> FoldState<A> {
+    /// Adds a delivery to its shard's fold, using the user's `init` and `add` functions, and schedules the next check.
+    ///
+    /// The delivery is nacked or rejected instead if folding it would duplicate parts or break the shard's order, or if
+    /// it causes a panic. A panic that may have corrupted a fold with other records also rewinds the shard.
     fn add<T, X: fmt::Display>(
         &mut self,
         delivery: Delivery<T>,
@@ -92,7 +100,8 @@ impl<A> FoldState<A> {
                 return delivery.nack_unseen();
             }
         }
-        // The record may have passed the resequencer of the archive before an earlier one was nacked here.
+        // This record may have passed the archive's resequencer before an earlier record was nacked here. Nack it too,
+        // so that it does not overtake that record.
         if folds.has_nacked
             && delivery.stage() == ResequenceStage::SINK
             && folds
@@ -106,7 +115,8 @@ impl<A> FoldState<A> {
             None => {}
             Some(PanicGuardAction::Reject(reason)) => return delivery.reject(reason),
             Some(PanicGuardAction::TryInIsolation) => {
-                // The records before it are written first, so that the next panic does not repeat this one.
+                // Seal the open fold so that the earlier records are written first. Otherwise the rewind for the next
+                // panic would go back before this record, and repeat this record's panic.
                 if !delivery.is_redelivery() {
                     folds.seal();
                 }
@@ -141,7 +151,8 @@ impl<A> FoldState<A> {
         }
     }
 
-    /// Seals the folds that are due, closes those that are complete, and sets the time of the next check.
+    /// Seals the folds that are due, closes the sealed folds that are complete, and sets the time of the next check.
+    /// `flush` holds the flush requests of the current poll, which make the folds of the requesting subscriptions due.
     fn recheck(&mut self, flush: Option<FlushRequests>, now: Instant) {
         let max_wait = self.limits.max_wait;
         self.recent_repeats.retain(|_, (at, _)| now - *at < FOLD_REPEAT_WINDOW);
@@ -153,7 +164,7 @@ impl<A> FoldState<A> {
                     || self.source_ended_at.is_some()
                     || now - since >= max_wait
                     || folds.shard.assignment() != Assignment::Active
-                    // The shards whose turn it is need the memory of this fold.
+                    // Other shards have their turn to read, and need the memory that this fold holds.
                     || self.is_builtin_sink && folds.shard.awaits_turn()
             };
             if folds.open_since().is_some_and(is_due) {
@@ -189,21 +200,21 @@ impl<S, A, I, F> FoldByShard<S, A, I, F> {
         Self { source, init, add, folds, timer: Timer::default() }
     }
 
-    /// For a sink of the library, which stores the positions.
+    /// Marks the folds as feeding a built-in sink, which stores their positions.
     #[cfg(feature = "object-store")]
     pub(crate) fn for_builtin_sink(mut self) -> Self {
         self.folds.is_builtin_sink = true;
         self
     }
 
-    /// The weight at which a fold closes, in the unit that `add` returns: 64 MiB by default. The record that reaches it
-    /// still goes in, with all its parts.
+    /// Sets the weight at which a fold closes, in the unit that `add` returns. The default is 64 MiB. The record that
+    /// reaches the limit is still included, with all its parts.
     pub fn max_weight(mut self, weight: usize) -> Self {
         self.folds.limits.max_weight = weight;
         self
     }
 
-    /// How long after its first record a fold closes: 1 minute by default.
+    /// Sets how long after its first record a fold closes. The default is 1 minute.
     pub fn max_wait(mut self, wait: Duration) -> Self {
         self.folds.limits.max_wait = wait;
         self
@@ -222,7 +233,8 @@ where
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
         let (folds, flush) = (this.folds, FlushRequests::from_now());
-        // A busy shard may fill one fold after another, so that the source is never pending.
+        // Check the deadlines up front: a busy shard may fill one fold after another, so that the source is never
+        // pending.
         if folds.recheck_at.is_some_and(|at| at <= Instant::now()) {
             folds.recheck(None, Instant::now());
         }

@@ -1,4 +1,4 @@
-//! Records that are delivered and settled together.
+//! [`Batch`], a group of records that are delivered and settled together.
 
 use std::{
     fmt::{self, Display},
@@ -20,22 +20,22 @@ use crate::{
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
-/// Deliveries that were delivered together, and the duty to settle them. `T` is the type of their payloads, as with a
+/// A group of deliveries that arrived together, and that you have to settle. `T` is the payload type, as in
 /// [`Delivery`].
 ///
 /// | call | meaning |
 /// |---|---|
-/// | [`commit().await`](Self::commit) | all are done; returns once the lease store knows, after one write for each shard |
-/// | [`ack()`](Self::ack) | all are done; the next checkpoint tells the lease store |
+/// | [`commit().await`](Self::commit) | all are done; returns once the checkpoints are stored, with one write for each shard |
+/// | [`ack()`](Self::ack) | all are done; the next checkpoint records that in the lease store |
 /// | [`commit_first(n).await`](Self::commit_first) | the first `n` are done; the rest are redelivered |
-/// | [`commit_except(failed).await`](Self::commit_except) | all are done except the failed ones, which are redelivered |
-/// | [`commit_rejecting(reasons).await`](Self::commit_rejecting) | all are done except those with a reason, which are rejected |
+/// | [`commit_except(failed).await`](Self::commit_except) | all are done except the failed records, which are redelivered |
+/// | [`commit_rejecting(reasons).await`](Self::commit_rejecting) | all are done except the records with a reason, which are rejected |
 /// | [`nack()`](Self::nack), [`nack_because(reason)`](Self::nack_because), [`nack_after(pause)`](Self::nack_after) | none is done; all are redelivered |
-/// | [`reject(reason)`](Self::reject) | none will ever be done: dead letters or errors, without another attempt |
-/// | drop | whatever dropping a [`Delivery`] means, for each of them: by default, all are redelivered |
+/// | [`reject(reason)`](Self::reject) | none can ever succeed; all become dead letters or errors, without another attempt |
+/// | drop | the same as dropping each [`Delivery`]: by default, all are redelivered |
 ///
-/// A batch is a collection of deliveries. Each can be taken out and settled on its own, and any deliveries can be
-/// collected into a batch:
+/// A batch is a collection of deliveries. You can take each delivery out and settle it individually, and you can
+/// collect any deliveries into a batch:
 ///
 /// ```
 /// # use kinesis_stream::{Batch, Delivery};
@@ -47,23 +47,25 @@ use crate::{
 /// }
 /// ```
 ///
-/// As with [`Delivery::nack`], a record is redelivered after a pause and after later records, in the batch that is
-/// being filled by then; [`attempt`](Delivery::attempt) counts its deliveries. If
+/// As with [`Delivery::nack`], a nacked record is redelivered after a backoff and after later records, in whichever
+/// batch is being filled at that time. [`attempt`](Delivery::attempt) counts the record's deliveries. If
 /// [`max_attempts`](crate::KinesisStream::max_attempts) is set, it applies to each record, not to the batch.
 #[must_use = "a batch that is dropped is redelivered; commit or ack it"]
 pub struct Batch<T = Bytes> {
     pub(crate) deliveries: Vec<Delivery<T>>,
-    /// The user asked for a position that the sink needs, and got none.
+    /// Set if the user's sink stores positions, and [`sink_positions`](Self::sink_positions) found none for a shard.
     lacks_position: AtomicBool,
-    /// The user has looked at the deliveries.
+    /// Set once the user has accessed the deliveries.
     was_read: AtomicBool,
-    /// The batch only shows whether a sink of the library works, and must take no effect (B3).
+    /// Whether this is a trial batch, which only tests that a built-in sink works (B3). The sink must roll its write
+    /// back.
     pub(crate) is_trial: bool,
 }
 
 #[cfg(feature = "json")]
 impl Batch {
-    /// Decodes JSON payloads, with the feature `json`: as [`try_map`](Self::try_map), with the decoder of `serde_json`.
+    /// Decodes each payload as JSON, like [`try_map`](Self::try_map) with the `serde_json` decoder. Requires the `json`
+    /// feature.
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;
@@ -88,13 +90,18 @@ impl<T> Batch<T> {
         Self { deliveries, lacks_position: false.into(), was_read: false.into(), is_trial: false }
     }
 
-    /// For a batch of one generation of one shard. An empty one counts as revoked.
+    /// Returns the assignment of the batch's shard, or `Revoked` if the batch is empty. All records must belong to the
+    /// same generation of the same shard.
     pub(crate) fn assignment(&self) -> Assignment {
         self.deliveries.first().map_or(Assignment::Revoked, |first| first.handle().assignment())
     }
 
-    /// Checks a batch that is about to be acknowledged (Z4). If the user found no position and never looked at the
-    /// records, they cannot be in the sink. Then they are nacked, and the subscription ends.
+    /// Guards against acknowledging a batch that cannot have been written (Z4), and returns the batch if it may be
+    /// acknowledged.
+    ///
+    /// If the user requested a sink position, got none, and never accessed the records, then the records cannot be in
+    /// the sink. In that case this nacks them, ends the subscription and returns the error. If the user did access the
+    /// records, it only logs a warning.
     pub(crate) fn check_before_ack(self) -> Result<Self, KinesisError> {
         let Some(first) = self.deliveries.first().filter(|_| self.lacks_position.load(Relaxed)) else {
             return Ok(self);
@@ -114,44 +121,49 @@ impl<T> Batch<T> {
         Err(error)
     }
 
-    /// How many deliveries there are. A batch that comes from a stream has at least one.
+    /// Returns the number of deliveries. A batch that a stream yields is never empty.
     #[must_use]
     pub fn len(&self) -> usize {
         self.deliveries.len()
     }
 
-    /// Whether there are no deliveries.
+    /// Returns `true` if the batch has no deliveries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.deliveries.is_empty()
     }
 
-    /// The deliveries, those of each shard in their order, and redelivered ones where they came.
+    /// Returns the deliveries. The deliveries of each shard are in order, except that redeliveries appear where they
+    /// arrived.
     pub fn deliveries(&self) -> &[Delivery<T>] {
         self.was_read.store(true, Relaxed);
         &self.deliveries
     }
 
-    /// The deliveries, one after another.
+    /// Returns an iterator over the deliveries.
     pub fn iter(&self) -> slice::Iter<'_, Delivery<T>> {
         self.deliveries().iter()
     }
 
-    /// The payloads, one after another.
+    /// Returns an iterator over the payloads.
     pub fn payloads(&self) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator {
         self.iter().map(Delivery::payload)
     }
 
-    /// The positions to store in your sink, in the transaction that writes the effects of this batch: the last one of
-    /// each shard and epoch. A batch of one shard ([`batches_by_shard`](crate::Subscription::batches_by_shard),
-    /// [`process`](crate::Batches::process)) has one. See [`resume_from`](crate::KinesisStream::resume_from).
+    /// Returns the positions to store in your sink, in the same transaction that writes the effects of this batch.
+    ///
+    /// The result has the last position for each shard and epoch, so a batch from a single shard
+    /// ([`batches_by_shard`](crate::Subscription::batches_by_shard), [`process`](crate::Batches::process)) has one
+    /// position. See [`resume_from`](crate::KinesisStream::resume_from).
     ///
     /// A position never skips a record. Under `resume_from`, the position of an [`in_order`](crate::Process::in_order)
-    /// batch is exact. Elsewhere the position stops before an unsettled record that was nacked or is still in an
+    /// batch is exact. Otherwise the position stops before an unsettled record that was nacked or is still in an
     /// upstream step. With [parts](Delivery::split), [keyed batches](crate::Batches::group_by) or
     /// [`process_chunks`](crate::TryChunksTimeout::process_chunks), it stops before any record that is neither settled
-    /// nor whole in this batch. So it may lie before rows of this batch, which a restart then repeats, or be missing.
-    /// **Write the rows even then.** If you acknowledge such a batch without having looked at its deliveries, they are
+    /// nor entirely in this batch.
+    ///
+    /// The position may therefore be missing, or lie before some rows of this batch, which a restart then repeats.
+    /// **Write the rows even then.** If you acknowledge such a batch without having accessed its deliveries, they are
     /// nacked and the subscription ends with [`KinesisError::Invalid`].
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
@@ -167,13 +179,14 @@ impl<T> Batch<T> {
         found.collect()
     }
 
-    /// The deliveries that a sink with this position does not hold yet. Read the position in the transaction that
-    /// writes them: a transaction whose outcome you never learned may have taken effect, and this leaves its records
-    /// out.
+    /// Returns the deliveries that are not yet in a sink whose position is `stored`.
     ///
-    /// A handler of [`in_order`](crate::Process::in_order) that stores the position of a batch has to fail all of the
-    /// batch or none. If `stored` covers a record that it has failed alone, this returns the whole retry, and the
-    /// subscription ends with [`Invalid`](KinesisError::Invalid).
+    /// Read that position in the same transaction that writes the deliveries. An earlier transaction whose outcome you
+    /// never learned may have taken effect, and this method then leaves its records out.
+    ///
+    /// An [`in_order`](crate::Process::in_order) handler that stores the position of a batch must fail either the whole
+    /// batch or none of it. If `stored` covers a record that the handler has failed individually, this method returns
+    /// the whole retried batch, and the subscription ends with [`Invalid`](KinesisError::Invalid).
     ///
     /// ```
     /// # use kinesis_stream::{Batch, SinkPosition};
@@ -190,7 +203,8 @@ impl<T> Batch<T> {
         self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.unchecked_position())))
     }
 
-    /// Whether the sink has stored a position beyond a record that it did not write. That ends the subscription.
+    /// Returns `true` if this batch retries a record that the handler failed individually, although `stored` already
+    /// covers that record. A restart would skip the record, so this also ends the subscription with an error.
     fn check_skipped_failure(&self, stored: Option<&SinkPosition>) -> bool {
         let Some(first) = self.deliveries.first().filter(|first| first.stage() == ResequenceStage::SINK) else {
             return false;
@@ -215,8 +229,9 @@ impl<T> Batch<T> {
         self.into_iter().map(|delivery| delivery.map(&mut map)).collect()
     }
 
-    /// Decodes every payload, as [`Delivery::try_map`] does. Returns the batch of those that were decoded, and one
-    /// error for each of the others, both in their order. You still have to settle the deliveries in the errors.
+    /// Decodes every payload, as [`Delivery::try_map`] does. Returns a batch of the decoded deliveries, and an error
+    /// for each delivery that failed, both in their original order. You still have to settle the deliveries in the
+    /// errors.
     ///
     /// ```
     /// # use kinesis_stream::{Batch, TryMapError};
@@ -238,7 +253,8 @@ impl<T> Batch<T> {
         (mapped, failed)
     }
 
-    /// Keeps the first `n` here and returns the rest, which is empty if there are no more than `n`.
+    /// Keeps the first `n` deliveries in this batch and returns the rest. The returned batch is empty if there are no
+    /// more than `n` deliveries.
     pub fn split_off(&mut self, n: usize) -> Self {
         let n = n.min(self.len());
         Self::from_deliveries(self.deliveries.split_off(n))
@@ -250,22 +266,22 @@ impl<T> Batch<T> {
     /// # Errors
     ///
     /// Returns the error of [`Delivery::commit`] for the first shard whose write keeps failing. All records stay
-    /// settled, and the library keeps writing. [`KinesisError::Invalid`] if the batch cannot have been written: see
-    /// [`sink_positions`](Self::sink_positions).
+    /// settled, and the library keeps retrying the write. Returns [`KinesisError::Invalid`] if the batch cannot have
+    /// been written: see [`sink_positions`](Self::sink_positions).
     ///
     /// # Cancel safety
     ///
-    /// Once the future was polled, all deliveries are settled and their checkpoints will be written. A future that was
-    /// never polled drops the batch.
+    /// Once the future has been polled, all deliveries are settled and their checkpoints will be written. Dropping the
+    /// future before its first poll drops the batch.
     pub async fn commit(self) -> Result<Commit, KinesisError> {
         commit_all(self.check_before_ack()?.deliveries).await
     }
 
-    /// Settles the first `n`, as [`commit`](Self::commit) does, and nacks the rest, as [`nack`](Self::nack) does. Use
-    /// this when your sink writes in order and stops at the first failure.
+    /// Settles the first `n` deliveries, as [`commit`](Self::commit) does, and nacks the rest, as [`nack`](Self::nack)
+    /// does. Use this when your sink writes in order and stops at the first failure.
     ///
-    /// The result is the commit of the first `n`. It is [`Commit::Deferred`] if the rest holds a redelivered record
-    /// that precedes them in its shard.
+    /// Returns the result of committing the first `n` deliveries. That is [`Commit::Deferred`] if the rest includes a
+    /// redelivered record that precedes them in its shard.
     ///
     /// # Errors
     ///
@@ -275,14 +291,15 @@ impl<T> Batch<T> {
     ///
     /// This method is as cancel safe as [`commit`](Self::commit). The first poll nacks the rest.
     pub async fn commit_first(mut self, n: usize) -> Result<Commit, KinesisError> {
-        // The first record of the rest is the one that has failed, so this is no failure of a whole batch.
+        // Only the first record of the rest has failed, so nack individually. `Batch::nack` would log a failure of the
+        // whole range.
         self.split_off(n).into_iter().for_each(Delivery::nack);
         self.commit().await
     }
 
     /// Nacks the deliveries for which `failed` returns true, as [`nack`](Self::nack) does, and settles all others, as
-    /// [`commit`](Self::commit) does. `failed` gets the index of a delivery in the batch, and the delivery. Use this
-    /// when your sink returns a result for each record.
+    /// [`commit`](Self::commit) does. `failed` receives each delivery and its index in the batch. Use this when your
+    /// sink returns a result for each record.
     ///
     /// A failed record holds the checkpoint of its shard back until it is settled. If it precedes other records of its
     /// shard, the result is therefore [`Commit::Deferred`].
@@ -323,9 +340,8 @@ impl<T> Batch<T> {
     }
 
     /// [Rejects](Delivery::reject) the deliveries for which `reason` returns a reason, and settles all others, as
-    /// [`commit`](Self::commit) does. `reason` gets the index of a delivery in the batch, and the delivery. Use this
-    /// when another attempt does not help the records that failed. If it helps some of them, settle the deliveries one
-    /// by one.
+    /// [`commit`](Self::commit) does. `reason` receives each delivery and its index in the batch. Use this when a retry
+    /// would not help the records that failed. If it would help some of them, settle the deliveries individually.
     ///
     /// A rejected record holds the checkpoint of its shard back until its dead letter is written or its error yielded.
     /// If it precedes other records of its shard, the result is therefore [`Commit::Deferred`].
@@ -364,7 +380,7 @@ impl<T> Batch<T> {
         commit_all(done).await
     }
 
-    /// Settles all without waiting, as [`Delivery::ack`] does.
+    /// Settles all deliveries without waiting for the checkpoint, as [`Delivery::ack`] does.
     pub fn ack(self) {
         ack_all(self.check_before_ack().unwrap_or_default().deliveries);
     }
@@ -375,8 +391,8 @@ impl<T> Batch<T> {
         self.into_iter().for_each(Delivery::nack);
     }
 
-    /// Nacks all deliveries for one reason, as [`Delivery::nack_because`] does. The log names the range of the records,
-    /// since any of them may be the cause.
+    /// Nacks all deliveries with the same reason, as [`Delivery::nack_because`] does. The log shows the whole range of
+    /// records, since any of them may be the cause.
     pub fn nack_because(mut self, reason: impl Display) {
         let reason = NackReason::from_message(reason);
         report_batch_nack(&mut self.deliveries, &reason);
@@ -390,13 +406,13 @@ impl<T> Batch<T> {
         self.into_iter().for_each(|delivery| delivery.unavailable(&reason));
     }
 
-    /// Nacks all deliveries with this pause, as [`Delivery::nack_after`] does.
+    /// Nacks all deliveries and redelivers them after `pause`, as [`Delivery::nack_after`] does.
     pub fn nack_after(mut self, pause: Duration) {
         report_batch_nack(&mut self.deliveries, &NackReason::Nacked);
         self.into_iter().for_each(|delivery| delivery.nack_after(pause));
     }
 
-    /// Gives all up at once for one reason, as [`Delivery::reject`] does.
+    /// Rejects all deliveries with the same reason and without another attempt, as [`Delivery::reject`] does.
     pub fn reject(self, reason: impl Display) {
         let reason = NackReason::from_message(reason);
         self.into_iter().for_each(|delivery| delivery.reject(&reason));

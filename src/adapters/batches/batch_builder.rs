@@ -1,15 +1,15 @@
-//! Which batch a record goes into, and when a batch is done. Bookkeeping only: it reads the clock and waits for
-//! nothing.
+//! Decides which batch a record goes into, and when a batch is ready. This is only bookkeeping: it reads the clock, but
+//! never waits.
 //!
-//! **Batches by shard are filled in parallel,** each with a deadline. Closing a batch whenever the shard changes would
-//! make one batch of each small page of many quiet shards. Batches go out in the order of their first records, so a
-//! busy shard keeps no quiet one waiting.
+//! **Per-shard batches fill concurrently,** each with its own deadline. If a batch closed whenever the shard changed,
+//! many quiet shards would produce a batch for every small page. Batches are yielded in the order of their first
+//! records, so a busy shard cannot starve a quiet shard.
 //!
-//! **A batch grows until it is taken,** also past its deadline. A full one applies backpressure to its shard, so that
-//! the next records stay in their pages (B1).
+//! **A batch grows until it is taken,** even past its deadline. A full batch applies backpressure to its shard, so that
+//! further records stay in their pages (B1).
 //!
-//! **A sink that stores positions gets whole records in their order** (Z4). So a batch for it ends between two records,
-//! and at each change of key.
+//! **A sink that stores positions receives whole records in shard order** (Z4). Its batches therefore end only between
+//! two records, and also end at each change of key.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -27,26 +27,27 @@ use crate::{
     },
 };
 
-/// After this many small batches that a change of key has ended, a warning says so.
+/// The number of small batches ended by a change of key after which a warning is logged. A batch is small if it has at
+/// most a tenth of the batch size.
 const SMALL_GROUPS_WARN_THRESHOLD: u64 = 20;
 
 /// Whether a batch may hold records of several shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Grouping {
     Mixed,
-    /// Records of one shard and one generation of it, so all under one lease.
+    /// Each batch holds records from one generation of one shard, so they all share a lease.
     ByShard,
 }
 
-/// A batch that nobody has taken. It holds at least one record.
+/// A batch that has not been taken yet. It holds at least one record.
 #[derive(Debug)]
 struct WaitingBatch<T> {
     opened_at: Instant,
-    /// A bounded read stays open until its last records are in a batch that was yielded.
+    /// The records. Their hold keeps a bounded read open until the batch is yielded.
     buffered: Buffered<Vec<Delivery<T>>>,
     key: Option<KeyHash>,
     weight: usize,
-    /// The batch takes no more records.
+    /// Whether the batch accepts no more records.
     is_closed: bool,
 }
 
@@ -59,12 +60,15 @@ impl<T> WaitingBatch<T> {
         self.buffered.records.len()
     }
 
-    /// The shards of the batch: one handle for each run of records of a shard.
+    /// Returns a shard handle for each run of consecutive records from the same shard. A shard can appear more than
+    /// once.
     fn shards(&self) -> impl Iterator<Item = &ShardHandle> {
         let runs = self.buffered.records.chunk_by(|one, next| one.handle().shares_shard(next.handle()));
         runs.map(|run| run[0].handle())
     }
 
+    /// Closes the batch to further records, and applies backpressure to the shard of its first record until the batch
+    /// is taken.
     fn close(&mut self, stopped: &StoppedShards) {
         self.is_closed = true;
         self.buffered.hold.stop_shard(self.buffered.records[0].handle(), stopped);
@@ -78,39 +82,43 @@ impl<T> WaitingBatch<T> {
         flush.any() && self.shards().any(|shard| flush.includes(shard))
     }
 
-    /// Whether a bound, a hand-over, the end of a shard or the end of the stream waits for its records.
+    /// Returns whether the batch should be yielded early because something is waiting for its records:
+    /// `max_buffered_bytes` is reached, a bounded read is about to end, or a shard is ending or being handed over.
+    ///
+    /// The shards are only checked if `max_wait` is long, because a short wait ends soon anyway.
     fn is_awaited(&self, max_wait: Duration) -> bool {
         self.buffered.hold.blocks_subscription()
             || max_wait > ASSIGNMENT_RECHECK && self.shards().any(|shard| shard.assignment() != Assignment::Active)
     }
 }
 
-/// What the source of the records does, which decides whether an unfinished batch goes out.
+/// The state of the source stream, which determines whether an unfinished batch is yielded.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum BatchSourceStatus {
     /// The source may have more records ready.
     Active,
-    /// The source has no record now. The subscriptions that made these requests wait for the outcomes of their
-    /// deliveries.
+    /// The source has no record ready. Holds the flush requests of subscriptions that are waiting for the outcomes of
+    /// their deliveries.
     Idle(FlushRequests),
     Ended,
 }
 
-/// The batches that are being filled, or wait to be taken.
+/// Holds the batches that are being filled or waiting to be taken.
 #[derive(Debug)]
 pub(super) struct BatchBuilder<T> {
     pub(super) size: usize,
     pub(super) max_wait: Duration,
     pub(super) grouping: Grouping,
-    /// The most weight of a batch.
+    /// The maximum weight of a batch, and the user's function that weighs a delivery.
     pub(super) weight_limit: Option<(usize, DeliveryFn<T, usize>)>,
-    /// The most open batches.
+    /// The maximum number of open batches, and the user's function that returns a delivery's key.
     pub(super) group_by: Option<(usize, DeliveryFn<T, KeyHash>)>,
-    /// In the order of their first records, so also in the order in which they are due.
+    /// The batches, ordered by the arrival of their first records, and therefore also by deadline.
     waiting: VecDeque<WaitingBatch<T>>,
-    /// The index of the batch that got the last record.
+    /// The index in `waiting` of the batch that received the most recent record. It may be stale once a batch is
+    /// removed.
     last_index: usize,
-    /// How many batches have ended small, at a change of key.
+    /// The number of small batches that were ended by a change of key.
     small_groups: u64,
     stopped: StoppedShards,
 }
@@ -130,10 +138,10 @@ impl<T> BatchBuilder<T> {
         }
     }
 
-    /// Adds a record or a part. True if that closes a batch.
+    /// Adds a record or a part to its batch. Returns `true` if that closed a batch.
     #[inline]
     pub(super) fn add(&mut self, delivery: Delivery<T>) -> bool {
-        // Most records follow one of their page, and nothing is measured.
+        // Fast path: most records follow another record from the same page, and need no key or weight.
         if !self.runs_user_code()
             && let Some(waiting) = self.waiting.get_mut(self.last_index).filter(|waiting| waiting.len() + 1 < self.size)
             && let Some(last) = waiting.buffered.records.last()
@@ -146,6 +154,8 @@ impl<T> BatchBuilder<T> {
         self.add_slow_path(delivery)
     }
 
+    /// Adds a delivery after computing its key and weight and selecting its batch. Returns `true` if that closed a
+    /// batch. If the user's key or weight function panics, the delivery is nacked instead.
     fn add_slow_path(&mut self, mut delivery: Delivery<T>) -> bool {
         let (key, weight) = match self.key_and_weight(&delivery) {
             Ok(measures) => measures,
@@ -162,7 +172,10 @@ impl<T> BatchBuilder<T> {
         self.add_weight(weight) || closed_other
     }
 
-    /// Adds the parts of a record. For a sink that stores positions, they stay together as far as their keys allow.
+    /// Adds all parts of one record. Returns `true` if that closed a batch.
+    ///
+    /// For a sink that stores positions, the parts with the same key go into the same batch, even if they exceed its
+    /// limits.
     pub(super) fn add_parts(&mut self, mut parts: Vec<Delivery<T>>) -> bool {
         if parts.first().is_none_or(|first| first.stage() != ResequenceStage::SINK) {
             return parts.into_iter().map(|part| self.add(part)).filter(|closed_batch| *closed_batch).count() > 0;
@@ -198,6 +211,8 @@ impl<T> BatchBuilder<T> {
         closed_batch
     }
 
+    /// Calls the user's key and weight functions. The key is `None` without `group_by`, and the weight is 0 without a
+    /// weight limit.
     fn key_and_weight(&self, delivery: &Delivery<T>) -> Result<(Option<KeyHash>, usize), CaughtPanic> {
         let weight = self.weight_limit.as_ref().map_or(Ok(0), |(_, weigh)| weigh.call(delivery))?;
         let key = self.group_by.as_ref().map(|(_, key)| key.call(delivery)).transpose()?;
@@ -208,7 +223,8 @@ impl<T> BatchBuilder<T> {
         self.weight_limit.as_ref().map_or(usize::MAX, |(limit, _)| *limit)
     }
 
-    /// Makes `last` the batch for this many deliveries, of which this is the first. True if that closes another one.
+    /// Points `last_index` at a batch that can take `len` deliveries with this `key` and total `weight`, and opens a
+    /// new batch if necessary. `first` is the first of these deliveries. Returns `true` if that closed another batch.
     fn select_batch(&mut self, first: &Delivery<T>, key: Option<KeyHash>, len: usize, weight: usize) -> bool {
         let fits = |waiting: &WaitingBatch<T>| {
             waiting.key == key
@@ -225,7 +241,8 @@ impl<T> BatchBuilder<T> {
         }
     }
 
-    /// Begins a batch, and closes the one that it displaces. True if there is one.
+    /// Opens a new batch for `first`. Closes `candidate`, the open batch that could not take the record, or else the
+    /// oldest open batch if `max_groups` is reached. Returns `true` if a batch was closed.
     fn open_batch(&mut self, first: &Delivery<T>, key: Option<KeyHash>, candidate: Option<usize>) -> bool {
         if candidate.is_some_and(|index| self.waiting[index].key != key && self.waiting[index].len() <= self.size / 10)
         {
@@ -243,7 +260,8 @@ impl<T> BatchBuilder<T> {
         displaced.is_some()
     }
 
-    /// Adds weight to the batch that got the last record. True if it is full.
+    /// Adds `weight` to the batch at `last_index`, and closes that batch if it has reached its size or weight limit.
+    /// Returns whether the batch is closed.
     fn add_weight(&mut self, weight: usize) -> bool {
         let max_weight = self.max_weight();
         let waiting = &mut self.waiting[self.last_index];
@@ -254,19 +272,21 @@ impl<T> BatchBuilder<T> {
         waiting.is_closed
     }
 
-    /// Lets a shard deliver up to its bounds although it has full batches: the sink waits for something else (Z4).
+    /// Lets the shard with this serial number deliver up to its bounds although it has full batches. Used while the
+    /// sink waits for earlier records that are held elsewhere (Z4).
     pub(super) fn lift_backpressure(&mut self, shard: usize) {
         for waiting in self.waiting.iter_mut().filter(|waiting| waiting.first().handle().key().shard == shard) {
             waiting.buffered.hold.lift_backpressure();
         }
     }
 
-    /// Whether adding a record runs code of the user, which may take any time.
+    /// Returns whether adding a record calls a key or weight function of the user, which may take arbitrarily long.
     pub(super) fn runs_user_code(&self) -> bool {
         self.weight_limit.is_some() || self.group_by.is_some()
     }
 
-    /// The oldest open batch, if there is no room for another one.
+    /// Returns the index of the oldest open batch if `max_groups` batches are already open, and logs a warning in that
+    /// case.
     fn batch_to_evict(&self) -> Option<usize> {
         let (max_groups, _) = self.group_by.as_ref()?;
         let mut open = self.waiting.iter().enumerate().filter(|(_, waiting)| !waiting.is_closed);
@@ -275,17 +295,18 @@ impl<T> BatchBuilder<T> {
         Some(index)
     }
 
-    /// Whether a closed batch can be taken. `is_free` gets the first record of a batch.
+    /// Returns whether any closed batch can be taken. `is_free` receives the first record of a batch, and returns
+    /// whether the caller can accept that batch.
     pub(super) fn has_closed(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
         self.waiting.iter().any(|waiting| waiting.is_closed && is_free(waiting.first()))
     }
 
-    /// How many closed batches can be taken.
+    /// Returns the number of closed batches whose first record satisfies `is_free`.
     pub(super) fn closed_count(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> usize {
         self.waiting.iter().filter(|waiting| waiting.is_closed && is_free(waiting.first())).count()
     }
 
-    /// The first free batch that is to go out now.
+    /// Removes and returns the oldest batch that is ready to be yielded and whose first record satisfies `is_free`.
     pub(super) fn take_ready(
         &mut self,
         source_status: BatchSourceStatus,
@@ -305,27 +326,34 @@ impl<T> BatchBuilder<T> {
         self.waiting.remove(index).map(|mut waiting| Batch::from_deliveries(waiting.buffered.take()))
     }
 
-    /// When the first free batch is due. None if there is none, or if it waits without a limit.
+    /// Returns the deadline of the oldest batch whose first record satisfies `is_free`. Returns `None` if there is no
+    /// such batch, or if `max_wait` is so long that the deadline overflows.
     pub(super) fn next_deadline(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> Option<Instant> {
         self.waiting.iter().find(|waiting| is_free(waiting.first()))?.opened_at.checked_add(self.max_wait)
     }
 
-    /// A shard of the batch that got the last record, or of a later one if that was taken.
+    /// Returns the shard of the first record in the batch at `last_index`. That is the batch that received the most
+    /// recent record, or a later batch if a batch has been taken since.
     pub(super) fn last_shard(&self) -> Option<&ShardHandle> {
         self.waiting.get(self.last_index).map(|waiting| waiting.first().handle())
     }
 
-    /// How many batches the builder holds.
+    /// Returns the number of batches, open or closed.
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Nacks the batches whose shard `which` chooses: no handler has seen them.
+    /// Drops the batches whose first record's shard satisfies `predicate`. That nacks their records without using an
+    /// attempt, since no handler has seen them.
     pub(super) fn nack_matching(&mut self, predicate: impl Fn(&ShardHandle) -> bool) {
         self.waiting.retain(|waiting| !predicate(waiting.first().handle()));
     }
 
-    /// The index of the batch for this record. Records come in runs of one shard, so it tries the last one first.
+    /// Returns the index of the open batch that this delivery belongs to, ignoring size and weight. Records arrive in
+    /// runs from the same shard, so the most recently used batch is tried first.
+    ///
+    /// For a sink that stores positions, an open batch matches whatever its key, so that the caller closes it when the
+    /// key changes.
     fn find_open_batch(&self, delivery: &Delivery<T>, key: Option<KeyHash>) -> Option<usize> {
         let accepts = |waiting: &WaitingBatch<T>| {
             !waiting.is_closed

@@ -1,7 +1,7 @@
-//! The chunks that wait for a call, and the polling of the source while a call runs (B15).
+//! Queues the chunks that are waiting for a call, and keeps polling the source while a call runs (B15).
 //!
-//! The items can be of any type, so the buffer cannot nack them. It drops them under [`cancel_calls`] instead, where
-//! the drop of a delivery is no ack.
+//! The items can be of any type, so the buffer cannot nack them. Instead it drops them inside [`cancel_calls`], where
+//! dropping a delivery never acknowledges it.
 
 use std::{
     collections::VecDeque,
@@ -18,14 +18,16 @@ use crate::{
     util::yielding::YieldPoint,
 };
 
-/// The input side of a step that makes one call for each chunk. The step owns the source, and keeps it after its end
-/// and after an error, because dropping a subscription releases its leases.
+/// The input side of a step that makes one call for each chunk.
+///
+/// The step owns the source, and keeps it even after it has ended or failed, because dropping a subscription releases
+/// its leases.
 pub(in crate::adapters) struct ChunkBuffer<T, E> {
     pub(in crate::adapters) input: StepInput,
     is_busy: bool,
     full_chunks: VecDeque<Vec<T>>,
     open_chunk: OpenChunk<T>,
-    /// The first error of the source, and what has come after it.
+    /// The first error from the source, and the items that arrived after it.
     failure: Option<(E, Vec<Result<T, E>>)>,
 }
 
@@ -42,7 +44,7 @@ impl<T, E> ChunkBuffer<T, E> {
         }
     }
 
-    /// How long a chunk waits for more items.
+    /// Returns how long a chunk waits for more items.
     pub(in crate::adapters) fn timeout(&self) -> Duration {
         self.open_chunk.timeout
     }
@@ -51,14 +53,16 @@ impl<T, E> ChunkBuffer<T, E> {
         self.failure.is_some()
     }
 
-    /// Notes whether the step is still working on earlier items. Call this before [`poll_fill`](Self::poll_fill).
+    /// Sets whether the step is still working on earlier items. Call this before [`poll_fill`](Self::poll_fill).
     pub(in crate::adapters) fn set_busy(&mut self, is_busy: bool) {
         self.is_busy = is_busy;
-        // A bounded read that is polled during a slow call would end before the call can nack (B6).
+        // A bounded read that is polled during a slow call would otherwise end before the call can nack its records
+        // (B6).
         self.input.keep_reads_open(is_busy);
     }
 
-    /// Takes the items that the source has ready. Pending only to yield to other tasks.
+    /// Moves all ready items from the source into the buffer. Returns `Pending` only to yield to other tasks, not when
+    /// the source has no item ready.
     #[inline]
     pub(in crate::adapters) fn poll_fill<S: Stream>(
         &mut self,
@@ -79,7 +83,8 @@ impl<T, E> ChunkBuffer<T, E> {
         Poll::Ready(())
     }
 
-    /// The next chunk. None once the source has ended or failed, and every earlier item was in a chunk.
+    /// Polls for the next chunk that is full or due. Returns `None` once the source has ended or failed, and all
+    /// earlier items have been returned.
     pub(in crate::adapters) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<T>>> {
         match self.full_chunks.pop_front() {
             Some(full) => Poll::Ready(Some(full)),
@@ -88,23 +93,23 @@ impl<T, E> ChunkBuffer<T, E> {
         }
     }
 
-    /// Adds an item behind the waiting items.
+    /// Appends an item to the open chunk, and queues the chunk if that fills it.
     #[inline]
     pub(in crate::adapters) fn push(&mut self, item: T) {
         self.full_chunks.extend(self.open_chunk.add(item));
     }
 
-    /// Makes the open chunk due now.
+    /// Makes the open chunk due immediately.
     pub(in crate::adapters) fn flush(&mut self) {
         self.open_chunk.request_flush();
     }
 
-    /// Whether a chunk is only waiting for its call.
+    /// Returns whether a chunk is full or flushed, and only waiting for its call.
     pub(in crate::adapters) fn has_ready_chunk(&self) -> bool {
         !self.full_chunks.is_empty() || self.open_chunk.is_flush_requested
     }
 
-    /// Puts items back before the waiting items, in chunks of their own.
+    /// Puts items back in front of the waiting items, as separate chunks of at most the chunk size.
     pub(in crate::adapters) fn push_front(&mut self, mut items: Vec<T>) {
         while !items.is_empty() {
             let last_chunk = items.split_off(items.len().saturating_sub(self.open_chunk.max_items));
@@ -112,24 +117,26 @@ impl<T, E> ChunkBuffer<T, E> {
         }
     }
 
-    /// Lets `remove` take items out of each waiting chunk.
+    /// Calls `remove` on each waiting chunk, including the open chunk, and discards the chunks that become empty.
     pub(in crate::adapters) fn remove_items(&mut self, mut remove: impl FnMut(&mut Vec<T>)) {
         self.full_chunks.iter_mut().for_each(&mut remove);
         self.full_chunks.retain(|chunk| !chunk.is_empty());
         self.open_chunk.remove_items(remove);
     }
 
-    /// The first error of the source, if there was one.
+    /// Takes the first error from the source, if there was any, and drops the items that arrived after it without
+    /// acknowledging them.
     pub(in crate::adapters) fn take_failure(&mut self) -> Result<(), E> {
         let Some((error, later)) = self.failure.take() else { return Ok(()) };
         cancel_calls(|| drop(later));
         Err(error)
     }
 
-    /// Drops the source, runs `drop_call`, and drops the waiting items. That acknowledges nothing.
+    /// Drops the source, runs `drop_call` to cancel the running call, and drops the waiting items. No record is
+    /// acknowledged by this.
     pub(in crate::adapters) fn cancel<S>(&mut self, mut source: Pin<&mut Option<S>>, drop_call: impl FnOnce()) {
         cancel_calls(|| {
-            // The subscription closes first, so that a panic uses no attempt of the waiting records.
+            // Close the subscription first, so that a panic does not use an attempt of the waiting records.
             source.set(None);
             drop_call();
             self.full_chunks.clear();
@@ -140,7 +147,8 @@ impl<T, E> ChunkBuffer<T, E> {
         self.input.watch_chunk_call(None);
     }
 
-    /// The next item of the source, if it has one ready and the step takes it.
+    /// Polls the source once, and asks it to hold back if a full chunk is waiting or an error has occurred. Returns
+    /// `None` if no item is ready, the source has ended, or the source should not be polled at the moment.
     #[inline]
     fn next_ready_item<S: Stream>(&mut self, source: Pin<&mut Option<S>>, cx: &mut Context<'_>) -> Option<S::Item> {
         let has_failed = self.has_failed();
@@ -150,7 +158,8 @@ impl<T, E> ChunkBuffer<T, E> {
         }
         let source = source.as_pin_mut()?;
         let mut poll = |source: Pin<&mut S>| self.input.poll(holds_back, cx, |cx| source.poll_next(cx));
-        // Under `ack_on_drop()`, each further lookup that fails at a `?` would acknowledge its record.
+        // After an error, poll inside `cancel_calls`. Otherwise, under `ack_on_drop()`, every further upstream lookup
+        // that returns early with `?` would acknowledge its record.
         let polled = if has_failed { cancel_calls(|| poll(source)) } else { poll(source) };
         let Poll::Ready(next) = polled else { return None };
         if next.is_none() {
@@ -159,7 +168,9 @@ impl<T, E> ChunkBuffer<T, E> {
         next
     }
 
-    /// Whether to poll the source although the step wants no new record: its calls may hold what a write needs (B11).
+    /// Returns whether to keep polling the source although the step needs no new records. Upstream calls may hold a
+    /// resource, such as a connection, that the running write needs (B11). Polling stops at `MAX_WAITING_ITEMS` surplus
+    /// items.
     fn should_drive_upstream(&self) -> bool {
         let after_error = self.failure.as_ref().map_or(0, |(_, later)| later.len());
         let waiting =
@@ -169,15 +180,19 @@ impl<T, E> ChunkBuffer<T, E> {
         (self.is_busy || awaits_parts) && after_next_chunk.saturating_add(after_error) < MAX_WAITING_ITEMS
     }
 
+    /// Stores an item from the source. Items go into the open chunk until the first error, and later items are kept
+    /// with that error and get no call. The exception is the parts that the error overtook in `split_each`.
     #[inline]
     fn accept<S>(&mut self, item: Result<T, E>, mut source: Pin<&mut Option<S>>) {
         match (item, &mut self.failure) {
             (Ok(item), None) => self.push(item),
             (Err(error), None) => self.failure = Some((error, Vec::new())),
-            // These parts precede the error in their shard. Without them, each start would end at that error (B11).
+            // These parts precede the error in their shard. Unless they are written, every restart would end at the
+            // same error (B11).
             (Ok(part), Some((_, later))) if later.is_empty() && self.input.has_overtaken_parts() => self.push(part),
             (item, Some((_, later))) => {
-                // Nothing holds back behind a channel, and each further error may have settled a record (A2, A7).
+                // A subscription behind a channel cannot be held back, and each further error may have settled a record
+                // (A2, A7). So drop the source at the second error.
                 if item.is_err() && self.input.may_be_channel {
                     cancel_calls(|| source.set(None));
                 }

@@ -1,8 +1,8 @@
-//! When the open chunk goes out early, because a shard is waiting for its records (B16).
+//! Decides when to flush the open chunk early because a shard is waiting for its records (B16).
 //!
-//! The items of a chunk can be of any type, so the chunk does not know whether it has records of the waiting shard.
-//! They may still be in a lookup, or in a running write. So a flush is repeated: at a fixed interval while a shard
-//! drains, and with a backoff while a blocked shard makes no progress.
+//! The items of a chunk can be of any type, so it is unknown whether the chunk contains the waiting shard's records.
+//! They may still be in an upstream lookup, or in a running write. Flushes are therefore repeated: at a fixed interval
+//! while a shard drains, and with a backoff while a blocked shard makes no progress.
 
 use std::mem;
 
@@ -10,83 +10,87 @@ use tokio::time::{Duration, Instant};
 
 use crate::delivery::step::{ChunkFit, ShardWait, StepInput};
 
-/// How often a drain flushes within `drain_timeout`, at most. One flush would miss the lookups that are still running,
-/// and one for each of their results would flood the sink with tiny writes.
+/// The maximum number of flushes within one `drain_timeout`. A single flush would miss the lookups that are still
+/// running, and a flush for each lookup result would flood the sink with tiny writes.
 const FLUSHES_PER_DRAIN: u32 = 20;
 
-/// A chunk that gets no item for this long has stopped filling. A shard with a backlog is read every 200 ms.
+/// A chunk that receives no item for this long is considered to have stopped filling. A shard with a backlog is read
+/// every 200 ms.
 const IDLE_TIME: Duration = Duration::from_millis(250);
 
 /// How long a blocked shard waits before a flush. Other shards may fill the chunk meanwhile, or earlier steps may
 /// settle the records of the shard.
 const MAX_FILL_TIME: Duration = Duration::from_secs(1);
 
-/// How long a chunk that seems too short to unblock a shard must get no item, while the shard makes no progress. The
-/// shard may be waiting for a slow lookup or write instead.
+/// The delay before flushing a chunk that seems too short to unblock a shard. For this long, the chunk must receive no
+/// item and the shard must make no progress. The shard may be waiting for a slow lookup or write, and not for the
+/// chunk.
 const LONG_IDLE_TIME: Duration = Duration::from_secs(10);
 
-/// The factor by which the wait of a blocked shard grows with each chunk that has not helped it.
+/// The factor by which a blocked shard's wait grows with each chunk that failed to unblock it.
 const BACKOFF_FACTOR: u32 = 4;
 
-/// The times that decide whether the open chunk goes out for a blocked shard.
+/// The timestamps that determine when the open chunk is flushed for a blocked shard.
 #[derive(Clone, Copy, Debug)]
 struct ChunkTimes {
     first_item_at: Instant,
     last_item_at: Instant,
     previous_chunk_at: Option<Instant>,
-    /// The previous chunk went out for a blocked shard too.
+    /// Whether the previous chunk was also flushed for a blocked shard.
     follows_flush: bool,
 }
 
 impl ChunkTimes {
-    /// No blocked shard makes the chunk go out before this time.
+    /// Returns the earliest time at which any blocked shard could cause a flush.
     fn earliest_flush(self) -> Instant {
         (self.last_item_at + IDLE_TIME).min(self.first_item_at + MAX_FILL_TIME)
     }
 
-    /// When the chunk goes out for this blocked shard.
+    /// Returns when to flush the chunk for the blocked shard that `wait` describes.
     fn flush_time_for(self, wait: ShardWait) -> Instant {
         let blocked_at = wait.since;
         let fill_deadline = self.first_item_at.max(blocked_at) + MAX_FILL_TIME;
         let flush_at = match wait.fit {
-            // A small bound would otherwise limit its shard to one chunk a second.
+            // Flush as soon as the chunk is idle. Otherwise a small `max_in_flight` would limit the shard to one chunk
+            // a second.
             ChunkFit::Enough if self.follows_flush => fill_deadline.min(self.last_item_at + IDLE_TIME),
             ChunkFit::Enough => fill_deadline,
             ChunkFit::TooFew => self.last_item_at.max(blocked_at) + LONG_IDLE_TIME,
         };
         let Some(previous) = self.previous_chunk_at.filter(|previous| *previous >= blocked_at) else { return flush_at };
-        // The previous chunk has not helped, so the shard may be stuck on a record that fails or hangs.
+        // The previous chunk did not unblock the shard, which may be stuck on a record that fails or hangs. Back off.
         let waited = (previous - blocked_at).max(MAX_FILL_TIME);
         flush_at.max(blocked_at + waited * BACKOFF_FACTOR)
     }
 }
 
-/// What one step remembers of its chunks to time the next flush.
+/// The state that a step keeps between chunks in order to time the next flush.
 #[derive(Debug, Default)]
 pub(super) struct FlushSchedule {
     previous_chunk_at: Option<Instant>,
-    /// Whether the previous chunk went out for a blocked shard, and whether the open chunk is going to.
+    /// Whether the previous chunk was flushed for a blocked shard. `is_flushing` is the same for the open chunk.
     was_previous_flushed: bool,
     is_flushing: bool,
     /// The `drain_timeout`, if a shard was draining at the last check of the open chunk.
     drain_timeout: Option<Duration>,
-    /// Set if the previous chunk went out during a drain.
+    /// The earliest time of the next flush for a drain. Set if the previous chunk was taken during a drain.
     next_drain_flush: Option<Instant>,
-    /// The length of the open chunk, and when it was first seen. That spares each item a reading of the clock.
+    /// The length of the open chunk, and when that length was first seen. This avoids reading the clock for every item.
     last_growth: Option<(usize, Instant)>,
-    /// Looking at the blocked shards takes the lock of each, so it does not happen at every poll.
+    /// When to scan the blocked shards next. A scan locks each of these shards, so it does not happen at every poll.
     next_scan: Option<Instant>,
 }
 
 impl FlushSchedule {
-    /// Returns when the open chunk goes out for a drain with this timeout. Returns `None` if no shard is draining.
+    /// Returns when to flush the open chunk for a draining shard. `drain_timeout` is `None` if no shard is draining,
+    /// and the result is then `None` too.
     pub(super) fn check_drain(&mut self, drain_timeout: Option<Duration>, now: Instant) -> Option<Instant> {
         self.drain_timeout = drain_timeout;
         drain_timeout.map(|_| self.next_drain_flush.unwrap_or(now))
     }
 
-    /// Returns `now` if the open chunk has to go out for a blocked shard, or else the time of the next check. Returns
-    /// `None` if no shard is blocked.
+    /// Returns `now` if the open chunk, which has `len` items, has to be flushed for a blocked shard, or else the time
+    /// of the next check. Returns `None` if no shard is blocked.
     pub(super) fn check_blocked(
         &mut self,
         len: usize,
@@ -117,7 +121,7 @@ impl FlushSchedule {
         self.next_scan
     }
 
-    /// Notes that a chunk has gone out, for whatever reason.
+    /// Records that the open chunk was taken, for whatever reason, and schedules the next flush of an ongoing drain.
     pub(super) fn on_chunk_taken(&mut self, now: Instant) {
         self.previous_chunk_at = Some(now);
         self.was_previous_flushed = mem::take(&mut self.is_flushing);

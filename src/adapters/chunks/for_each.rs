@@ -1,4 +1,4 @@
-//! Calls a function for one chunk at a time, while the steps before it run on (B15).
+//! Futures that call a function for one chunk at a time, and keep polling the upstream steps during each call (B15).
 
 use std::{
     convert::{Infallible, identity},
@@ -16,7 +16,7 @@ use crate::{
     util::yielding::YieldPoint,
 };
 
-/// The future of [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk).
+/// The future returned by [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk).
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 #[pin_project]
 pub struct TryForEachChunk<S, T, E, Fut, F> {
@@ -47,7 +47,7 @@ impl<S: fmt::Debug, T, E, Fut, F> fmt::Debug for TryForEachChunk<S, T, E, Fut, F
     }
 }
 
-/// The future of [`for_each_chunk`](crate::ChunksTimeout::for_each_chunk).
+/// The future returned by [`for_each_chunk`](crate::ChunksTimeout::for_each_chunk).
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 #[pin_project]
 pub struct ForEachChunk<S, T, Fut, F> {
@@ -73,7 +73,7 @@ impl<S: fmt::Debug, T, Fut, F> fmt::Debug for ForEachChunk<S, T, Fut, F> {
     }
 }
 
-/// The running call, and the chunks that wait for one.
+/// The state that both futures share: the source, the running call, and the chunks that are waiting for a call.
 #[pin_project(PinnedDrop)]
 pub(super) struct ChunkCalls<S, T, E, Fut> {
     #[pin]
@@ -88,7 +88,7 @@ impl<S, T, E, Fut> ChunkCalls<S, T, E, Fut> {
         Self { source: Some(source), call: None, buffer }
     }
 
-    /// Drops all that may hold a delivery, and acknowledges nothing.
+    /// Drops the source, the running call and the waiting items, without acknowledging any record.
     fn cancel(self: Pin<&mut Self>) {
         let this = self.project();
         let mut call = this.call;
@@ -104,6 +104,8 @@ impl<S, T, E, Fut> PinnedDrop for ChunkCalls<S, T, E, Fut> {
 }
 
 impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fut> {
+    /// Calls `f` for each chunk in turn, and fills the buffer from the source during each call. Completes when a call
+    /// fails, or when the source has ended or failed and all earlier items have had their call.
     fn poll_run(
         self: Pin<&mut Self>,
         as_result: impl Fn(S::Item) -> Result<T, E>,
@@ -117,7 +119,8 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
             if let Some(call) = this.call.as_mut().as_pin_mut()
                 && let Poll::Ready(result) = poll_scope::with_cleared_scope(|| call.try_poll(cx))
             {
-                // An error of the source may be the only copy of a skipped record, which no restart brings back (A7).
+                // Prefer the source's error: it may hold the only copy of a skipped record, which a restart does not
+                // deliver again (A7).
                 if result.is_err() && buffer.input.has_skipped_record() {
                     buffer.take_failure()?;
                 }

@@ -16,9 +16,9 @@ use crate::{
 /// The chunk that is being filled.
 pub(super) struct OpenChunk<T> {
     items: Vec<T>,
-    /// None if the chunk is empty.
+    /// When the first item was added. `None` if the chunk is empty.
     first_item_at: Option<Instant>,
-    /// The items are due now.
+    /// Whether the chunk is due immediately, regardless of its timeout.
     pub(super) is_flush_requested: bool,
     schedule: FlushSchedule,
     pub(super) max_items: usize,
@@ -43,14 +43,15 @@ impl<T> OpenChunk<T> {
         self.items.len()
     }
 
-    /// Makes the items so far due if a subscription has asked for them. The request may not be repeated.
+    /// Marks the chunk as due if a subscription has requested a flush. The request is stored because the subscription
+    /// might not repeat it.
     pub(super) fn apply_flush_requests(&mut self, requests: FlushRequests) {
         if requests.any() {
             self.request_flush();
         }
     }
 
-    /// Makes the items so far due.
+    /// Marks the chunk as due immediately, unless it is empty.
     pub(super) fn request_flush(&mut self) {
         self.is_flush_requested = !self.items.is_empty();
     }
@@ -64,13 +65,13 @@ impl<T> OpenChunk<T> {
         if self.items.len() < self.max_items {
             return None;
         }
-        // After a full chunk the next one is likely to fill too, and growing it would copy its items several times.
+        // After a full chunk, the next chunk is likely to fill too, and growing it would copy its items several times.
         let full = self.take();
         self.items.reserve_exact(self.max_items);
         full
     }
 
-    /// The items so far, if there are any.
+    /// Takes the items collected so far, and starts a new chunk. Returns `None` if there are no items.
     pub(super) fn take(&mut self) -> Option<Vec<T>> {
         if self.items.is_empty() {
             return None;
@@ -81,7 +82,7 @@ impl<T> OpenChunk<T> {
         Some(mem::take(&mut self.items))
     }
 
-    /// Lets `remove` take items out. The other items keep their deadline.
+    /// Lets `remove` take items out of the chunk. The remaining items keep their deadline.
     pub(super) fn remove_items(&mut self, remove: impl FnOnce(&mut Vec<T>)) {
         remove(&mut self.items);
         if self.items.is_empty() {
@@ -90,7 +91,8 @@ impl<T> OpenChunk<T> {
         }
     }
 
-    /// The items so far, once they are due or a shard behind `input` is waiting for them.
+    /// Takes the chunk once its timeout has elapsed, a flush was requested, or a shard that feeds `input` is waiting
+    /// for its records. Returns `Pending` without setting a timer if the chunk is empty.
     pub(super) fn poll_due(&mut self, input: &mut StepInput, cx: &mut Context<'_>) -> Poll<Option<Vec<T>>> {
         let Some(first_item_at) = self.first_item_at else { return Poll::Pending };
         let timeout_at = first_item_at.checked_add(self.timeout);
@@ -108,7 +110,7 @@ impl<T> OpenChunk<T> {
         Poll::Ready(self.take())
     }
 
-    /// How many chunks come of these items and of as many as the source says.
+    /// Returns bounds on the number of chunks still to come, given the buffered items and the source's size hint.
     pub(super) fn size_hint(&self, (lower, upper): (usize, Option<usize>)) -> (usize, Option<usize>) {
         let buffered = self.items.len();
         (lower.saturating_add(buffered).div_ceil(self.max_items), upper.and_then(|upper| upper.checked_add(buffered)))

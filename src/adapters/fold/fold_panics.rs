@@ -1,8 +1,8 @@
-//! The records that have made the function of a fold panic (A15).
+//! Tracks the records that have caused a panic in the user's fold function (A15).
 //!
-//! A panic may leave the value of its fold half changed, so the fold is discarded. If it holds other records, their
-//! shard is read again, which starts the count of attempts anew. So from then on, each attempt of the record is first
-//! made on a value of its own, where a panic spoils nothing and is an ordinary failure.
+//! A panic may leave the fold's value partly updated, so the fold is discarded. If the fold held other records, their
+//! shard is read again, which resets the attempt counts. From then on, each attempt at the record is first made on a
+//! throwaway value, where a panic corrupts nothing and counts as an ordinary failure.
 
 use std::collections::HashMap;
 
@@ -10,29 +10,32 @@ use crate::{
     config::redelivery::NackReason, delivery::Delivery, types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
-/// How many records are remembered. One that is forgotten costs its shard another reading.
+/// The maximum number of records to track. Forgetting a record only costs its shard another rewind.
 const MAX_TRACKED_RECORDS: usize = 10_000;
 
-/// What is done with a record before it goes into a fold.
+/// How to treat a record that has corrupted a fold before.
 #[derive(Debug)]
 pub(super) enum PanicGuardAction<'a> {
     TryInIsolation,
-    /// The record passes alone, and has spoilt a fold as often as it has attempts.
+    /// Reject the record. It succeeds in isolation, but has corrupted `max_attempts` folds (at least two).
     Reject(&'a NackReason),
 }
 
-/// By the serial number of the shard: how many folds each record has spoilt, and the last reason.
+/// The number of folds that each record has corrupted, and the reason from its last panic. The key is the shard's
+/// serial number and the record's sequence number.
 #[derive(Debug, Default)]
 pub(super) struct FoldPanics(HashMap<(usize, ExtendedSequenceNumber), (u32, NackReason)>);
 
 impl FoldPanics {
+    /// Returns how to treat this delivery before it is folded, or `None` if its record has never corrupted a fold.
     #[inline]
     pub(super) fn action_for<T>(&self, delivery: &Delivery<T>) -> Option<PanicGuardAction<'_>> {
         if self.0.is_empty() {
             return None;
         }
         let (panic_count, reason) = self.0.get(&key(delivery))?;
-        // Only an attempt alone counts towards a broken process, so each record gets one.
+        // Allow at least two panics, so that each record is tried in isolation at least once. Only isolated attempts
+        // count towards detecting a broken process.
         let max_panics = delivery.handle().settings().retries.max_attempts.unwrap_or(u32::MAX).max(2);
         Some(if *panic_count < max_panics {
             PanicGuardAction::TryInIsolation
@@ -41,7 +44,7 @@ impl FoldPanics {
         })
     }
 
-    /// Notes that a delivery has spoilt its fold.
+    /// Records that this delivery has corrupted its fold with a panic. If the table is full, it is cleared first.
     pub(super) fn record_panic<T>(&mut self, delivery: &Delivery<T>, reason: NackReason) {
         if self.0.len() >= MAX_TRACKED_RECORDS {
             self.0.clear();

@@ -1,11 +1,13 @@
 //! The folds of one generation of one shard (A10).
 //!
-//! A fold has no place for payloads, so it cannot hold deliveries back as a resequencer does. It cuts the shard
-//! instead: a fold that is due is *sealed* at its last record. Later records begin the next fold, and earlier ones that
-//! are still under way join the sealed one. It is complete once none of those is left, and then its position is exact.
+//! A fold keeps no payloads, so it cannot hold deliveries back as a resequencer does. Instead it divides the shard into
+//! ranges: a fold that is due is *sealed* at its last record. Later records start the next fold, and earlier records
+//! that are still upstream join the sealed fold. Once no such record is left, the fold is complete and its position is
+//! exact.
 //!
-//! **What a fold has taken, it cannot nack.** If a record comes again after some of its parts went in, the fold is
-//! discarded and the shard read again. If that repeats, each record gets its own fold, which can be discarded alone.
+//! **A record cannot be removed from a fold.** If a record is redelivered after some of its parts were folded, the fold
+//! is discarded and the shard is read again. If this happens repeatedly, each record gets a separate fold, which can be
+//! discarded without a rewind.
 
 use std::{
     collections::VecDeque,
@@ -30,60 +32,66 @@ use crate::{
     types::sink_position::SinkPosition,
 };
 
-/// The result of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) for some records of one shard.
+/// A completed fold of records from one shard, as yielded by
+/// [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Folded<A> {
-    /// What the records were folded into.
+    /// The value that the records were folded into.
     pub value: A,
-    /// The duty to settle the records of the fold.
+    /// The records of the fold, which you have to settle through this set.
     pub acks: AckSet,
-    /// The shard, the epoch and the last record. No other fold of the lease has it, so it can name a file. With
+    /// The position of the fold: its shard, epoch and last record.
+    ///
+    /// No other fold under the same lease has this position, so you can use it to name a file. With
     /// [`resume_from`](crate::KinesisStream::resume_from), store it with the value. Write the folds of a shard in
-    /// order, and none that [is superseded](AckSet::is_superseded).
+    /// order, and do not write a fold that [is superseded](AckSet::is_superseded).
     pub position: SinkPosition,
 }
 
-/// When a fold is due.
+/// The weight and the age at which a fold is sealed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FoldLimits {
     pub(super) max_weight: usize,
     pub(super) max_wait: Duration,
 }
 
-/// The open fold of a shard, and the sealed ones before it.
+/// A shard's open fold, and the sealed folds that precede it.
 pub(super) struct ShardFolds<A> {
     pub(super) shard: ShardHandle,
     /// Set if the sink stores the positions of the folds.
     sink: Option<SinkId>,
-    /// Each record has its own fold.
+    /// Whether each record gets a separate fold, because the shard's folds were discarded repeatedly.
     pub(super) is_per_record: bool,
-    /// A record was nacked for a panic.
+    /// Whether a record was nacked because it caused a panic.
     pub(super) has_nacked: bool,
-    /// In the order of their last records.
+    /// The sealed folds, ordered by their last records.
     sealed: VecDeque<Fold<A>>,
     open: Option<Fold<A>>,
-    /// The last record of the folds that were yielded.
+    /// The latest record in any fold that was yielded.
     last_yielded: Option<RecordId>,
-    /// How many folds had only earlier records. All generations count together, because a seek keeps the epoch.
+    /// Counts the folds that ended at or before `last_yielded`, to give each of them a unique position. All generations
+    /// share the counter, because a seek keeps the epoch.
     straggler_count: Arc<AtomicU64>,
     gap_watch: GapWatch,
     hold: FlowControlHold,
 }
 
+/// A value that is being accumulated, with the acks and the range of the records in it.
 struct Fold<A> {
     value: A,
     acks: AckSet,
     weight: usize,
     first: RecordId,
     last: RecordId,
-    /// When the fold began. For a sealed fold: when it was sealed, or last got a record.
+    /// When the fold was started. For a sealed fold, when it was sealed or last received a record.
     since: Instant,
 }
 
-/// What becomes of the first sealed fold.
+/// Whether the oldest sealed fold can be yielded, has to wait for an earlier record, or has to be discarded.
 enum FoldReadiness {
-    /// With the end of the settled records behind it, if the sink stores its position.
+    /// The fold can be yielded. If the sink stores positions, this holds the end of the settled records that follow the
+    /// fold, which its position also covers.
     Complete(Option<RecordPosition>),
     Blocked(BlockingRecord),
     Invalid,
@@ -122,16 +130,18 @@ impl<A> ShardFolds<A> {
         !self.sealed.is_empty()
     }
 
-    /// When the open fold began.
+    /// Returns when the open fold was started, or `None` if there is no open fold.
     pub(super) fn open_since(&self) -> Option<Instant> {
         self.open.as_ref().map(|fold| fold.since)
     }
 
+    /// Returns whether the record belongs in the open fold, which is the case if it comes after all sealed folds and
+    /// folds are not per record.
     fn goes_into_open_fold(&self, record_id: RecordId) -> bool {
         !self.is_per_record && self.sealed.back().is_none_or(|fold| fold.last < record_id)
     }
 
-    /// Discards the fold for this record if it holds nothing yet. False if there is no such fold.
+    /// Discards the fold for this record if that fold holds no records yet. Returns whether a fold was discarded.
     pub(super) fn discard_empty(&mut self, record_id: RecordId) -> bool {
         if self.goes_into_open_fold(record_id) {
             return self.open.take_if(|fold| fold.acks.is_empty()).is_some();
@@ -141,7 +151,8 @@ impl<A> ShardFolds<A> {
         is_empty && self.sealed.remove(index).is_some()
     }
 
-    /// The fold for this record, and whether it is sealed. `init` makes the value of a new one.
+    /// Returns the fold that this record belongs in, and whether that fold is sealed. If a new fold is needed, `init`
+    /// creates its value.
     fn fold_for(&mut self, record_id: RecordId, init: impl FnOnce() -> A) -> (&mut Fold<A>, bool) {
         let sink = self.sink.unwrap_or_default();
         let new = || {
@@ -159,9 +170,10 @@ impl<A> ShardFolds<A> {
         (&mut self.sealed[index], true)
     }
 
-    /// Adds a delivery to its fold. Returns whether that is a sealed one, or has just begun.
+    /// Adds a delivery to its fold, or rejects it if `add` fails. Returns `true` if the fold is sealed or newly opened,
+    /// so that the caller has to schedule a check.
     ///
-    /// If a function of the `step` panics, this returns the delivery. The fold may then be spoilt.
+    /// If `init` or `add` panics, this returns the delivery with the panic. The fold's value may then be corrupted.
     pub(super) fn add<T, X: std::fmt::Display>(
         &mut self,
         delivery: Delivery<T>,
@@ -195,8 +207,8 @@ impl<A> ShardFolds<A> {
         Ok(is_sealed || is_full || !has_open)
     }
 
-    /// Discards the fold that holds an earlier attempt of this record. False if it has other records, too, so that the
-    /// shard is read again.
+    /// Discards the fold that holds an earlier attempt of this record, and returns `true`, if that fold has no other
+    /// records. Otherwise rewinds the shard and returns `false`.
     pub(super) fn discard(&mut self, record_id: RecordId) -> bool {
         let holds_only_record = |fold: &Fold<A>| (fold.first, fold.last) == (record_id, record_id);
         let sealed = self.sealed.iter().position(holds_only_record).and_then(|index| self.sealed.remove(index));
@@ -208,11 +220,13 @@ impl<A> ShardFolds<A> {
         true
     }
 
+    /// Seals the open fold, if any, so that later records start a new fold.
     pub(super) fn seal(&mut self) {
         self.sealed.extend(self.open.take().map(|fold| Fold { since: Instant::now(), ..fold }));
     }
 
-    /// Moves the sealed folds that are complete to `closed`. `ended` is when the source has ended.
+    /// Moves the complete folds from the front of the sealed queue to `closed`, and updates the shard's backpressure.
+    /// If a fold can never be completed, this discards all folds and rewinds the shard.
     pub(super) fn close_completed(
         &mut self,
         closed: &mut VecDeque<Folded<A>>,
@@ -242,6 +256,8 @@ impl<A> ShardFolds<A> {
         }
     }
 
+    /// Decides whether a sealed fold can be yielded, based on the first unsettled record that its position would pass,
+    /// and on how long the fold has waited for that record.
     fn readiness(&self, fold: &Fold<A>, source_ended_at: Option<Instant>, now: Instant) -> FoldReadiness {
         let (stores_positions, redelivers) = (self.sink.is_some(), self.shard.assignment().allows_delivery());
         let decide = |obstacle: &BlockingRecord, waited| {
@@ -272,6 +288,8 @@ impl<A> ShardFolds<A> {
         }
     }
 
+    /// If the sink stores positions, registers it as waiting for `obstacle`. If that record is still upstream, also
+    /// reports the wait to the watchdog.
     fn report_blocked(&mut self, obstacle: &BlockingRecord, now: Instant) {
         if let Some(sink) = self.sink {
             self.shard.register_waiting_sink(sink);
@@ -281,7 +299,8 @@ impl<A> ShardFolds<A> {
         }
     }
 
-    /// Whether the sealed folds hold two folds' weight, and more than a resequencer would.
+    /// Returns whether so many sealed folds have piled up that the shard should stop delivering. That is the case at
+    /// `max_in_flight` folds, or when the folds together hold `max_in_flight` items and twice `max_weight`.
     fn needs_backpressure(&self, limits: &FoldLimits) -> bool {
         let max_in_flight = self.shard.settings().max_in_flight;
         let (weight, items) = self
@@ -291,14 +310,16 @@ impl<A> ShardFolds<A> {
         self.sealed.len() >= max_in_flight || items >= max_in_flight && weight / 2 >= limits.max_weight
     }
 
-    /// Turns a fold into its result. None if all its records were rejected.
+    /// Converts a complete fold into its result, with a position that extends to `end` if that is later. Returns `None`
+    /// if all records of the fold were rejected.
     fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<RecordPosition>) -> Option<Folded<A>> {
         let (epoch, (record_id, number)) = acks.extend_end(end)?;
         let ordinal = if self.last_yielded < Some(record_id) {
             self.last_yielded = Some(record_id);
             record_id.ordinal()
         } else {
-            // The last record of this fold may have ended an earlier fold. No generation has ordinals this low.
+            // An earlier fold may have ended at the same record, so take a unique ordinal from the counter. No
+            // generation has ordinals this low.
             self.straggler_count.fetch_add(1, Relaxed) + 1
         };
         let position = SinkPosition::for_delivery(self.shard.id().clone(), epoch, ordinal, number);

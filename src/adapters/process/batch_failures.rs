@@ -1,4 +1,4 @@
-//! What a handler says of a batch, and what follows from it: values and a pure decision.
+//! The result of a batch handler, and the pure function that turns it into an action.
 
 use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
@@ -9,9 +9,10 @@ use crate::{
     delivery::step::Nack,
 };
 
-/// The records of a batch that a handler could not process: the answer of the handler of
-/// [`process`](crate::Batches::process) or [`process_chunks`](crate::TryChunksTimeout::process_chunks). It names
-/// records by their index in the batch; all others are done.
+/// The records of a batch that a handler could not process. The handler of [`process`](crate::Batches::process) or
+/// [`process_chunks`](crate::TryChunksTimeout::process_chunks) returns this type.
+///
+/// Failed records are identified by their index in the batch. All other records are done.
 ///
 /// ```
 /// use kinesis_stream::{Batch, BatchFailures};
@@ -39,24 +40,25 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use = "the answer of a handler says which records of a batch failed"]
 pub struct BatchFailures {
-    /// What becomes of all records.
+    /// An outcome for all records. If set, it overrides `by_index`.
     all: Option<BatchItemOutcome>,
     by_index: BTreeMap<usize, BatchItemOutcome>,
 }
 
-/// The answer to one call. A handler of the user's gives only [`BatchFailures`]; a sink of the library can say more.
+/// The result of one handler call. A user's handler can only return [`BatchFailures`], while a built-in sink can use
+/// all variants.
 #[derive(Clone, Debug)]
 pub(crate) enum HandlerResponse {
-    /// Settle the records like this. These trials precede the retry.
+    /// Settle the records as given. If a trial strategy is set, its trials run before the failed records are retried.
     Settle(BatchFailures, Option<TrialStrategy>),
-    /// The same records get another call at once.
+    /// Call the handler again immediately with the same records.
     RetryNow,
-    /// The whole call has failed, as with an error that has this meaning.
+    /// The whole call failed. This is treated like an error of the given class.
     Failed(FailureClass, NackReason),
 }
 
 impl HandlerResponse {
-    /// Whether the answer names items by their index.
+    /// Returns whether the response lists individual failed items, as opposed to applying to the whole call.
     pub(super) fn has_per_item_failures(&self) -> bool {
         matches!(self, Self::Settle(failures, _) if failures.all.is_none() && !failures.by_index.is_empty())
     }
@@ -71,12 +73,12 @@ impl<R: Into<BatchFailures>> From<R> for HandlerResponse {
 /// A failure for which the handler gave no reason.
 const NACKED: BatchItemOutcome = BatchItemOutcome::Failed(Nack::Retry(None), NackReason::Nacked);
 
-/// What becomes of one record of a batch.
+/// The outcome of one item in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum BatchItemOutcome {
     Done,
     Failed(Nack, NackReason),
-    /// The next call follows after this time at the earliest.
+    /// The sink refused the item as overloaded. The duration is the minimum delay before the next call.
     Overloaded(NackReason, Duration),
 }
 
@@ -86,24 +88,24 @@ impl BatchItemOutcome {
     }
 }
 
-/// What follows from the answer of a handler.
+/// The action to take after a handler call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum BatchAction {
-    /// Settle the records like this.
+    /// Settle the records, with one outcome for each item.
     Settle(Vec<BatchItemOutcome>),
-    /// Call the handler with this many records, and then with the rest, because of this error.
+    /// Split the batch at this index, and call the handler with each half. The reason is the error that caused this.
     Halve(usize, NackReason),
-    /// Call the handler with these records again. The call was no attempt.
+    /// Call the handler again with the same records. The call does not count as an attempt.
     RetryNow,
 }
 
 impl BatchAction {
-    /// Whether a record is done.
+    /// Returns whether at least one record succeeded.
     pub(super) fn has_succeeded(&self) -> bool {
         matches!(self, Self::Settle(item_outcomes) if item_outcomes.contains(&BatchItemOutcome::Done))
     }
 
-    /// What the handler's answer means for a trial.
+    /// Interprets this action as the outcome of a trial.
     pub(super) fn trial_outcome(&self) -> TrialOutcome {
         match self {
             _ if self.has_succeeded() => TrialOutcome::Succeeded,
@@ -116,62 +118,63 @@ impl BatchAction {
         }
     }
 
-    /// Whether the sink has refused a record for overload.
+    /// Returns whether the sink refused at least one record as overloaded.
     pub(super) fn is_overloaded(&self) -> bool {
         matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Overloaded(..))))
     }
 
-    /// Whether a record is rejected.
+    /// Returns whether at least one record was rejected.
     pub(super) fn has_rejected(&self) -> bool {
         matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(Nack::Reject, _))))
     }
 
-    /// Whether a record is not done.
+    /// Returns whether at least one record did not succeed.
     pub(super) fn has_failed(&self) -> bool {
         !matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done))
     }
 }
 
 impl BatchFailures {
-    /// All records are done.
+    /// Reports that all records are done.
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// No record is done, and no smaller batch would help. All records are nacked for this reason and spend an attempt,
-    /// as with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see
+    /// Reports that all records failed, and that a smaller batch would not help. All records are nacked with this
+    /// reason and use an attempt, as with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see
     /// [`unavailable`](Self::unavailable).
     pub fn all(reason: impl Display) -> Self {
         Self { all: Some(BatchItemOutcome::failed(Nack::Retry(None), reason)), ..Self::none() }
     }
 
-    /// No record is done, because the sink is unavailable. All records are nacked without spending an attempt, and
-    /// delivery pauses, as [`Delivery::unavailable`](crate::Delivery::unavailable) says.
+    /// Reports that all records failed because the sink is unavailable. All records are nacked without using an
+    /// attempt, and delivery pauses, as with [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(reason: impl Display) -> Self {
         Self { all: Some(BatchItemOutcome::failed(Nack::Unavailable, reason)), ..Self::none() }
     }
 
-    /// The record at this index failed and is nacked, as [`Delivery::nack_because`](crate::Delivery::nack_because)
-    /// does. That spends an attempt, so use [`overloaded`](Self::overloaded) if the sink is merely at its limit.
+    /// Marks the record at `index` as failed, so that it is nacked as with
+    /// [`Delivery::nack_because`](crate::Delivery::nack_because). That uses an attempt, so use
+    /// [`overloaded`](Self::overloaded) if the sink is merely at its limit.
     pub fn retry(&mut self, index: usize, reason: impl Display) {
         self.by_index.insert(index, BatchItemOutcome::failed(Nack::Retry(None), reason));
     }
 
-    /// The record at this index is rejected, as [`Delivery::reject`](crate::Delivery::reject) does.
+    /// Marks the record at `index` as rejected, as with [`Delivery::reject`](crate::Delivery::reject).
     pub fn reject(&mut self, index: usize, reason: impl Display) {
         self.by_index.insert(index, BatchItemOutcome::failed(Nack::Reject, reason));
     }
 
-    /// The sink works, but has refused the item at this index because it exceeds a limit, as with the HTTP status 429.
-    /// No attempt is spent, and the refusal counts neither towards an outage nor against the record.
+    /// Reports that the sink works, but refused the item at `index` because a limit was exceeded, as with an HTTP 429
+    /// response. No attempt is used, and the refusal counts neither towards an outage nor against the record.
     ///
-    /// The handler gets the refused items again before any later batch of their shard, after a pause of up to 0.1 s,
-    /// which doubles up to 4 s while nothing is accepted. Meanwhile the batch counts among the `n` calls, which slows
-    /// the consumer down to the limit. A batch that keeps being refused goes on in smaller calls, since it may exceed
-    /// the burst of the sink.
+    /// The handler is called with the refused items again before any later batch of their shard. The backoff starts at
+    /// up to 0.1 s, and doubles up to 4 s while nothing is accepted. Meanwhile the batch counts among the `n` calls,
+    /// which slows the consumer down to the sink's limit. A batch that keeps being refused is sent in smaller calls,
+    /// since it may exceed the sink's burst capacity.
     ///
-    /// Later items that the sink has accepted in the same call overtake a refused one. Where order matters, name those
-    /// too. [`HandlerError::overloaded`](crate::HandlerError::overloaded) says what ends the wait.
+    /// Later items that the sink accepted in the same call overtake a refused item. If order matters, mark the later
+    /// items as well. See [`HandlerError::overloaded`](crate::HandlerError::overloaded) for what ends the wait.
     ///
     /// ```
     /// use kinesis_stream::{Batch, BatchFailures};
@@ -187,8 +190,8 @@ impl BatchFailures {
         self.by_index.insert(index, BatchItemOutcome::Overloaded(NackReason::from_message(reason), Duration::ZERO));
     }
 
-    /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all
-    /// records are nacked.
+    /// Returns the outcome of each item in a batch of `len` items. If any index is out of range, none of the indices
+    /// can be trusted, so all items are nacked.
     fn into_outcomes(self, len: usize) -> Vec<BatchItemOutcome> {
         if let Some(outcome) = self.all {
             return vec![outcome; len];
@@ -205,7 +208,7 @@ impl BatchFailures {
     }
 }
 
-/// What is known of the records of a call.
+/// The facts about a call's records that [`decide_batch_action`] needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SubBatchInfo {
     pub(super) len: usize,
@@ -213,7 +216,8 @@ pub(super) struct SubBatchInfo {
     pub(super) halves_if_unavailable: bool,
 }
 
-/// What follows from the answer to a call (A8). `may_cut` says whether a half may begin at an index.
+/// Decides whether to settle, halve or repeat a call, given the handler's result (A8). `can_split_at` returns whether
+/// the second half may start at an index. A failed call that cannot be split is settled as a failure of all its items.
 pub(super) fn decide_batch_action(
     SubBatchInfo { len, has_dead_letters, halves_if_unavailable }: SubBatchInfo,
     result: Result<HandlerResponse, impl Display>,
@@ -230,7 +234,8 @@ pub(super) fn decide_batch_action(
         (FailureClass::Overloaded(retry_after), _) => {
             BatchAction::Settle(vec![BatchItemOutcome::Overloaded(reason, retry_after); len])
         }
-        // A batch that is too large for the sink, or one of its records, can look like an outage for ever.
+        // Even `unavailable` can lead to halving: a batch or record that is too large for the sink could otherwise look
+        // like an outage forever.
         (FailureClass::Nack(nack), Some(first_half_len)) if nack != Nack::Unavailable || halves_if_unavailable => {
             BatchAction::Halve(first_half_len, reason)
         }
@@ -251,7 +256,7 @@ impl From<Vec<usize>> for BatchFailures {
 }
 
 impl FromIterator<usize> for BatchFailures {
-    /// The records at these indices are nacked without a reason.
+    /// Marks the records at these indices as failed, so that they are nacked without a reason.
     fn from_iter<I: IntoIterator<Item = usize>>(failed: I) -> Self {
         let by_index = failed.into_iter().map(|index| (index, NACKED)).collect();
         Self { by_index, ..Self::none() }

@@ -1,4 +1,5 @@
-//! The refusals of one batch by an overloaded sink, and the pause and the size of the call that follows (B13).
+//! Tracks how an overloaded sink refuses one batch, and chooses the backoff and the size of the batch's next call
+//! (B13).
 
 use tokio::time::{Duration, Instant};
 
@@ -13,12 +14,14 @@ use crate::{
     delivery::step::{OverloadBackoff, OverloadDelay, ShardHandle},
 };
 
-/// What a call has shown of the limit of its sink. An item that has failed in another way was within that limit.
+/// How many items of a call were within the sink's limit. An item that failed for a reason other than overload counts
+/// as within the limit.
 pub(super) enum SinkAcceptance {
     All {
         sent: usize,
     },
-    /// So many of the items were `refused`, of which this one is the `first`.
+    /// The sink refused `refused` of the `sent` items. `first`, `reason` and `retry_after` belong to the first refused
+    /// item.
     Limited {
         sent: usize,
         refused: usize,
@@ -26,12 +29,12 @@ pub(super) enum SinkAcceptance {
         reason: NackReason,
         retry_after: Duration,
     },
-    /// The call has failed in another way.
+    /// The call failed for another reason, so it reveals nothing about the limit.
     Unknown,
 }
 
 impl SinkAcceptance {
-    /// What these ends of a call show.
+    /// Derives the acceptance from the outcomes of a call's items.
     pub(super) fn from_outcomes<T>(sub_batch: &Batch<T>, item_outcomes: &[BatchItemOutcome]) -> Self {
         let sent = sub_batch.len();
         let mut refused =
@@ -50,11 +53,11 @@ impl SinkAcceptance {
     }
 }
 
-/// See the module.
+/// The overload state of one batch: its current backoff, and the size of its next call.
 pub(super) struct BatchOverload {
     pub(super) size: CallSize,
     call_started_at: Instant,
-    /// Set from a refusal until the sink gives another answer.
+    /// The current backoff. Set from a refusal until the sink returns another result.
     overload: Option<OverloadBackoff>,
 }
 
@@ -67,8 +70,8 @@ impl BatchOverload {
         self.call_started_at = now;
     }
 
-    /// Notes the answer to a call. Returns the pause before the next one, if the sink has refused items and no fallback
-    /// follows at once.
+    /// Records how much of a call the sink accepted, both for this batch and in the shared `capacity`. Returns the
+    /// backoff before the next call if the sink refused items, unless a smaller fallback call follows immediately.
     pub(super) fn on_call_result(
         &mut self,
         acceptance: SinkAcceptance,
@@ -91,11 +94,13 @@ impl BatchOverload {
                 } else {
                     has_new_limits = self.size.on_refused(call, retry_after, capacity, now);
                 }
-                // A chunk begins with a record of another shard once the shard of its first record has left.
+                // The backoff belongs to a shard. A chunk starts with another shard's record once its first shard has
+                // left, and then needs a new backoff.
                 self.overload.take_if(|overload| !overload.is_for_shard(&first));
                 let overload =
                     self.overload.get_or_insert_with(|| OverloadBackoff::start(&first, INITIAL_BATCH_BACKOFF, now));
-                // The step's spacing takes over. A pause of seconds would make each change of the limits take as long.
+                // The step's retry spacing takes over from here. If the batch kept a backoff of several seconds, each
+                // further change of the limits would take that long.
                 if has_new_limits {
                     overload.restart_backoff();
                 }
@@ -113,16 +118,17 @@ impl BatchOverload {
         }
     }
 
-    /// Notes that a success has ended the pause early.
+    /// Records that another call's success has ended this batch's backoff early.
     pub(super) fn on_early_retry(&mut self, now: Instant) {
         if let Some(overload) = &mut self.overload {
             overload.on_early_retry(now);
         }
     }
 
-    /// Gives up the `refused` items that exceed `max_age`. Returns whether the others have to wait out their pause.
+    /// Removes and expires the `refused` items that exceed `max_age`. Returns whether the batch has to keep waiting for
+    /// its backoff, which is not the case if no item is left, or if the shard is suspended or leaving.
     pub(super) fn recheck_refused<T>(&mut self, refused: &mut Batch<T>, now: Instant) -> bool {
-        // The time in which a shard is paused must not count towards a stall.
+        // End the backoff, because the time during which a shard is paused must not count towards a stall.
         self.overload.take_if(|overload| overload.is_interrupted());
         let Some(overload) = &self.overload else { return false };
         overload.extend_delay(now);

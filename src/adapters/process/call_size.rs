@@ -1,37 +1,43 @@
-//! How many items the next call for one batch has, after an overloaded sink has refused some (B13): pure.
+//! Chooses the size of a batch's next call after an overloaded sink has refused items (B13). The logic is pure.
 //!
-//! This is the fast path of [`congestion`](super::congestion), for the answers that show a size without a timeout.
+//! This is the fast path of [`congestion`](super::congestion): it handles the responses that reveal a suitable size
+//! without waiting for a timeout.
 //!
-//! **A sink that refuses whole calls may limit their size or their number.** Only small calls help against the first
-//! limit, and they waste the second one. So the call after a pause is a large one, and a smaller *fallback* follows its
-//! refusal at once. If waiting has helped, the large call gets through. If only the fallback does, the size was the
-//! cause. `Retry-After` rules a fallback out.
+//! **A sink that refuses whole calls may limit either their size or their rate.** Only small calls get through a size
+//! limit, but they waste a rate limit. So the call after a backoff is large, and if it is refused, a smaller *fallback*
+//! call follows immediately. If waiting has helped, the large call succeeds. If only the fallback succeeds, the size
+//! was the cause. No fallback is sent after a `Retry-After`.
 //!
-//! **A sink that accepts part of a call has shown how much fits.** The next call has twice as many items, so that a
-//! large batch is not sent whole for every few items that get through.
+//! **A sink that accepts part of a call has shown how many items fit.** The next call has twice that many items, so
+//! that a large batch is not resent in full for every few items that are accepted.
 
 use tokio::time::{Duration, Instant};
 
 use super::congestion::{CongestionControl, MAX_GROWTH, SentCall};
 
-/// After so many large calls in a row that are refused whole, each further fallback is halved.
+/// The number of consecutive large calls that must be refused entirely before each further fallback is halved.
 const REFUSALS_BEFORE_HALVING: u32 = 3;
 
-/// A single item goes alone after this many refusals, if this many calls of other batches were accepted meanwhile. The
-/// items of the refused batch may be heavier, and the success of the other batches prevents a timeout.
+/// After every this many refusals, a batch sends a single item, provided that the sink has accepted
+/// `ACCEPTED_PER_SINGLE_CALL` calls of other batches meanwhile. The refused batch may have heavier items, and the other
+/// batches' successes prevent the congestion timeout that would shrink its calls.
 const REFUSALS_PER_SINGLE_CALL: u32 = 16;
+/// The number of accepted calls of other batches after which a refused batch counts as starved.
 const ACCEPTED_PER_SINGLE_CALL: u64 = 8;
 
-/// A sink that sheds a share of each call would otherwise make the calls ever smaller.
+/// The minimum size of a call after a partial acceptance. A sink that sheds a fraction of each call would otherwise
+/// make the calls ever smaller.
 const MIN_ITEMS_AFTER_PARTIAL_ACCEPT: usize = 16;
 
-/// What the batches of a step have learned about their sink.
+/// The estimate of a sink's capacity that all batches of a step share.
 #[derive(Debug)]
 pub(super) struct SinkCapacity {
     pub(super) congestion: CongestionControl,
-    /// The largest call of which the sink has accepted items. It is only a hint for fallbacks, so it may be outdated.
+    /// The size of the largest call from which the sink has accepted items. It may be outdated, and is only a hint for
+    /// fallbacks.
     known_fit: Option<usize>,
-    /// A fallback has got through, so the sink limits items or their size, and not only the number of calls.
+    /// Whether a fallback has been accepted, which shows that the sink limits items or their size, and not only the
+    /// number of calls.
     has_accepted_fallback: bool,
     accepted_calls: u64,
 }
@@ -42,6 +48,7 @@ impl SinkCapacity {
     }
 }
 
+/// The kind of call that a batch makes next, which determines the call's size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextCallSize {
     /// The batch has never been refused.
@@ -54,20 +61,20 @@ enum NextCallSize {
     Single,
 }
 
-/// What the answers to the calls for one batch have shown.
+/// Chooses the size of one batch's next call from the results of its earlier calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallSize {
     next: NextCallSize,
     large_size: usize,
     /// The size of the next halved fallback, before any further halving.
     halved_size: Option<usize>,
-    /// How many calls in a row were refused whole, apart from fallbacks.
+    /// The number of consecutive calls that were refused entirely, not counting fallbacks.
     refusals: u32,
-    /// The step's `accepted_calls` at the first of these refusals, or at the last single item.
+    /// The step's `accepted_calls` at the first of these refusals, or at the last single-item call.
     accepted_calls_before: u64,
-    /// The sink has accepted part of an earlier call.
+    /// Whether the sink has accepted only part of an earlier call.
     has_partial_accept: bool,
-    /// The last call that the sink has accepted was a [single](NextCallSize::Single) item.
+    /// Whether the last accepted call was a [single](NextCallSize::Single) item.
     has_accepted_single: bool,
 }
 
@@ -82,7 +89,7 @@ impl CallSize {
         has_accepted_single: false,
     };
 
-    /// The most items of the next call.
+    /// Returns the maximum number of items in the next call.
     pub(super) fn max_items(self, capacity: &SinkCapacity) -> usize {
         match self.next {
             NextCallSize::Whole => usize::MAX,
@@ -92,22 +99,24 @@ impl CallSize {
         }
     }
 
-    /// Whether the next call is a fallback, which needs no pause.
+    /// Returns whether the next call is a fallback, which is sent without a backoff.
     pub(super) fn is_fallback(self) -> bool {
         matches!(self.next, NextCallSize::KnownFit(_) | NextCallSize::Halved(_))
     }
 
-    /// Records that the sink has `accepted` at least one item of a call.
+    /// Records that the sink has accepted `accepted` items of a call, which must be at least 1, and adjusts the size of
+    /// the next call.
     pub(super) fn on_accepted(&mut self, accepted: usize, call: SentCall, capacity: &mut SinkCapacity, now: Instant) {
         let is_partial = accepted < call.items;
         match self.next {
             NextCallSize::KnownFit(_) | NextCallSize::Halved(_) => self.large_size = 2 * call.items,
             NextCallSize::Single if self.has_accepted_single => self.large_size = 2 * call.items,
-            // The pause may have helped, and a large call would have got through too.
+            // Keep the large size: the backoff may have helped, in which case a large call would have succeeded too.
             NextCallSize::Single => {}
             _ if !is_partial => self.large_size = self.large_size.max(MAX_GROWTH * call.items),
             _ if self.has_partial_accept => self.large_size = MIN_ITEMS_AFTER_PARTIAL_ACCEPT.max(2 * accepted),
-            // One such answer may be a stray one, and is not worth several further calls.
+            // A single partial acceptance may be an outlier, and does not justify splitting the batch into several
+            // calls.
             _ => self.has_partial_accept = true,
         }
         capacity.known_fit = capacity.known_fit.max(Some(call.items));
@@ -127,7 +136,8 @@ impl CallSize {
         }
     }
 
-    /// Records that the sink has refused a whole call. Returns whether the limits of the step have changed.
+    /// Records that the sink has refused a whole call, and chooses the next call. Returns whether the step's congestion
+    /// limits have changed.
     pub(super) fn on_refused(
         &mut self,
         call: SentCall,
@@ -158,10 +168,12 @@ impl CallSize {
         has_new_limits
     }
 
-    /// What follows the refusal of a call with `refused` items: a fallback, or a large call after a pause.
+    /// Chooses the call that follows the refusal of a call with `refused` items: an immediate fallback, or a large call
+    /// after a backoff. `was_spaced` is true if the step was spacing its retries at the time.
     fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCallSize {
         let is_halving = self.refusals >= REFUSALS_BEFORE_HALVING;
-        // Halving after every refusal of the known fit would make the batches compete with ever smaller calls.
+        // Halve only every second time. Halving after every refusal of the known fit would make the batches compete
+        // with ever smaller calls.
         let halves_known_fit = self.refusals > REFUSALS_BEFORE_HALVING && self.refusals.is_multiple_of(2);
         match (self.next, capacity.known_fit) {
             (NextCallSize::Halved(_), _) => return NextCallSize::Large,
@@ -184,8 +196,8 @@ impl CallSize {
             return NextCallSize::Large;
         }
         self.halved_size = Some(halved);
-        // A sink that counts refused calls has room for a tiny call even directly after a refusal. Its success would
-        // lift the spacing that such a sink needs.
+        // Do not go below half the refused size. A sink that counts refused calls towards its limit has capacity for a
+        // tiny call even directly after a refusal, and that success would lift the spacing that such a sink needs.
         if was_spaced {
             halved = halved.max(refused.div_ceil(2));
         }

@@ -1,16 +1,17 @@
-//! When a call of a handler began, by which its success shows that the handler works (B3).
+//! Records when a handler call started. A success only shows that the handler works if the call started after a
+//! record's failure (B3).
 
 use crate::delivery::{
     Delivery,
     step::{ShardHandle, StepCall, StepId},
 };
 
-/// The start of one call on the failure clock of each subscription that has records in the call.
+/// The start of one call, as measured by the circuit breaker of each subscription that has records in the call.
 #[derive(Debug, Default)]
 pub(super) struct CallStart(Vec<(ShardHandle, StepCall)>);
 
 impl CallStart {
-    /// A call for these deliveries that begins now.
+    /// Records that a call for these deliveries is starting.
     pub(super) fn now<T>(step: StepId, deliveries: &[Delivery<T>]) -> Self {
         let mut starts: Vec<(ShardHandle, StepCall)> = Vec::new();
         for shard in deliveries.iter().map(Delivery::handle) {
@@ -21,8 +22,8 @@ impl CallStart {
         Self(starts)
     }
 
-    /// Reports the success to the subscriptions of the `written` deliveries. The records of another subscription may go
-    /// to another sink, so their subscription learns nothing.
+    /// Reports the call's success to the subscriptions of the `written` deliveries. Other subscriptions in the call get
+    /// no report, because their records may go to a different sink.
     pub(super) fn report_success<T>(&self, written: &[Delivery<T>]) {
         for (shard, call) in &self.0 {
             if written.iter().any(|delivery| delivery.handle().shares_subscription(shard)) {

@@ -1,4 +1,4 @@
-//! The calls of `process_chunks` for one chunk at a time (B17).
+//! Runs the handler calls of `process_chunks`, for one chunk at a time (B17).
 //!
 //! [`SubBatches`] halves the chunk, sizes its calls and settles its rows, as it does for a batch of `process`.
 
@@ -31,21 +31,23 @@ use crate::{
     },
 };
 
-/// How many rows that have timed out alone are remembered. A row that is given up never returns.
+/// The maximum number of rows that are remembered as having timed out alone. The list needs a bound because a row that
+/// exhausts its attempts never returns to be removed.
 const MAX_TIMED_OUT_ROWS: usize = 64;
 
-/// The work on the current chunk.
+/// The state of the work on the current chunk.
 enum WriterState<T, Fut> {
     Idle,
     Calling(Pin<Box<HandlerCall<T, Fut>>>),
-    /// The sink is overloaded, halving has slowed down, or another task still holds the rows of the last call.
+    /// The chunk is waiting because the sink is overloaded, halving is throttled, or another task still holds the rows
+    /// of the last call.
     Delayed {
         sub_batches: Box<SubBatches<T>>,
         until: Instant,
     },
 }
 
-/// What has happened in a poll of a [`ChunkWriter`].
+/// The event that a poll of a [`ChunkWriter`] has observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriterEvent {
     CallSucceeded,
@@ -53,7 +55,8 @@ pub(super) enum WriterEvent {
     DelayElapsed,
 }
 
-/// Calls the handler, and keeps what one chunk leaves for later chunks.
+/// Calls the handler for the current chunk, and keeps the state that carries over to later chunks, such as retries and
+/// the sink's capacity.
 pub(super) struct ChunkWriter<T, F, Fut> {
     handler: F,
     id: StepId,
@@ -63,8 +66,8 @@ pub(super) struct ChunkWriter<T, F, Fut> {
     halving_throttle: HalvingThrottle,
     retries: PartRetries<T>,
     gate: ShardGate<T>,
-    /// The rows whose next attempt gets a call of its own. Finding such a row again would cost a timeout for each
-    /// halving, during which no shard is written.
+    /// The rows that have timed out alone, and get a separate call at their next attempt. Finding such a row again
+    /// would cost a timeout for each halving, during which no shard is written.
     timed_out_rows: VecDeque<RecordKey>,
 }
 
@@ -83,22 +86,23 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
         }
     }
 
-    /// Whether the writer has a chunk that is not settled yet.
+    /// Returns whether the writer has a chunk that is not settled yet.
     pub(super) fn is_busy(&self) -> bool {
         !matches!(self.state, WriterState::Idle)
     }
 
-    /// Whether rows wait for a shard that is paused, or whose lease is in doubt.
+    /// Returns whether any rows are waiting for a shard that is paused, or whose lease is in doubt.
     pub(super) fn has_suspended_rows(&self) -> bool {
         self.gate.recheck_at().is_some()
     }
 
-    /// Whether parts wait for their next attempt.
+    /// Returns whether any failed parts are waiting for their next attempt.
     pub(super) fn has_retries(&self) -> bool {
         self.retries.due_at().is_some()
     }
 
-    /// The limit of the call for which the writer is waiting, if any. No timeout ends the wait for a clone.
+    /// Returns whether the call that the writer is waiting for has a timeout, or `None` if it is waiting for no call.
+    /// Waiting for another task to drop its clone of the batch counts as a call without a timeout.
     pub(super) fn pending_call_limit(&self) -> Option<CallLimit> {
         match &self.state {
             WriterState::Idle => None,
@@ -108,7 +112,7 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
         }
     }
 
-    /// When the writer next has something to do, apart from a running call.
+    /// Returns when the writer next has work to do, apart from polling a running call.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let state_due_at = match &self.state {
             WriterState::Idle => self.gate.recheck_at(),
@@ -118,37 +122,41 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
         state_due_at.into_iter().chain(self.retries.due_at()).min()
     }
 
-    /// Gives the rows that are due for another call to the buffer.
+    /// Moves the rows that are due for another call back into the buffer: failed parts whose backoff has elapsed, and
+    /// the rows of shards that have resumed.
     pub(super) fn requeue_due_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
         let mut has_bounded_read = false;
         self.retries.take_due(now, |part| {
             has_bounded_read |= part.handle().settings().stop_at.is_some();
             buffer.push(part);
         });
-        // A bounded read sees no delivery in this retry. It would take the part for abandoned, and end at once (B6).
+        // This retry bypasses the subscription. A bounded read would therefore consider the part abandoned and end
+        // immediately (B6), so flush the chunk.
         if has_bounded_read {
             buffer.flush();
         }
-        // The current chunk may have later rows of a resumed shard, which have to be set aside first.
+        // Wait until the writer is idle. The current chunk may have later rows of a resumed shard, which the gate has
+        // to hold back first so that they stay in order.
         if !self.is_busy() {
             buffer.push_front(self.gate.take_resumed(now));
         }
     }
 
-    /// Nacks the rows of draining shards that would have to wait out a pause, so that no pause delays a close or a
-    /// hand-over.
+    /// Nacks the rows of draining shards that would have to wait for a backoff or delay, so that no such wait holds up
+    /// a close or a hand-over.
     pub(super) fn nack_draining_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>) {
         self.retries.nack_leaving();
         let WriterState::Delayed { sub_batches, .. } = &mut self.state else { return };
         sub_batches.filter_queued(|rows| self.gate.nack_leaving(rows));
         buffer.remove_items(|rows| self.gate.nack_leaving(rows));
-        // While more rows may follow, the pause that the sink has asked for also holds for them.
+        // End the delay only if no more rows can follow, because the backoff that the sink requested applies to later
+        // rows too.
         if sub_batches.is_done() && (buffer.input.has_ended || buffer.has_failed()) {
             self.state = WriterState::Idle;
         }
     }
 
-    /// Cancels the running call, and nacks all rows without an attempt.
+    /// Cancels the running call, and nacks all rows without using an attempt.
     pub(super) fn cancel(&mut self) {
         self.state = WriterState::Idle;
         self.retries.clear();
@@ -163,10 +171,10 @@ where
     R: Into<HandlerResponse>,
     X: Display,
 {
-    /// Begins the work on a chunk. The writer must not be busy.
+    /// Starts working on a chunk. The writer must not be busy.
     pub(super) fn start(&mut self, mut chunk: Vec<Delivery<T>>, now: Instant) {
-        // A call that has failed may have taken a position, and its halves need not be in the order of their shard. So
-        // a position may only pass the rows of its own call (Z4).
+        // A failed call may already have taken a sink position, and its halves need not be in shard order. So mark the
+        // rows as regrouped, which lets a position pass only the rows in the same call (Z4).
         chunk.iter_mut().for_each(Delivery::mark_regrouped);
         if let Some(first) = chunk.first() {
             first.handle().report(StepEvent::BatchStarted);
@@ -175,7 +183,7 @@ where
         self.state = self.advance(SubBatches::from_chunk(chunk, singles, self.id), now);
     }
 
-    /// Takes the rows out whose last attempt has timed out alone, and forgets them.
+    /// Removes and returns the rows of `chunk` whose last attempt timed out alone, and stops tracking them.
     fn take_timed_out_rows(&mut self, chunk: &mut Vec<Delivery<T>>) -> Vec<Delivery<T>> {
         if self.timed_out_rows.is_empty() {
             return Vec::new();
@@ -187,7 +195,8 @@ where
         rows
     }
 
-    /// Ready once the running call or the pause is over. The caller sets a timer for [`due_at`](Self::due_at).
+    /// Polls the running call or the current delay, and advances the chunk once that is over. This sets no timer for a
+    /// delay: the caller must set one for [`due_at`](Self::due_at).
     pub(super) fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<WriterEvent> {
         if let WriterState::Calling(call) = &mut self.state {
             let Poll::Ready(finished) = poll_scope::with_cleared_scope(|| call.as_mut().poll(cx)) else {
@@ -210,6 +219,8 @@ where
         }
     }
 
+    /// Records the result of a finished call for the retries, the timed-out rows and the halving throttle, and then
+    /// advances the chunk.
     fn finish_call(&mut self, FinishedCall { sub_batches, has_succeeded }: FinishedCall<T>) -> WriterEvent {
         let now = Instant::now();
         self.retries.on_call_result(has_succeeded, now);
@@ -217,7 +228,8 @@ where
         if self.timed_out_rows.len() > MAX_TIMED_OUT_ROWS {
             self.timed_out_rows.pop_front();
         }
-        // A sink that rejects a row is not down. Without this, a run of rejected rows would slow all shards down.
+        // A sink that rejects a row is not down, so reset the throttle. Otherwise a run of rejected rows would slow
+        // down all shards.
         if has_succeeded || sub_batches.has_rejected() {
             self.halving_throttle = HalvingThrottle::default();
         }
@@ -225,7 +237,8 @@ where
         if has_succeeded { WriterEvent::CallSucceeded } else { WriterEvent::CallFailed }
     }
 
-    /// Goes on with a chunk: calls the handler with its next part, pauses, or is done with it.
+    /// Settles the chunk's last call, and returns the writer's next state: a call with the next sub-batch, a delay, or
+    /// `Idle` if the chunk is finished.
     fn advance(&mut self, mut sub_batches: SubBatches<T>, now: Instant) -> WriterState<T, Fut> {
         let delayed = |sub_batches, until| WriterState::Delayed { sub_batches: Box::new(sub_batches), until };
         if let Some(delay) = sub_batches.settle_call() {

@@ -1,20 +1,22 @@
-//! The congestion control that all batches of a step share (B13): pure, with the time passed in.
+//! The congestion control that all batches of a step share (B13). The logic is pure: callers pass the time in.
 //!
-//! The controller has two limits for refused batches: a *window*, which is the most items of a call, and a *spacing*,
-//! which is the least time from a refusal to the next retry of any batch. Both are off at first. Single refusals do not
-//! change them, because a sink at its limit always refuses some calls. Only a *timeout* does: no call was accepted for
-//! much longer than usual. The controller then halves the window and lengthens the spacing with each refused retry,
-//! until a call is accepted. From there it *probes*: it relaxes one limit, and keeps the change if a call is accepted
-//! within the usual wait. After each failed probe, the next probe of that limit waits four times as long.
+//! The controller has two limits for refused batches. The *window* is the maximum number of items in a call. The
+//! *spacing* is the minimum time from a refusal to the next retry of any batch. Both limits are initially off.
+//! Individual refusals do not change them, because a sink at its limit always refuses some calls. Only a *timeout*
+//! does, which means that no call was accepted for much longer than usual. The controller then halves the window and
+//! lengthens the spacing with each refused retry, until a call is accepted. After that it *probes*: it relaxes one
+//! limit, and keeps the change if a call is accepted within the usual wait. After each failed probe, the next probe of
+//! that limit waits four times as long.
 //!
-//! The window helps if the sink limits items or the size of a call. The spacing helps if refused calls count against
-//! the limit, so that the shards spoil each other's retries. The probes remove a limit that does not help.
+//! The window helps if the sink limits the number of items or the size of a call. The spacing helps if refused calls
+//! count against the limit, so that the retries of different shards make each other fail. Probing removes a limit that
+//! does not help.
 //!
-//! **A batch that was never refused ignores both limits,** so the step is at full speed as soon as the sink is.
+//! **A batch that was never refused ignores both limits,** so the step returns to full speed as soon as the sink does.
 //!
-//! **If the retry after a spacing is refused, all waiting batches follow it at once.** That costs nothing if refusals
-//! count, because the limit has just been used up. And no batch queues behind a shard that is always refused.
-//! The refusals of such a shard still count towards timeouts, so they can make a probe fail.
+//! **If the retry after a spacing is refused, all waiting batches retry immediately.** If refusals count against the
+//! limit, this costs nothing, because the limit has just been used up. It also keeps batches from queuing behind a
+//! shard that is always refused. That shard's refusals still count towards timeouts, so they can make a probe fail.
 
 use tokio::time::{Duration, Instant};
 
@@ -23,20 +25,24 @@ use crate::config::timing::{
     INITIAL_BATCH_BACKOFF, INITIAL_RETRY_SPACING, MAX_OVERLOAD_BACKOFF, MAX_PROGRESS_TIMEOUT, MAX_RETRY_AFTER,
 };
 
-/// The factor by which a probe enlarges the window, unless a smaller window has failed before.
+/// The maximum factor by which a probe enlarges the window. The factor is lower if a window near the current size has
+/// failed before.
 pub(super) const MAX_GROWTH: usize = 4;
 
-/// The accepted calls between the first failed probe and the next probe, and the most calls between two probes.
+/// The number of accepted calls between the first failed probe and the next probe.
 const INITIAL_PROBE_INTERVAL: u32 = 4;
+/// The maximum number of accepted calls between two probes.
 const MAX_PROBE_INTERVAL: u32 = 64;
 
-/// A call that the sink has answered.
+/// The size and start time of a call to which the sink has responded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SentCall {
     pub(super) items: usize,
     pub(super) started_at: Instant,
 }
 
+/// The limits on the retries of refused batches: the maximum number of items in a call, and the minimum time from a
+/// refusal to the next retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RetryLimits {
     window: usize,
@@ -47,27 +53,30 @@ impl RetryLimits {
     const NONE: Self = Self { window: usize::MAX, spacing: Duration::ZERO };
 }
 
+/// Whether the controller is keeping, tightening or probing its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CongestionPhase {
     Steady,
-    /// From a timeout until a call is accepted.
+    /// Tightening the limits, from a timeout until a call is accepted. `before` holds the limits from before the
+    /// timeout.
     BackingOff {
         before: RetryLimits,
     },
-    /// Tries a window above the `confirmed` window.
+    /// Trying a larger window than the `confirmed` window.
     ProbingWindow {
         confirmed: usize,
-        /// Set if the probe tries the window from before a timeout: how long no call was accepted. The accepted call
-        /// may have been due to the time and not to its size, so the old window gets the same time.
+        /// Set if the probe tries the window from before a timeout, to the time for which no call was accepted. The
+        /// call that ended the backoff may have succeeded because of that wait and not because it was smaller, so the
+        /// old window is given the same time.
         wait_to_match: Option<Duration>,
     },
-    /// Tries a spacing below the `confirmed` spacing.
+    /// Trying a shorter spacing than the `confirmed` spacing.
     ProbingSpacing {
         confirmed: Duration,
     },
 }
 
-/// When a limit is probed next, in accepted calls.
+/// Counts down the accepted calls until a limit is probed again.
 #[derive(Clone, Copy, Debug, Default)]
 struct ProbeSchedule {
     interval: u32,
@@ -83,22 +92,25 @@ impl ProbeSchedule {
         self.calls_left = self.calls_left.saturating_sub(1);
     }
 
+    /// Quadruples the interval after a failed probe, within its bounds, and restarts the countdown.
     fn back_off(&mut self) {
         self.interval = (4 * self.interval).clamp(INITIAL_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
         self.calls_left = self.interval;
     }
 }
 
+/// The most recent refusal of a whole call.
 #[derive(Clone, Copy, Debug)]
 struct LastRefusal {
     at: Instant,
-    /// The largest refused call of this overload, up to the window.
+    /// The size of the largest call that was refused during this overload, capped at the window.
     items: usize,
-    /// The shortest `Retry-After` since the last accepted call. A longer one concerns only the batch that got it.
+    /// The shortest `Retry-After` since the last accepted call. A longer value applies only to the batch that received
+    /// it.
     retry_after: Duration,
 }
 
-/// Limits the size and the spacing of the retries of one step.
+/// Limits the size and the spacing of a step's retries while its sink is overloaded.
 #[derive(Debug)]
 pub(super) struct CongestionControl {
     limits: RetryLimits,
@@ -106,14 +118,15 @@ pub(super) struct CongestionControl {
     timer: ProgressTimer,
     window_probes: ProbeSchedule,
     spacing_probes: ProbeSchedule,
-    /// The smallest call that has timed out, until a call of that size is accepted.
+    /// The smallest call size that has led to a timeout. Reset to `usize::MAX` once a probe of that size is accepted.
     failed_window: usize,
-    /// The spacing that has ended the last backoff.
+    /// The spacing that was in effect when the last backoff ended with an accepted call.
     backoff_spacing: Duration,
     last_refusal: Option<LastRefusal>,
-    /// The end of the current spacing.
+    /// When the current spacing ends, and the next refused batch may retry.
     retry_at: Option<Instant>,
-    /// When the last retry that kept the spacing was refused. The batches that were waiting then follow it at once.
+    /// When a retry that had kept the spacing was last refused. The batches whose own backoff had ended by then may
+    /// retry immediately.
     released_at: Option<Instant>,
 }
 
@@ -133,17 +146,18 @@ impl CongestionControl {
         }
     }
 
-    /// The most items of a call for a batch that has been refused.
+    /// Returns the maximum number of items in a call for a batch that has been refused.
     pub(super) fn window(&self) -> usize {
         self.limits.window
     }
 
-    /// Whether retries keep a spacing.
+    /// Returns whether a spacing between retries is in effect.
     pub(super) fn spaces_retries(&self) -> bool {
         !self.limits.spacing.is_zero()
     }
 
-    /// When a refused batch may retry, if its own pause ends at `pause_end`.
+    /// Returns when a refused batch may retry, given that its own backoff ends at `backoff_end`. The spacing can
+    /// postpone the retry beyond that time.
     pub(super) fn retry_time(&self, backoff_end: Instant) -> Instant {
         if self.released_at.is_some_and(|at| backoff_end <= at) {
             return backoff_end;
@@ -151,32 +165,35 @@ impl CongestionControl {
         self.retry_at.map_or(backoff_end, |at| at.max(backoff_end))
     }
 
-    /// Records that a refused batch has ended its pause, so that the next batch keeps the spacing.
+    /// Records that a refused batch is retrying after its backoff, so that the next batch has to keep the spacing.
     pub(super) fn on_retry(&mut self, now: Instant) {
         let running_spacing = self.retry_at;
         self.delay_retries(Duration::ZERO, now);
         self.retry_at = self.retry_at.max(running_spacing);
     }
 
-    /// Lifts both limits, because the sink has accepted items together with a refusal or directly after it. Such a sink
-    /// does not count refused calls, and each batch finds its size without a pause.
+    /// Lifts both limits. Called when the sink has accepted items in the same call as a refusal, or directly after a
+    /// refusal. Such a sink does not count refused calls against its limit, so each batch can find its size without
+    /// waiting.
     pub(super) fn lift_limits(&mut self) {
         self.limits = RetryLimits::NONE;
         self.phase = CongestionPhase::Steady;
     }
 
-    /// Records that the sink has accepted items of a call.
+    /// Records that the sink has accepted items of a call. This ends a backoff, evaluates a running probe, and starts
+    /// the next probe if it is due.
     pub(super) fn on_accepted(&mut self, call: SentCall, now: Instant) {
         self.retry_at = None;
         let outstanding_refusal = self.outstanding_refusal();
-        // The sink has accepted as much directly after a refusal, so the spacing is of no use.
+        // The sink has accepted an equally large call directly after a refusal, so the spacing is useless.
         if self.follows_refusal(call) && outstanding_refusal.is_some_and(|refusal| call.items >= refusal.items) {
             self.limits.spacing = Duration::ZERO;
             if let CongestionPhase::ProbingSpacing { .. } = self.phase {
                 self.phase = CongestionPhase::Steady;
             }
         }
-        // A smaller call than the refused calls needs less time, so it does not show that the spacing is enough.
+        // A call that is smaller than the refused calls needs a shorter wait, so it does not confirm the probed
+        // spacing.
         if let (CongestionPhase::ProbingSpacing { .. }, Some(refusal)) = (self.phase, outstanding_refusal)
             && call.items < refusal.items
         {
@@ -186,7 +203,8 @@ impl CongestionControl {
         self.window_probes.count_call();
         self.spacing_probes.count_call();
         if call.items > self.limits.window {
-            // A call that ignored the new limits, or was already running, shows that the backoff was needless.
+            // The accepted call exceeds the window, because it ignored the new limits or was already running. That
+            // shows that the backoff was unnecessary.
             if let CongestionPhase::BackingOff { before } = self.phase {
                 self.limits = before;
             }
@@ -199,20 +217,23 @@ impl CongestionControl {
             CongestionPhase::ProbingWindow { confirmed, wait_to_match } if call.items > confirmed => {
                 self.confirm_window(call.items, wait_to_match)
             }
-            // The batches may never be large enough for this probe, so it gives way to a probe of the spacing.
+            // The batches may never be large enough to confirm this window, so abandon the probe and probe the spacing
+            // instead.
             CongestionPhase::ProbingWindow { confirmed, wait_to_match: None } if self.is_spacing_probe_due() => {
                 self.limits.window = confirmed;
                 self.next_probe()
             }
             unconfirmed @ CongestionPhase::ProbingWindow { .. } => {
-                // No batch may ever be large enough to end this probe, and the spacing must not outlast the overload.
+                // The batches may never be large enough to end this probe. Reduce the spacing meanwhile, so that it
+                // does not outlast the overload.
                 if outstanding_refusal.is_none() {
                     self.limits.spacing = reduced_spacing(self.limits.spacing);
                 }
                 unconfirmed
             }
             CongestionPhase::ProbingSpacing { confirmed } => {
-                // The batch's own backoff may have made the pause as long as the confirmed spacing.
+                // If the batch's own backoff made it wait as long as the confirmed spacing, the shorter spacing is
+                // unproven, and the probe counts as failed.
                 if outstanding_refusal.is_some_and(|refusal| call.started_at >= refusal.at + confirmed) {
                     self.fail_spacing_probe(confirmed);
                 } else {
@@ -223,7 +244,8 @@ impl CongestionControl {
         };
     }
 
-    /// Records that the sink has refused a whole call. Returns whether the limits have changed.
+    /// Records that the sink has refused a whole call. Returns `true` if the refusal caused a timeout, which changes
+    /// the limits.
     pub(super) fn on_refused(&mut self, call: SentCall, retry_after: Duration, now: Instant) -> bool {
         if self.last_refusal.is_some_and(|last| now > last.at + last.retry_after + MAX_PROGRESS_TIMEOUT) {
             self.reset_timing();
@@ -233,7 +255,8 @@ impl CongestionControl {
         let has_kept_spacing = earlier.is_some_and(|last| call.started_at >= last.at + self.spacing(last.retry_after));
         if has_kept_spacing {
             self.released_at = Some(now);
-            // A probe may have succeeded by luck. Limits at which only some retries succeed never time out.
+            // A probe may have succeeded by luck, and limits at which only some retries succeed never cause a timeout.
+            // So move the spacing gradually back towards the value that ended the last backoff.
             if self.phase == CongestionPhase::Steady && self.limits.spacing < self.backoff_spacing {
                 self.limits.spacing = (self.limits.spacing * 9 / 8).min(self.backoff_spacing);
             }
@@ -258,7 +281,8 @@ impl CongestionControl {
         has_timed_out
     }
 
-    /// Records the refusal of a fallback. It had no pause, so it shows nothing about the limits.
+    /// Records that a fallback call was refused, which only restarts the spacing. A fallback is sent without waiting,
+    /// so its refusal reveals nothing about the limits.
     pub(super) fn on_fallback_refused(&mut self, now: Instant) {
         if let Some(refusal) = &mut self.last_refusal {
             refusal.at = now;
@@ -266,26 +290,30 @@ impl CongestionControl {
         self.delay_retries(Duration::ZERO, now);
     }
 
-    /// The last refusal, unless a call was accepted since.
+    /// Returns the last refusal, unless a call has been accepted since.
     fn outstanding_refusal(&self) -> Option<LastRefusal> {
         self.last_refusal.filter(|_| self.timer.is_waiting())
     }
 
-    /// Whether a call has directly followed the refusal of a retry that kept the spacing.
+    /// Returns whether `call` started directly after the refusal of a retry that had kept the spacing, that is, within
+    /// a quarter of the spacing.
     fn follows_refusal(&self, call: SentCall) -> bool {
         self.released_at.is_some_and(|at| (at..at + self.limits.spacing / 4).contains(&call.started_at))
     }
 
-    /// A spacing that one shard's `Retry-After` has made long does not apply after the refusal of another shard.
+    /// Returns the spacing to apply after a refusal with this `retry_after`. It is capped, so that a spacing that one
+    /// shard's long `Retry-After` has raised does not apply after another shard's refusal.
     fn spacing(&self, retry_after: Duration) -> Duration {
         self.limits.spacing.min(retry_after.max(MAX_OVERLOAD_BACKOFF))
     }
 
+    /// Starts a new spacing at `now`, if a spacing is in effect.
     fn delay_retries(&mut self, retry_after: Duration, now: Instant) {
         self.retry_at = self.spaces_retries().then(|| now + self.spacing(retry_after));
     }
 
-    /// Forgets the timing of an overload that has long been over. The window stays, since a size limit does not end.
+    /// Resets the spacing and the timer after an overload that ended long ago. The window is kept, because a size limit
+    /// is permanent.
     fn reset_timing(&mut self) {
         match self.phase {
             CongestionPhase::BackingOff { before } => self.limits.window = before.window,
@@ -300,6 +328,8 @@ impl CongestionControl {
         self.last_refusal = None;
     }
 
+    /// Reacts to a timeout, in which no call was accepted for too long. Depending on the phase, this starts a backoff,
+    /// tightens the limits further, abandons a backoff that did not help, or reverts a failed probe.
     fn on_timeout(&mut self, refused_items: usize, retry_after: Duration, now: Instant) {
         match self.phase {
             CongestionPhase::Steady => {
@@ -308,7 +338,8 @@ impl CongestionControl {
                 self.window_probes = ProbeSchedule::default();
                 self.tighten_limits(refused_items, retry_after);
             }
-            // Not even one item is accepted, so the limits are not the cause. The sink may be down.
+            // Not even a single item is accepted, so tighter limits do not help, and the sink may be down. Restore the
+            // old limits.
             CongestionPhase::BackingOff { before } if self.limits.window == 1 => {
                 self.limits = before;
                 self.phase = CongestionPhase::Steady;
@@ -331,13 +362,15 @@ impl CongestionControl {
         }
     }
 
+    /// Halves the window, and lengthens the spacing by 30% within its bounds, but to at least `retry_after`.
     fn tighten_limits(&mut self, refused_items: usize, retry_after: Duration) {
         self.limits.window = refused_items.min(self.limits.window).div_ceil(2);
         let longer = self.limits.spacing * 13 / 10;
         self.limits.spacing = longer.clamp(INITIAL_RETRY_SPACING, MAX_OVERLOAD_BACKOFF).max(retry_after);
     }
 
-    /// Ends a backoff. Small calls would waste a limit on the number of calls, so the old window is tried first.
+    /// Ends a backoff by probing the window from before the backoff, and returns the new phase. The old window is tried
+    /// first because small calls would waste a limit on the number of calls.
     fn probe_old_window(&mut self, old_window: usize) -> CongestionPhase {
         let confirmed = self.limits.window;
         self.limits.window = old_window;
@@ -346,7 +379,8 @@ impl CongestionControl {
         CongestionPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait()) }
     }
 
-    /// Continues after a probe's call of `items` was accepted.
+    /// Updates the window after the sink has accepted a call of `items` items during a window probe, and returns the
+    /// next phase. `wait_to_match` is set if the probe tries the window from before a timeout.
     fn confirm_window(&mut self, items: usize, wait_to_match: Option<Duration>) -> CongestionPhase {
         if items >= self.failed_window {
             // The size was not the cause of the last timeout, or the sink has raised its limit.
@@ -356,7 +390,7 @@ impl CongestionControl {
                 self.timer.on_spurious_timeout(wait);
             }
         } else if wait_to_match.is_some() {
-            // The call was the rest of a batch, and says nothing about the old window.
+            // The call was only the remainder of a batch, and was too small to confirm the old window.
             return CongestionPhase::ProbingWindow { confirmed: items, wait_to_match };
         } else {
             self.limits.window = items;
@@ -364,6 +398,7 @@ impl CongestionControl {
         self.next_probe()
     }
 
+    /// Restores the `confirmed` spacing after a failed probe, and postpones the next spacing probe.
     fn fail_spacing_probe(&mut self, confirmed: Duration) {
         self.limits.spacing = confirmed;
         self.spacing_probes.back_off();
@@ -373,7 +408,8 @@ impl CongestionControl {
         self.spaces_retries() && self.spacing_probes.is_due()
     }
 
-    /// Relaxes the limit whose probe is due, if any.
+    /// Relaxes the limit whose probe is due, if any, and returns the new phase. The spacing takes precedence over the
+    /// window.
     fn next_probe(&mut self) -> CongestionPhase {
         let RetryLimits { window, spacing } = self.limits;
         if self.is_spacing_probe_due() {
@@ -388,13 +424,14 @@ impl CongestionControl {
     }
 }
 
-/// Three quarters of a spacing, or none once a batch's own pause is about as long.
+/// Returns three quarters of `spacing`, or zero if that is shorter than a batch's own initial backoff.
 fn reduced_spacing(spacing: Duration) -> Duration {
     let shorter = spacing * 3 / 4;
     if shorter < INITIAL_BATCH_BACKOFF { Duration::ZERO } else { shorter }
 }
 
-/// The geometric mean of a `confirmed` and a `failed` window, but at least a quarter more than the confirmed window.
+/// Returns the window to probe next: the geometric mean of the `confirmed` and the `failed` window, clamped to between
+/// 1.25 and `MAX_GROWTH` times the confirmed window.
 fn probed_window(confirmed: usize, failed: usize) -> usize {
     let mean = confirmed.saturating_mul(failed).isqrt();
     mean.clamp(confirmed.saturating_add(confirmed.div_ceil(4)), confirmed.saturating_mul(MAX_GROWTH))

@@ -1,12 +1,15 @@
-//! What the halving of a batch shows, and how fast it may go (A8, B3): pure, with the time passed in.
+//! Throttles the halving of failed batches, and infers from its results whether a record is poison (A8, B3). The logic
+//! is pure: callers pass the time in.
 
 use tokio::time::Instant;
 
 use crate::config::timing::{HALVING_BURST, HALVING_INTERVAL};
 
-/// The calls since the last success. If the sink is down, every half fails, and the search for a poison record would
-/// call it twice for each record. Ending the search would charge good records for a run of poison ones, so it only
-/// slows down.
+/// Rate-limits the calls for halved batches once many such calls have run without a success.
+///
+/// If the sink is down, every half fails, and the search for a poison record would call the sink twice for each record.
+/// Ending the search would make good records use attempts because of a run of poison records, so the search is only
+/// slowed down.
 #[derive(Debug, Default)]
 pub(super) struct HalvingThrottle {
     calls: u32,
@@ -14,7 +17,7 @@ pub(super) struct HalvingThrottle {
 }
 
 impl HalvingThrottle {
-    /// Admits one call, or says when to ask again.
+    /// Admits one call, or returns `Err` with the time at which to try again.
     pub(super) fn admit(&mut self, now: Instant) -> Result<(), Instant> {
         if let Some(at) = self.next_at.filter(|at| now < *at) {
             return Err(at);
@@ -25,11 +28,12 @@ impl HalvingThrottle {
     }
 }
 
-/// What the halving of one batch has shown of an ordered sink, while one of its records fails.
+/// Tracks whether the halving of one batch has shown that an ordered sink works while a record fails.
 ///
-/// `pause_on_outage` takes the success of another record as proof, and order forbids that of a later one. Besides a
-/// [trial](super::trials), one sign remains: a batch failed, an earlier part of it then succeeded, and now a record
-/// fails alone. That explains one record, so the next one needs a sign of its own.
+/// `pause_on_outage` treats the success of another record as proof that the sink works, but with `in_order`, no later
+/// record may be written. Apart from a [trial](super::trials), only one kind of evidence remains: a batch failed, an
+/// earlier half of it then succeeded, and a record then fails alone. This evidence accounts for only one record, so the
+/// next failing record needs new evidence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum PoisonSearch {
     #[default]
@@ -40,14 +44,15 @@ pub(super) enum PoisonSearch {
 }
 
 impl PoisonSearch {
-    /// Notes a call that failed for some of its records, and was halved.
+    /// Records that a call failed and its batch was halved, which starts a search unless a search is already running.
     pub(super) fn on_halved(&mut self) {
         if *self == Self::Inactive {
             *self = Self::Started;
         }
     }
 
-    /// Notes a call that was not halved. Returns whether it has found the record that the search was for.
+    /// Records the result of a call that was not halved. Returns `true` if the call failed after an earlier half had
+    /// succeeded, which identifies the poison record.
     pub(super) fn on_call_result(&mut self, has_succeeded: bool) -> bool {
         let before = *self;
         *self = if has_succeeded && before != Self::Inactive { Self::Narrowed } else { Self::Inactive };

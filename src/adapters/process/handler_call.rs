@@ -1,4 +1,4 @@
-//! One call of the handler of `process` or `process_chunks`.
+//! The future for a single handler call in `process` or `process_chunks`.
 
 use std::{
     fmt::Display,
@@ -19,14 +19,15 @@ use crate::{
     util::timer::Timer,
 };
 
-/// One call of the handler, with the batch that it belongs to.
+/// A running handler call, together with the batch that it belongs to. The future catches panics, applies the timeout,
+/// and settles the call's records.
 #[pin_project]
 pub(super) struct HandlerCall<T, Fut> {
-    // The first field, so it is dropped first: the parts need the batch that the handler has. None after it has
-    // finished.
+    // The handler's future, or `None` once it has finished. Declared first so that it is dropped first, because
+    // dropping `sub_batches` needs sole ownership of the batch that the handler holds.
     #[pin]
     future: Option<Fut>,
-    // None after the call is over.
+    // `None` once the call is over and the batch has been returned.
     sub_batches: Option<SubBatches<T>>,
     timeout: Option<CallTimeout>,
     has_succeeded: bool,
@@ -34,15 +35,15 @@ pub(super) struct HandlerCall<T, Fut> {
     _watch: Option<WatchedCalls>,
 }
 
-/// The batch of a call that is over.
+/// The result of a [`HandlerCall`], which returns the batch to the caller.
 pub(super) struct FinishedCall<T> {
     pub(super) sub_batches: SubBatches<T>,
-    /// The call has acknowledged at least one item.
+    /// Whether at least one item of the call succeeded.
     pub(super) has_succeeded: bool,
 }
 
 impl<T, Fut> HandlerCall<T, Fut> {
-    /// Begins the call. `call_handler` gives the handler the part that `parts` has chosen.
+    /// Starts the call. `call_handler` must invoke the handler with the sub-batch that `sub_batches` has chosen.
     pub(super) fn start(
         mut sub_batches: SubBatches<T>,
         call_handler: impl FnOnce() -> Fut,
@@ -83,7 +84,7 @@ where
             };
             this.future.set(None);
             match (this.sub_batches.as_mut(), result) {
-                // This drops the answer, which may hold the batch.
+                // This consumes the result, which may hold a clone of the batch.
                 (Some(sub_batches), Ok(Ok(result))) => {
                     *this.has_succeeded = sub_batches.on_handler_result(result.map(Into::into));
                 }
@@ -93,7 +94,8 @@ where
             }
         }
         while let Some(delay) = this.sub_batches.as_mut().and_then(SubBatches::settle_call)
-            // A longer pause is no part of the call: the next step of the batch waits for it.
+            // Wait here only briefly for another task to drop its clone of the batch. A longer wait is not part of the
+            // call, and is left to the batch's next step.
             && delay <= CLONE_RECHECK
         {
             ready!(this.timer.poll(Instant::now() + delay, cx));

@@ -1,4 +1,5 @@
-//! The end of a pipeline that calls a handler for each chunk, and settles the rows as it answers (B17).
+//! The `process_chunks` adapter, which ends a pipeline. It calls a handler for each chunk, and settles the rows
+//! according to the handler's result (B17).
 //!
 //! [`ProcessChunks`] moves chunks from a [`ChunkBuffer`] to a [`ChunkWriter`], and decides when the pipeline ends.
 
@@ -35,8 +36,9 @@ impl<S, T, E> TryChunksTimeout<S, Delivery<T>, E>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
 {
-    /// Calls `handler` for one chunk at a time, and settles the rows as it answers. A chunk has rows of any shards, and
-    /// of merged subscriptions. During a call, the steps before it run on and the next chunk fills.
+    /// Calls `handler` for one chunk at a time, and settles the rows according to its result. A chunk can have rows
+    /// from any shards, and from merged subscriptions. During a call, the upstream steps keep running and the next
+    /// chunk fills.
     ///
     /// ```
     /// use std::time::Duration;
@@ -56,14 +58,14 @@ where
     /// }
     /// ```
     ///
-    /// The handler and its answers are those of [`process`](crate::Batches::process):
+    /// The handler and its results work as in [`process`](crate::Batches::process):
     ///
-    /// | the handler answers | what happens |
+    /// | the handler returns | what happens |
     /// |---|---|
     /// | `Ok(())` | all rows are acknowledged |
-    /// | `Ok` with [`BatchFailures`] | the rows that it names are retried or rejected, and the others are acknowledged |
+    /// | `Ok` with [`BatchFailures`] | the listed rows are retried or rejected, and the other rows are acknowledged |
     /// | [`HandlerError::unavailable`](crate::HandlerError::unavailable) | delivery pauses until a call succeeds, and no attempt is used |
-    /// | [`HandlerError::overloaded`](crate::HandlerError::overloaded) | the rows get another call after a pause, in smaller calls if needed, and no attempt is used |
+    /// | [`HandlerError::overloaded`](crate::HandlerError::overloaded) | the rows get another call after a backoff, in smaller calls if needed, and no attempt is used |
     /// | any other error | the chunk is halved until the failing row is alone, and only that row uses an attempt |
     ///
     /// A row that has failed alone is redelivered through the earlier steps, and joins a later chunk. After
@@ -71,35 +73,37 @@ where
     /// [dead letter](crate::KinesisStream::dead_letter). Each call should write all its rows or none, because the rows
     /// of a failed call are written again.
     ///
-    /// All shards share the one call. So a sink that refuses one shard as overloaded delays all of them, and so does a
-    /// long run of failing rows, unless the handler [rejects](crate::HandlerError::reject) them. To keep shards apart,
-    /// use `process`.
+    /// All shards share a single call. A sink that refuses one shard's rows as overloaded therefore delays all shards.
+    /// So does a long run of failing rows, unless the handler [rejects](crate::HandlerError::reject) them. To isolate
+    /// shards from each other, use `process`.
     ///
-    /// The handler runs in the task of the earlier steps, so move a blocking write to `spawn_blocking`. To share a
-    /// connection between calls, keep it in a `tokio::sync::Mutex`.
+    /// The handler runs in the same task as the upstream steps, so move a blocking write to `spawn_blocking`. To share
+    /// a connection between calls, keep it in a `tokio::sync::Mutex`.
     ///
     /// # When a shard leaves or is paused
     ///
-    /// At a close or a hand-over, the open chunk goes out, and the delivered rows still get their calls. Rows that
-    /// would have to wait out a pause are left to the next owner instead. A close cancels a call that outlasts
-    /// [`drain_timeout`](crate::KinesisStream::drain_timeout), and the future completes. If `take_until` or
-    /// `take_while` ends the source of an unbounded read, that happens once no call has succeeded for this long.
+    /// At a close or a hand-over, the open chunk is flushed, and the handler is still called for the delivered rows.
+    /// Rows that would have to wait for a backoff or delay are left to the next owner instead. A close cancels a call
+    /// that outlasts [`drain_timeout`](crate::KinesisStream::drain_timeout), and the future completes. If `take_until`
+    /// or `take_while` ends the source of an unbounded read, the call is cancelled once no call has succeeded for
+    /// `drain_timeout`.
     ///
-    /// Rows of a [paused](crate::Pauser) shard, or of a shard whose lease is in doubt, wait while the others go on.
+    /// The rows of a [paused](crate::Pauser) shard, or of a shard whose lease is in doubt, wait while the other rows
+    /// continue.
     ///
     /// # Errors
     ///
-    /// The first error of the source. The rows before it get their calls first, for at most `drain_timeout`. If that
-    /// error carries a record, the record stays unsettled, and the next start delivers it again. Behind a channel, the
-    /// error also closes the subscriptions.
+    /// Returns the first error from the source. The handler is first called for the rows that preceded the error, for
+    /// at most `drain_timeout`. If the error carries a record, that record stays unsettled, and is delivered again
+    /// after a restart. If the rows come through a channel, the error also closes the subscriptions.
     ///
-    /// `Ok` does not show that a bounded read was complete: check
+    /// `Ok` does not mean that a bounded read was complete: check
     /// [`CloseReport::is_complete`](crate::CloseReport::is_complete).
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future cancels the running call, and drops the source and the waiting rows. That acknowledges
-    /// nothing, also under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), and uses no attempt.
+    /// Dropping the future cancels the running call, and drops the source and the waiting rows. No record is
+    /// acknowledged by this, even under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), and no attempt is used.
     ///
     /// # Panics
     ///
@@ -125,8 +129,8 @@ where
     }
 }
 
-/// The future of [`process_chunks`](TryChunksTimeout::process_chunks). It is `Send` if the source, the handler and its
-/// futures are.
+/// The future returned by [`process_chunks`](TryChunksTimeout::process_chunks). It is `Send` if the source, the handler
+/// and its futures are.
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 #[pin_project(PinnedDrop, project = PinnedProcessChunks)]
 pub struct ProcessChunks<S, T, E, F, Fut> {
@@ -134,18 +138,19 @@ pub struct ProcessChunks<S, T, E, F, Fut> {
     source: Option<S>,
     buffer: ChunkBuffer<Delivery<T>, E>,
     writer: ChunkWriter<T, F, Fut>,
-    /// When the first error of the source came.
+    /// When the first error from the source arrived.
     failed_at: Option<Instant>,
-    /// Since when the source has been at its end without a call having succeeded.
+    /// When the source ended or a call last succeeded after that. The drain deadline counts from this time.
     no_progress_since: Option<Instant>,
     timer: Timer,
 }
 
 impl<S, T, E, F, Fut> ProcessChunks<S, T, E, F, Fut> {
-    /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its chunk is
-    /// halved as after an error. For a row that times out alone, the rule of
-    /// [`Handle::timeout`](crate::Handle::timeout) applies: its last attempt counts only once the sink is known to
-    /// work. Its retries get calls of their own.
+    /// Sets how long a single call may take. There is no limit by default.
+    ///
+    /// A call that exceeds the limit is cancelled, and its chunk is halved as after an error. For a row that times out
+    /// alone, the rule of [`Handle::timeout`](crate::Handle::timeout) applies: the row's last attempt counts only once
+    /// the sink is known to work. Each retry of that row gets a separate call.
     ///
     /// Nothing can cancel a blocking write. If such a write still holds the batch at the timeout, the next call waits
     /// until the write has dropped it.
@@ -176,14 +181,15 @@ impl<S, T, E, F, Fut> PinnedDrop for ProcessChunks<S, T, E, F, Fut> {
 }
 
 impl<S, T, E, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut> {
-    /// Drops all that may hold a delivery, and acknowledges nothing.
+    /// Drops the source, the running call and the waiting rows, without acknowledging any record.
     fn cancel(&mut self) {
         self.buffer.cancel(self.source.as_mut(), || self.writer.cancel());
         self.buffer.input.set_saturated(false);
     }
 }
 
-/// Tells the input of the subscription of a row. Behind a channel, the input has no other way to find it.
+/// Registers the row's subscription with `input`, and returns the item unchanged. If the rows come through a channel,
+/// the input has no other way to discover the subscription.
 fn register_row<T, E>(item: Result<Delivery<T>, E>, input: &mut StepInput) -> Result<Delivery<T>, E> {
     item.inspect(|row| input.on_item(row.handle()))
 }
@@ -196,24 +202,27 @@ where
     R: Into<BatchFailures>,
     X: Display,
 {
-    /// Runs the phases below, and begins again after each round that has made progress. Ready once the step has to end.
+    /// Runs the numbered phases below, and repeats them as long as they make progress. Returns `Ready` once the step
+    /// has to end.
     fn poll_phases(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut yield_point = YieldPoint::within_poll();
         loop {
             ready!(yield_point.poll_proceed(cx));
-            // 1. The deadline of a close comes first, because a call that blocks its thread would put it off (L9).
+            // 1. Check the deadline of a close first, because polling a call that blocks its thread would delay it
+            //    (L9).
             if self.writer.is_busy() && self.buffer.input.is_drain_expired() {
                 return self.buffer.input.poll_drain_expired(true, cx);
             }
-            // 2. A call that has finished makes room for the next chunk, and its acks make room in the shards.
+            // 2. A finished call frees the writer for the next chunk, and its acks let the shards deliver more records.
             let has_progressed = self.poll_writer(cx);
-            // 3. The source is polled also during a call, so that the calls of earlier steps run on (B11).
+            // 3. Poll the source even during a call, so that upstream calls keep running (B11).
             ready!(self.poll_source(&mut yield_point, cx));
-            // 4. A drain waits for calls, but for no pause. A close without any lease shows only as the end.
+            // 4. A drain waits for calls, but not for backoffs. If the subscription holds no lease, no shard drains,
+            //    and a close is visible only as the end of the input.
             if self.buffer.input.poll_drain(cx).is_some() || self.buffer.input.has_ended {
                 self.writer.nack_draining_rows(self.buffer);
             }
-            // 5. An idle writer takes the next chunk. No suspended shard is awaited after an error.
+            // 5. An idle writer takes the next chunk. After an error, the step does not wait for suspended shards.
             if !self.writer.is_busy() {
                 match self.buffer.poll_chunk(cx) {
                     Poll::Ready(Some(chunk)) => {
@@ -226,7 +235,8 @@ where
                     Poll::Ready(None) | Poll::Pending => {}
                 }
             }
-            // 6. The deadline is checked in every round, because a sink that fails at once always makes progress.
+            // 6. Check the deadline in every round, because a sink that fails immediately always counts as progress
+            //    here.
             match self.poll_deadlines(cx) {
                 Poll::Ready(ControlFlow::Break(())) => return Poll::Ready(()),
                 Poll::Pending if !has_progressed => return Poll::Pending,
@@ -235,7 +245,8 @@ where
         }
     }
 
-    /// Polls the running call or the pause. Returns whether that has ended.
+    /// Polls the writer's running call or delay, reports the call's state to the watchdog, and requeues the rows that
+    /// are due. Returns whether the call or delay has ended.
     fn poll_writer(&mut self, cx: &mut Context<'_>) -> bool {
         let polled = self.writer.poll_progress(cx);
         if let Poll::Ready(WriterEvent::CallSucceeded | WriterEvent::CallFailed) = polled {
@@ -249,7 +260,8 @@ where
         polled.is_ready()
     }
 
-    /// Fills the buffer. Pending only to yield to other tasks.
+    /// Fills the buffer from the source, and records the time of the source's first error. Returns `Pending` only to
+    /// yield to other tasks.
     fn poll_source(&mut self, yield_point: &mut YieldPoint, cx: &mut Context<'_>) -> Poll<()> {
         let has_waiting_rows =
             self.writer.has_suspended_rows() || self.writer.has_retries() || self.buffer.has_ready_chunk();
@@ -262,7 +274,8 @@ where
         filled
     }
 
-    /// Waits for the next timer. Breaks once the step has to give its rows up: after a close, an error or a standstill.
+    /// Waits for the next timer. Returns `Break` once the step has to abandon its remaining rows, because the deadline
+    /// after a close, after an error or after the end of the input has passed.
     fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
         if self.buffer.input.poll_drain_expired(self.writer.is_busy(), cx).is_ready() {
             return Poll::Ready(ControlFlow::Break(()));
@@ -270,7 +283,7 @@ where
         let now = Instant::now();
         let deadline = self.deadline(now);
         if deadline.is_some_and(|deadline| deadline <= now) {
-            // An error needs no warning beside it.
+            // No warning is logged in addition to an error.
             if !self.buffer.has_failed() {
                 self.buffer.input.warn_of_cancelled_calls();
             }
@@ -280,7 +293,8 @@ where
         self.timer.poll(wake_at, cx).map(ControlFlow::Continue)
     }
 
-    /// Until when the last rows are awaited, if the source has failed or ended.
+    /// Returns the deadline for the remaining rows once the source has failed or ended, or `None` if there is no such
+    /// deadline.
     fn deadline(&mut self, now: Instant) -> Option<Instant> {
         let since = match *self.failed_at {
             Some(failed_at) => failed_at,

@@ -1,14 +1,15 @@
-//! When an overloaded sink has refused all calls of a step for longer than usual (B13): pure, with the time passed in.
+//! Detects that an overloaded sink has refused all calls of a step for longer than usual (B13). The logic is pure:
+//! callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 
 use crate::config::timing::{MAX_PROGRESS_TIMEOUT, MIN_PROGRESS_TIMEOUT};
 
-/// The time from a refusal to the next accepted call.
+/// An ongoing wait, which lasts from a refusal until the next accepted call.
 #[derive(Clone, Copy, Debug)]
 struct ProgressWait {
     since: Instant,
-    /// The start of the wait, or its last timeout.
+    /// When the timeout last started to run: at the start of the wait, or when it last expired.
     restarted_at: Instant,
 }
 
@@ -19,16 +20,16 @@ pub(super) struct ProgressTimer {
     /// How long the last accepted call took.
     call_time: Duration,
     last_wait: Duration,
-    /// The shorter one of the last two waits, so that a single outage does not count.
+    /// The shorter of the last two waits, so that a single outage does not raise it.
     usual_wait: Duration,
-    /// A lower bound of the timeout, after a timeout that smaller calls would not have avoided.
+    /// A lower bound on the timeout. It is raised after a timeout that smaller calls would not have avoided.
     raised_timeout: Duration,
-    /// The wait of the last timeout that turned out to be spurious.
+    /// The length of the wait at the last timeout that turned out to be spurious.
     last_spurious_wait: Duration,
 }
 
 impl ProgressTimer {
-    /// Whether a call was refused since the last accepted call.
+    /// Returns whether a call was refused since the last accepted call.
     pub(super) fn is_waiting(&self) -> bool {
         self.current.is_some()
     }
@@ -41,17 +42,22 @@ impl ProgressTimer {
         self.usual_wait
     }
 
-    /// How long refusals may last before the step backs off. The pause that a sink asks for is expected, too.
+    /// Returns how long refusals may last before the step backs off. The timeout allows for the usual wait, and for the
+    /// delay `retry_after` that the sink has requested.
     pub(super) fn timeout(&self, retry_after: Duration) -> Duration {
         MIN_PROGRESS_TIMEOUT.max(2 * self.usual_wait).max(3 * retry_after).max(self.raised_timeout)
     }
 
+    /// Starts a wait, unless a wait is already running.
     pub(super) fn on_refused(&mut self, now: Instant) {
         self.current.get_or_insert(ProgressWait { since: now, restarted_at: now });
     }
 
-    /// Whether a refused call has started after the `timeout`, which then runs again. A timeout lasts at least two
-    /// calls, because a sink that limits concurrent calls refuses all others while a slow call succeeds.
+    /// Returns whether a refused call that started at `started_at` did so after `timeout` had elapsed. If so, the
+    /// timeout restarts.
+    ///
+    /// The timeout is extended to at least twice the duration of the last accepted call, because a sink that limits
+    /// concurrency refuses all other calls while a slow call is running.
     pub(super) fn check_expired(&mut self, started_at: Instant, timeout: Duration, now: Instant) -> bool {
         let Some(wait) = &mut self.current else { return false };
         let has_expired = started_at > wait.restarted_at + timeout.max(2 * self.call_time);
@@ -61,6 +67,7 @@ impl ProgressTimer {
         has_expired
     }
 
+    /// Records the duration of an accepted call. If a wait is running, ends it and updates the usual wait.
     pub(super) fn on_accepted(&mut self, started_at: Instant, now: Instant) {
         self.call_time = now - started_at;
         if let Some(wait) = self.current.take() {
@@ -70,23 +77,26 @@ impl ProgressTimer {
         }
     }
 
-    /// Leaves the time until now out of the current wait, because a failed probe has caused it.
+    /// Restarts the current wait. Called after a failed probe, which caused the wait so far.
     pub(super) fn restart_wait(&mut self, now: Instant) {
         self.current = Some(ProgressWait { since: now, restarted_at: now });
     }
 
-    /// For how long no call has been accepted.
+    /// Returns how long the current wait has lasted, or zero if no call was refused since the last accepted call.
     pub(super) fn current_wait(&self, now: Instant) -> Duration {
         self.current.map_or(Duration::ZERO, |wait| now - wait.since)
     }
 
-    /// Makes later timeouts tolerate a wait of this length. If several instances share a limit, long waits are chance.
+    /// Raises the timeout so that it tolerates a wait of this length, up to `MAX_PROGRESS_TIMEOUT`. If several
+    /// instances share the sink's limit, long waits occur by chance.
     pub(super) fn raise_timeout_for(&mut self, wait: Duration) {
         self.raised_timeout = self.raised_timeout.max(MAX_PROGRESS_TIMEOUT.min(3 * wait));
     }
 
-    /// Records that the sink has accepted the old size of calls after a wait that had timed out. One such wait may have
-    /// been an outage. If it recurs, it is the period of a quota, and is tolerated however long it is.
+    /// Records that the sink has accepted a call of the old size after a `wait` that had caused a timeout.
+    ///
+    /// A single such wait may have been an outage, so the timeout is raised only up to a limit. If the wait recurs, it
+    /// is taken to be the period of a quota, and is tolerated however long it is.
     pub(super) fn on_spurious_timeout(&mut self, wait: Duration) {
         self.raise_timeout_for(wait);
         self.raised_timeout = self.raised_timeout.max(2 * wait.min(self.last_spurious_wait));

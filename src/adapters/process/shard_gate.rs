@@ -1,7 +1,7 @@
-//! Which rows of a chunk may get a call now, by the state of their shards (B17).
+//! Decides which rows of a chunk may be passed to the handler, based on the state of their shards (B17).
 //!
-//! A chunk has rows of several shards, so it cannot wait for one shard as a batch of `process` does. The rows of a
-//! suspended shard are set aside here instead, and the other rows go on.
+//! A chunk has rows from several shards, so it cannot wait for one shard as a batch in `process` does. Instead the gate
+//! holds back the rows of a suspended shard, which is paused or whose lease is in doubt, and the other rows continue.
 
 use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
@@ -14,18 +14,19 @@ use crate::{
     },
 };
 
-/// What becomes of a row.
+/// Whether a row is passed to the handler, held back until its shard resumes, or nacked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RowDecision {
     Call,
     SetAside,
-    /// The row is nacked without an attempt, for the next owner of its shard.
+    /// The row is nacked without using an attempt, and left to its shard's next owner.
     Nack,
 }
 
-/// Decides for a row whose shard has this standing. `earlier` says what has become of the shard's earlier rows.
+/// Decides what to do with a row whose shard has this `status`. `earlier` is the decision for the shard's earlier rows,
+/// which this row must not overtake.
 fn decide(status: AssignmentStatus, earlier: RowDecision) -> RowDecision {
-    // The checkpoint cannot pass a row that was left, so the next owner would repeat the later rows.
+    // The checkpoint cannot pass a nacked row, so the next owner would repeat any later rows that were written.
     if status.assignment == Assignment::Revoked || earlier == RowDecision::Nack {
         RowDecision::Nack
     } else if !status.is_suspended {
@@ -45,20 +46,22 @@ fn generation(shard: &ShardHandle) -> Generation {
     (key.shard, key.record_id.generation())
 }
 
-/// One handle for each generation that has rows among these.
+/// Returns a shard handle for each shard generation that occurs in `rows`.
 fn generations<T>(rows: &[Delivery<T>]) -> HashMap<Generation, &ShardHandle> {
     let runs = rows.chunk_by(|row, next| row.handle().shares_generation(next.handle()));
     runs.map(|run| (generation(run[0].handle()), run[0].handle())).collect()
 }
 
-/// The rows that one step has set aside, and the shards whose rows it leaves. Dropping it nacks the rows.
+/// Holds back the rows of suspended shards, and tracks the shards whose rows are left to the next owner. Dropping the
+/// gate nacks the rows that it holds.
 pub(super) struct ShardGate<T> {
     suspended_rows: Buffered<Vec<Delivery<T>>>,
-    /// The generations that have rows in `aside`. Their later rows must not overtake those rows.
+    /// The generations that have rows in `suspended_rows`. Their later rows must not overtake the held rows.
     suspended_generations: HashSet<Generation>,
-    /// Nothing notifies a step that a shard has resumed. None while no row is set aside.
+    /// When to check the suspended shards again, since a step is not notified when a shard resumes. `None` while no row
+    /// is held.
     recheck_at: Option<Instant>,
-    /// By the serial number of its shard, the last row that was left to the next owner.
+    /// For each shard, by serial number, the last row that was nacked and left to the next owner.
     last_nacked: HashMap<usize, RecordKey>,
 }
 
@@ -72,12 +75,12 @@ impl<T> ShardGate<T> {
         }
     }
 
-    /// When to call [`take_resumed`](Self::take_resumed). None while no row is set aside.
+    /// Returns when to call [`take_resumed`](Self::take_resumed), or `None` if no row is held.
     pub(super) fn recheck_at(&self) -> Option<Instant> {
         self.recheck_at
     }
 
-    /// Removes the rows that may get no call now.
+    /// Removes the rows that must not be passed to the handler at the moment, and either holds them back or nacks them.
     pub(super) fn admit(&mut self, rows: &mut Vec<Delivery<T>>) {
         let mut excluded = HashMap::default();
         for (generation, shard) in generations(rows) {
@@ -98,7 +101,7 @@ impl<T> ShardGate<T> {
         }
     }
 
-    /// Removes the rows of shards that are draining or gone.
+    /// Removes and nacks the rows of shards that are draining or lost.
     pub(super) fn nack_leaving(&mut self, rows: &mut Vec<Delivery<T>>) {
         let shards = generations(rows).into_iter();
         let leaving: HashSet<Generation> = shards
@@ -110,7 +113,7 @@ impl<T> ShardGate<T> {
         }
     }
 
-    /// The rows that were set aside and may get a call again, in their order.
+    /// Returns the held rows whose shards have resumed, in their original order. Returns nothing before `recheck_at`.
     pub(super) fn take_resumed(&mut self, now: Instant) -> Vec<Delivery<T>> {
         if self.recheck_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
@@ -121,6 +124,8 @@ impl<T> ShardGate<T> {
         rows
     }
 
+    /// Returns the decision that still applies to earlier rows of this shard's generation, or `Call` if no such row was
+    /// nacked or is being held.
     fn earlier_decision(&self, shard: &ShardHandle) -> RowDecision {
         let key = shard.key();
         if self.last_nacked.get(&key.shard).is_some_and(|nacked| nacked.shares_generation(&key)) {
@@ -132,12 +137,14 @@ impl<T> ShardGate<T> {
         }
     }
 
+    /// Holds a row back until its shard resumes, and schedules a check for that.
     fn set_aside(&mut self, row: Delivery<T>) {
         self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK);
         self.suspended_generations.insert(generation(row.handle()));
         self.suspended_rows.records.push(row);
     }
 
+    /// Nacks a row without using an attempt, and remembers it so that the later rows of its generation are nacked too.
     fn nack_for_next_owner(&mut self, row: Delivery<T>) {
         let key = row.handle().key();
         self.last_nacked.insert(key.shard, key);

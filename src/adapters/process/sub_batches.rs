@@ -1,17 +1,21 @@
-//! A batch that is processed part by part, and the settling of each part.
+//! Passes a batch to the handler in one or more sub-batches, and settles each sub-batch after its call.
 //!
-//! **In order, a record that failed stays here for its next attempt.** A redelivery would let later records pass it.
-//! It goes to the stream only once this instance cannot retry it, and then blocks what is behind it.
+//! **With `in_order`, a failed record stays here for its next attempt,** because a redelivery would let later records
+//! overtake it. The record is returned to the subscription only once this instance can no longer retry it, and then
+//! blocks all later records.
 //!
-//! **What an overloaded sink refuses goes back to the front of the batch** (B13), and [`BatchOverload`] paces it.
+//! **Items that an overloaded sink refuses return to the front of the batch** (B13), and [`BatchOverload`] paces their
+//! retries.
 //!
-//! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
+//! **A sink that stores positions receives a sub-batch only once all earlier records are settled** (Z4), and its
+//! sub-batches consist of whole records.
 //!
-//! **In order, no later record can succeed while one fails,** so `pause_on_outage` would wait out its grace for each
-//! poison record (B3). [`PoisonSearch`] and [`TrialScheduler`] find other signs that the sink works.
+//! **With `in_order`, no later record can succeed while a record fails,** so `pause_on_outage` would wait for its whole
+//! grace period for each poison record (B3). [`PoisonSearch`] and [`TrialScheduler`] find other evidence that the sink
+//! works.
 //!
-//! **A chunk has records of several shards,** so its first record says nothing of the others. Its step
-//! [removes](SubBatches::filter_next) the records that may get no call.
+//! **A chunk has records from several shards,** so the state of its first record's shard does not apply to the other
+//! records. The caller [removes](SubBatches::filter_next) the records that must not be passed to the handler.
 
 use std::{convert::Infallible, fmt::Display, mem, panic::resume_unwind, sync::Arc, thread, time::Duration};
 
@@ -44,87 +48,90 @@ use crate::{
     },
 };
 
-/// How much is written at once.
+/// Limits on the number of shards that are written concurrently, and on the size of each call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteLimits {
     pub(crate) max_shards: usize,
-    /// The most items of one call, unless they are the parts of one record.
+    /// The maximum number of items in a call. The parts of a single record may exceed it.
     pub(crate) max_items: usize,
 }
 
-/// Where the records of a batch come from.
+/// Whether a batch comes from `process` or from `process_chunks`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BatchKind {
-    /// A batch of `process` has records of one generation of one shard.
+    /// A batch from `process`, whose records belong to one generation of one shard.
     SingleShard,
-    /// A chunk of `process_chunks` has records of any shards and subscriptions.
+    /// A chunk from `process_chunks`, whose records can belong to any shards and subscriptions.
     Chunk,
 }
 
-/// How the last call has ended.
+/// How the last call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CallResultKind {
-    /// The answer is the same for all items.
+    /// The result is the same for all items.
     WholeCall,
-    /// The handler has named the items that have failed.
+    /// The handler listed the individual items that failed.
     PerItem,
-    /// At least one item is rejected.
+    /// At least one item was rejected.
     Rejection,
-    /// The record is set if the call had only one item.
+    /// The call timed out. `alone` identifies the record if the call had only one item.
     TimedOut { alone: Option<RecordKey> },
 }
 
-/// The parts of a batch that are not settled yet. Dropping it nacks them.
+/// The unsettled remainder of a batch, divided into sub-batches that each get a handler call. Dropping this value nacks
+/// their records.
 pub(super) struct SubBatches<T> {
     /// The serial number of the shard of the batch's first record.
     pub(super) first_shard: usize,
     kind: BatchKind,
     step: StepId,
-    /// The part that the handler has.
+    /// The sub-batch of the current call, which is shared with the handler.
     in_flight: Arc<Batch<T>>,
-    /// The start of the call for that part.
+    /// When the call for `in_flight` started.
     call_start: CallStart,
     last_result: CallResultKind,
-    /// What follows for that part, and until when to wait for its last clone.
+    /// The action that is still to be applied to `in_flight`, and until when to wait for other clones of it to be
+    /// dropped.
     pending_action: Option<(BatchAction, Instant)>,
-    /// The records that failed, and the pause before their next attempt, until that was begun.
+    /// The records that failed, and the backoff before their next attempt. The backoff becomes `None` once it has
+    /// started.
     retry: Option<(Batch<T>, Option<Duration>)>,
-    /// The end of the last such pause.
+    /// When the most recent retry backoff ends.
     retry_at: Option<Instant>,
-    /// The parts of the batch that wait for their call, in reverse order: the last element goes next.
+    /// The sub-batches that are waiting for their call, in reverse order: the last element is next.
     queued: Vec<Buffered<Batch<T>>>,
-    /// The next of those parts is what did not fit into the last call.
+    /// Whether the next queued sub-batch is the remainder that did not fit into the last call.
     has_unsent_remainder: bool,
-    /// What the last call has shown, until `overload` has noted it.
+    /// How much of the last call the sink accepted, until that has been recorded in `overload`.
     acceptance: Option<SinkAcceptance>,
     overload: BatchOverload,
-    /// Set with `in_order`.
+    /// Identifies the step as an ordered sink. Set with `in_order`.
     ordered_sink: Option<SinkId>,
     is_halved: bool,
     poison_search: PoisonSearch,
-    /// None if the handler is the user's, and cannot undo a call.
+    /// Schedules the trials of a built-in sink. `None` for a user's handler, which cannot roll a call back.
     trials: Option<TrialScheduler>,
-    /// Since when the next part waits for records that are held elsewhere.
+    /// Since when the next sub-batch has been waiting for earlier records that are held elsewhere.
     awaiting_earlier_since: Option<Instant>,
     _work_hold: Option<FlowControlHold>,
 }
 
-/// What comes next for a batch.
+/// The next step in processing a batch.
 pub(super) enum SubBatchStep<T> {
-    /// The handler gets this part.
+    /// Call the handler with this sub-batch.
     Call(Arc<Batch<T>>),
-    /// Nothing, for this long.
+    /// Wait for this long.
     Delay(Duration),
-    /// Nothing until then, because earlier records are held elsewhere.
+    /// Wait until this time and check again, because earlier records are held elsewhere.
     AwaitEarlier(Instant),
-    /// All parts are settled, or settling them has no effect any more.
+    /// All sub-batches are settled, or settling them would have no effect.
     Done,
-    /// This record was nacked, and nothing behind it may start.
+    /// This record was nacked, and no later record of its shard may start.
     Blocked(RecordKey),
 }
 
 impl<T> SubBatches<T> {
-    /// The whole batch is one part.
+    /// Starts with the whole batch as a single sub-batch. `supports_trials` is true for a built-in sink.
     pub(super) fn new(batch: Batch<T>, step: StepId, ordered_sink: Option<SinkId>, supports_trials: bool) -> Self {
         let work = batch.deliveries.first().map(|first| FlowControlHold::for_work(first.handle()));
         Self {
@@ -150,7 +157,7 @@ impl<T> SubBatches<T> {
         }
     }
 
-    /// The whole chunk is one part. After it, each of the `singles` is a part of its own.
+    /// Starts with the whole chunk as a single sub-batch, followed by a separate sub-batch for each of the `singles`.
     pub(super) fn from_chunk(chunk: Vec<Delivery<T>>, singles: Vec<Delivery<T>>, step: StepId) -> Self {
         let mut sub_batches = Self::new(Batch::from_deliveries(chunk), step, None, false);
         sub_batches.kind = BatchKind::Chunk;
@@ -160,7 +167,8 @@ impl<T> SubBatches<T> {
         sub_batches
     }
 
-    /// Lets `filter` remove items from the part that goes next, and from the following parts while it leaves no item.
+    /// Lets `filter` remove items from the next sub-batch. If that empties the sub-batch, this discards it and
+    /// continues with the following sub-batch.
     pub(super) fn filter_next(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
         while let Some(sub_batch) = self.queued.last_mut() {
             filter(&mut sub_batch.records.deliveries);
@@ -171,7 +179,7 @@ impl<T> SubBatches<T> {
         }
     }
 
-    /// Lets `filter` remove items from all parts that wait for a call.
+    /// Lets `filter` remove items from all queued sub-batches, and discards the sub-batches that become empty.
     pub(super) fn filter_queued(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
         for sub_batch in &mut self.queued {
             filter(&mut sub_batch.records.deliveries);
@@ -179,34 +187,39 @@ impl<T> SubBatches<T> {
         self.queued.retain(|sub_batch| !sub_batch.records.is_empty());
     }
 
-    /// Whether the handler has answered, while another task still holds the part.
+    /// Returns whether the call has ended, but cannot be settled because another task still holds its sub-batch.
     pub(super) fn is_held_by_handler(&self) -> bool {
         self.pending_action.is_some()
     }
 
-    /// Whether the handler has rejected an item in the last call.
+    /// Returns whether the handler rejected an item in the last call.
     pub(super) fn has_rejected(&self) -> bool {
         self.last_result == CallResultKind::Rejection
     }
 
-    /// The record of the last call, if that call had one item and has timed out.
+    /// Returns the record of the last call, if that call had a single item and timed out.
     pub(super) fn timed_out_alone(&self) -> Option<RecordKey> {
         if let CallResultKind::TimedOut { alone } = self.last_result { alone } else { None }
     }
 
-    /// Whether no item is left.
+    /// Returns whether no item is left to call, retry or settle.
     pub(super) fn is_done(&self) -> bool {
         self.queued.is_empty() && self.retry.is_none() && self.pending_action.is_none()
     }
 
-    /// Whether a part that begins with this item may get a call. A chunk is also written while its shards drain,
-    /// because earlier steps may have reordered its records, and later records may be written already.
+    /// Returns whether a sub-batch that starts with `first` may be passed to the handler, which normally requires that
+    /// its shard is not leaving.
+    ///
+    /// A chunk is written even while its shards drain, because upstream steps may have reordered its records, so that
+    /// later records may already be written.
     fn may_call(&self, first: &Delivery<T>) -> bool {
         self.kind == BatchKind::Chunk || first.handle().assignment().allows_new_work()
     }
 
-    /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
-    /// next part has at most `items`.
+    /// Decides the batch's next step. Trials come first, then the retry of failed records, and then the queued
+    /// sub-batches. A sub-batch is cut to `max_items`, and to the size that an overloaded sink allows.
+    ///
+    /// Call this only after [`settle_call`](Self::settle_call) has returned `None` for the previous call.
     pub(super) fn next_step(&mut self, max_items: usize, capacity: &SinkCapacity) -> SubBatchStep<T> {
         if self.is_next_suspended() {
             return SubBatchStep::Delay(ASSIGNMENT_RECHECK);
@@ -256,6 +269,7 @@ impl<T> SubBatches<T> {
         self.start_call(sub_batch)
     }
 
+    /// Records the start of a call, and returns the step that shares `sub_batch` with the handler.
     fn start_call(&mut self, sub_batch: Batch<T>) -> SubBatchStep<T> {
         self.call_start = CallStart::now(self.step, &sub_batch.deliveries);
         self.overload.on_call_start(Instant::now());
@@ -263,7 +277,8 @@ impl<T> SubBatches<T> {
         SubBatchStep::Call(Arc::clone(&self.in_flight))
     }
 
-    /// Takes the record of a trial back. After a success, the record that failed is tried again at once.
+    /// Returns the record of a finished trial to the queue. If the trial succeeded, this reports that the sink works,
+    /// and cancels the backoff so that the failed record is retried immediately.
     fn end_trial(&mut self, trial: Batch<T>, outcome: TrialOutcome) {
         let retry = self.retry.as_mut().filter(|_| outcome == TrialOutcome::Succeeded);
         if let Some((_, delay)) = retry {
@@ -275,13 +290,15 @@ impl<T> SubBatches<T> {
         }
     }
 
-    /// Whether this batch needs the next batch of its shard for its trials, if a call has at most `items`.
+    /// Returns whether this batch needs its shard's next batch in order to have records for trials. `max_items` is the
+    /// maximum size of a call.
     pub(super) fn wants_later_records(&self, max_items: usize) -> bool {
         let waiting = self.queued.iter().map(|sub_batch| sub_batch.records.len()).sum();
         self.retry.is_some() && self.trials.as_ref().is_some_and(|trials| trials.wants_records(waiting, max_items))
     }
 
-    /// Takes the next batch of its shard. Returns it if that is of a later generation, which makes this one void.
+    /// Appends the shard's next batch, to provide records for trials. Returns that batch as `Err` unless failed records
+    /// of the same generation are waiting here. A batch of a later generation supersedes this batch.
     pub(super) fn append(&mut self, batch: Batch<T>) -> Result<(), Batch<T>> {
         let failed = self.retry.as_ref().and_then(|(failed, _)| failed.deliveries.first());
         if !failed
@@ -299,7 +316,8 @@ impl<T> SubBatches<T> {
         Ok(())
     }
 
-    /// When to check again, if the position of this part would pass records that are held elsewhere.
+    /// Checks whether the sink position of `sub_batch` would pass unsettled records that are held elsewhere. If so,
+    /// reports the wait and returns when to check again. Returns `None` if the call may start.
     fn wait_for_earlier(&mut self, sub_batch: &Batch<T>) -> Option<Instant> {
         let since = self.awaiting_earlier_since.take();
         let sink = self.ordered_sink.filter(|_| sink_stores_position(sub_batch))?;
@@ -311,19 +329,20 @@ impl<T> SubBatches<T> {
         Some(next_recheck(since, now))
     }
 
-    /// Without `in_order`: the parts of records that failed in the last call, and the pause before their next attempt.
+    /// Takes the record parts that failed in the last call, with the backoff before their next attempt. Always returns
+    /// `None` with `in_order`, where failed records are retried within the batch.
     pub(super) fn take_failed(&mut self) -> Option<(Batch<T>, Duration)> {
         let is_in_order = self.ordered_sink.is_some();
         self.retry.take_if(|_| !is_in_order).map(|(failed, delay)| (failed, delay.unwrap_or_default()))
     }
 
-    /// Whether the sink has refused items of the call that has just finished.
+    /// Returns whether the sink refused items of the call that has just finished.
     pub(super) fn is_refused(&self) -> bool {
         matches!(self.acceptance, Some(SinkAcceptance::Limited { .. }))
     }
 
-    /// Notes what the last call has shown of the sink's limit. Returns the pause for which the batch has to keep its
-    /// slot, if the sink has refused items and no fallback follows at once.
+    /// Records in `capacity` how much of the last call the sink accepted. Returns the backoff during which the batch
+    /// has to keep its slot, if the sink refused items and no fallback call follows immediately.
     pub(super) fn take_overload_delay(&mut self, capacity: &mut SinkCapacity, now: Instant) -> Option<OverloadDelay> {
         let acceptance = self.acceptance.take()?;
         let is_refused = matches!(acceptance, SinkAcceptance::Limited { .. });
@@ -334,19 +353,20 @@ impl<T> SubBatches<T> {
         delay
     }
 
-    /// Settles the last call now, and tells `capacity` of it unless the sink has refused items.
+    /// Settles the last call immediately, and records its result in `capacity` unless the sink refused items.
     pub(super) fn record_acceptance(&mut self, capacity: &mut SinkCapacity, now: Instant) {
         if self.settle_call().is_none() && !self.is_refused() {
             self.take_overload_delay(capacity, now);
         }
     }
 
-    /// Notes that a success has ended the overload pause early.
+    /// Records that another call's success has ended the overload backoff early.
     pub(super) fn on_early_retry(&mut self, now: Instant) {
         self.overload.on_early_retry(now);
     }
 
-    /// Nacks the refused items that may get no other call. Returns whether the batch has to wait out its pause.
+    /// Nacks the refused items that must not get another call, because they are too old or another part of their record
+    /// has failed. Returns whether the batch has to keep waiting for its backoff.
     pub(super) fn recheck_refused(&mut self, now: Instant) -> bool {
         let Some(refused) = self.queued.last_mut().map(|part| &mut part.records) else { return false };
         if self.ordered_sink.is_none() || sink_stores_position(refused) {
@@ -357,7 +377,7 @@ impl<T> SubBatches<T> {
         keeps_waiting
     }
 
-    /// Whether no other call follows, because the shard of the batch is leaving.
+    /// Returns whether the batch gets no further call because its shard is leaving this instance.
     pub(super) fn is_leaving(&self) -> bool {
         match (&self.pending_action, &self.retry) {
             (Some(_), _) => false,
@@ -366,7 +386,8 @@ impl<T> SubBatches<T> {
         }
     }
 
-    /// Whether the next call for this batch searches for a poison record, although the sink may be down.
+    /// Returns whether the next call is for a half of a failed batch, and its first record is not yet suspected of
+    /// being poison. Such calls are throttled, because the sink may be down.
     pub(super) fn is_searching_for_poison(&self) -> bool {
         let is_unknown = |first: &Delivery<T>| !first.is_suspect() && self.may_call(first);
         self.is_halved && self.retry.is_none() && self.next_record().is_some_and(is_unknown)
@@ -376,7 +397,8 @@ impl<T> SubBatches<T> {
         self.queued.last()?.records.deliveries.first()
     }
 
-    /// The handler has finished with the part that it has. Returns whether a record is done.
+    /// Decides how to act on the handler's result, and stores that action for [`settle_call`](Self::settle_call).
+    /// Returns whether at least one record succeeded.
     pub(super) fn on_handler_result(&mut self, result: Result<HandlerResponse, impl Display>) -> bool {
         let (deliveries, needs_whole_records) = (&self.in_flight.deliveries, sink_stores_position(&self.in_flight));
         let can_split_at = |index: usize| {
@@ -385,7 +407,8 @@ impl<T> SubBatches<T> {
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.in_flight.is_trial) {
             trials.request(if let Ok(HandlerResponse::Settle(_, trial)) = &result { *trial } else { None });
         }
-        // Behind `take`, nacked records do not come again, so the halves get a call first. In order, they stay here.
+        // A new batch that is `unavailable` is halved once, because nacked records are not redelivered after a `take`.
+        // With `in_order` this is unnecessary, since failed records stay here for their retry.
         let is_first = !self.is_halved && self.ordered_sink.is_none();
         let info = SubBatchInfo {
             len: deliveries.len(),
@@ -406,9 +429,10 @@ impl<T> SubBatches<T> {
         self.pending_action.insert((action, Instant::now() + BATCH_CLONE_TIMEOUT)).0.has_succeeded()
     }
 
-    /// The handler has panicked with the part that it has. Resumes a panic that goes on (A15).
+    /// Treats a panic in the handler as a failure of the whole call, or rethrows the panic if it is fatal (A15).
     pub(super) fn on_panic(&mut self, panic: PanicPayload) {
-        // A sink of the library catches the panics of the user's function itself: no record is to blame for others.
+        // A built-in sink catches the panics of the user's function itself. Any other panic in it is not caused by a
+        // record, so rethrow it.
         let (Some(first), None) = (self.in_flight.deliveries.first(), &self.trials) else { resume_unwind(panic) };
         let reason = panic_reason(first, self.in_flight.deliveries.last(), panic);
         self.on_handler_result(Ok::<_, Infallible>(HandlerResponse::Failed(
@@ -417,7 +441,8 @@ impl<T> SubBatches<T> {
         )));
     }
 
-    /// The call for the part that the handler has was cancelled, because it took longer than `limit`.
+    /// Records that the current call was cancelled because it took longer than `limit`, which counts as a failure of
+    /// the whole call.
     pub(super) fn on_timeout(&mut self, limit: Duration) {
         let (class, reason) = timeout_failure(limit);
         self.on_handler_result(Ok::<_, Infallible>(HandlerResponse::Failed(class, reason)));
@@ -425,12 +450,16 @@ impl<T> SubBatches<T> {
         self.last_result = CallResultKind::TimedOut { alone };
     }
 
-    /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
-    /// again. The records of a part that the handler keeps are settled by their drop.
+    /// Applies the pending action to the last call's sub-batch, once no other task holds a clone of it. Returns how
+    /// long to wait before calling this again if a clone still exists, and otherwise `None`. If the handler keeps its
+    /// clone beyond `BATCH_CLONE_TIMEOUT`, the records are left to be settled when that clone is dropped.
     ///
-    /// In order, a part that failed is awaited for as long as somebody has it: what is behind it may not start. So
-    /// is a part with refused items, whose drop would spend an attempt, and a part whose call has timed out: a blocking
-    /// write outlives its call, and its drop would spend an attempt of every row, or acknowledge them.
+    /// In three cases this waits for the clone without a time limit, unless the records are superseded:
+    ///
+    /// - The call failed under `in_order`, so later records must not start.
+    /// - The sink refused items, and dropping them would use an attempt.
+    /// - The call timed out. A blocking write outlives its call, and when it dropped the rows, that would use an
+    ///   attempt of every row, or acknowledge them.
     pub(super) fn settle_call(&mut self) -> Option<Duration> {
         let (action, until) = self.pending_action.take()?;
         self.acceptance = Some(SinkAcceptance::Unknown);
@@ -479,11 +508,11 @@ impl<T> SubBatches<T> {
         None
     }
 
-    /// Whether the next part has to wait: its shard is paused (B4), or its lease is in doubt (E3).
+    /// Returns whether the next call has to wait because its shard is paused (B4), or its lease is in doubt (E3).
     fn is_next_suspended(&self) -> bool {
         let next = match &self.retry {
             Some((_, Some(_))) => None,
-            // What this instance will not try again is given up at once.
+            // Failed records that this instance will not retry do not wait: `next_step` nacks them immediately.
             Some((failed, None)) => Some(failed).filter(|failed| failed.assignment().allows_delivery()),
             None => self.queued.last().map(|sub_batch| &sub_batch.records),
         };
@@ -491,7 +520,8 @@ impl<T> SubBatches<T> {
             .is_some_and(|first| first.handle().is_suspended() && first.handle().assignment().allows_new_work())
     }
 
-    /// Settles a part. There is an end for each record.
+    /// Settles a sub-batch, given one outcome for each item. Acknowledges the items that succeeded, nacks the items
+    /// that failed, and requeues the items that get another call here.
     fn settle(&mut self, sub_batch: Batch<T>, item_outcomes: Vec<BatchItemOutcome>) {
         let Ok(mut sub_batch) = (if item_outcomes.contains(&BatchItemOutcome::Done) {
             sub_batch.check_before_ack()
@@ -509,7 +539,7 @@ impl<T> SubBatches<T> {
         let acceptance = SinkAcceptance::from_outcomes(&sub_batch, &item_outcomes);
         let is_poison = self.detect_poison(&item_outcomes);
         let mut done = Vec::with_capacity(sub_batch.len());
-        // The items that get another call here, each with whether the sink has only refused it.
+        // The items that get another call here, each with a flag that is true if the item was refused and did not fail.
         let mut to_retry = Vec::new();
         let mut delay = None;
         for (delivery, outcome) in sub_batch.into_iter().zip(item_outcomes) {
@@ -529,7 +559,7 @@ impl<T> SubBatches<T> {
                 }
             }
         }
-        // After the failures, so that these do not count towards an outage.
+        // Report the success after the failures, so that the failures do not count towards an outage.
         self.call_start.report_success(&done);
         if let Some((last, _)) =
             to_retry.last().filter(|(last, _)| !done.is_empty() && last.stage() == ResequenceStage::SINK)
@@ -543,7 +573,8 @@ impl<T> SubBatches<T> {
         self.requeue(to_retry, delay, acceptance);
     }
 
-    /// Whether these ends of a call show that its failed record is poison. A mere refusal shows nothing.
+    /// Feeds a call's outcomes to the poison search. Returns whether they show that the failed record is poison, which
+    /// applies only with `in_order`. A call in which items were only refused is ignored.
     fn detect_poison(&mut self, item_outcomes: &[BatchItemOutcome]) -> bool {
         let has_succeeded = item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done);
         if !has_succeeded && !item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(..))) {
@@ -552,7 +583,8 @@ impl<T> SubBatches<T> {
         self.poison_search.on_call_result(has_succeeded) && self.ordered_sink.is_some()
     }
 
-    /// Nacks an item that has failed. Returns it with its pause, if it waits here for its next attempt.
+    /// Nacks a failed item. Returns the item and its backoff if it stays with this step for its next attempt, and
+    /// `None` if it went back to the subscription. `is_poison` is true if halving has shown that the sink works.
     fn nack(
         &mut self,
         mut delivery: Delivery<T>,
@@ -571,7 +603,7 @@ impl<T> SubBatches<T> {
             delivery.mark_suspect(self.step);
         }
         let (delivery, delay) = delivery.nack_in_place(self.step, nack, reason, retry_mode)?;
-        // The failure has spent no attempt, because the sink may be down.
+        // The failure used no attempt, because the sink may be down. Request a trial to find out.
         if may_be_poison
             && delivery.attempt() < attempt
             && let Some(trials) = &mut self.trials
@@ -581,9 +613,10 @@ impl<T> SubBatches<T> {
         Some((delivery, delay))
     }
 
-    /// Keeps the items of a call that get another one. There is a `pause` if any of them has failed.
+    /// Keeps the items that get another call. Failed items wait in `retry`, and refused items return to the front of
+    /// the queue. The flag in `to_retry` is true for a refused item, and `delay` is set if any item failed.
     fn requeue(&mut self, to_retry: Vec<(Delivery<T>, bool)>, delay: Option<Duration>, acceptance: SinkAcceptance) {
-        // In order, neither the failed nor the refused items may pass the others.
+        // With `in_order`, failed and refused items must not overtake each other, so they are retried together.
         let stay_together = self.ordered_sink.is_some() && delay.is_some();
         let mut failed = Batch::default();
         let mut refused = Batch::default();
@@ -609,14 +642,14 @@ impl<T> SubBatches<T> {
         self.retry = delay.map(|delay| (failed, Some(delay)));
     }
 
-    /// Nacks records that failed, and everything behind them.
+    /// Nacks the failed records and all queued records, and returns the step that blocks their shard.
     fn nack_and_block(&mut self, failed: Batch<T>) -> SubBatchStep<T> {
         let first = failed.deliveries.first().map(|first| first.handle().key());
         self.nack_rest(failed);
         first.map_or(SubBatchStep::Done, SubBatchStep::Blocked)
     }
 
-    /// Nacks a part that gets no other call, and everything behind it.
+    /// Nacks `sub_batch` and all queued sub-batches, without using an attempt.
     fn nack_rest(&mut self, sub_batch: Batch<T>) {
         drop(Buffered::new(sub_batch));
         self.queued.clear();
@@ -624,8 +657,8 @@ impl<T> SubBatches<T> {
 }
 
 impl<T> Drop for SubBatches<T> {
-    /// The handler has not answered for the part that it has, so that call is no attempt. A mere drop would also
-    /// acknowledge the part under `ack_on_drop`.
+    /// Nacks all unsettled records. A call that has not returned does not count as an attempt. Simply dropping its
+    /// sub-batch would use an attempt, or acknowledge the records under `ack_on_drop`.
     fn drop(&mut self) {
         self.settle_call();
         if let Some((failed, _)) = self.retry.take() {
@@ -640,20 +673,25 @@ impl<T> Drop for SubBatches<T> {
     }
 }
 
-/// Where to cut a part that has more than this many items: between two records.
+/// Returns the index at which to cut a sub-batch that has more than `max_items` items, or `None` if it fits or has only
+/// one record. The cut is always between two records, so the first piece exceeds `max_items` if its first record alone
+/// does.
 fn split_index<T>(sub_batch: &Batch<T>, max_items: usize) -> Option<usize> {
     let deliveries = Some(&sub_batch.deliveries).filter(|deliveries| deliveries.len() > max_items)?;
     let begins_record = |index: &usize| deliveries[index - 1].handle().key() != deliveries[*index].handle().key();
     (1..=max_items).rfind(begins_record).or_else(|| (max_items + 1..deliveries.len()).find(begins_record))
 }
 
-/// Whether the sink stores the position of this part.
+/// Returns whether this sub-batch goes to a sink that stores its position.
 fn sink_stores_position<T>(sub_batch: &Batch<T>) -> bool {
     sub_batch.deliveries.first().is_some_and(|first| first.stage() == ResequenceStage::SINK)
 }
 
-/// The records of a part, at their next attempt. Those that are too old by now go back to the stream, which gives them
-/// up. With `drops_failed`, so do the parts of a record that is given up or comes again anyway.
+/// Starts the next attempt of each failed record, and returns the records to retry.
+///
+/// Records that exceed `max_age` go back to the subscription instead, which sets them aside. If `drops_failed` is true,
+/// a part is also nacked if another part of its record was nacked, because that record is redelivered or set aside
+/// anyway.
 pub(super) fn prepare_retry<T>(failed: Batch<T>, drops_failed: bool) -> Batch<T> {
     let now = Instant::now();
     let (discarded, failed): (Batch<T>, Batch<T>) =

@@ -1,66 +1,72 @@
-//! The trials of a sink of the library (B3, Z6): it writes a later record and rolls it back. A success shows that the
-//! sink works, while order forbids it to store anything behind the record that fails.
+//! Schedules the trials of a built-in sink (B3, Z6).
+//!
+//! In a trial, the sink writes a later record and rolls the write back. A success shows that the sink works, even
+//! though it must not store any record that comes after the failing record.
 
 use crate::{
     adapters::batches::batch::Batch,
     delivery::step::{Buffered, RecordKey},
 };
 
-/// How many records get a [`TrialStrategy::Last`] after one failure. In an outage each of them is a call in vain.
+/// The maximum number of [`TrialStrategy::Last`] trials after one failure. During an outage, each trial is a wasted
+/// call.
 const MAX_TRIALS_PER_FAILURE: usize = 5;
 
 /// Which of the waiting records get a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TrialStrategy {
-    /// The last record, which is the farthest from a run of poison records. If it is refused too, more records are
-    /// collected, and the last one that is not refused follows.
+    /// Try the last record, which is the farthest from a run of poison records. If that is refused too, collect more
+    /// records, and try the last record that has not been refused.
     Last,
-    /// Only the last record, and meanwhile more records are collected.
+    /// Try only the last record, and collect more records meanwhile.
     Newest,
-    /// Each record that has not failed a trial yet, until one succeeds. Meanwhile more records are collected.
+    /// Try each record that has not failed a trial yet, until a trial succeeds. Collect more records meanwhile.
     Each,
 }
 
-/// How a trial has ended.
+/// The outcome of a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrialOutcome {
     Succeeded,
     Refused,
-    /// The sink was unavailable, which says nothing of the record.
+    /// The sink was unavailable, which reveals nothing about the record.
     Inconclusive,
 }
 
-/// The parts of a batch that wait. The next one is the last.
+/// The queued sub-batches of a batch, in reverse order: the last element is next.
 type SubBatchQueue<T> = [Buffered<Batch<T>>];
 
-/// Which record of one batch gets the next trial.
+/// Chooses which record of a batch gets the next trial.
 #[derive(Debug, Default)]
 pub(super) struct TrialScheduler {
-    /// What the last failure has asked for.
+    /// The strategy that was requested after the last failure.
     strategy: Option<TrialStrategy>,
     is_due: bool,
-    /// With [`TrialStrategy::Each`]: the records up to this one have failed their trials.
+    /// With [`TrialStrategy::Each`]: all records up to and including this record have failed their trials.
     refused_upto: Option<RecordKey>,
     /// With [`TrialStrategy::Last`]: the records that have failed their trials since the last failure.
     refused: Vec<RecordKey>,
-    /// A trial is due, and none of the waiting records can get it.
+    /// Whether a trial is due, but no queued record is eligible for it.
     lacks_record: bool,
-    /// Where the record of the running trial belongs: the part, counted from the next one, and the index in it.
+    /// Where to put back the record of the running trial: the sub-batch, counted from the next sub-batch, and the index
+    /// in that sub-batch.
     origin: (usize, usize),
 }
 
 impl TrialScheduler {
-    /// Notes what a call has asked for.
+    /// Starts a new round of trials with this strategy, or cancels the trials if it is `None`. The progress of
+    /// [`TrialStrategy::Each`] is kept.
     pub(super) fn request(&mut self, strategy: Option<TrialStrategy>) {
         *self = Self { strategy, is_due: strategy.is_some(), refused_upto: self.refused_upto, ..Self::default() };
     }
 
-    /// Whether the record that failed waits out its pause although more records have joined.
+    /// Returns whether the failed record still waits for the rest of its backoff after more records have been appended.
     pub(super) fn keeps_retry_delay(&self) -> bool {
         self.strategy == Some(TrialStrategy::Last)
     }
 
-    /// Whether more records should join this many that wait, if a batch holds `most`.
+    /// Returns whether the shard's next batch should be appended to provide records for trials. `waiting` is the number
+    /// of queued items, and `max_items` is the maximum size of a call.
     pub(super) fn wants_records(&self, waiting: usize, max_items: usize) -> bool {
         match self.strategy {
             None => false,
@@ -69,7 +75,8 @@ impl TrialScheduler {
         }
     }
 
-    /// Takes the record for the next trial out, if one is due.
+    /// Removes the record for the next trial from `queued`, with all its adjacent parts, and returns it as a trial
+    /// batch. Returns `None` if no trial is due, no record is eligible, or the shard is leaving or suspended.
     pub(super) fn take_next<T>(&mut self, queued: &mut SubBatchQueue<T>) -> Option<Batch<T>> {
         let strategy = self.strategy.filter(|_| self.is_due)?;
         let sub_batches = queued.iter().rev().enumerate();
@@ -99,7 +106,8 @@ impl TrialScheduler {
         Some(trial)
     }
 
-    /// Puts the record of a trial back.
+    /// Puts the record of a finished trial back into `queued`, and decides from the outcome whether another trial is
+    /// due.
     pub(super) fn finish<T>(&mut self, trial: Batch<T>, outcome: TrialOutcome, queued: &mut SubBatchQueue<T>) {
         let key = trial.deliveries.first().map(|record| record.handle().key());
         let refused = if outcome == TrialOutcome::Refused { key } else { None };
