@@ -1,4 +1,5 @@
-//! Where a user starts: [`KinesisBroker`] holds the configuration, [`ConnectedKinesisBroker`] the open connection.
+//! The entry point of the library: [`KinesisBroker`] holds the configuration, and [`ConnectedKinesisBroker`] the open
+//! connection.
 
 use std::{
     env, fmt,
@@ -31,13 +32,13 @@ use crate::{
     types::close_report::CloseReport,
 };
 
-/// The endpoint and credentials of Kinesis, the names of the consumer and of this instance, and the lease store.
-/// Building a broker does no I/O; [`connect`](Self::connect) may.
+/// The configuration of a client: the Kinesis endpoint and credentials, the consumer name, the id of this instance, and
+/// the lease store. Building a broker does no I/O; [`connect`](Self::connect) may.
 ///
-/// **A clone shares the connection,** so the first clone that connects decides [`endpoint`](Self::endpoint),
+/// **Clones share one connection,** so the first clone that connects determines [`endpoint`](Self::endpoint),
 /// [`region`](Self::region), [`test_credentials`](Self::test_credentials), [`call_timeout`](Self::call_timeout) and
-/// [`wire_format`](Self::wire_format) for all. A clone with other values logs a warning: for several regions, begin
-/// each broker with [`new`](Self::new). Each clone closes the subscriptions that it made, and no others.
+/// [`wire_format`](Self::wire_format) for all clones. A clone with different values logs a warning. To use several
+/// regions, create each broker with [`new`](Self::new). Each clone closes only the subscriptions that it created.
 ///
 /// ```no_run
 /// use kinesis_stream::prelude::*;
@@ -53,7 +54,7 @@ use crate::{
 #[derive(Clone)]
 #[must_use = "a broker does nothing until it is connected"]
 pub struct KinesisBroker {
-    /// The configuration that the user brought. None means the SDK's standard chain.
+    /// The configuration passed to `from_config`. `None` means that `connect` loads it from the SDK's standard chain.
     config: Option<Box<SdkConfig>>,
     settings: ConnectionSettings,
     identity: BrokerIdentity,
@@ -64,19 +65,21 @@ pub struct KinesisBroker {
     reporter: Option<Arc<Reporter>>,
 }
 
-/// The lease store of a broker.
+/// A broker's lease store, which is either the in-memory default or set by the user.
 #[derive(Clone)]
 enum BrokerLeaseStore {
-    /// The user named none. The first subscription warns, once, that progress ends with the process.
+    /// The user set no lease store. The `Once` guards the warning that checkpoints are lost when the process exits.
     Default(MemoryLeaseStore, Arc<Once>),
     Explicit(Arc<dyn LeaseStore>),
 }
 
 impl BrokerLeaseStore {
+    /// Returns the lease store for a new subscription. Warns once if the subscription's progress would be kept only in
+    /// the default in-memory store.
     fn for_subscription(&self, settings: &Settings) -> Arc<dyn LeaseStore> {
         match self {
             Self::Explicit(store) => Arc::clone(store),
-            // A sink of the library holds the whole progress (Z1).
+            // A built-in sink stores all progress itself, so the in-memory store needs no warning (Z1).
             Self::Default(store, _) if settings.sink_takes_position_updates() => Arc::new(store.clone()),
             Self::Default(store, warning) => {
                 warning.call_once(|| {
@@ -91,7 +94,7 @@ impl BrokerLeaseStore {
     }
 }
 
-/// The name of the consumer, and the id under which this instance owns leases.
+/// The consumer name, and the id under which this instance owns leases.
 #[derive(Clone)]
 struct BrokerIdentity {
     consumer: Arc<str>,
@@ -105,16 +108,17 @@ impl Default for KinesisBroker {
 }
 
 impl KinesisBroker {
-    /// A broker that takes its configuration from the SDK's standard chain: environment, profile, web identity,
+    /// Creates a broker that loads its configuration from the SDK's standard chain: environment, profile, web identity,
     /// container, instance.
     pub fn new() -> Self {
         Self::with_config(None)
     }
 
-    /// A broker that uses this configuration. Its timeouts and retries apply, with one exception: the SDK never retries
-    /// the calls that carry records (GetRecords, PutRecord, PutRecords), because this library paces and retries them.
+    /// Creates a broker that uses `config`, including its timeouts and retries. The one exception is that the SDK never
+    /// retries the calls that carry records (GetRecords, PutRecord, PutRecords), because this library paces and retries
+    /// them itself.
     ///
-    /// The crate `aws-config` makes one:
+    /// Use the `aws-config` crate to load a configuration:
     ///
     /// ```no_run
     /// use aws_config::BehaviorVersion;
@@ -127,13 +131,13 @@ impl KinesisBroker {
     /// # }
     /// ```
     ///
-    /// An `SdkConfig` reads the profile files once, so it does not see keys that are replaced there. If another program
-    /// rotates them, use [`new`](Self::new), and choose the profile with `AWS_PROFILE`.
+    /// An `SdkConfig` reads the profile files once, so it does not pick up keys that are replaced later. If another
+    /// program rotates the keys, use [`new`](Self::new), and choose the profile with `AWS_PROFILE`.
     ///
-    /// The configuration does not apply to the lease store: give it to `DynamoDbLeaseStore::from_config` as well.
+    /// The configuration does not apply to the lease store: pass it to `DynamoDbLeaseStore::from_config` as well.
     ///
-    /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials)
-    /// take precedence over it.
+    /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials) take
+    /// precedence over `config`.
     pub fn from_config(config: SdkConfig) -> Self {
         Self::with_config(Some(Box::new(config)))
     }
@@ -151,33 +155,36 @@ impl KinesisBroker {
         }
     }
 
-    /// The URL of a server other than AWS, for example `http://127.0.0.1:4567`. Not set by default.
+    /// Sets the URL of a server to use instead of AWS, for example `http://127.0.0.1:4567`. Not set by default.
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
         self.update_access(|access| access.endpoint = Some(url.into()))
     }
 
-    /// The region, for example `eu-central-1`. By default the one that the standard chain finds.
+    /// Sets the region, for example `eu-central-1`. By default, the region comes from the SDK's standard chain.
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn region(self, region: impl Into<String>) -> Self {
         self.update_access(|access| access.region = Some(region.into()))
     }
 
-    /// Fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless one is set.
+    /// Uses fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless a region is
+    /// set.
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn test_credentials(self) -> Self {
         self.update_access(|access| access.test_credentials = true)
     }
 
-    /// The timeout of one attempt of a call on Kinesis: 1 ms to 1 h, 30 s by default. The SDK sets no such limit, and
-    /// without one a connection to a server that is gone would block its shard without an end. A page of 10 MiB takes 5
-    /// s at the 2 MiB a second of a shard, so much less than 10 s is too short for large records.
+    /// Sets the timeout for each attempt of a Kinesis call: 1 ms to 1 h, 30 s by default.
     ///
-    /// If the configuration of [`from_config`](Self::from_config) has an attempt timeout, also a disabled one, that one
-    /// applies instead.
+    /// The SDK has no such timeout by default, so a connection to a dead server would block its shard forever. A 10 MiB
+    /// page takes 5 s at a shard's read rate of 2 MiB per second, so a timeout much below 10 s is too short for large
+    /// records.
+    ///
+    /// If the configuration passed to [`from_config`](Self::from_config) sets or disables the attempt timeout, that
+    /// setting applies instead.
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn call_timeout(mut self, limit: Duration) -> Self {
@@ -185,8 +192,8 @@ impl KinesisBroker {
         self
     }
 
-    /// The format in which records travel. By default CBOR, or JSON if the environment variable `CBOR_ENABLED` is
-    /// `false`. Against a server that does not understand CBOR, the connection changes to JSON by itself.
+    /// Sets the wire format for records. The default is CBOR, or JSON if the environment variable `CBOR_ENABLED` is
+    /// `false`. If the server does not support CBOR, the connection falls back to JSON automatically.
     ///
     /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn wire_format(mut self, format: WireFormat) -> Self {
@@ -194,9 +201,11 @@ impl KinesisBroker {
         self
     }
 
-    /// The store of leases and checkpoints. The default is a [`MemoryLeaseStore`], which ends with the process: every
-    /// start then begins at the initial position, and instances do not share the shards. The first subscription logs a
-    /// warning that says so, unless you name that store here.
+    /// Sets the store for leases and checkpoints.
+    ///
+    /// The default is a [`MemoryLeaseStore`], whose contents are lost when the process exits: every run then starts at
+    /// the initial position, and instances do not share the shards. The first subscription logs a warning about this,
+    /// unless you pass a `MemoryLeaseStore` here explicitly.
     ///
     /// For one instance that continues where it stopped, use `EmbeddedLeaseStore` (feature `embedded`). For several
     /// instances that share the shards, use `DynamoDbLeaseStore` (feature `dynamodb`).
@@ -205,28 +214,31 @@ impl KinesisBroker {
         self
     }
 
-    /// The id of this instance in the lease table: at least 1 character, and different from that of every other live
-    /// instance. The default is a new random id.
+    /// Sets the id of this instance in the lease table. It must have at least 1 character, and differ from the id of
+    /// every other live instance. The default is a new random id.
     ///
-    /// An instance that restarts under its old id takes its leases back at once instead of waiting until they expire.
-    /// Two live instances with one id fence each other, and one of them stops with [`KinesisError::DuplicateOwner`].
+    /// An instance that restarts with its old id takes its leases back immediately, instead of waiting for them to
+    /// expire. Two live instances with the same id fence each other, and one of them stops with
+    /// [`KinesisError::DuplicateOwner`].
     pub fn owner_id(mut self, id: impl Into<Arc<str>>) -> Self {
         self.identity.owner = id.into();
         self
     }
 
-    /// The name of the consumer: at least 1 character, `default` by default. Every consumer of a stream gets all its
-    /// records and has separate checkpoints; the instances of one consumer share the shards.
-    /// [`KinesisStream::consumer`] names another one for a single subscription.
+    /// Sets the consumer name: at least 1 character, `default` by default.
+    ///
+    /// Every consumer of a stream gets all its records and has separate checkpoints; the instances of one consumer
+    /// share the shards. [`KinesisStream::consumer`] overrides the name for a single subscription.
     pub fn consumer(mut self, name: impl Into<Arc<str>>) -> Self {
         self.identity.consumer = name.into();
         self
     }
 
-    /// Stops at Ctrl-C or SIGTERM, from this call on. A signal [closes](crate::Closer::close) every subscription of
-    /// this broker, so their streams end and the pipelines finish. On Windows the signals are Ctrl-C, Ctrl-Break, the
-    /// closing of the console and the shutdown of the system. Windows ends a process 5 s after its console was closed,
-    /// which can cut the drain short. Not set by default.
+    /// Shuts down gracefully on Ctrl-C or SIGTERM, starting with this call. Not set by default.
+    ///
+    /// A signal [closes](crate::Closer::close) every subscription of this broker, so their streams end and the
+    /// pipelines finish. On Windows, the signals are Ctrl-C, Ctrl-Break, closing the console and shutting down the
+    /// system. Windows terminates a process 5 s after its console is closed, which can cut the drain short.
     ///
     /// ```no_run
     /// use kinesis_stream::prelude::*;
@@ -238,41 +250,41 @@ impl KinesisBroker {
     /// }
     /// ```
     ///
-    /// - **A stop during the start is no failure.** A [`connect`](Self::connect) or
-    ///   [`subscribe`](ConnectedKinesisBroker::subscribe) that waits returns `Ok` at once. The process remembers the
-    ///   signal, so each later `subscribe` returns a subscription that has ended. If `connect` was interrupted, the
+    /// - **A signal during startup is not an error.** A pending [`connect`](Self::connect) or
+    ///   [`subscribe`](ConnectedKinesisBroker::subscribe) returns `Ok` immediately. The process remembers the signal,
+    ///   so each later `subscribe` returns a subscription that has already ended. If `connect` was interrupted, the
     ///   broker's publishers return [`KinesisError::NotConnected`].
-    /// - **A close takes at most** [`drain_timeout`](KinesisStream::drain_timeout) plus 5 s, 25 s by default.
-    /// - **A second signal ends the drain at once.** Checkpoints are still stored and leases released, and the next
-    ///   start delivers the records that were in flight. Signals within a second count as one.
-    /// - **The library never ends the process,** and these signals no longer end it by themselves. A signal that finds
-    ///   no open subscription is logged as a warning. The program's own signal handlers keep working, and a program
-    ///   that only publishes needs one to stop.
+    /// - **A close takes at most** [`drain_timeout`](KinesisStream::drain_timeout) plus 5 s, which is 25 s by default.
+    /// - **A second signal ends the drain immediately.** Checkpoints are still stored and leases released, and the next
+    ///   start delivers the records that were in flight. Signals that arrive within a second count as one signal.
+    /// - **The library never exits the process,** and these signals no longer terminate it by default. A signal that
+    ///   arrives while no subscription is open is logged as a warning. The program's own signal handlers keep working,
+    ///   and a program that only publishes needs its own handler to stop.
     ///
-    /// The first call in a process starts one thread, which listens for all brokers. If the operating system refuses a
-    /// signal handler, `connect` returns that error.
+    /// The first call in a process starts one thread, which listens for signals on behalf of all brokers. If the
+    /// operating system refuses to install a signal handler, `connect` returns that error.
     pub fn close_on_signals(mut self) -> Self {
-        // `connect` tries again, and reports a failure.
+        // The error can be ignored here, because `connect` retries and reports it.
         _ = ShutdownListener::global();
         self.closes_on_signals = true;
         self
     }
 
-    /// Writes metrics of this broker's subscriptions and publishers as log lines for Amazon CloudWatch: see
-    /// [`CloudWatchMetrics`]. Not set by default. Needs the feature `cloudwatch-metrics`.
+    /// Writes the metrics of this broker's subscriptions and publishers as log lines for Amazon CloudWatch: see
+    /// [`CloudWatchMetrics`]. Not set by default. Requires the `cloudwatch-metrics` feature.
     ///
-    /// The lines come from a task on each tokio runtime that connects, subscribes or publishes. The publishers of all
-    /// [clones](Self) use the metrics of the first clone that connects, or makes a publisher, with this setting.
+    /// The lines are produced by a task on each tokio runtime that connects, subscribes or publishes. The publishers of
+    /// all [clones](Self) use the metrics of the first clone with this setting that connects or creates a publisher.
     #[cfg(feature = "cloudwatch-metrics")]
     pub fn cloudwatch_metrics(self, metrics: CloudWatchMetrics) -> Self {
         Self { reporter: Some(Reporter::new(metrics)), ..self }
     }
 
-    /// A publisher over this broker's connection, which may be opened later.
+    /// Returns a publisher that uses this broker's connection. The connection may be opened later.
     #[must_use]
     pub fn publisher(&self) -> Publisher {
         self.warn_of_ignored_settings();
-        // A sink that is made before `connect` must find the reporter too.
+        // Register the reporter here too, so that a `PublishSink` created before `connect` finds it.
         #[cfg(feature = "cloudwatch-metrics")]
         if let Some(reporter) = &self.reporter {
             self.connection.reporter.get_or_init(|| Arc::clone(reporter));
@@ -280,16 +292,18 @@ impl KinesisBroker {
         Publisher::new(Arc::clone(&self.connection))
     }
 
-    /// Loads the configuration and opens the connection. This does not call Kinesis yet, and the first call
-    /// fetches the credentials: wrong ones show when the first subscription starts.
+    /// Loads the configuration and opens the connection.
+    ///
+    /// This does not call Kinesis yet. Credentials are fetched by the first call, so wrong credentials are detected
+    /// when the first subscription starts.
     ///
     /// # Errors
     ///
-    /// - [`KinesisError::Invalid`]: the configuration lacks a region or another required part, the endpoint is no URL,
-    ///   the owner id or the name of the consumer is empty, the call timeout is outside its limits, or the build has no
-    ///   HTTP client: the cargo feature `default-https-client` is off and the configuration names none. Also if
-    ///   [`close_on_signals`](Self::close_on_signals) gets no signal handler, or CloudWatch would refuse the namespace
-    ///   of `cloudwatch_metrics`.
+    /// - [`KinesisError::Invalid`]: the region or another required part of the configuration is missing, the endpoint
+    ///   is not a URL, the owner id or the consumer name is empty, the call timeout is out of range, or there is no
+    ///   HTTP client because the cargo feature `default-https-client` is off and the configuration provides none. Also
+    ///   returned if [`close_on_signals`](Self::close_on_signals) cannot install a signal handler, or if CloudWatch
+    ///   would reject the namespace of `cloudwatch_metrics`.
     /// - [`KinesisError::NotConnected`]: the connection, which clones share, was shut down.
     ///
     /// # Cancel safety
@@ -345,7 +359,8 @@ impl KinesisBroker {
         })
     }
 
-    /// What `connect` returns after a signal. The connection of the clones stays as it is.
+    /// Builds the broker that `connect` returns when a signal interrupts it. That broker gets a separate connection
+    /// that is never opened, so the connection shared with clones is unaffected.
     fn into_interrupted(self) -> ConnectedKinesisBroker {
         let config = config::failing_config("a signal has ended `connect`");
         let connection = Connection::default();
@@ -362,6 +377,7 @@ impl KinesisBroker {
         }
     }
 
+    /// Warns if the shared connection was opened with settings that differ from this clone's, which are then ignored.
     fn warn_of_ignored_settings(&self) {
         if let Some(in_use) = self.connection.opened_with.get() {
             self.settings.warn_if_ignored(in_use);
@@ -396,38 +412,40 @@ pub struct ConnectedKinesisBroker {
     reporter: Option<Arc<Reporter>>,
 }
 
-/// Whether a connected broker has a place in its connection.
+/// Whether a connected broker has joined the shared connection.
 enum Membership {
     Joined(BrokerId),
-    /// A signal has ended `connect`, so each subscription closes before its first call on this service.
+    /// A signal interrupted `connect`. The service is a placeholder: each subscription closes before its first call.
     Interrupted(Arc<dyn Service>),
 }
 
 impl ConnectedKinesisBroker {
-    /// Subscribes to a stream. When this returns, the subscription is reading: every shard whose lease this instance
-    /// could take has its first iterator, so records that are published from then on are read.
+    /// Subscribes to a stream.
     ///
-    /// An outage of the service and credentials that do not load yet are waited for, up to a minute. A throttled
-    /// `DescribeStreamSummary`, as when a fleet starts at once, is repeated for up to ten minutes. Later failures are
-    /// errors of the stream. If another subscription of this consumer to the same stream is closing, this waits for it
-    /// to finish. With [`close_on_signals`](KinesisBroker::close_on_signals), a signal ends each of these waits, and
-    /// the subscription that this returns has ended.
+    /// When this returns, the subscription is reading: every shard whose lease this instance could take has its first
+    /// iterator, so records that are published from then on are read.
+    ///
+    /// If the service is unavailable or the credentials do not load yet, this retries for up to a minute. A throttled
+    /// `DescribeStreamSummary`, as when a whole fleet starts together, is retried for up to ten minutes. Later failures
+    /// are yielded as errors by the subscription. If another subscription of this consumer to the same stream is
+    /// closing, this waits for that close to finish. With [`close_on_signals`](KinesisBroker::close_on_signals), a
+    /// signal interrupts each of these waits, and the returned subscription has already ended.
     ///
     /// # Errors
     ///
-    /// - [`KinesisError::Invalid`]: a setting is outside of its limits. Nothing was sent, except where the service's
-    ///   clock or the lease table decides: for a time in the future, a stop before the start, or an ARN in place of the
-    ///   name. Streams that may be created if they are missing may exist by then.
-    /// - [`KinesisError::AlreadySubscribed`]: this consumer already reads the stream over this connection. Another
-    ///   [`consumer`](KinesisStream::consumer) may.
+    /// - [`KinesisError::Invalid`]: a setting is outside its limits. No request was sent, unless the check needs the
+    ///   service's clock or the lease table: a time in the future, a stop before the start, or an ARN in place of the
+    ///   name. In these cases, streams that are configured to be created if missing may already have been created.
+    /// - [`KinesisError::AlreadySubscribed`]: this consumer already reads the stream over this connection. A different
+    ///   [`consumer`](KinesisStream::consumer) can still subscribe.
     /// - [`KinesisError::Stream`]: the stream does not exist, is being deleted, or did not become active within a
     ///   minute.
-    /// - [`KinesisError::Denied`]: the credentials are wrong, do not allow to describe the stream, or could not be
+    /// - [`KinesisError::Denied`]: the credentials are wrong, do not permit describing the stream, or could not be
     ///   loaded for a minute.
-    /// - [`KinesisError::FanOut`]: the consumer of enhanced fan-out cannot be registered or used.
+    /// - [`KinesisError::FanOut`]: the enhanced fan-out consumer cannot be registered or used.
     /// - [`KinesisError::Service`]: the endpoint cannot be reached or fails in another way.
-    /// - [`KinesisError::Store`]: the lease store cannot work as it is set up (no table, no permission, a table with
-    ///   another key), or reading its leases kept failing for a minute.
+    /// - [`KinesisError::Store`]: the lease store is misconfigured (a missing table, a missing permission, a table with
+    ///   a different key), or reading its leases kept failing for a minute.
     /// - [`KinesisError::NotConnected`]: the connection was shut down.
     ///
     /// # Cancel safety
@@ -470,11 +488,14 @@ impl ConnectedKinesisBroker {
         start::start_with(context, &self.connection.describes, watch).await
     }
 
-    /// Deregisters the consumer of enhanced fan-out that [`KinesisStream::fan_out`] registered. Nothing else does: a
-    /// consumer is billed for each hour until it is deregistered. It is no error if there is none.
+    /// Deregisters the enhanced fan-out consumer that [`KinesisStream::fan_out`] registered.
     ///
-    /// Call this when no instance uses the consumer any more. A subscription that still does registers a named consumer
-    /// again. The service needs some seconds to remove it. The credentials need `kinesis:DeregisterStreamConsumer`.
+    /// The library never does this automatically, and a consumer is billed by the hour until it is deregistered. It is
+    /// not an error if the consumer does not exist.
+    ///
+    /// Call this once no instance uses the consumer: a subscription that still uses a named consumer registers it
+    /// again. The service takes a few seconds to remove the consumer. The credentials need
+    /// `kinesis:DeregisterStreamConsumer`.
     ///
     /// ```no_run
     /// # use kinesis_stream::{ConnectedKinesisBroker, FanOut, KinesisError};
@@ -486,13 +507,13 @@ impl ConnectedKinesisBroker {
     ///
     /// # Errors
     ///
-    /// - [`KinesisError::Invalid`]: the name or the ARN cannot be that of a consumer of this stream.
-    /// - [`KinesisError::FanOut`]: the service refuses, or cannot be reached.
+    /// - [`KinesisError::Invalid`]: the name or ARN is not valid for a consumer of this stream.
+    /// - [`KinesisError::FanOut`]: the service rejects the call, or cannot be reached.
     /// - [`KinesisError::NotConnected`]: the connection was shut down.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the consumer may be deregistered or not. Call it again.
+    /// If the future is dropped, the consumer may or may not be deregistered. Call this method again.
     pub async fn deregister_fan_out(&self, stream: &str, fan_out: FanOut) -> Result<(), KinesisError> {
         check_stream(stream)?;
         fan_out.check(stream)?;
@@ -504,18 +525,19 @@ impl ConnectedKinesisBroker {
         })
     }
 
-    /// A publisher over this connection.
+    /// Returns a publisher that uses this connection.
     #[must_use]
     pub fn publisher(&self) -> Publisher {
         Publisher::new(Arc::clone(&self.connection))
     }
 
-    /// A bucket of Amazon S3 for an [`Archive`](crate::archive::Archive), with the credentials and the region of this
-    /// broker, be they from a profile, SSO or a role. It does no I/O. Needs the feature `object-store-aws`.
+    /// Creates an Amazon S3 store on `bucket` for an [`Archive`](crate::archive::Archive). This does no I/O. Requires
+    /// the `object-store-aws` feature.
     ///
-    /// An endpoint for S3 in the environment, the profile or the `SdkConfig` applies. That of
-    /// [`KinesisBroker::endpoint`] applies only with [`test_credentials`](KinesisBroker::test_credentials). For a
-    /// bucket in another region, connect a broker to that region.
+    /// The store uses this broker's credentials and region, whether they come from a profile, SSO or a role. An S3
+    /// endpoint in the environment, the profile or the `SdkConfig` applies. The URL set with
+    /// [`KinesisBroker::endpoint`] applies only together with [`test_credentials`](KinesisBroker::test_credentials).
+    /// For a bucket in another region, connect a broker to that region.
     ///
     /// ```no_run
     /// # use kinesis_stream::{ConnectedKinesisBroker, KinesisError, archive::Archive};
@@ -527,15 +549,15 @@ impl ConnectedKinesisBroker {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if `bucket` is not the name of a bucket, or the endpoint for S3 is no URL.
+    /// [`KinesisError::Invalid`] if `bucket` is not a valid bucket name, or the S3 endpoint is not a URL.
     #[cfg(feature = "object-store-aws")]
     pub fn s3_store(&self, bucket: &str) -> Result<Arc<dyn object_store::ObjectStore>, KinesisError> {
         self.s3_store_with(bucket, |builder| builder)
     }
 
-    /// Makes a store as [`s3_store`](Self::s3_store) does, with other options of the client: encryption headers, S3
-    /// Express, or a longer timeout than 30 s. `adjust` gets the builder with the credentials, the region and the
-    /// endpoint of this broker.
+    /// Like [`s3_store`](Self::s3_store), but lets you set other client options: encryption headers, S3 Express, or a
+    /// timeout longer than 30 s. `adjust` receives a builder that already has this broker's credentials, region and
+    /// endpoint.
     ///
     /// ```no_run
     /// # use kinesis_stream::{ConnectedKinesisBroker, KinesisError};
@@ -545,11 +567,11 @@ impl ConnectedKinesisBroker {
     /// # }
     /// ```
     ///
-    /// With an HTTP connector of your own, credentials are not reloaded when S3 refuses them.
+    /// With a custom HTTP connector, credentials are not reloaded when S3 rejects them.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] as for `s3_store`, and if the builder refuses its options.
+    /// [`KinesisError::Invalid`] in the same cases as `s3_store`, and if the builder rejects its options.
     #[cfg(feature = "object-store-aws")]
     pub fn s3_store_with(
         &self,
@@ -560,18 +582,20 @@ impl ConnectedKinesisBroker {
         Ok(Arc::new(s3::build_store(&config, bucket, adjust)?))
     }
 
-    /// Closes every subscription that this broker made, in parallel and as [`Closer::close`](crate::Closer::close)
-    /// does: the streams end, deliveries in flight can be settled for the drain time, checkpoints are written and
-    /// leases released. Returns the report of each subscription, also of one that has closed before; of several with
-    /// the same consumer and stream, that of the last.
+    /// Closes every subscription that this broker created, concurrently and as [`Closer::close`](crate::Closer::close)
+    /// does.
     ///
-    /// Subscriptions of clones continue. The connection, which clones share, closes once each connected broker was shut
-    /// down and its deliveries are drained, so that their handlers can publish: publishers and sinks return
-    /// [`KinesisError::NotConnected`] from then on.
+    /// The streams end, deliveries in flight can be settled during the drain, checkpoints are written, and leases are
+    /// released. Returns a report for each subscription, including subscriptions that closed earlier. If several had
+    /// the same consumer and stream, only the last is reported.
     ///
-    /// Then this waits for the records that a [`PublishSink`](crate::PublishSink) has accepted, if the connection has
-    /// closed or the sink was dropped, as by a `forward` that has failed. The wait ends with a warning at the deadline
-    /// of the close: 5 s after the longest drain, or 25 s without a subscription.
+    /// The subscriptions of clones continue. The connection, which clones share, stays open until every connected
+    /// broker is shut down and its deliveries are drained, so that their handlers can still publish. From then on,
+    /// publishers and sinks return [`KinesisError::NotConnected`].
+    ///
+    /// This method then waits for the records that a [`PublishSink`](crate::PublishSink) has accepted, if the
+    /// connection has closed or the sink was dropped, for example by a failed `forward`. The wait ends with a warning
+    /// at the close deadline: 5 s after the longest drain, or after 25 s if there is no subscription.
     /// [`PublishSink::close`](crate::PublishSink::close) waits without that limit, and returns failures.
     ///
     /// ```no_run
@@ -584,8 +608,8 @@ impl ConnectedKinesisBroker {
     ///
     /// # Cancel safety
     ///
-    /// Once this was polled, closing continues without it. If no other connected broker is left, the connection then
-    /// closes at once, so handlers can no longer publish.
+    /// Once the future has been polled, closing continues even if the future is dropped. If no other connected broker
+    /// is left, the connection then closes immediately, so handlers can no longer publish.
     pub async fn shutdown(self) -> Vec<CloseReport> {
         let Membership::Joined(id) = self.membership else { return Vec::new() };
         let reports = self.connection.leave(id).await;

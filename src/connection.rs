@@ -1,7 +1,7 @@
-//! What a broker, its clones and its publishers share: the connection, and the register of its subscriptions.
+//! The state shared by a broker, its clones and its publishers: the connection, and the registry of its subscriptions.
 //!
-//! The register holds one live subscription for each consumer and stream: two would fence each other's leases. It also
-//! knows which connected broker made a subscription, because each of them closes its own ones only.
+//! The registry allows one live subscription per consumer and stream, because two would fence each other's leases. It
+//! also records which connected broker created each subscription, because a broker closes only its own subscriptions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,26 +29,27 @@ use crate::{
 pub(crate) mod settings;
 pub(crate) mod sinks;
 
-/// A connection: new, open or closed.
+/// The Kinesis connection that a broker shares with its clones and publishers. It is new, open or closed.
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
     state: Mutex<ConnectionState>,
-    /// The state is `Closed`. A sink asks for each record.
+    /// Whether `state` is `Closed`. A `PublishSink` checks this for every record, so it is readable without the lock.
     is_closed: AtomicBool,
-    /// `Publisher` is `UnwindSafe`, which tokio's mutexes are not. These guard a turn and whole answers, so a panic
-    /// leaves nothing half written.
+    /// Serializes and caches `DescribeStreamSummary` calls. `Publisher` is `UnwindSafe`, but the tokio mutexes in the
+    /// limiter are not. They guard only the order of calls and complete responses, so a panic leaves nothing half
+    /// written.
     pub(crate) describes: AssertUnwindSafe<DescribeLimiter>,
     pub(crate) put_outages: PutOutages,
     pub(crate) full_shards: FullShardLog,
     pub(crate) sinks: SinkRegistry,
-    /// The metrics of the publishers, from the first broker that has any.
+    /// The reporter for publisher metrics, from the first broker that has CloudWatch metrics configured.
     #[cfg(feature = "cloudwatch-metrics")]
     pub(crate) reporter: OnceLock<Arc<crate::cloudwatch::Reporter>>,
-    /// The settings of the broker that has opened the connection.
+    /// The settings of the broker that opened the connection.
     pub(crate) opened_with: OnceLock<ConnectionSettings>,
-    /// The warnings that were logged, by stream and topic.
+    /// The warnings already logged, by stream and topic.
     warned: Mutex<BTreeSet<(String, &'static str)>>,
-    /// The configuration of the first broker that connects, as far as it applies to S3.
+    /// The parts of the first connected broker's configuration that apply to S3.
     #[cfg(feature = "object-store-aws")]
     pub(crate) s3_config: Mutex<Option<aws_config::SdkConfig>>,
 }
@@ -61,15 +62,17 @@ enum ConnectionState {
     Closed,
 }
 
+/// The state of an open connection: the Kinesis client, and the brokers and subscriptions that use it.
 #[derive(Debug)]
 struct OpenConnection {
     service: Arc<dyn Service>,
     /// The connected brokers.
     brokers: BTreeSet<BrokerId>,
-    /// Those of them that close their subscriptions. Handlers may publish until the last one is done.
+    /// The subset of `brokers` that are closing their subscriptions. Handlers may publish until the last broker is
+    /// removed.
     leaving: BTreeSet<BrokerId>,
     next_broker: BrokerId,
-    /// By consumer and stream. A finished subscription stays until another one replaces it.
+    /// Keyed by consumer and stream. A finished subscription stays until a new subscription replaces it.
     subscriptions: BTreeMap<(Arc<str>, Arc<str>), RegisteredSubscription>,
 }
 
@@ -77,7 +80,7 @@ struct OpenConnection {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BrokerId(u64);
 
-/// A subscription, and the broker that made it.
+/// A subscription, and the broker that created it.
 #[derive(Debug)]
 struct RegisteredSubscription {
     broker: BrokerId,
@@ -85,13 +88,13 @@ struct RegisteredSubscription {
 }
 
 impl OpenConnection {
-    /// Whether every broker is leaving, so that nothing new begins.
+    /// Returns whether every broker is leaving, in which case no new broker may join.
     fn is_closing(&self) -> bool {
         !self.leaving.is_empty() && self.leaving.len() == self.brokers.len()
     }
 }
 
-/// Removes a leaving broker, also if nobody waits for its subscriptions any more.
+/// Removes a leaving broker from the connection on drop, so that this also happens if `leave` is cancelled.
 struct RemoveBrokerOnDrop<'a>(&'a Connection, BrokerId);
 
 impl Drop for RemoveBrokerOnDrop<'_> {
@@ -101,7 +104,8 @@ impl Drop for RemoveBrokerOnDrop<'_> {
 }
 
 impl Connection {
-    /// The service for calls on this stream, while the connection is open. An error if the stream is in another region.
+    /// Returns the Kinesis client for calls on `stream`. Fails if the connection is not open, or if `stream` is an ARN
+    /// in another region.
     pub(crate) fn service(&self, stream: &str) -> Result<Arc<dyn Service>, KinesisError> {
         let service = match &*lock(&self.state) {
             ConnectionState::Open(open) => Arc::clone(&open.service),
@@ -111,22 +115,23 @@ impl Connection {
         Ok(service)
     }
 
-    /// Whether it is closed. Until then, [`service`](Self::service) keeps returning what it has returned once.
+    /// Returns whether the connection is closed. Until it is, [`service`](Self::service) always returns the same
+    /// client, so callers may cache it.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Whether nobody has warned of this topic for this stream. The caller then does.
+    /// Returns `true` on the first call for this stream and topic, in which case the caller should log the warning.
     pub(crate) fn is_first_warning(&self, stream: &str, topic: &'static str) -> bool {
         lock(&self.warned).insert((stream.to_owned(), topic))
     }
 
-    /// Whether it was never opened.
+    /// Returns whether the connection has never been opened.
     pub(crate) fn is_new(&self) -> bool {
         matches!(*lock(&self.state), ConnectionState::New)
     }
 
-    /// Opens a new connection with this service. An open one keeps its service, and a closed one stays closed.
+    /// Opens a new connection with `service`. Does nothing if the connection is already open or closed.
     pub(crate) fn open(&self, service: Arc<dyn Service>) {
         let mut state = lock(&self.state);
         if let ConnectionState::New = *state {
@@ -140,7 +145,8 @@ impl Connection {
         }
     }
 
-    /// Adds a connected broker. The connection stays open until each of them has [left](Self::leave).
+    /// Adds a connected broker and returns its id. The connection stays open until every broker has
+    /// [left](Self::leave).
     pub(crate) fn join(&self) -> Result<BrokerId, KinesisError> {
         let mut state = lock(&self.state);
         let ConnectionState::Open(open) = &mut *state else { return Err(KinesisError::NotConnected) };
@@ -153,8 +159,8 @@ impl Connection {
         Ok(broker)
     }
 
-    /// Registers a subscription of this broker, once the one before it of the same consumer and stream has finished
-    /// closing. It is an error if that one still runs.
+    /// Registers a subscription of `broker`. If an earlier subscription with the same consumer and stream is closing,
+    /// waits for that close to finish. Fails with `AlreadySubscribed` if the earlier subscription is still running.
     ///
     /// # Cancel safety
     ///
@@ -172,14 +178,18 @@ impl Connection {
             select! {
                 biased;
                 _ = other.lifecycle.wait_over() => {}
-                // A subscription that is closed before its start takes no lease, so it needs no place.
+                // A subscription that is closed before it starts takes no lease, so it need not be registered.
                 _ = context.lifecycle.wait_closing() => break,
             }
         }
         Ok(())
     }
 
-    /// Registers a subscription, or returns the one that still has its place.
+    /// Registers a subscription and returns `None`, or returns the unfinished subscription that is already registered
+    /// for the same consumer and stream.
+    ///
+    /// A newly registered subscription shares its `siblings` with any subscription that has the same consumer, owner
+    /// and lease store.
     fn try_register(
         &self,
         broker: BrokerId,
@@ -204,8 +214,9 @@ impl Connection {
         }
     }
 
-    /// Closes the subscriptions of this broker and, if no other broker is left, the connection. Then sends what the
-    /// sinks have accepted. Returns the report of each subscription, also of those that had closed before.
+    /// Closes the subscriptions of `broker`, and the connection too if no other broker is left. Then flushes the
+    /// records that `PublishSink`s have accepted. Returns a report for each subscription, including subscriptions that
+    /// closed earlier.
     pub(crate) async fn leave(&self, broker: BrokerId) -> Vec<CloseReport> {
         let started_at = Instant::now();
         let own = self.mark_leaving(broker);
@@ -216,7 +227,7 @@ impl Connection {
         reports
     }
 
-    /// Notes that a broker leaves. Returns its subscriptions.
+    /// Marks `broker` as leaving, so that it can register no more subscriptions, and returns its subscriptions.
     fn mark_leaving(&self, broker: BrokerId) -> Vec<Arc<SubscriptionContext>> {
         let mut state = lock(&self.state);
         let ConnectionState::Open(open) = &mut *state else { return Vec::new() };
@@ -225,14 +236,14 @@ impl Connection {
         open.subscriptions.values().filter(is_own).map(|own| Arc::clone(&own.context)).collect()
     }
 
-    /// Removes a broker, and closes the connection if it was the last one.
+    /// Removes `broker`, and closes the connection if no broker is left.
     fn remove_broker(&self, broker: BrokerId) {
         let mut state = lock(&self.state);
         let ConnectionState::Open(open) = &mut *state else { return };
         open.brokers.remove(&broker);
         open.leaving.remove(&broker);
         if open.brokers.is_empty() {
-            // Dropped outside of the lock.
+            // Drop the old state only after releasing the lock.
             let closed = mem::replace(&mut *state, ConnectionState::Closed);
             self.is_closed.store(true, Ordering::Release);
             drop(state);

@@ -1,16 +1,19 @@
-//! What a user holds after `subscribe`: the merged stream of all shards and its handles.
+//! The result of `subscribe`: the merged stream of all shards, and its handles.
 //!
 //! Read in this order:
 //!
-//! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
-//! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records of the [`merge`] of all shards.
-//!    [`tolerant`] hides the errors that the library handles, [`coop_yield`] makes the task yield, and [`final_settle_wait`]
-//!    ends a bounded read. [`carried`] decides whether the program has handled an error that carries a record.
-//! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes when a future completes,
-//!    [`signals`] at a request to stop the process, and [`read_control`] is the handle of `batches`.
+//! 1. [`descriptor`]: `KinesisStream`, which says which stream to read and how. [`start`] turns it into a running
+//!    subscription.
+//! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records from the [`merge`] of all
+//!    shards. [`tolerant`] hides the errors that the library handles, [`coop_yield`] makes a busy task yield, and
+//!    [`final_settle_wait`] ends a bounded read. [`error_records`] decides whether the program has handled an error
+//!    that carries a record.
+//! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes a subscription when a future
+//!    completes, and [`signals`] when the process gets a shutdown signal. [`read_control`] is the handle through which
+//!    `batches` sets the read limit.
 //!
-//! Nothing here runs while the user does not poll: the tasks of a subscription live in `coordination`, `reading` and
-//! `dead_letters`.
+//! The stream makes progress only while the user polls it. The background tasks of a subscription are in
+//! `coordination`, `reading` and `dead_letters`.
 
 pub(crate) mod close;
 mod close_on;

@@ -1,20 +1,22 @@
-//! The settings of a broker that belong to its connection. Clones share that, so only the first one's apply (L3).
+//! The broker settings that apply to the connection. Clones share the connection, so only the settings of the first
+//! clone that connects take effect (L3).
 
 use std::time::Duration;
 
 use crate::{aws::config::AwsOverrides, config::wire_format::WireFormat};
 
-/// See the module.
+/// The settings with which a broker opens its connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionSettings {
-    /// These take precedence over the SDK's configuration.
+    /// The endpoint, region and credential overrides, which take precedence over the SDK's configuration.
     pub(crate) access: AwsOverrides,
     pub(crate) call_timeout: Option<Duration>,
     pub(crate) wire_format: Option<WireFormat>,
 }
 
 impl ConnectionSettings {
-    /// Warns of each setting that differs from those with which the connection was opened.
+    /// Logs a warning that lists the settings that differ from `in_use`, the settings with which the connection was
+    /// opened.
     pub(crate) fn warn_if_ignored(&self, in_use: &Self) {
         let differences = [
             ("endpoint", self.access.endpoint != in_use.access.endpoint),

@@ -1,4 +1,4 @@
-//! The `PublishSink`s of a connection, whose accepted records a shutdown sends (L7).
+//! Tracks the `PublishSink`s of a connection, so that a shutdown can send the records that they have accepted (L7).
 
 use std::{
     fmt,
@@ -18,28 +18,30 @@ use crate::{
     util::mutex::lock,
 };
 
-/// `Sync`, as the future of `shutdown` is.
+/// The future of a sink's flush. It must be `Sync`, because the future of `shutdown` is.
 pub(crate) type FlushFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>;
 
-/// What a shutdown needs of a sink.
+/// The interface through which a shutdown flushes a `PublishSink`.
 pub(crate) trait FlushOnShutdown: fmt::Debug + Send + Sync {
-    /// Whether the program has no handle left with which it could flush.
+    /// Returns whether the program has dropped the sink, and so can no longer flush it.
     fn is_dropped(&self) -> bool;
 
-    /// Sends the records that were accepted so far, and waits until each is stored or has failed.
+    /// Sends the records accepted so far, and waits until each is stored or has failed.
     fn send_all(&self) -> FlushFuture<'_>;
 
     /// Logs the records that are still unsent, if there are any.
     fn log_unsent(&self);
 }
 
+/// Weak references to the `PublishSink`s of a connection, for flushing them at shutdown.
 #[derive(Debug, Default)]
 pub(crate) struct SinkRegistry(Mutex<Vec<Weak<dyn FlushOnShutdown>>>);
 
 impl SinkRegistry {
+    /// Registers a sink for flushing at shutdown, without keeping it alive.
     pub(crate) fn add(&self, sink: &Arc<impl FlushOnShutdown + 'static>) {
         let mut sinks = lock(&self.0);
-        // Pruning only before the list grows keeps a sink for each request cheap.
+        // Prune dead entries only when the `Vec` would grow, so that creating a sink per request stays cheap.
         if sinks.len() == sinks.capacity() {
             sinks.retain(|known| known.strong_count() > 0);
         }
@@ -47,8 +49,10 @@ impl SinkRegistry {
         sinks.push(sink);
     }
 
-    /// Sends accepted records until the `deadline`. Unless the connection `is_closed`, the sinks that are still in use
-    /// are left to the broker that closes it.
+    /// Sends the records that the sinks have accepted, and logs any that are still unsent when `deadline` completes.
+    ///
+    /// `is_closed` says whether the connection has closed. If it has not, only dropped sinks are flushed, and sinks
+    /// that are still in use are left to the broker that closes the connection.
     pub(super) async fn flush_all(&self, is_closed: bool, deadline: impl Future<Output = ()> + Send) {
         let mut sinks: Vec<Arc<dyn FlushOnShutdown>> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
         sinks.retain(|sink| is_closed || sink.is_dropped());
@@ -61,12 +65,13 @@ impl SinkRegistry {
         for sink in &sinks {
             sink.log_unsent();
         }
-        // The shutdown of the next clone would wait for these sinks all over again.
+        // Unregister these sinks, or the shutdown of the next clone would wait for them again.
         lock(&self.0).retain(|known| !sinks.iter().any(|sink| known.ptr_eq(&Arc::downgrade(sink))));
     }
 }
 
-/// Waits for the deadline of a shutdown that has `begun` to close these subscriptions: the last of theirs (L9).
+/// Waits until the deadline of a shutdown that started to close `subscriptions` at `started_at`. This is the latest of
+/// their close deadlines (L9), or is based on the default drain timeout if there are no subscriptions.
 pub(super) async fn wait_for_deadline(subscriptions: &[Arc<SubscriptionContext>], started_at: Instant) {
     if subscriptions.is_empty() {
         sleep_until(started_at + DEFAULT_DRAIN_TIMEOUT + CLOSE_MARGIN).await;
@@ -74,13 +79,15 @@ pub(super) async fn wait_for_deadline(subscriptions: &[Arc<SubscriptionContext>]
     for context in subscriptions {
         let lifecycle = &context.lifecycle;
         let mut drain_end = started_at + context.settings.drain_timeout;
-        // A signal has usually begun the close before the shutdown. A close that is long over sets no deadline.
+        // A signal usually starts the close before `shutdown` is called, and the deadline of that close then applies.
+        // Ignore a close that ended long ago.
         if let Some(request) = lifecycle.close_request().filter(|request| started_at <= request.deadline + CLOSE_LIMIT)
         {
-            // A second signal brings the end of the drain forward.
+            // A second signal can end the drain early, so read the deadline again after the wait.
             lifecycle.wait_request_deadline().await;
             drain_end = lifecycle.close_request().map_or(drain_end, |request| request.deadline);
-            // Only a signal shows that the close and the shutdown belong to one stop.
+            // Only a signal shows that the close and the shutdown are part of the same stop. After any other close, the
+            // sinks get at least `CLOSE_MARGIN` from the start of the shutdown.
             if !request.is_signal {
                 drain_end = drain_end.max(started_at);
             }

@@ -1,4 +1,4 @@
-//! Closing a subscription when a future completes, or at a signal.
+//! Closes a subscription when a future completes, or on a shutdown signal.
 
 use std::sync::Arc;
 
@@ -8,9 +8,11 @@ use super::{signals::ShutdownListener, stream::Subscription, tolerant::Tolerant}
 use crate::{error::KinesisError, state::lifecycle::CloseCause};
 
 impl Subscription {
-    /// Closes the subscription when `signal` completes: a graceful shutdown. Reading stops and the stream ends, so the
-    /// pipeline finishes its records in flight and then ends by itself. See [`Closer::close`](crate::Closer::close) for
-    /// what closing does, and [`close_on_signals`](crate::KinesisBroker::close_on_signals) for Ctrl-C and SIGTERM.
+    /// Closes the subscription gracefully when `signal` completes.
+    ///
+    /// Reading stops and the stream ends, so the pipeline finishes its records in flight and then ends. See
+    /// [`Closer::close`](crate::Closer::close) for what closing does, and
+    /// [`close_on_signals`](crate::KinesisBroker::close_on_signals) for Ctrl-C and SIGTERM.
     ///
     /// ```no_run
     /// use kinesis_stream::prelude::*;
@@ -30,8 +32,8 @@ impl Subscription {
     /// [`shutdown`](crate::ConnectedKinesisBroker::shutdown) or [`Closer::close`](crate::Closer::close); both return
     /// the report.
     ///
-    /// A task waits for `signal`, whether or not you poll the stream, and drops it when the subscription ends in
-    /// another way. You may call this several times: the first signal counts.
+    /// A background task awaits `signal`, whether or not you poll the stream, and drops it if the subscription ends for
+    /// another reason. You may call this several times: the first signal to complete closes the subscription.
     ///
     /// # Panics
     ///
@@ -41,11 +43,12 @@ impl Subscription {
         self
     }
 
-    /// Closes this subscription at Ctrl-C or SIGTERM, as [`close_on`](Self::close_on) does. Prefer
-    /// [`KinesisBroker::close_on_signals`](crate::KinesisBroker::close_on_signals), which also hears a signal while
-    /// `connect` or `subscribe` waits, and has the details.
+    /// Closes this subscription on Ctrl-C or SIGTERM, as [`close_on`](Self::close_on) does.
     ///
-    /// The subscription closes at once if a signal has come since any `close_on_signals` of this process.
+    /// Prefer [`KinesisBroker::close_on_signals`](crate::KinesisBroker::close_on_signals), which also handles a signal
+    /// while `connect` or `subscribe` is waiting. Its documentation has the details.
+    ///
+    /// The subscription closes immediately if the process has received a signal since any call of `close_on_signals`.
     ///
     /// ```no_run
     /// use kinesis_stream::prelude::*;
@@ -56,16 +59,19 @@ impl Subscription {
     /// }
     /// ```
     ///
-    /// From this call on, these signals no longer end the process by themselves, even after the subscription has
-    /// closed: tokio never removes a signal handler.
+    /// After this call, these signals no longer terminate the process by default, even once the subscription has
+    /// closed, because tokio never removes a signal handler.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the operating system refuses a signal handler. The subscription is dropped then.
+    /// [`KinesisError::Invalid`] if the operating system refuses to install a signal handler. The subscription is then
+    /// dropped.
     pub fn close_on_signals(self) -> Result<Self, KinesisError> {
         self.register_for_signals().map(|()| self)
     }
 
+    /// Spawns a task that closes the subscription when `signal` completes. The task exits if the subscription starts to
+    /// close for another reason first.
     pub(crate) fn spawn_close_on(&self, signal: impl Future<Output = ()> + Send + 'static) {
         let context = Arc::clone(self.context());
         tokio::spawn(async move {
@@ -77,6 +83,8 @@ impl Subscription {
         });
     }
 
+    /// Registers the subscription with the process-wide signal listener, so that Ctrl-C or SIGTERM closes it. Fails if
+    /// the signal handlers cannot be installed.
     pub(crate) fn register_for_signals(&self) -> Result<(), KinesisError> {
         ShutdownListener::global()?.register(self.context());
         Ok(())

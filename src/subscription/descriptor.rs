@@ -1,6 +1,7 @@
 //! The descriptor of a subscription: which stream to read, from which position, and how.
 //!
-//! The setters are the reference of all settings. Each says its unit, default, reason and limits; `checked` holds them.
+//! The setter docs are the reference for all settings. Each states its unit, default, rationale and limits, and
+//! `into_validated` enforces the limits.
 
 use std::{error::Error, ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -23,24 +24,25 @@ use crate::{
     types::{dead_letter::DeadLetter, id::ShardId},
 };
 
-/// The longest pause between two reads of an idle shard: a shard iterator expires after five minutes.
+/// The maximum `poll_interval`. A shard iterator expires after five minutes.
 const MAX_POLL_INTERVAL: Duration = Duration::from_mins(4);
 
-/// The `max_attempts` of a reliable subscription that has dead letters and sets no limit.
+/// The default `max_attempts` of a reliable subscription that has dead letters.
 const RELIABLE_MAX_ATTEMPTS: u32 = 5;
 
-/// A stream to subscribe to, and how to read it. Start with [`reliable`](Self::reliable). The setters state the
-/// defaults of [`new`](Self::new), which a `&str` also converts to.
+/// A stream to subscribe to, and how to read it. Start with [`reliable`](Self::reliable).
 ///
-/// `subscribe` checks all settings before it sends anything. A setting outside of its limits is a
+/// The setters document the defaults of [`new`](Self::new). Converting a `&str` gives the same defaults.
+///
+/// `subscribe` validates all settings before it sends any request. A setting outside its limits causes a
 /// [`KinesisError::Invalid`] that names the setting, the limit and the value.
 ///
-/// - Whose progress it is: [`consumer`](Self::consumer).
-/// - Where to begin: [`initial_position`](Self::initial_position), [`start_at`](Self::start_at),
+/// - Consumer name: [`consumer`](Self::consumer).
+/// - Where to start: [`initial_position`](Self::initial_position), [`start_at`](Self::start_at),
 ///   [`resume_from`](Self::resume_from), [`create_if_missing`](Self::create_if_missing).
-/// - Records of the Kinesis Producer Library: [`deaggregate`](Self::deaggregate),
+/// - Records from the Kinesis Producer Library: [`deaggregate`](Self::deaggregate),
 ///   [`discard_foreign_hash_keys`](Self::discard_foreign_hash_keys).
-/// - Where to end: [`stop_at_tip`](Self::stop_at_tip), [`stop_at`](Self::stop_at),
+/// - Where to stop: [`stop_at_tip`](Self::stop_at_tip), [`stop_at`](Self::stop_at),
 ///   [`drain_timeout`](Self::drain_timeout).
 /// - Records that fail: [`on_drop`](Self::on_drop), [`retry_backoff`](Self::retry_backoff),
 ///   [`max_attempts`](Self::max_attempts), [`dead_letter`](Self::dead_letter),
@@ -52,8 +54,8 @@ const RELIABLE_MAX_ATTEMPTS: u32 = 5;
 /// - Memory: [`max_in_flight`](Self::max_in_flight), [`max_buffered_bytes`](Self::max_buffered_bytes).
 /// - Leases: [`checkpoint_interval`](Self::checkpoint_interval), [`renew_interval`](Self::renew_interval),
 ///   [`lease_ttl`](Self::lease_ttl), [`list_interval`](Self::list_interval), [`max_leases`](Self::max_leases).
-/// - Fewer repeats after a deploy: [`remember_acks`](Self::remember_acks).
-/// - Failures that only a person can end: [`patience`](Self::patience).
+/// - Fewer duplicates after a deploy: [`remember_acks`](Self::remember_acks).
+/// - Failures that need an operator: [`patience`](Self::patience).
 ///
 /// ```
 /// use std::time::Duration;
@@ -70,14 +72,14 @@ const RELIABLE_MAX_ATTEMPTS: u32 = 5;
 #[must_use = "a descriptor does nothing until it is subscribed to"]
 pub struct KinesisStream {
     name: String,
-    /// None means the consumer of the broker.
+    /// The consumer name. `None` means the broker's consumer.
     consumer: Option<Arc<str>>,
     settings: Settings,
 }
 
 impl KinesisStream {
-    /// The stream with this [name or ARN](Self::new), with safe defaults: **the checkpoint passes a record only after
-    /// you have acknowledged it, or its dead letter is written.** The exceptions are
+    /// Describes the stream with this [name or ARN](Self::new), with safe defaults: **the checkpoint passes a record
+    /// only after you have acknowledged it, or its dead letter is written.** The exceptions are
     /// [`ack_on_drop`](Self::ack_on_drop), and the settings that skip records on purpose, such as
     /// [`start_at`](Self::start_at) and [`max_age`](Self::max_age).
     ///
@@ -89,37 +91,37 @@ impl KinesisStream {
     /// # }
     /// ```
     ///
-    /// Unlike [`new`](Self::new), it starts at the [`horizon`](KinesisPosition::horizon), sets
+    /// Unlike with [`new`](Self::new), the subscription starts at the [`horizon`](KinesisPosition::horizon), enables
     /// [`deaggregate`](Self::deaggregate) and [`pause_on_outage`](Self::pause_on_outage), and is
-    /// [`tolerant`](crate::Subscription::tolerant). With dead letters, a record gets five
-    /// [attempts](Self::max_attempts). The setters override the start and the attempts, and
+    /// [`tolerant`](crate::Subscription::tolerant). If dead letters are configured, a record gets five
+    /// [attempts](Self::max_attempts). The setters can override the start position and the attempt limit, and
     /// [`tolerant_with`](crate::Subscription::tolerant_with) still sees the hidden errors. "Reliable subscriptions" in
-    /// `docs/semantics.md` has the table of all differences. A rolling deploy can switch between the two constructors.
+    /// `docs/semantics.md` lists all differences. A rolling deploy can switch between the two constructors.
     ///
-    /// **Set dead letters if your program can give a record up.** Without them, such a record is yielded in
-    /// [`KinesisError::AttemptsSpent`], which does not settle it, so every start delivers it again. If your program
-    /// ignores the error, the shard stalls, and the log and [`health`](crate::SubscriptionStats::health) say so. To
-    /// discard such records, use a [`dead_letter_with`](Self::dead_letter_with) that stores nothing. A sink with a
-    /// [`resume_from`](Self::resume_from) of your own resumes at the position that it has stored, even if that passes a
-    /// record which it has rejected.
+    /// **Configure dead letters if your program can give up on a record.** Without dead letters, such a record is
+    /// yielded in [`KinesisError::AttemptsSpent`] and stays unsettled, so every start delivers it again. If your
+    /// program ignores the error, the shard stalls, which the log and [`health`](crate::SubscriptionStats::health)
+    /// report. To discard such records, use a [`dead_letter_with`](Self::dead_letter_with) function that stores
+    /// nothing. A sink with a custom [`resume_from`](Self::resume_from) resumes at its stored position, even if that
+    /// position is past a record that the sink rejected.
     ///
-    /// Inferring outages from failures has two prices:
+    /// Inferring outages from failures has two drawbacks:
     ///
-    /// - A run of poison records looks like an outage: behind 500 in a row, a good record is about 45 s late instead of
-    ///   1 s. [`reject`](crate::Delivery::reject) avoids that delay.
-    /// - So that bad records cannot block a closed shard or a bounded read forever, their failures use attempts again
-    ///   once no new record has failed for 2 min. A longer outage can then make dead letters of good records, even of a
-    ///   whole job. [`unavailable`](crate::Delivery::unavailable) avoids that.
+    /// - A run of poison records looks like an outage: after 500 in a row, a good record is delayed by about 45 s
+    ///   instead of 1 s. [`reject`](crate::Delivery::reject) avoids that delay.
+    /// - To keep bad records from blocking a closed shard or a bounded read forever, their failures count as attempts
+    ///   again once no new record has failed for 2 min. A longer outage can then turn good records into dead letters,
+    ///   even all records of a job. [`unavailable`](crate::Delivery::unavailable) avoids that.
     pub fn reliable(stream: impl Into<String>) -> Self {
         let mut stream = Self::new(stream).initial_position(KinesisPosition::horizon()).deaggregate().pause_on_outage();
         stream.settings.is_reliable = true;
         stream
     }
 
-    /// The stream with every setting at its default. **New programs should use [`reliable`](Self::reliable),** because
-    /// these defaults can skip records.
+    /// Describes a stream with every setting at its default. **New programs should use [`reliable`](Self::reliable),**
+    /// because these defaults can skip records.
     ///
-    /// A name has 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`. You can give an ARN instead, which may
+    /// A name has 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`. You can pass an ARN instead, which may
     /// belong to another account:
     ///
     /// ```
@@ -128,19 +130,22 @@ impl KinesisStream {
     /// # let _ = theirs;
     /// ```
     ///
-    /// The stream must be in the region of the broker. Its owner must allow the calls in a resource policy: see
-    /// "Streams of other accounts" in `docs/permissions.md`.
+    /// The stream must be in the broker's region. The account that owns it must allow the calls in a resource policy:
+    /// see "Streams of other accounts" in `docs/permissions.md`.
     ///
-    /// **Leases belong to the text that you give here.** They tell the streams of two accounts apart. So a consumer
-    /// that has read a stream by its name cannot go on by its ARN: `subscribe` refuses that, because the consumer would
-    /// start at its [`initial_position`](Self::initial_position). The other way round it is not noticed.
+    /// **Leases are keyed by the exact text that you pass here,** which keeps the streams of two accounts apart. A
+    /// consumer that has read a stream by its name therefore cannot continue by its ARN: `subscribe` rejects that,
+    /// because the consumer would restart at its [`initial_position`](Self::initial_position). A switch from the ARN to
+    /// the name is not detected.
     pub fn new(stream: impl Into<String>) -> Self {
         Self { name: stream.into(), consumer: None, settings: Settings::default() }
     }
 
-    /// The name of the consumer for this subscription: at least 1 character. The default is the
-    /// [consumer of the broker](crate::KinesisBroker::consumer). Leases and checkpoints belong to a consumer, so two
-    /// subscriptions with two names both get every record, also over one connection.
+    /// Sets the consumer name for this subscription: at least 1 character. The default is the [broker's
+    /// consumer](crate::KinesisBroker::consumer).
+    ///
+    /// Leases and checkpoints belong to a consumer, so two subscriptions with different names both get every record,
+    /// even over the same connection.
     ///
     /// ```no_run
     /// # use kinesis_stream::prelude::*;
@@ -155,15 +160,15 @@ impl KinesisStream {
         self
     }
 
-    /// Starts every time at this position, whatever was read before. Not set by default. Most services want
-    /// [`initial_position`](Self::initial_position) instead.
+    /// Starts at this position on every run, regardless of what was read before. Not set by default. Most services
+    /// should use [`initial_position`](Self::initial_position) instead.
     ///
     /// This setting overwrites the checkpoints as a [seek](crate::Seeker::seek) does, and `subscribe` waits up to 30 s
-    /// for that. With [`horizon`](KinesisPosition::horizon) or [`timestamp`](KinesisPosition::timestamp), shards that
-    /// were read to their end are read again, parents before children. With [`sequence`](KinesisPosition::sequence),
-    /// the descendants of that shard are read from their oldest record, and other shards continue. The shards of other
-    /// live instances stay where they are. A timestamp that is ahead of the service's clock by a minute or more is
-    /// refused.
+    /// for the writes. With [`horizon`](KinesisPosition::horizon) or [`timestamp`](KinesisPosition::timestamp), shards
+    /// that were read to their end are read again, parents before children. With
+    /// [`sequence`](KinesisPosition::sequence), the descendants of that shard are read from their oldest record, and
+    /// other shards continue. Shards held by other live instances are not repositioned. A timestamp that is a minute or
+    /// more ahead of the service's clock is rejected.
     ///
     /// ```
     /// # use kinesis_stream::{KinesisPosition, KinesisStream};
@@ -175,31 +180,34 @@ impl KinesisStream {
         self
     }
 
-    /// Where to begin in a shard without a checkpoint; a shard with a checkpoint continues there. The default is
-    /// [`horizon`](KinesisPosition::horizon) under [`reliable`](Self::reliable), and otherwise
-    /// [`latest`](KinesisPosition::latest). The children of a split or merge are read from their first record, or from
-    /// the timestamp if that is later. A timestamp that is ahead of the service's clock by a minute or more is refused.
+    /// Sets where to start in a shard that has no checkpoint. A shard with a checkpoint resumes at the checkpoint.
     ///
-    /// `latest` and [`ago`](KinesisPosition::ago) count from the consumer's first start. If a later start finds a shard
-    /// without a checkpoint, and no lease row has that time any more, the shard opens at its oldest record.
+    /// The default is [`horizon`](KinesisPosition::horizon) with [`reliable`](Self::reliable), and
+    /// [`latest`](KinesisPosition::latest) otherwise. The children of a split or merge are read from their first
+    /// record, or from the timestamp if that is later. A timestamp that is a minute or more ahead of the service's
+    /// clock is rejected.
+    ///
+    /// `latest` and [`ago`](KinesisPosition::ago) are relative to the consumer's first start. If a later start finds a
+    /// shard without a checkpoint, and no lease row still stores the time of the first start, the shard opens at its
+    /// oldest record.
     pub fn initial_position(mut self, position: KinesisPosition) -> Self {
         self.settings.initial_position = Some(position);
         self
     }
 
-    /// Lets your sink say where each shard resumes, so that every record takes effect in it exactly once. Not set by
-    /// default: shards resume at the checkpoints of the lease store, which may be a little behind the sink.
+    /// Lets your sink decide where each shard resumes, so that every record takes effect in the sink exactly once. Not
+    /// set by default: shards resume at the checkpoints in the lease store, which may be slightly behind the sink.
     ///
-    /// The library calls `claim` with a shard and an epoch whenever this instance opens a shard under a new lease. It
-    /// reads nothing of the shard before the answer. `claim` has to do two things in one step:
+    /// The library calls `claim` with a shard and an epoch whenever this instance opens a shard under a new lease, and
+    /// reads nothing from the shard until `claim` returns. `claim` must do two things atomically:
     ///
-    /// 1. **Claim the shard:** store the epoch in the sink, unless the sink holds a higher one.
-    /// 2. **Return what the sink holds then:** the epoch, and the position of the last record that took effect.
+    /// 1. **Claim the shard:** store the epoch in the sink, unless the sink holds a higher epoch.
+    /// 2. **Return the sink's resulting state:** the epoch, and the position of the last record that took effect.
     ///
-    /// Each later transaction writes rows and [position](crate::Batch::sink_positions) together, and only if the sink
-    /// still holds the [epoch](crate::Delivery::epoch) of these records. So an instance that was overtaken cannot
-    /// write, whatever it believes. `docs/custom-sinks.md` has the protocol, with calls for DynamoDB, and
-    /// `PostgresSink` does all this for PostgreSQL.
+    /// Each later transaction must write the rows and the [position](crate::Batch::sink_positions) together, and only
+    /// if the sink still holds the [epoch](crate::Delivery::epoch) of those records. This fences a former owner of the
+    /// shard, even if it has not noticed that it lost the lease. `docs/custom-sinks.md` describes the protocol, with
+    /// calls for DynamoDB, and `PostgresSink` implements it for PostgreSQL.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -217,34 +225,35 @@ impl KinesisStream {
     ///         async move { sink.claim(&shard, epoch).await.map(|(held, position)| SinkClaim::new(held, position)) }
     ///     });
     ///     let batches = broker.subscribe(quakes).await?.tolerant().batches(500)?;
-    ///     // One batch of a shard at a time, and none before those ahead of it took effect.
+    ///     // Writes one batch per shard at a time, each only after the earlier batches took effect.
     ///     batches.process(8, async |batch| sink.write(&batch).await).in_order().await
     /// }
     /// ```
     ///
-    /// - **Without a position,** the shard opens at the [`initial_position`](Self::initial_position), and the child of
-    ///   a split or merge at its first record. [`latest`](KinesisPosition::latest) stays the time at which the consumer
-    ///   began. See also [`adopt_checkpoints`](Self::adopt_checkpoints).
-    /// - **A parent is finished only if the sink has all of it.** To find that out, the library also calls `claim` at
-    ///   the end of a shard, and for shards that it does not open. The epoch is then one that the shard has had, or 0.
-    /// - **The lease store** keeps what the sink cannot: when the consumer began, and which records had no rows. If it
-    ///   is lost, and `latest` or `ago` would skip records of a shard without a position, the subscription ends with
-    ///   [`KinesisError::Invalid`].
-    /// - **The position stands for all records before it.** So [`batches`](crate::DeliveryStreamExt::batches) and
-    ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard)
-    ///   [resequence](crate::DeliveryStreamExt::resequence) their input. Any steps may stand before
+    /// - **If the sink has no position,** the shard opens at the [`initial_position`](Self::initial_position), and the
+    ///   child of a split or merge opens at its first record. [`latest`](KinesisPosition::latest) still means the time
+    ///   of the consumer's first start. See also [`adopt_checkpoints`](Self::adopt_checkpoints).
+    /// - **A parent shard is finished only if the sink has all its records.** To check that, the library also calls
+    ///   `claim` at the end of a shard, and for shards that it does not open. These calls pass an epoch that the shard
+    ///   has already had, or 0.
+    /// - **The lease store** keeps the state that the sink cannot: when the consumer first started, and which records
+    ///   produced no rows. If the lease store is lost, and `latest` or `ago` would skip records of a shard without a
+    ///   position, the subscription ends with [`KinesisError::Invalid`].
+    /// - **A position covers all records before it.** [`batches`](crate::DeliveryStreamExt::batches) and
+    ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard) therefore
+    ///   [resequence](crate::DeliveryStreamExt::resequence) their input. Any steps may precede
     ///   [`in_order`](crate::Process::in_order) and [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard), whose
-    ///   positions are exact. Put `resequence()` before a sink that takes positions in another way, and write the
-    ///   records of a shard one after another.
-    /// - **Records that the handler rejects** are passed by the position of their batch. If none may be lost, write
-    ///   them to the sink, too.
-    /// - **A [seek](crate::Seeker) or a reset outranks the position** until the sink has a newer one, also over
-    ///   restarts and hand-overs.
+    ///   positions are exact. If your sink gets its positions in another way, put `resequence()` before it, and write
+    ///   the records of a shard sequentially.
+    /// - **A batch's position also covers the records that the handler rejects.** If no record may be lost, write the
+    ///   rejected records to the sink too.
+    /// - **A [seek](crate::Seeker) or a reset takes precedence over the sink's position** until the sink stores a newer
+    ///   position, even across restarts and hand-overs.
     ///
-    /// `claim` may be called again with the same epoch, and its future may be dropped. If it fails, or does not answer
-    /// within 30 s, the stream yields [`KinesisError::Resume`], and the library asks again after a pause that doubles
-    /// from 1 s to 30 s. [`start_at`](Self::start_at) would override the answer, so `subscribe` refuses the two
-    /// together.
+    /// `claim` may be called again with the same epoch, and its future may be dropped. If it fails, or does not return
+    /// within 30 s, the stream yields [`KinesisError::Resume`], and the library retries with a backoff that doubles
+    /// from 1 s to 30 s. [`start_at`](Self::start_at) would override the sink's position, so `subscribe` rejects the
+    /// combination.
     pub fn resume_from<F, Fut, C, E>(mut self, claim: F) -> Self
     where
         F: Fn(ShardId, u64) -> Fut + Send + Sync + 'static,
@@ -257,12 +266,12 @@ impl KinesisStream {
         self
     }
 
-    /// Lets an exactly-once sink continue at the checkpoints of this consumer, in the shards where it has no position.
-    /// By default such a shard begins at the [`initial_position`](Self::initial_position), with a warning.
+    /// Lets an exactly-once sink continue at this consumer's checkpoints in the shards for which it has no position. By
+    /// default, such a shard starts at the [`initial_position`](Self::initial_position), with a warning.
     ///
     /// Use this setting to migrate an at-least-once consumer to `PostgresSink`, an `Archive` or
-    /// [`resume_from`](Self::resume_from), under the same consumer name and lease store. The sink continues after the
-    /// last record that the checkpoint covers, also inside an aggregated record. Without such a sink, the setting has
+    /// [`resume_from`](Self::resume_from), keeping the same consumer name and lease store. The sink continues after the
+    /// last record that the checkpoint covers, even inside an aggregated record. Without such a sink, the setting has
     /// no effect.
     ///
     /// ```
@@ -270,15 +279,16 @@ impl KinesisStream {
     /// let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).adopt_checkpoints();
     /// ```
     ///
-    /// Stop the old instances first: the sink repeats what one of them writes after taking a shard back. Remove the
-    /// setting at the next deploy. If the sink is later emptied, or restored from before the migration, the
-    /// subscription ends with [`Invalid`](KinesisError::Invalid), because the checkpoints would skip records.
+    /// Stop the old instances first: if an old instance takes a shard back, the sink repeats the records that this
+    /// instance writes. Remove the setting at the next deploy. If the sink is later emptied, or restored to a state
+    /// from before the migration, the subscription ends with [`Invalid`](KinesisError::Invalid), because the
+    /// checkpoints would skip records.
     pub fn adopt_checkpoints(mut self) -> Self {
         self.settings.new_sink = NewSinkStart::AdoptCheckpoints;
         self
     }
 
-    /// `resume_from` for a sink of the library.
+    /// Like `resume_from`, for a built-in sink whose positions are kept in `store`.
     pub(crate) fn resume_from_built_in(
         mut self,
         store: impl crate::position::resume::ProgressStore + 'static,
@@ -289,27 +299,31 @@ impl KinesisStream {
         self
     }
 
-    /// Creates the stream if it does not exist, with this number of shards in provisioned mode: at least 1. Not set by
-    /// default, because a mistyped name should be an error. `subscribe` then waits up to a minute until the stream is
-    /// active. The credentials need `kinesis:CreateStream`. The stream must be given by its name, not by its ARN.
+    /// Creates the stream if it does not exist, in provisioned mode with this number of shards: at least 1. Not set by
+    /// default, because a mistyped name should be an error.
+    ///
+    /// `subscribe` waits up to a minute for the new stream to become active. The credentials need
+    /// `kinesis:CreateStream`. The stream must be specified by its name, not by its ARN.
     pub fn create_if_missing(mut self, shards: u32) -> Self {
         self.settings.create_if_missing = Some(shards);
         self
     }
 
-    /// Delivers the user records of aggregated records, for streams to which the Kinesis Producer Library (KPL) writes.
-    /// [`reliable`](Self::reliable) sets it. Without it, the stream yields [`KinesisError::AggregatedRecord`] for each
-    /// aggregated record, because a consumer that does not expect them would handle several records as one.
+    /// Delivers the user records inside aggregated records, for streams that the Kinesis Producer Library (KPL) writes
+    /// to. [`reliable`](Self::reliable) enables this.
     ///
-    /// Each user record is a [`Delivery`](crate::Delivery) of its own. It has its own partition key,
+    /// Without this setting, the stream yields [`KinesisError::AggregatedRecord`] for each aggregated record, because a
+    /// consumer that does not expect aggregation would handle several records as one.
+    ///
+    /// Each user record is a separate [`Delivery`](crate::Delivery), with its own partition key,
     /// [`explicit_hash_key`](crate::Delivery::explicit_hash_key) and
-    /// [`sub_sequence_number`](crate::Delivery::sub_sequence_number). You settle it separately, and it is redelivered,
-    /// counted and written to the dead-letter stream separately. After a restart in the middle of an aggregated record,
-    /// no user record comes again that the checkpoint covers. Plain records are delivered as ever.
+    /// [`sub_sequence_number`](crate::Delivery::sub_sequence_number). It is settled, redelivered, counted and written
+    /// to the dead-letter stream separately. After a restart in the middle of an aggregated record, the user records
+    /// that the checkpoint covers are not delivered again. Plain records are delivered as usual.
     ///
-    /// If a user record refers to a key that its aggregated record lacks, nobody can tell whose it is. The stream then
-    /// yields [`KinesisError::AggregatedRecord`] with all bytes, or makes a [dead letter](Self::dead_letter) of them,
-    /// and delivers no part of the record.
+    /// If a user record refers to a key that is missing from its aggregated record, its key cannot be determined. No
+    /// part of the aggregated record is then delivered: the stream yields [`KinesisError::AggregatedRecord`] with all
+    /// its bytes, or writes them as a [dead letter](Self::dead_letter).
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
@@ -323,17 +337,18 @@ impl KinesisStream {
         self
     }
 
-    /// Like [`deaggregate`](Self::deaggregate), and discards every user record whose hash key belongs to another shard.
-    /// Off by default. **Use it only if nothing but the KPL writes to the stream;** otherwise it loses records.
+    /// Like [`deaggregate`](Self::deaggregate), but also discards every user record whose hash key belongs to another
+    /// shard. Off by default. **Use this only if the KPL is the stream's only producer;** otherwise it loses records.
     ///
     /// After a split or merge, the KPL may put an aggregated record into a shard that does not own all its hash keys.
-    /// It then sends those user records again, to the right shard, so a consumer gets them twice. This setting removes
-    /// the copies in the wrong shard. Other aggregators, such as `aws-kinesis-agg`, mix all hash keys in one record and
-    /// send nothing again.
+    /// The KPL then resends the misplaced user records to the right shard, so a consumer gets them twice. This setting
+    /// removes the copies in the wrong shard. Other aggregators, such as `aws-kinesis-agg`, mix all hash keys in one
+    /// record and never resend.
     ///
-    /// A stream whose record distribution strategy is `AUTO` ignores hash keys. The subscription checks that before it
-    /// discards, and discards nothing once it has seen it. **After a switch back it cannot tell:** use `deaggregate`
-    /// until the records that were written under `AUTO` have expired.
+    /// A stream whose record distribution strategy is `AUTO` ignores hash keys. The subscription checks the strategy
+    /// before it discards, and discards nothing once it has seen `AUTO`. **After a switch back from `AUTO`, it cannot
+    /// detect the records written earlier:** use `deaggregate` until the records that were written under `AUTO` have
+    /// expired.
     ///
     /// [`ShardStats::foreign_hash_keys`](crate::ShardStats::foreign_hash_keys) counts the discarded user records.
     pub fn discard_foreign_hash_keys(mut self) -> Self {
@@ -341,22 +356,24 @@ impl KinesisStream {
         self
     }
 
-    /// Treats ten different records that fail in a row, with no success between them, as an outage of your sink: a
-    /// circuit breaker for handlers that cannot tell an outage from a poison record. [`reliable`](Self::reliable) sets
-    /// it. With [`new`](Self::new), set it together with [`max_attempts`](Self::max_attempts), unless your handler
-    /// calls [`unavailable`](crate::Delivery::unavailable).
+    /// Infers an outage of your sink when ten different records fail with no success in between. This is a circuit
+    /// breaker for handlers that cannot distinguish an outage from a poison record.
     ///
-    /// During an outage, failures spend no attempts and only probes are delivered, at least every 4 s: up to 64 failed
-    /// or new records, in turns. A probe that succeeds ends it. Records that still fail then are poison, and spend
-    /// their attempts.
+    /// [`reliable`](Self::reliable) enables this. With [`new`](Self::new), set it together with
+    /// [`max_attempts`](Self::max_attempts), unless your handler calls [`unavailable`](crate::Delivery::unavailable).
     ///
-    /// While fewer than ten records have failed, as on a nearly idle stream, a record keeps its last attempt until
-    /// the same function succeeds in a call that began after its first failure, or until no record has begun to fail
-    /// for twice the longest pause of [`retry_backoff`](Self::retry_backoff): 2 minutes by default. A warning says so,
-    /// and the record is retried after growing pauses meanwhile.
+    /// During an outage, failures do not count as attempts, and only probes are delivered, at least every 4 s: up to 64
+    /// failed or new records, in rotation. A successful probe ends the outage. Records that still fail afterwards are
+    /// poison records, and use up their attempts.
     ///
-    /// Under `reliable`, that grace period also limits an outage for the records that block a closed shard or the end
-    /// of a bounded read, since no later record could end the outage. They then use their attempts.
+    /// While fewer than ten records have failed, as on a nearly idle stream, a record's last attempt is not used up
+    /// until one of two things happens: the same function succeeds in a call that started after the record's first
+    /// failure, or no new record has started to fail for a grace period. The grace period is twice the maximum
+    /// [`retry_backoff`](Self::retry_backoff): 2 minutes by default. Meanwhile, a warning is logged, and the record is
+    /// retried with increasing backoff.
+    ///
+    /// With `reliable`, the grace period also limits an outage for records that block a closed shard or the end of a
+    /// bounded read, because no later record could end the outage. Their failures then count as attempts again.
     ///
     /// ```
     /// let quakes = kinesis_stream::KinesisStream::new("quakes");
@@ -367,19 +384,20 @@ impl KinesisStream {
         self
     }
 
-    /// Ends the subscription once a shard has given up this many records in a run, and leaves the others unsettled: at
-    /// least 20. Off by default, so that the consumer goes on, and only its log and health report the run.
+    /// Ends the subscription once a shard has set aside this many records in a run, and leaves the remaining records
+    /// unsettled: at least 20. Off by default: the consumer continues, and the run is only reported in its log and
+    /// health.
     ///
-    /// A run means that nearly all records are rejected or spend their attempts. That is more often a mistake in the
-    /// program, or a changed schema, than bad data. The stream ends with [`KinesisError::Invalid`], which has the last
-    /// reason. Running calls may finish within the [`drain_timeout`](Self::drain_timeout).
+    /// A run means that nearly all records are rejected or exhaust their attempts. That points to a bug or a changed
+    /// schema more often than to bad data. The stream ends with [`KinesisError::Invalid`], which includes the last
+    /// reason. Calls in flight may finish within the [`drain_timeout`](Self::drain_timeout).
     ///
     /// A restart may stop at the same run, and write its dead letters again. If the records really are bad, raise the
-    /// setting until they have passed. An exactly-once sink reads all behind its position again, so do not redrive the
-    /// dead letters of the run there.
+    /// limit until the consumer is past them. An exactly-once sink reads all records after its position again, so with
+    /// such a sink, do not redrive the run's dead letters.
     ///
-    /// With a [`resume_from`](Self::resume_from) of your own, delivery pauses first, until the dead letters of the run
-    /// are written.
+    /// With a custom [`resume_from`](Self::resume_from), delivery first pauses until the run's dead letters are
+    /// written.
     ///
     /// ```
     /// let orders = kinesis_stream::KinesisStream::new("orders");
@@ -390,50 +408,52 @@ impl KinesisStream {
         self
     }
 
-    /// Ends the stream once everything that is there was read: for replays, backfills and tests. By default the stream
-    /// does not end.
+    /// Ends the stream once all existing records have been read, for replays, backfills and tests. By default, the
+    /// stream does not end.
     ///
-    /// A shard is done once the service says that it was read up to its tip
-    /// ([`MillisBehindLatest`](https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html) is 0). A
-    /// shard that was read to its end is followed by its children. Records that arrive later are not read. The stream
-    /// ends once all of this holds:
+    /// A shard is done once the service reports that it was read up to its tip
+    /// ([`MillisBehindLatest`](https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html) is 0). If a
+    /// shard is read to its end, its children are read next. Records that arrive later are not read. The stream ends
+    /// once all of the following hold:
     ///
     /// - all shards that this instance reads are done; it does not wait for the shards of other instances, once it has
-    ///   seen that these are alive;
-    /// - all their records were handed out, also those that are redelivered;
+    ///   seen that those instances are alive;
+    /// - all records of these shards were delivered, including redeliveries;
     /// - no handler of [`process`](crate::Batches::process) or
-    ///   [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) is at work;
+    ///   [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) is running;
     /// - all [dead letters](Self::dead_letter) are written;
-    /// - all deliveries are settled, or none was for 4 s, as in a pipeline that holds them until the stream ends.
+    /// - all deliveries are settled, or no delivery was settled for 4 s, as in a pipeline that holds its deliveries
+    ///   until the stream ends.
     ///
-    /// The subscription then [closes](crate::Closer::close): deliveries in flight can be settled for the
-    /// [`drain_timeout`](Self::drain_timeout). [`CloseReport::is_complete`](crate::CloseReport::is_complete) says
-    /// whether all were. A consumer that is slower than its producer never reaches the tip: use
-    /// [`stop_at`](Self::stop_at) with a time.
+    /// The subscription then [closes](crate::Closer::close), and deliveries in flight can be settled during the
+    /// [`drain_timeout`](Self::drain_timeout). [`CloseReport::is_complete`](crate::CloseReport::is_complete) reports
+    /// whether all were settled. A consumer that is slower than its producer never reaches the tip: use
+    /// [`stop_at`](Self::stop_at) with a time instead.
     ///
-    /// Settle as you go. The children of a shard begin once all its records are settled, so a program that collects all
-    /// deliveries before it settles any blocks if the stream was resharded.
+    /// Settle deliveries as you go. A shard's children start only once all its records are settled, so on a resharded
+    /// stream, a program blocks if it collects all deliveries before it settles any.
     pub fn stop_at_tip(self) -> Self {
         self.stop_at(KinesisPosition::latest())
     }
 
-    /// Ends the stream once everything before this position was read: a bounded replay or backfill. By default the
-    /// stream does not end. Of several calls, also of [`stop_at_tip`](Self::stop_at_tip), the last one counts.
+    /// Ends the stream once all records before this position have been read, for a bounded replay or backfill. By
+    /// default, the stream does not end. If you call this or [`stop_at_tip`](Self::stop_at_tip) several times, the last
+    /// call wins.
     ///
     /// | position | each shard is read |
     /// |---|---|
-    /// | a time | up to the first record that arrived at or after it |
-    /// | [`sequence`](KinesisPosition::sequence), [`after`](KinesisPosition::after) | up to that record or behind it; other shards up to their tip |
+    /// | a time | up to the first record that arrived at or after that time |
+    /// | [`sequence`](KinesisPosition::sequence), [`after`](KinesisPosition::after) | up to that record, or just past it; other shards up to their tip |
     /// | [`latest`](KinesisPosition::latest) | up to its tip, as with [`stop_at_tip`](Self::stop_at_tip) |
     ///
-    /// Closed shards and their children are read, too, as far as they lie before the position. A time may lie in the
-    /// future: the stream ends a second after the service's clock has reached it. A replay up to a time and another one
-    /// that starts at that time have no record in common and leave none out. An aggregated record is read whole or not
+    /// Closed shards and their children are also read, up to the position. A time may be in the future: the stream ends
+    /// a second after the service's clock reaches it. A replay that stops at a time and a replay that starts at the
+    /// same time have no record in common, and together miss no record. An aggregated record is read completely or not
     /// at all.
     ///
-    /// The subscription then closes as with `stop_at_tip`, and [`CloseReport::read`](crate::CloseReport::read) says up
-    /// to where each shard was read. Give a replay its own [`consumer`](Self::consumer), so that it runs beside a live
-    /// one:
+    /// The subscription then closes as with `stop_at_tip`, and [`CloseReport::read`](crate::CloseReport::read) reports
+    /// how far each shard was read. Give a replay its own [`consumer`](Self::consumer) name, so that it can run
+    /// alongside a live consumer:
     ///
     /// ```
     /// # use kinesis_stream::{KinesisError, KinesisPosition, KinesisStream};
@@ -451,22 +471,24 @@ impl KinesisStream {
         self
     }
 
-    /// What dropping a delivery without settling it means. The default is [`OnDrop::Redeliver`], because reading a
-    /// record twice is better than losing it to an early `?`.
+    /// Sets what happens when a delivery is dropped without being settled. The default is [`OnDrop::Redeliver`],
+    /// because reading a record twice is better than losing it to an early `?`.
     pub fn on_drop(mut self, on_drop: OnDrop) -> Self {
         self.settings.on_drop = on_drop;
         self
     }
 
-    /// Makes dropping a delivery acknowledge it: short for `on_drop(OnDrop::Ack)`. This also acknowledges the
+    /// Acknowledges a delivery when it is dropped. Shorthand for `on_drop(OnDrop::Ack)`. This also acknowledges the
     /// deliveries that an early `?`, `take_while` or a cancelled future drops: see `docs/cookbook.md`.
     pub fn ack_on_drop(self) -> Self {
         self.on_drop(OnDrop::Ack)
     }
 
-    /// The shortest and the longest pause before a record that was nacked is redelivered. The pause doubles with every
-    /// attempt. Both are from 1 ms to 24 h; the default is 1 s to 1 min. A second is short enough for failures that
-    /// pass, and a minute keeps a failure that does not pass to one attempt a minute.
+    /// Sets the initial and the maximum backoff before a nacked record is redelivered. Both must be from 1 ms to 24 h;
+    /// the default is 1 s to 1 min.
+    ///
+    /// The backoff doubles with every attempt. A second is short enough to recover quickly from a transient failure,
+    /// and a minute limits a persistent failure to one attempt per minute.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -479,27 +501,31 @@ impl KinesisStream {
         self
     }
 
-    /// The most attempts of a record: at least 1. Under [`reliable`](Self::reliable) with dead letters, the default is
-    /// 5, and `u32::MAX` lifts that limit. Otherwise there is no limit by default, because a record that is given up is
-    /// a decision for you to make.
+    /// Sets the maximum number of attempts per record: at least 1.
     ///
-    /// A record can be delivered more often than this, because a failure during an outage spends no attempt: see
-    /// [`unavailable`](crate::Delivery::unavailable). With [`pause_on_outage`](Self::pause_on_outage), the last attempt
-    /// is also repeated until something shows that the sink works, for up to 2 minutes by default.
-    /// [`attempt`](crate::Delivery::attempt) stays the same meanwhile.
+    /// With [`reliable`](Self::reliable) and dead letters, the default is 5, and `u32::MAX` lifts that limit. Otherwise
+    /// there is no limit by default, because giving up on a record should be your decision.
     ///
-    /// The attempts of a record are spent once it was nacked this often, by [`nack`](crate::Delivery::nack) or by a
-    /// drop that redelivers. [`reject`](crate::Delivery::reject) spends them at once, also without a limit. It then
-    /// goes to the [`dead_letter`](Self::dead_letter) stream. Without one, the stream yields
-    /// [`KinesisError::AttemptsSpent`], which carries the record. That error is of the class
+    /// A record can be delivered more often than this, because a failure during an outage does not count as an attempt:
+    /// see [`unavailable`](crate::Delivery::unavailable). With [`pause_on_outage`](Self::pause_on_outage), the last
+    /// attempt is also repeated until there is evidence that the sink works, for up to 2 minutes by default.
+    /// [`attempt`](crate::Delivery::attempt) does not increase during these repeats.
+    ///
+    /// A record has exhausted its attempts once it was nacked this many times, by [`nack`](crate::Delivery::nack) or by
+    /// a drop that redelivers. [`reject`](crate::Delivery::reject) exhausts them immediately, even without a limit. The
+    /// record then goes to the [`dead_letter`](Self::dead_letter) stream. Without a dead-letter stream, the
+    /// subscription yields [`KinesisError::AttemptsSpent`], which carries the record. That error has the class
     /// [`Record`](crate::ErrorClass::Record), so it ends a `try_` pipeline unless the pipeline matches on it.
     ///
-    /// [`attempt`](crate::Delivery::attempt) counts the attempts: in this process, under this lease. Attempts start at
-    /// 1 again after a restart, after the shard passed to another instance and after a [seek](crate::Seeker), also for
-    /// a record whose attempts were spent but that was not yet written or handed out. Two more cases spend no attempt:
-    /// a record that waited in [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) or in an unfinished batch and
-    /// was dropped there, and a record that is nacked after the subscription closes or was dropped. The next start
-    /// delivers the latter again, whatever its attempts.
+    /// [`attempt`](crate::Delivery::attempt) counts only the attempts in this process and under this lease. The count
+    /// starts at 1 again after a restart, after the shard moves to another instance, and after a [seek](crate::Seeker).
+    /// That includes a record that had exhausted its attempts, but was not yet written as a dead letter or yielded in
+    /// an error.
+    ///
+    /// Two more cases do not count as an attempt: a record that is dropped while it waits in
+    /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) or in an unfinished batch, and a record that is
+    /// nacked after the subscription closes or is dropped. In the second case, the next start delivers the record
+    /// again, regardless of its attempts.
     ///
     /// The limit on attempts therefore does not stop a record that kills the process: the record is redelivered after
     /// every restart. Only the handler can stop such a record.
@@ -508,15 +534,17 @@ impl KinesisStream {
         self
     }
 
-    /// The stream that gets the records whose attempts are spent, as dead letters. Not set by default. It must be
-    /// another stream than this one. If it does not exist, `subscribe` fails with [`KinesisError::DeadLetterStream`],
-    /// unless [`dead_letter_if_missing`](Self::dead_letter_if_missing) creates it. The credentials need
-    /// `kinesis:PutRecord` on it, and for this check `kinesis:DescribeStreamSummary`. Without the second permission,
-    /// `subscribe` logs a warning and starts without the check.
+    /// Sets the stream to which records that have exhausted their attempts are written as dead letters. Not set by
+    /// default.
     ///
-    /// Attempts are spent by [`reject`](crate::Delivery::reject), or at [`max_attempts`](Self::max_attempts), which is
-    /// 5 under [`reliable`](Self::reliable). With [`new`](Self::new) and no `max_attempts`, the stream gets rejected
-    /// records only.
+    /// The dead-letter stream must differ from the source stream. If it does not exist, `subscribe` fails with
+    /// [`KinesisError::DeadLetterStream`], unless [`dead_letter_if_missing`](Self::dead_letter_if_missing) creates it.
+    /// The credentials need `kinesis:PutRecord` on it, and `kinesis:DescribeStreamSummary` for the existence check.
+    /// Without the second permission, `subscribe` logs a warning and starts without the check.
+    ///
+    /// A record exhausts its attempts through [`reject`](crate::Delivery::reject), or by reaching
+    /// [`max_attempts`](Self::max_attempts), which is 5 with [`reliable`](Self::reliable). With [`new`](Self::new) and
+    /// no `max_attempts`, the dead-letter stream gets only rejected records.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
@@ -524,29 +552,30 @@ impl KinesisStream {
     /// # let _ = quakes;
     /// ```
     ///
-    /// A [`DeadLetter`] holds the record as it was read, where it stood, and why it was given up. It
-    /// has the partition key of the record (its sequence number if it had none). It is one JSON object, unless
-    /// [`dead_letter_format`](Self::dead_letter_format) says otherwise.
+    /// A [`DeadLetter`] holds the record as it was read, its position, and the reason why it was set aside. It is
+    /// written with the record's partition key, or with its sequence number if the record had no key. It is a single
+    /// JSON object, unless you set another [`dead_letter_format`](Self::dead_letter_format).
     ///
-    /// A task of the library writes the dead letters, whether or not you poll the subscription, and settles a record
-    /// only after its dead letter is written. Until then the record holds the checkpoint and the end of its shard; the
-    /// other records of the shard continue, up to [`max_in_flight`](Self::max_in_flight). A failed write makes the
-    /// stream yield [`KinesisError::DeadLetter`]. The library retries it after 1 s, doubling to 1 min, or after 1 min
-    /// at once if the stream does not exist or denies the write. If what is added makes a letter too large for its
-    /// stream, it is written [without the payload](DeadLetter::has_payload).
+    /// A background task writes the dead letters, whether or not you poll the subscription, and settles a record only
+    /// after its dead letter is written. Until then, the record holds back the checkpoint and the end of its shard; the
+    /// shard's other records continue, up to [`max_in_flight`](Self::max_in_flight). If a write fails, the subscription
+    /// yields [`KinesisError::DeadLetter`]. The library retries with a backoff that doubles from 1 s to 1 min, or that
+    /// starts at 1 min if the dead-letter stream does not exist or denies the write. If the added metadata makes a dead
+    /// letter too large for its stream, it is written [without the payload](DeadLetter::has_payload).
     ///
-    /// Closing and handing a shard over wait for a write that is under way, as for any delivery. A record that still
-    /// waits to be written stays unsettled; the instance that reads the shard next delivers it again, with its attempts
-    /// counted from 1. So a record can have two dead letters: if a write succeeded but its response was lost, or if the
-    /// shard passed to another instance before a checkpoint covered the record.
+    /// A close or a hand-over waits for a write in flight, as it does for any delivery. A record that is still waiting
+    /// to be written stays unsettled; the next instance that reads the shard delivers it again, and counts its attempts
+    /// from 1. A record can therefore have two dead letters: if a write succeeded but its response was lost, or if the
+    /// shard moved to another instance before a checkpoint covered the record.
     pub fn dead_letter(mut self, stream: impl Into<Arc<str>>) -> Self {
         self.settings.retries.dead_letter = Some(stream.into());
         self
     }
 
-    /// Stores dead letters with a function of yours: in a table, a queue or a file. Not set by default. It takes the
-    /// place of a [`dead_letter`](Self::dead_letter) stream, and gets the same records. `subscribe` fails with
-    /// [`KinesisError::Invalid`] if both are set.
+    /// Stores dead letters with your own function, for example in a table, a queue or a file. Not set by default.
+    ///
+    /// The function replaces a [`dead_letter`](Self::dead_letter) stream, and gets the same records. `subscribe` fails
+    /// with [`KinesisError::Invalid`] if both are set.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
@@ -558,19 +587,20 @@ impl KinesisStream {
     /// # let _ = quakes;
     /// ```
     ///
-    /// A task of the library makes up to 16 calls at a time, in no promised order, and settles a record once its call
-    /// has returned `Ok`. It may pass a record twice, so make the write idempotent. `docs/failures.md` has a recipe
+    /// A background task makes up to 16 concurrent calls, in no guaranteed order, and settles a record once its call
+    /// returns `Ok`. The same record may be passed twice, so make the write idempotent. `docs/failures.md` has a recipe
     /// for a table.
     ///
-    /// If a call fails or takes 30 s, the stream yields [`KinesisError::DeadLetterFunction`], and the library retries
-    /// after 1 s, doubling to 1 min, without a limit. To discard a letter, return `Ok`. With
-    /// [`max_attempts`](Self::max_attempts), a panic is such a failure. Without it, or for the tenth record in a row, a
-    /// panic ends the subscription with [`KinesisError::Interrupted`], and leaves the record unsettled.
+    /// If a call fails or times out after 30 s, the stream yields [`KinesisError::DeadLetterFunction`], and the library
+    /// retries indefinitely, with a backoff that doubles from 1 s to 1 min. To discard a dead letter, return `Ok`. With
+    /// [`max_attempts`](Self::max_attempts), a panic counts as such a failure. Without `max_attempts`, or for the tenth
+    /// record in a row, a panic ends the subscription with [`KinesisError::Interrupted`], and leaves the record
+    /// unsettled.
     ///
     /// # Cancel safety
     ///
-    /// The future of a call is dropped after 30 s, and when the subscription has ended. Closing waits for it up to the
-    /// [`drain_timeout`](Self::drain_timeout).
+    /// A call's future is dropped after 30 s, or when the subscription has ended. Closing waits for the call for up to
+    /// the [`drain_timeout`](Self::drain_timeout).
     pub fn dead_letter_with<F, Fut, E>(mut self, write: F) -> Self
     where
         F: Fn(DeadLetter) -> Fut + Send + Sync + 'static,
@@ -581,14 +611,15 @@ impl KinesisStream {
         self
     }
 
-    /// Creates the [`dead_letter`](Self::dead_letter) stream if it does not exist, with this number of shards in
-    /// provisioned mode: at least 1. Not set by default, because a mistyped name should be an error. `subscribe` waits
-    /// up to a minute until the stream is active. Instances that start together create one stream. The credentials need
-    /// `kinesis:CreateStream`. The stream gets the maximum record size of the stream that is read, but is never
-    /// encrypted: for encryption, create it yourself.
+    /// Creates the [`dead_letter`](Self::dead_letter) stream if it does not exist, in provisioned mode with this number
+    /// of shards: at least 1. Not set by default, because a mistyped name should be an error.
     ///
-    /// One shard takes a thousand dead letters or 1 MiB a second. A new stream keeps records for 24 hours; raise its
-    /// retention if nobody looks at dead letters every day.
+    /// `subscribe` waits up to a minute for the stream to become active. Instances that start together create only one
+    /// stream. The credentials need `kinesis:CreateStream`. The new stream gets the source stream's maximum record
+    /// size, but is never encrypted: if you need encryption, create the stream yourself.
+    ///
+    /// One shard accepts a thousand dead letters or 1 MiB per second. A new stream keeps records for 24 hours; raise
+    /// its retention unless someone checks the dead letters every day.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
@@ -600,26 +631,27 @@ impl KinesisStream {
         self
     }
 
-    /// How dead letters are written. The default is [`DeadLetterFormat::Json`], because people have to read them, with
-    /// the tools at hand.
+    /// Sets the format of dead letters. The default is [`DeadLetterFormat::Json`], because people need to read dead
+    /// letters with ordinary tools.
     pub fn dead_letter_format(mut self, format: DeadLetterFormat) -> Self {
         self.settings.retries.format = format;
         self
     }
 
-    /// Does not deliver records that are older than this: 1 s to 365 days. There is no limit by default.
+    /// Sets the maximum age of a delivered record: 1 s to 365 days. Older records are not delivered. There is no limit
+    /// by default.
     ///
-    /// Use it where an old record is worth nothing or does harm: an alert of yesterday, a price of an hour ago. A
-    /// consumer that was away then catches up without working through what it missed. What happens to old records says
-    /// [`too_old`](Self::too_old).
+    /// Use this where an old record is worthless or harmful, such as yesterday's alert or an hour-old price. After
+    /// downtime, the consumer then catches up without processing the records that it missed. [`too_old`](Self::too_old)
+    /// sets what happens to old records.
     ///
-    /// The age of a record is the time since the service received it, by the service's clock
-    /// ([`arrived_at`](crate::Delivery::arrived_at)). The library looks at it when it hands the record out, also for a
-    /// redelivery, and passes a record over only if it is certainly too old. The service does not promise exact times,
-    /// so a limit of a few seconds is not exact, either. A record whose arrival is not known is delivered.
+    /// A record's age is the time since the service received it, by the service's clock
+    /// ([`arrived_at`](crate::Delivery::arrived_at)). The library checks the age at each delivery, including
+    /// redeliveries, and skips a record only if it is certainly too old. The service does not guarantee exact arrival
+    /// times, so a limit of a few seconds is not exact either. A record with an unknown arrival time is delivered.
     ///
-    /// An old record is settled in its place in the order: the checkpoint passes it together with the records before
-    /// it. [`ShardStats::too_old`](crate::ShardStats::too_old) counts them, and one warning tells of the first.
+    /// An old record is settled in shard order: the checkpoint passes it together with the records before it.
+    /// [`ShardStats::too_old`](crate::ShardStats::too_old) counts old records, and a warning is logged for the first.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -632,34 +664,34 @@ impl KinesisStream {
         self
     }
 
-    /// What happens to records that are older than [`max_age`](Self::max_age). By default they go to the
-    /// [`dead_letter`](Self::dead_letter) stream if one is set, and are passed over otherwise.
+    /// Sets what happens to records that are older than [`max_age`](Self::max_age). By default, they go to the
+    /// [`dead_letter`](Self::dead_letter) stream if there is one, and are skipped otherwise.
     ///
-    /// Dead letters are written one by one, and hold the checkpoint until then. Choose [`TooOld::Skip`] if a consumer
-    /// can have missed very many records.
+    /// Dead letters are written individually, and each holds back the checkpoint until it is written. Choose
+    /// [`TooOld::Skip`] if a consumer may have missed a very large number of records.
     pub fn too_old(mut self, becomes: TooOld) -> Self {
         self.settings.max_age.too_old = Some(becomes);
         self
     }
 
-    /// Reads by [enhanced fan-out]: the service pushes records to this consumer, instead of being polled. Not set by
+    /// Reads with [enhanced fan-out]: the service pushes records to this consumer, instead of being polled. Not set by
     /// default, because it costs extra.
     ///
-    /// - **Latency:** about 70 ms from the put to the delivery, where polling takes most of a
+    /// - **Latency:** about 70 ms from the put to the delivery, whereas polling takes most of a
     ///   [`poll_interval`](Self::poll_interval).
-    /// - **Throughput:** 2 MiB a second of each shard for this consumer alone. Polling consumers share 2 MiB and five
-    ///   reads a second.
-    /// - **Cost:** each consumer is billed for each hour of each shard, and for each GiB
+    /// - **Throughput:** 2 MiB per second per shard for this consumer alone. Polling consumers share 2 MiB and five
+    ///   reads per second.
+    /// - **Cost:** each consumer is billed per shard-hour and per GiB
     ///   ([pricing](https://aws.amazon.com/kinesis/data-streams/pricing/)). A stream has at most 20 consumers.
     ///
-    /// Everything else is as with polling: order, leases, checkpoints, resharding and back pressure. Instances that
-    /// poll and instances that do not can share one consumer name and its leases, so a deploy can change this setting
-    /// instance by instance.
+    /// Ordering, leases, checkpoints, resharding and backpressure work as they do with polling. Polling and fan-out
+    /// instances can share one consumer name and its leases, so a deploy can change this setting one instance at a
+    /// time.
     ///
-    /// `subscribe` registers the consumer if it is missing and waits until it is active. The settings
+    /// `subscribe` registers the consumer if it is missing, and waits until it is active. The settings
     /// [`poll_interval`](Self::poll_interval), [`read_limit`](Self::read_limit) and
-    /// [`reads_per_second`](Self::reads_per_second) have no effect. Each shard has a connection of its own, which holds
-    /// up to 2 MiB of records that are not taken yet, besides [`max_buffered_bytes`](Self::max_buffered_bytes).
+    /// [`reads_per_second`](Self::reads_per_second) have no effect. Each shard has its own connection, which buffers up
+    /// to 2 MiB of records in addition to [`max_buffered_bytes`](Self::max_buffered_bytes).
     ///
     /// The credentials need `kinesis:SubscribeToShard` and `kinesis:DescribeStreamConsumer` on the consumer, and
     /// `kinesis:RegisterStreamConsumer` on the stream.
@@ -677,88 +709,94 @@ impl KinesisStream {
         self
     }
 
-    /// The pause after an empty read and after a throttled one: 1 ms to 4 min, 1 s by default. After the last available
-    /// records the next read waits for half of it. A shard that lags is polled back to back. The limit is 4 min because
-    /// a shard iterator expires after five.
+    /// Sets the delay after an empty or throttled read: 1 ms to 4 min, 1 s by default.
     ///
-    /// This pause is most of the latency, and a shorter one costs reads. A shard allows five reads a second, shared by
-    /// *all* polling consumers of the stream, whatever library they use. A consumer reads a quiet shard once in an
-    /// interval, and a shard with steady records twice, up to [`reads_per_second`](Self::reads_per_second). So `k`
-    /// consumers at 200 ms want `5 k` reads a second, and two of them are already throttled. That is why the default is
-    /// 1 s: it leaves room for other consumers.
+    /// After a read that returns the last available records, the next read waits for half the interval. A lagging shard
+    /// is polled back to back. The maximum is 4 min because a shard iterator expires after five minutes.
     ///
-    /// Below 200 ms a quiet shard spends its five reads early in a second and waits for the rest of it. Use such
-    /// intervals only with servers that allow [more reads](Self::reads_per_second). `docs/performance.md` has measured
-    /// latencies.
+    /// This delay accounts for most of the latency, but a shorter interval costs more reads. A shard allows five reads
+    /// per second, shared by *all* polling consumers of the stream, whatever library they use. A consumer reads a quiet
+    /// shard once per interval, and a shard with steady traffic twice, up to
+    /// [`reads_per_second`](Self::reads_per_second). So `k` consumers at 200 ms need `5 k` reads per second, and even
+    /// two consumers are throttled. The default of 1 s leaves capacity for other consumers.
     ///
-    /// All consumers also share the 2 MiB a second that a shard can be read at. If a shard is written at its limit of 1
-    /// MiB a second, two consumers can read it.
+    /// Below 200 ms, a quiet shard uses up its five reads early in each second, and then waits for the rest of that
+    /// second. Use such intervals only with servers that allow [more reads](Self::reads_per_second).
+    /// `docs/performance.md` has measured latencies.
+    ///
+    /// All consumers also share a shard's read quota of 2 MiB per second. If a shard is written at its limit of 1 MiB
+    /// per second, two consumers can keep up with it.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.settings.poll_interval = interval;
         self
     }
 
-    /// The number of records that each read asks for: 1 to 10,000.
+    /// Sets the number of records that each read requests: 1 to 10,000.
     ///
-    /// By default, a shard that keeps up asks for 1,000. A shard that lags asks for as many as make a page of about
-    /// 1 MiB, up to 10,000, so that it catches up at its quota whatever the size of its records. Such pages shrink
-    /// while many shards wait for a slow sink. A limit that you set turns this off.
+    /// By default, a shard that keeps up requests 1,000 records. A lagging shard requests enough records for a page of
+    /// about 1 MiB, up to 10,000, so that it catches up at its full quota regardless of the record size. These pages
+    /// shrink while many shards wait for a slow sink. Setting a limit disables this adaptive sizing.
     ///
-    /// [`batches`](crate::Subscription::batches) ask for their size instead, unless they [keep this
-    /// limit](crate::Batches::keep_read_limit). After a read that timed out, the next one asks for half as many.
+    /// [`batches`](crate::Subscription::batches) use the batch size as the read limit instead, unless they [keep this
+    /// limit](crate::Batches::keep_read_limit). After a read times out, the next read requests half as many records.
     pub fn read_limit(mut self, records: u32) -> Self {
         self.settings.read_limit = Some(records);
         self
     }
 
-    /// The most reads of one shard in any second: at least 1, by default the 5 that the service allows
-    /// ([limits](https://docs.aws.amazon.com/streams/latest/dev/service-sizes-and-limits.html)). Lower it if other
-    /// consumers read the stream, too: a read of a shard that lags then grows only to a fifth of 2 MiB, or to the
-    /// records that keep up with 1,000 a second if those are more. Raise it for a local server; the 2 MiB a second at
-    /// which a shard is read grow with it.
+    /// Sets the maximum number of reads per shard in any second: at least 1. The default is 5, which is the [service
+    /// limit](https://docs.aws.amazon.com/streams/latest/dev/service-sizes-and-limits.html).
+    ///
+    /// Lower it if other consumers also read the stream. A read of a lagging shard then grows only to a fifth of 2 MiB,
+    /// or to the number of records needed to keep up with 1,000 records per second if that is more. Raise it for a
+    /// local server; the read rate limit of 2 MiB per second per shard grows with it.
     pub fn reads_per_second(mut self, reads: u32) -> Self {
         self.settings.reads_per_second = reads;
         self
     }
 
-    /// The most unsettled deliveries of one shard: at least 1, 10,000 by default. A shard at the bound
-    /// stops reading; the other shards continue. Settled
-    /// deliveries behind an unsettled one are bounded as well: by 100,000 records from the oldest unsettled one.
+    /// Sets the maximum number of unsettled deliveries per shard: at least 1, 10,000 by default.
     ///
-    /// A pipeline that collects more deliveries than this before it settles any of them blocks without an end.
-    /// [`batches`](crate::Subscription::batches) do not block, because a batch goes out after a time; they need a bound
-    /// of at least twice their size.
+    /// A shard at this limit stops reading, while the other shards continue. Settled deliveries that follow an
+    /// unsettled delivery are bounded as well, to 100,000 records from the oldest unsettled delivery.
     ///
-    /// Each unsettled delivery takes memory besides its payload, partition key and headers: see `docs/performance.md`.
+    /// A pipeline that collects more deliveries than this before it settles any of them blocks forever.
+    /// [`batches`](crate::Subscription::batches) do not block, because a partial batch is emitted after a timeout; they
+    /// require a limit of at least twice the batch size.
+    ///
+    /// Each unsettled delivery uses memory in addition to its payload, partition key and headers: see
+    /// `docs/performance.md`.
     pub fn max_in_flight(mut self, deliveries: usize) -> Self {
         self.settings.max_in_flight = deliveries;
         self
     }
 
-    /// The most bytes of records that were read and not yet handed out, for the whole subscription: at least 1, by
-    /// default 64 MiB, six pages of the largest size. Each record counts with its data, its partition key and 192 bytes
-    /// for the rest of it, so that records without data count, too.
-    /// [`SubscriptionStats::bytes_held`](crate::SubscriptionStats::bytes_held) shows the current value. At the bound no
-    /// read starts, for any number of shards, until something was handed out.
+    /// Sets the maximum bytes of records that were read but not yet delivered, for the whole subscription: at least 1.
+    /// The default is 64 MiB, which fits six pages of the maximum size.
     ///
-    /// A read starts once there is room for the bytes that it may bring:
+    /// Each record counts as its data, its partition key and 192 bytes of overhead, so empty records count too.
+    /// [`SubscriptionStats::bytes_held`](crate::SubscriptionStats::bytes_held) shows the current value. At the limit,
+    /// no read starts until records are delivered, regardless of the number of shards.
     ///
-    /// - For a shard at its tip: as much as its last read brought, plus 1.2 MiB for each second since then, which
-    ///   is as much as a shard accepts: 1 MiB, as 1,000 records. It is less if reads of such shards brought less within
-    ///   the last five seconds: a 64th part if all are idle.
-    /// - For a shard that lags: as much as the records that it asks for take, at the size of its last ones.
-    /// - For a shard that was not read yet: a third of the bound and at most 10.2 MiB, until the first such reads have
-    ///   shown what they bring. Each small one lowers this, down to 1 MiB.
+    /// A read starts once there is capacity to reserve the bytes that it may return:
     ///
-    /// The pages of shards that are paused, or wait for the sink, count too. Three things exceed the bound: bytes that
-    /// a read brings beyond its reservation, reads that take longer than five seconds, and pages that have not moved
-    /// for a second. Other shards are then read beyond the bound, so that a stalled shard does not stop them. That
-    /// second doubles with each 8 MiB beyond the bound, up to five minutes. A page that is larger than the bound is
-    /// still read. A small bound makes shards wait for each other.
+    /// - For a shard at its tip: 1.2 MiB for each second since its last read, or the size of that read if it is larger.
+    ///   1.2 MiB per second is the most that a shard accepts: 1 MiB, as 1,000 records. The rate is lower if reads of
+    ///   such shards returned less within the last five seconds, down to 1/64 if all are idle.
+    /// - For a lagging shard: the number of requested records, times the size of its latest records.
+    /// - For a shard that has not been read yet: a third of the limit and at most 10.2 MiB, until the first such reads
+    ///   show their actual size. Each small response lowers this reservation, down to 1 MiB.
     ///
-    /// Records that wait in a batch, behind their key, for a call, for a redelivery or for a dead letter have a
-    /// separate bound of the same size. A shard that holds its share of that delivers no new records until fewer wait,
-    /// and its unfinished batches go out. The other shards continue, so several together may reach twice the bound.
+    /// The pages of shards that are paused or waiting for the sink count too. Three things can exceed the limit: bytes
+    /// that a read returns beyond its reservation, reads that take longer than five seconds, and pages that have made
+    /// no progress for a second. Other shards are then read beyond the limit, so that a stalled shard does not stop
+    /// them. The one-second threshold doubles with each 8 MiB beyond the limit, up to five minutes. A page that is
+    /// larger than the limit is still read. A small limit makes shards wait for each other.
+    ///
+    /// A separate limit of the same size applies to records that are waiting in a batch, behind another record of their
+    /// key, for a call, for a redelivery or for a dead letter. A shard that reaches its share of that limit delivers no
+    /// new records until fewer are waiting, and its unfinished batches are flushed. The other shards continue, so
+    /// several shards together may reach twice the limit.
     ///
     /// The process needs more memory than this, for example to parse pages: see `docs/performance.md`.
     pub fn max_buffered_bytes(mut self, bytes: usize) -> Self {
@@ -766,40 +804,44 @@ impl KinesisStream {
         self
     }
 
-    /// The longest time until the checkpoint of an acknowledged record is stored: 1 ms to 24 h, 1 s by default. After a
-    /// crash, records that were acknowledged within that time are redelivered, and those behind an unsettled one
-    /// unless you [`remember_acks`](Self::remember_acks). [`commit`](crate::Delivery::commit) does not wait for it.
+    /// Sets the maximum delay before the checkpoint of an acknowledged record is stored: 1 ms to 24 h, 1 s by default.
     ///
-    /// A busy shard costs one write on the lease store in each interval: 60 a minute by default, and no renewals on
-    /// top. An interval twice as long costs half as many writes. If it is longer than
-    /// [`renew_interval`](Self::renew_interval), renewals come in between.
+    /// After a crash, records that were acknowledged within the last interval are redelivered. So are acknowledged
+    /// records that follow an unsettled record, unless you set [`remember_acks`](Self::remember_acks).
+    /// [`commit`](crate::Delivery::commit) does not wait for this interval.
+    ///
+    /// A busy shard costs one lease store write per interval: 60 per minute by default, with no additional renewals.
+    /// Doubling the interval halves the writes. If the interval is longer than
+    /// [`renew_interval`](Self::renew_interval), renewals are written between the checkpoints.
     pub fn checkpoint_interval(mut self, interval: Duration) -> Self {
         self.settings.checkpoint_interval = interval;
         self
     }
 
-    /// Stores which records after the checkpoint are settled, so that the next reader of the shard does not deliver
-    /// them again. Off by default: one record that waits for a retry then makes a deploy repeat all records after it.
+    /// Stores which records after the checkpoint are settled, so that the shard's next reader does not deliver them
+    /// again. Off by default: if one record is waiting for a retry, a deploy then repeats all records after it.
     ///
-    /// With it, a close or a hand-over repeats no settled record, and a crash repeats those of about one
-    /// [`checkpoint_interval`](Self::checkpoint_interval). This is not exactly once. Settled records also repeat:
+    /// With this setting, a close or a hand-over repeats no settled record, and a crash repeats the records of about
+    /// one [`checkpoint_interval`](Self::checkpoint_interval). This is not exactly-once delivery. Settled records are
+    /// also repeated:
     ///
-    /// - if they do not fit into the lease row: behind about 900 gaps of unsettled records, or 90 after a crash;
-    /// - behind the first record of an open [`AckSet`](crate::AckSet) or fold, and behind a record that is given up
+    /// - if they do not fit into the lease row: after about 900 gaps of unsettled records, or 90 gaps after a crash;
+    /// - if they follow the first record of an open [`AckSet`](crate::AckSet) or fold, or a record that is set aside
     ///   without a written dead letter;
-    /// - after a seek, a `reset` or `release` by the tool, an expiry, a change of [`deaggregate`](Self::deaggregate),
-    ///   or an owner without this setting;
-    /// - under [`ack_on_drop`](Self::ack_on_drop), after a rewind, or if the subscription is dropped before its end;
-    /// - if a [`stop_at`](Self::stop_at) lies among them, or if [`pause_on_outage`](Self::pause_on_outage) needs them
-    ///   to tell poison from an outage, as when a record of a quiet stream still fails after ten seconds.
+    /// - after a seek, a `reset` or `release` with the command-line tool, an expiry, a change of
+    ///   [`deaggregate`](Self::deaggregate), or an owner without this setting;
+    /// - with [`ack_on_drop`](Self::ack_on_drop): after a rewind, or if the subscription is dropped before its end;
+    /// - if a [`stop_at`](Self::stop_at) position lies among them, or if [`pause_on_outage`](Self::pause_on_outage)
+    ///   needs them to distinguish a poison record from an outage, as when a record of a quiet stream still fails after
+    ///   ten seconds.
     ///
-    /// An unsettled record comes after newer records of its key, which do not come again. So it can overwrite a newer
-    /// value, unless the last owner kept the order of keys.
+    /// The next reader delivers an unsettled record without repeating the newer, settled records of its key. The old
+    /// record can therefore overwrite a newer value, unless the previous owner processed each key in order.
     ///
-    /// Leave it off if you rely on one unsettled delivery to make the later ones come again: every ack is final, also
-    /// that of a cancelled future under [`ack_on_drop`](Self::ack_on_drop). The setting has no effect under
-    /// [`resume_from`](Self::resume_from) and the built-in sinks. A shard whose checkpoint stands still while acks go
-    /// on costs as many writes as a busy one. A lease store of your own must keep a longer
+    /// Leave this setting off if you rely on one unsettled delivery to get the later deliveries repeated: every ack is
+    /// final, including the ack of a cancelled future with [`ack_on_drop`](Self::ack_on_drop). The setting has no
+    /// effect with [`resume_from`](Self::resume_from) or the built-in sinks. A shard whose checkpoint is stuck while
+    /// acks continue costs as many writes as a busy shard. A custom lease store must be able to store a longer
     /// [`QuietMark`](crate::QuietMark::as_str), which `contract::run_long_mark` tests.
     ///
     /// ```
@@ -812,13 +854,15 @@ impl KinesisStream {
         self
     }
 
-    /// The least time between two checkpoints of a shard: at most 24 h, zero by default. The commits of that time share
-    /// one write, so a [`commit`](crate::Delivery::commit) waits up to this long. It also applies to acknowledged
-    /// records if it is longer than the [`checkpoint_interval`](Self::checkpoint_interval). A close, a hand-over, a
-    /// seek and the end of a shard do not wait for it.
+    /// Sets the minimum time between two checkpoints of a shard: at most 24 h, zero by default.
     ///
-    /// Without it, a handler that commits each record writes as fast as the lease store answers, which can cost more
-    /// than the shard. Prefer [`ack`](crate::Delivery::ack) where nothing has to wait for the checkpoint.
+    /// All commits within the interval share one write, so a [`commit`](crate::Delivery::commit) waits up to this long.
+    /// The interval also applies to acknowledged records if it is longer than the
+    /// [`checkpoint_interval`](Self::checkpoint_interval). A close, a hand-over, a seek and the end of a shard do not
+    /// wait for it.
+    ///
+    /// Without this setting, a handler that commits each record writes as fast as the lease store responds, which can
+    /// cost more than the shard itself. Prefer [`ack`](crate::Delivery::ack) if nothing has to wait for the checkpoint.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -829,32 +873,39 @@ impl KinesisStream {
         self
     }
 
-    /// How long closing waits for deliveries in flight: at most 24 h, 20 s by default; zero does not wait. The steps
-    /// and sinks of the library cancel calls that run longer. The whole close takes at most 5 s more, so the default
-    /// fits into the 30 s after which Kubernetes and ECS kill a process.
+    /// Sets how long closing waits for deliveries in flight: at most 24 h, 20 s by default. With zero, closing does not
+    /// wait.
     ///
-    /// Deliveries stay valid for this time as well if another instance asked for their shard, or if its reader gave up.
+    /// The library's steps and sinks cancel calls that run longer. The whole close takes at most 5 s more, so the
+    /// default fits into the 30 s after which Kubernetes and ECS kill a process.
+    ///
+    /// Deliveries also stay valid for this long after another instance requests their shard, or after the shard's
+    /// reader gives up.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.settings.drain_timeout = timeout;
         self
     }
 
-    /// How long a lease is valid without a renewal: at least three times [`renew_interval`](Self::renew_interval), at
-    /// most 72 h, 10 s by default. Where instances differ, the longer value counts. After a crash, another instance
-    /// takes the shards over this much later. An instance that cannot reach the store for this long stops handing out
-    /// records. A shorter time takes over sooner and tolerates shorter outages of the store. It does not change how
-    /// often the store is written to; that is `renew_interval`.
+    /// Sets how long a lease stays valid without a renewal: at least three times
+    /// [`renew_interval`](Self::renew_interval), at most 72 h, 10 s by default.
+    ///
+    /// If instances use different values, the longer value applies. After a crash, another instance takes over the
+    /// shards after this long. An instance that cannot reach the lease store for this long stops delivering records. A
+    /// shorter TTL gives faster failover, but tolerates only shorter lease store outages. The TTL does not affect how
+    /// often the lease store is written to; `renew_interval` does.
     pub fn lease_ttl(mut self, ttl: Duration) -> Self {
         self.settings.lease_ttl = ttl;
         self
     }
 
-    /// How often this instance renews its leases and reads those of others: 10 ms to 24 h, 3 s by default, so that two
-    /// renewals can fail before a lease expires. It is also the timeout of a single call on the lease store. On
-    /// DynamoDB it must exceed two round trips, or one lost response can stop a shard.
+    /// Sets how often this instance renews its leases and reads the leases of other instances: 10 ms to 24 h, 3 s by
+    /// default, so that two renewals can fail before a lease expires.
     ///
-    /// In each interval every idle shard costs one write on the lease store, 20 a minute by default, and every instance
-    /// costs one read of all leases of the stream. With many shards this is most of what a store costs: see
+    /// This is also the timeout of a single lease store call. On DynamoDB, it must exceed two round trips, or one lost
+    /// response can stop a shard.
+    ///
+    /// In each interval, every idle shard costs one lease store write, 20 per minute by default, and every instance
+    /// costs one read of all the stream's leases. With many shards, this is most of the lease store's cost: see
     /// `docs/cost.md`.
     ///
     /// ```
@@ -869,35 +920,37 @@ impl KinesisStream {
         self
     }
 
-    /// How often this instance lists the shards of the stream: 10 ms to 24 h, 10 s by default. It bounds how late a
-    /// shard is found after a split or merge elsewhere. The children of a shard that this instance reads to its end do
-    /// not wait for a listing.
+    /// Sets how often this instance lists the stream's shards: 10 ms to 24 h, 10 s by default.
+    ///
+    /// This bounds the delay until a new shard is discovered after a split or merge elsewhere. The children of a shard
+    /// that this instance reads to its end do not wait for a listing.
     pub fn list_interval(mut self, interval: Duration) -> Self {
         self.settings.list_interval = interval;
         self
     }
 
-    /// The most shards that this instance reads at the same time: at least 1, without a limit by default. If no
-    /// instance has room for a shard, no instance reads it:
+    /// Sets the maximum number of shards that this instance reads concurrently: at least 1, unlimited by default.
+    ///
+    /// If no instance has capacity for a shard, the shard is not read:
     /// [`SubscriptionStats::unowned`](crate::SubscriptionStats::unowned) counts these shards, and a warning is logged.
     ///
-    /// A shard without room still gets its lease row, so under [`latest`](KinesisPosition::latest) it begins at the
-    /// first start of the consumer, whichever instance reads it later.
+    /// Such a shard still gets a lease row. So with [`latest`](KinesisPosition::latest), it starts at the time of the
+    /// consumer's first start, whichever instance reads it later.
     pub fn max_leases(mut self, shards: usize) -> Self {
         self.settings.max_leases = shards;
         self
     }
 
-    /// Shares the shards among the instances by their throughput instead of their number. Off by default.
+    /// Balances shards across instances by throughput instead of by shard count. Off by default.
     ///
-    /// The [weight](crate::Lease::weight) of a shard is the bytes a second that were read in about the last ten
-    /// [renewal intervals](Self::renew_interval). Renewals and checkpoints store it, so it costs no write. An instance
-    /// asks for a shard if its owner has 20 % more load than the instance would have with the shard, and that has
-    /// lasted for twenty intervals or an instance has just joined or left. The loads of all streams of the consumer add
-    /// up.
+    /// A shard's [weight](crate::Lease::weight) is the bytes per second read during about the last ten [renewal
+    /// intervals](Self::renew_interval). The weight is stored with renewals and checkpoints, so it costs no extra
+    /// write. An instance requests a shard if the shard's owner has 20 % more load than the instance would have with
+    /// the shard, provided that this has lasted for twenty intervals or an instance has just joined or left. An
+    /// instance's load is summed over all streams of the consumer.
     ///
-    /// Shards are counted as before while one of their owners lacks this setting, and on a store that keeps no weights,
-    /// such as a file.
+    /// Balancing falls back to shard count while any shard owner does not have this setting, and on a lease store that
+    /// keeps no weights, such as a file.
     ///
     /// ```
     /// use kinesis_stream::KinesisStream;
@@ -910,33 +963,35 @@ impl KinesisStream {
         self
     }
 
-    /// How long a failure that only a person can end stays a [`Transient`](crate::ErrorClass::Transient) error: 1 s to
-    /// 24 h, 2 min by default. Such failures are a missing permission, a missing lease table or dead-letter stream, a
-    /// table with another key, and a KMS key that cannot be used. After that the stream yields one
-    /// [`KinesisError::Lasting`] per patience, which also a [tolerant](crate::Subscription::tolerant) pipeline gets.
-    /// The library keeps trying. Two minutes are longer than a new permission or table takes to be seen everywhere.
+    /// Sets how long a failure that needs an operator stays a [`Transient`](crate::ErrorClass::Transient) error: 1 s to
+    /// 24 h, 2 min by default.
     ///
-    /// The patience also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record
-    /// while the shard is at a bound or at its end, though to no less than 10 s. Then the subscription ends with
+    /// Such failures are a missing permission, a missing lease table or dead-letter stream, a table with a different
+    /// key, and an unusable KMS key. After this time, the stream yields one [`KinesisError::Lasting`] per `patience`
+    /// interval, even to a [tolerant](crate::Subscription::tolerant) pipeline. The library keeps retrying. Two minutes
+    /// is longer than a new permission or table takes to propagate.
+    ///
+    /// This setting also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record
+    /// while the shard is at one of its limits or at its end, with a minimum of 10 s. The subscription then ends with
     /// [`KinesisError::Invalid`].
     pub fn patience(mut self, patience: Duration) -> Self {
         self.settings.patience = patience;
         self
     }
 
-    /// The consumer, if the descriptor names one.
+    /// Returns the consumer name set on this descriptor, or `None` if the broker's consumer applies.
     pub(crate) fn named_consumer(&self) -> Option<&Arc<str>> {
         self.consumer.as_ref()
     }
 
-    /// The name or the ARN, unchecked.
+    /// Returns the stream name or ARN, which has not been validated yet.
     #[cfg(feature = "object-store")]
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// The name and the settings, if each of them is within its limits. Fills in the defaults that depend on other
-    /// settings.
+    /// Validates all settings, and returns the stream name or ARN together with the settings. Also fills in the
+    /// defaults that depend on other settings.
     pub(crate) fn into_validated(mut self) -> Result<(String, Settings), KinesisError> {
         if self.settings.is_reliable && self.settings.retries.has_dead_letters() {
             self.settings.retries.max_attempts.get_or_insert(RELIABLE_MAX_ATTEMPTS);
@@ -984,6 +1039,8 @@ impl KinesisStream {
         Ok((self.name, self.settings))
     }
 
+    /// Validates the retry and dead-letter settings. `min_duration` and `max_duration` are the limits for
+    /// `retry_backoff`.
     fn check_retries(&self, min_duration: Duration, max_duration: Duration) -> Result<(), KinesisError> {
         let retries = &self.settings.retries;
         check_range("retry_backoff", retries.initial_backoff, min_duration, max_duration)?;
@@ -1014,8 +1071,8 @@ impl KinesisStream {
     }
 }
 
-/// Refuses to create a stream that is given by its ARN: CreateStream takes a name only, and creates the stream in the
-/// account of the caller.
+/// Fails if `setting` would create a stream (`shards` is set) that is specified by its ARN. CreateStream accepts only a
+/// name, and creates the stream in the caller's account.
 fn check_creatable(setting: &'static str, shards: Option<u32>, stream: &str) -> Result<(), KinesisError> {
     if shards.is_some() && is_arn(stream) {
         return Err(KinesisError::invalid(setting, format!("expected the name of the stream; given: {stream:?}")));

@@ -1,15 +1,16 @@
-//! Records that an error carries, because they can become no dead letter (Z7).
+//! Tracks records that are yielded inside an error because they cannot become dead letters (Z7).
 //!
-//! Settling such a record lets the checkpoint and the position of a sink pass it. That is right only if the program
-//! handles the error, and wrong if the error ends it. The error may wait in a buffer or a channel meanwhile, also as
-//! text. So before `handle`, `process_chunks` or an exactly-once sink, the record is settled only after three signs,
-//! one after another:
+//! Settling such a record lets the checkpoint and the sink's position pass it. That is correct if the program handles
+//! the error, but not if the error terminates the program. The error may also be queued in a buffer or a channel for a
+//! while, possibly converted to text. So if the pipeline ends in `handle`, `process_chunks` or an exactly-once sink,
+//! the record is settled only after three conditions are met, in this order:
 //!
-//! 1. The program has dropped the error before its next poll, or has kept it for a while and polls on.
-//! 2. The records that were delivered until then have come through the program's steps, as the error would have.
-//! 3. A moment later, the sink still takes input, and `handle` has not begun to close.
+//! 1. The program dropped the error before its next poll, or has kept the error for `RETAINED_ERROR_WAIT` and still
+//!    polls.
+//! 2. The records delivered up to then have passed through the program's steps, so the error would have passed too.
+//! 3. After `ERROR_TRANSIT_TIME` more, the sink still accepts input, and `handle` has not started to close.
 //!
-//! A reliable subscription needs no signs, because it never settles such a record (L12).
+//! A reliable subscription skips these checks, because it never settles such a record (L12).
 
 use std::sync::{Arc, Weak, atomic::Ordering};
 
@@ -23,16 +24,19 @@ use crate::{
     },
 };
 
-/// The sign that an error is waiting for.
+/// The condition that must be met next before an error counts as handled.
 enum ErrorHandlingPhase {
-    /// The program's decision. Only the error holds this text.
+    /// Waiting for the program to drop the error. Only the error holds a strong reference to this string, so the strong
+    /// count shows whether it was dropped.
     AwaitingProgram(Weak<str>),
-    /// The records that were delivered up to this time.
+    /// Waiting for the records delivered up to this time to pass through the program's steps.
     InSteps(Instant),
-    /// The sink, which had this count of its intake when the steps were passed.
+    /// Waiting for evidence that the sink still accepts input. `count` is the sink's poll count at `since`, when the
+    /// records had passed the steps.
     AtSink { since: Instant, count: Option<u64> },
 }
 
+/// A record that was yielded inside an error, and stays unsettled until the error counts as handled.
 struct ErrorRecord {
     shard: Arc<Shard>,
     record_id: RecordId,
@@ -41,18 +45,22 @@ struct ErrorRecord {
     yielded_at: Instant,
 }
 
-/// What earlier errors have shown of the program, so that it pays each long wait once.
+/// How the program treated earlier errors. Once a long wait has timed out, later errors skip that wait.
 #[derive(Default)]
 struct ObservedErrorHandling {
+    /// The program holds on to errors instead of dropping them. Set once `RETAINED_ERROR_WAIT` has run out.
     keeps_errors: bool,
-    /// A step holds records until the carried one is settled, as `buffer_by_key` does, or until more arrive.
+    /// A step holds other records until the error's record is settled, as `buffer_by_key` does, or until more records
+    /// arrive. Set once `MAX_ERROR_QUEUE_TIME` has run out.
     holds_records: bool,
 }
 
 impl ErrorRecord {
-    /// Takes the signs that have come. Returns whether the error counts as handled.
+    /// Moves through every phase whose condition is met, and records timed-out waits in `observed`. Returns whether the
+    /// error counts as handled, so that its record can be settled.
     fn advance(&mut self, observed: &mut ObservedErrorHandling, shards: &Shards, now: Instant) -> bool {
-        // During a close, `handle` and `process_chunks` poll on and drop further errors.
+        // During a close, `handle` and `process_chunks` keep polling and discard further errors, so a dropped error is
+        // no evidence that it was handled.
         let context = &self.shard.context;
         if context.pipeline.protects_given_up_records() && !context.lifecycle.is_running() {
             return false;
@@ -78,18 +86,22 @@ impl ErrorRecord {
     }
 }
 
-/// See the module.
+/// The records that a subscription has yielded inside errors, and will settle once the program has handled those
+/// errors.
 #[derive(Default)]
 pub(super) struct ErrorRecords {
     pending: Vec<ErrorRecord>,
     observed: ObservedErrorHandling,
-    /// When the signs are checked next. None without records.
+    /// When to check the pending records next. `None` if there are none.
     due_at: Option<Instant>,
 }
 
 impl ErrorRecords {
-    /// Takes a record whose error the stream yields now. Nothing but that error may hold `text`. Returns whether
-    /// the record is settled at once.
+    /// Registers a record that the stream is about to yield inside an error. Returns `true` if the record was settled
+    /// immediately, and `false` if it stays unsettled: permanently in a reliable subscription, and otherwise until the
+    /// error is handled.
+    ///
+    /// `text` is used to detect when the error is dropped, so the error must hold the only strong reference to it.
     pub(super) fn track(
         &mut self,
         shard: Arc<Shard>,
@@ -113,7 +125,8 @@ impl ErrorRecords {
         false
     }
 
-    /// Call it at the poll that follows an error.
+    /// Advances the latest error to its next phase if the program has dropped it. Call this on the poll that follows an
+    /// error.
     pub(super) fn check_error_dropped(&mut self) {
         if let Some(last) = self.pending.last_mut()
             && matches!(&last.phase, ErrorHandlingPhase::AwaitingProgram(text) if text.strong_count() == 0)
@@ -122,7 +135,7 @@ impl ErrorRecords {
         }
     }
 
-    /// Settles the records whose errors were handled. Call it when the stream is polled.
+    /// Settles the records whose errors count as handled, if a check is due. Call this when the stream is polled.
     pub(super) fn settle_handled(&mut self, shards: &Shards, now: Instant) {
         if self.due_at.is_none_or(|at| now < at) {
             return;

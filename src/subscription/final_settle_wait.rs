@@ -1,7 +1,9 @@
-//! How long a bounded read that has delivered everything waits for verdicts (B6): pure, with the time passed in.
+//! Decides how long a bounded read waits for outcomes after it has delivered all records (B6). The logic is pure:
+//! callers pass the time in.
 //!
-//! A record that is given back can be redelivered only while the stream has not ended. But `collect` and `chunks` hold
-//! their records until it ends, and look no different from a slow handler. So the wait ends once nothing is settled.
+//! A nacked record can be redelivered only until the stream ends. But `collect` and `chunks` hold their records until
+//! the stream ends, and cannot be distinguished from a slow handler. So the wait times out if no record is settled for
+//! a while.
 
 use tokio::time::Instant;
 
@@ -10,11 +12,12 @@ use crate::{
     state::shard::UnsettledSummary,
 };
 
-/// What is unsettled, and since when.
+/// The last observed summary of unsettled records, and the time since which it has not changed.
 #[derive(Debug, Default)]
 pub(super) struct FinalSettleWait(Option<(UnsettledSummary, Instant)>);
 
-/// What the stream does, and when it looks again.
+/// The next action at the end of a bounded read. `Wait` and `Flush` carry the time of the next check; `Flush` also
+/// requests that later steps emit their unfinished batches and chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadEndAction {
     Wait(Instant),
@@ -23,6 +26,10 @@ pub(super) enum ReadEndAction {
 }
 
 impl FinalSettleWait {
+    /// Decides whether a bounded read that has delivered all records should wait, flush or end.
+    ///
+    /// The read ends once all records are settled, or once `unsettled` has not changed for a timeout. The timeout is
+    /// longer while a resequencer or a fold waits for a record.
     pub(super) fn next_action(&mut self, unsettled: UnsettledSummary, now: Instant) -> ReadEndAction {
         self.0.take_if(|(before, _)| *before != unsettled);
         let (_, since) = *self.0.get_or_insert((unsettled, now));

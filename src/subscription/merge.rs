@@ -1,11 +1,12 @@
-//! The merge of all shards: the `unfold` of each shard, and the page that is being delivered.
+//! Merges the page streams of all shards into one stream of records.
 //!
-//! **Shards take turns** (B10). A turn lasts for one page, so a fast pipeline gets long runs of one shard. It ends
-//! earlier if the shard reaches a bound, or after [`TURN_DURATION`] if another shard has a page. The rest of the page is then
-//! set aside, and comes back through the `unfold` of its shard.
+//! **Shards take turns** (B10). A turn lasts for one page, so a fast pipeline gets long runs of records from one shard.
+//! A turn ends early if the shard reaches a limit, or after [`TURN_DURATION`] if another shard has a page. The rest of
+//! the page is then parked in its shard, and comes back through the shard's `PageStream`.
 //!
-//! **Shards that finish their pages go first,** as sparse flows do in FQ-CoDel. A quiet shard then does not wait for
-//! the turns of all that lag. They go first only for the time of one turn, so those that lag get about half the time.
+//! **Shards that finish their pages have priority,** like sparse flows in FQ-CoDel, so a quiet shard does not wait for
+//! the turns of all lagging shards. The priority lasts for only one `TURN_DURATION` at a time, so lagging shards get
+//! about half the time.
 
 use std::{
     sync::Arc,
@@ -31,24 +32,25 @@ use crate::{
     },
 };
 
-/// What a subscription yields.
+/// The item type of a subscription.
 pub(super) type Item = Result<Delivery, KinesisError>;
 
-/// How long a shard keeps others waiting, from the first record of its turn.
+/// How long a shard may keep other shards waiting, measured from the first record of its turn.
 const TURN_DURATION: Duration = Duration::from_millis(100);
 
-/// The page whose records are being delivered.
+/// One shard's turn: the page whose records are being delivered.
 struct ShardTurn {
     shard: Arc<Shard>,
     page: Page,
-    /// The later pages of the shard. They are not polled meanwhile, and then queue behind the shards that wait.
+    /// The shard's later pages. This stream is not polled during the turn, and is queued behind the waiting shards
+    /// afterwards.
     later_pages: PageStream,
-    /// None before the first record.
+    /// When the turn expires. `None` before the first record.
     ends_at: Option<Instant>,
     delivered: usize,
 }
 
-/// Shards that do not have the turn, in the order in which they get a page.
+/// The page streams of shards that wait for a turn. They are served in the order in which their pages become ready.
 #[derive(Default)]
 struct ShardTurnQueue(FuturesUnordered<StreamFuture<PageStream>>);
 
@@ -57,7 +59,8 @@ impl ShardTurnQueue {
         self.0.push(pages.into_future());
     }
 
-    /// The turn of the next shard that has a page. Shards without further pages are dropped.
+    /// Returns a turn for the next shard that has a page ready, or `None` if there is no such shard. Page streams that
+    /// have ended are dropped.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         while let Poll::Ready(Some((next, later_pages))) = self.0.poll_next_unpin(cx) {
             if let Some((shard, page)) = next {
@@ -68,17 +71,19 @@ impl ShardTurnQueue {
     }
 }
 
-/// Yields the records of all shards, one turn at a time, each with a ticket from its shard.
+/// Yields the records of all shards, one turn at a time. Each record gets a `RecordId` from its shard.
 pub(super) struct Merge {
-    /// New shards, from the coordinator.
+    /// The page streams of newly opened shards, sent by the coordinator.
     opened: UnboundedReceiverStream<PageStream>,
-    /// The shards whose last turn has ended with their page, and those that have the rest of a page set aside.
+    /// The shards that are new, or that finished their page in their last turn.
     page_finished: ShardTurnQueue,
+    /// The shards whose last turn ended early, and that have the rest of a page parked.
     page_unfinished: ShardTurnQueue,
-    /// Until when the `finished` shards go first. None while the last turn was that of an `unfinished` one.
+    /// The time until which `page_finished` has priority. `None` if the last turn came from `page_unfinished`.
     finished_first_until: Option<Instant>,
     current: Option<ShardTurn>,
-    /// How many records were delivered in the last turn that has set its page aside. Zero once a turn was extended.
+    /// The number of records delivered in the last turn that ended by parking its page. Reset to zero when a turn is
+    /// extended, so that it is extended only once.
     last_turn_records: usize,
     pub(super) error_records: ErrorRecords,
 }
@@ -101,7 +106,8 @@ impl Merge {
         self.current.is_some()
     }
 
-    /// Whether every shard that was opened has ended, and is delivered.
+    /// Returns whether every shard's page stream has ended and is fully delivered, and no record is waiting for its
+    /// error to be handled.
     pub(super) fn is_empty(&self) -> bool {
         self.current.is_none()
             && self.page_finished.0.is_empty()
@@ -109,7 +115,8 @@ impl Merge {
             && self.error_records.is_empty()
     }
 
-    /// Gives the turn to the next shard that has a page. Without such a shard, the current turn goes on.
+    /// Gives the turn to the next shard that has a page ready, and parks the rest of the current page. Returns
+    /// `Pending` if no shard is ready, in which case the current turn continues.
     pub(super) fn poll_page(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(pages)) = self.opened.poll_next_unpin(cx) {
             self.page_finished.push(pages);
@@ -125,19 +132,23 @@ impl Merge {
         Poll::Ready(())
     }
 
+    /// Returns the next turn from `page_finished`, and starts that queue's priority period unless it has already
+    /// started.
     fn poll_finished(&mut self, now: Instant, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.page_finished.poll_turn(cx)?;
         self.finished_first_until.get_or_insert(now + TURN_DURATION);
         Some(turn)
     }
 
+    /// Returns the next turn from `page_unfinished`, and gives the priority back to `page_finished`.
     fn poll_unfinished(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.page_unfinished.poll_turn(cx)?;
         self.finished_first_until = None;
         Some(turn)
     }
 
-    /// Ends a turn whose time is over, if another shard waits. Call it before each record.
+    /// Starts the timer of a new turn, or switches to a waiting shard if the current turn has expired. Call this before
+    /// each record.
     #[inline]
     pub(super) fn rotate_if_due(&mut self, now: Instant, cx: &mut Context<'_>) {
         if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_none_or(|at| at <= now)) {
@@ -145,11 +156,14 @@ impl Merge {
         }
     }
 
+    /// The slow path of `rotate_if_due`. If the current turn has expired, switches to a waiting shard or extends the
+    /// turn. Then sets the deadline of whichever turn is current.
     #[cold]
     fn start_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
         if let Some(turn) = self.current.as_ref().filter(|turn| turn.ends_at.is_some()) {
-            // Where calls end in bursts, the same shard may begin each of its turns with the last free slot. So a page
-            // that asks for no more than the shard before it has got may go on once.
+            // If calls finish in bursts, the same shard may start each of its turns with only one slot free, and
+            // deliver few records. So extend the turn once if, with the rest of its page, it delivers no more records
+            // than the previous interrupted turn did.
             if turn.delivered + turn.page.len() <= self.last_turn_records {
                 self.last_turn_records = 0;
             } else {
@@ -161,9 +175,12 @@ impl Merge {
         }
     }
 
-    /// The next record of the current page. Pending if there is none, if none may be delivered now, or if it is too
-    /// old.
-    // Not inline: its caller is generic, so it would be compiled in the user's crate, without its callees.
+    /// Takes the next record from the current page, and returns it as a delivery or inside an error.
+    ///
+    /// Returns `Pending` without registering a waker if there is no record, if the shard cannot deliver right now, or
+    /// if the record was handled internally, for example because it is too old.
+    // Not `#[inline]`: the caller is generic, so this function would be compiled in the user's crate, without its
+    // callees.
     pub(super) fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
         let Some(ShardTurn { shard, page, delivered, .. }) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
@@ -222,7 +239,8 @@ impl Merge {
         }
     }
 
-    /// Goes on without delivering the next record.
+    /// Handles a record that the shard did not allow to be delivered. Depending on `permit`, this parks the page,
+    /// discards mismatched inherited acks, skips a record that an earlier owner acknowledged, or drops a stale page.
     #[cold]
     fn on_permit_denied(&mut self, permit: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };
@@ -246,7 +264,7 @@ impl Merge {
         }
     }
 
-    /// Sets the rest of the current page aside, so that another shard has its turn.
+    /// Ends the current turn early. The rest of the page is parked in its shard, and delivered in a later turn.
     #[cold]
     pub(super) fn set_aside(&mut self) {
         if let Some(ShardTurn { shard, page, later_pages, delivered, .. }) = self.current.take() {
@@ -256,7 +274,7 @@ impl Merge {
         }
     }
 
-    /// Drops the current page, which is empty or stale.
+    /// Ends the current turn and drops its page, which is empty or stale. The shard is queued for its next page.
     #[cold]
     fn end_turn(&mut self) {
         if let Some(ShardTurn { later_pages, .. }) = self.current.take() {

@@ -7,15 +7,16 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Pauses and resumes the shards of a subscription, for example during maintenance of its sink. Made by
-/// [`Subscription::pauser`](crate::Subscription::pauser). Its methods need no runtime.
+/// A handle that pauses and resumes a subscription's shards, for example during maintenance of the sink. Created by
+/// [`Subscription::pauser`](crate::Subscription::pauser). Its methods do not need a runtime.
 ///
 /// A paused shard delivers no records, new or redelivered, and [`process`](crate::Batches::process) and
-/// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) start no call for it. You can settle the deliveries that
-/// you hold. Leases, checkpoints, hand-overs, seeks and closing work as usual, and the retention keeps running.
+/// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) start no call for it. You can still settle the deliveries
+/// that you hold. Leases, checkpoints, hand-overs, seeks and closing work as usual, and records still expire at the end
+/// of the stream's retention period.
 ///
-/// A pause belongs to this instance: another one that takes the shard over reads it. Dropping the handle resumes
-/// nothing.
+/// A pause applies only to this instance: if another instance takes over the shard, it reads the shard. Dropping the
+/// handle does not resume delivery.
 ///
 /// ```
 /// # async fn migrate() {}
@@ -36,26 +37,27 @@ impl Pauser {
         Self { context, shards }
     }
 
-    /// Pauses all shards, also those that this instance takes later. It does not wait for running handlers.
+    /// Pauses all shards, including shards that this instance takes later. Does not wait for running handlers.
     pub fn pause(&self) {
         self.set_paused(None, true);
     }
 
-    /// Resumes all shards, also those that were paused one by one.
+    /// Resumes all shards, including shards that were paused individually.
     pub fn resume(&self) {
         self.set_paused(None, false);
     }
 
-    /// Pauses one shard. If this instance does not hold it, the pause applies once it does.
+    /// Pauses one shard. If this instance does not hold the shard, the pause applies once it does.
     pub fn pause_shard(&self, shard: impl Into<ShardId>) {
         self.set_paused(Some(shard.into()), true);
     }
 
-    /// Resumes one shard, also while all others are paused.
+    /// Resumes one shard, even while all other shards are paused.
     pub fn resume_shard(&self, shard: impl Into<ShardId>) {
         self.set_paused(Some(shard.into()), false);
     }
 
+    /// Pauses or resumes `shard`, or all shards if it is `None`. Then wakes all shards so that the change takes effect.
     fn set_paused(&self, shard: Option<ShardId>, is_paused: bool) {
         let message = if is_paused { "delivery is paused" } else { "delivery is resumed" };
         tracing::info!(stream = %self.context.stream, shard = shard.as_ref().map(ShardId::as_str), "{message}");

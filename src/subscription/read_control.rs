@@ -1,10 +1,10 @@
-//! The batch size as the read limit: how `batches` tells the readers of its subscription what to ask for (R7).
+//! Lets `batches` use its batch size as the read limit of its subscription (R7).
 
 use std::sync::{Arc, atomic::Ordering};
 
 use crate::state::context::SubscriptionContext;
 
-/// See the module.
+/// The handle through which `batches` adjusts how its subscription reads.
 #[derive(Debug)]
 pub(crate) struct ReadControl(pub(super) Arc<SubscriptionContext>);
 
@@ -13,17 +13,18 @@ impl ReadControl {
         self.0.settings.max_in_flight
     }
 
-    /// From its next read on, each shard asks for at most this many records.
+    /// Limits each shard's reads to `records` records, starting with its next read.
     pub(crate) fn set_limit(&self, records: u32) {
         self.0.set_read_limit(Some(records));
     }
 
-    /// Restores the `read_limit` of the descriptor.
+    /// Restores the `read_limit` that was configured on the `KinesisStream`.
     pub(crate) fn reset_limit(&self) {
         self.0.set_read_limit(self.0.settings.read_limit);
     }
 
-    /// Says whether the next poll follows the last one at once, so that the subscription need not read the clock.
+    /// Sets whether a batch is being filled. If so, the next poll immediately follows the last poll, and the
+    /// subscription can reuse its clock reading.
     #[inline]
     pub(crate) fn set_filling_batch(&self, is_filling: bool) {
         self.0.pipeline.is_filling_batch.store(is_filling, Ordering::Relaxed);

@@ -9,8 +9,8 @@ use crate::{
     state::context::SubscriptionContext,
 };
 
-/// Repositions a subscription while it runs: back to read records again, or forward to skip some. Cheap to clone; made
-/// by [`Subscription::seeker`](crate::Subscription::seeker).
+/// A handle that repositions a running subscription: backward to read records again, or forward to skip records. Cheap
+/// to clone. Created by [`Subscription::seeker`](crate::Subscription::seeker).
 ///
 /// ```
 /// use std::time::Duration;
@@ -33,41 +33,44 @@ impl Seeker {
         Self { context, seeks }
     }
 
-    /// Continues reading at this position. When this returns, the lease rows hold it, so it survives a restart, a crash
-    /// and a hand-over. The stream no longer yields records that were read before.
+    /// Continues reading at `position`.
+    ///
+    /// When this returns, the position is stored in the lease rows, so it survives a restart, a crash and a hand-over.
+    /// The stream no longer yields records that were read before the seek.
     ///
     /// - [`horizon`](KinesisPosition::horizon), [`latest`](KinesisPosition::latest) and times reposition every listed
     ///   shard.
-    /// - `horizon` and times also reopen shards that were read to their end, parents before children: a child that is
-    ///   being read stops, and begins at the position once its parents were read, on whichever instance.
+    /// - `horizon` and times also reopen shards that were read to their end, parents before children. A child that is
+    ///   being read stops, and restarts at the position once its parents have been read by any instance.
     /// - [`sequence`](KinesisPosition::sequence) and [`after`](KinesisPosition::after) reposition the shard that they
     ///   name.
-    /// - The shards of other live instances stay where they are, and so do the unread shards that descend from them.
-    ///   The seek waits for an owner that this instance has never seen write, until that one renews or its lease
+    /// - Shards held by other live instances are not repositioned, nor are their unread descendants. If this instance
+    ///   has never seen a write by a shard's owner, the seek waits until that owner renews its lease or the lease
     ///   expires.
     ///
-    /// Deliveries from before the seek no longer count: their [`commit`](crate::Delivery::commit) returns
-    /// [`Superseded`](crate::Commit::Superseded), and they are not redelivered. Each checkpoint that is overwritten is
-    /// logged at INFO.
+    /// Deliveries from before the seek are superseded: their [`commit`](crate::Delivery::commit) returns
+    /// [`Superseded`](crate::Commit::Superseded), and they are not redelivered. Each overwritten checkpoint is logged
+    /// at INFO.
     ///
     /// You may call this from the task that consumes the stream: a seek does not need the stream to be polled.
     ///
     /// # Errors
     ///
-    /// - [`KinesisError::Invalid`]: the time is ahead of the service's clock by a minute or more, or before Kinesis
+    /// - [`KinesisError::Invalid`]: the time is a minute or more ahead of the service's clock, or before Kinesis
     ///   existed. No shard was repositioned.
     /// - [`KinesisError::NotConnected`]: the subscription is closed, or the broker was shut down.
     /// - [`KinesisError::NotHeld`]: this instance does not read the shard that the position names.
     /// - [`KinesisError::Store`]: the leases could not be read. No shard was repositioned.
-    /// - [`KinesisError::Seek`]: the named shards could not be repositioned and continue where they were. All others
-    ///   were repositioned.
-    /// - [`KinesisError::Reset`]: the rows of the named shards were not written within 30 s. Repeat the seek.
-    /// - [`KinesisError::StreamRecreated`]: the stream turned out to be another one meanwhile.
+    /// - [`KinesisError::Seek`]: the shards named in the error could not be repositioned, and continue where they were.
+    ///   All other shards were repositioned.
+    /// - [`KinesisError::Reset`]: the lease rows of the shards named in the error were not written within 30 s. Retry
+    ///   the seek.
+    /// - [`KinesisError::StreamRecreated`]: the seek found that the stream had been recreated in the meantime.
     ///
     /// # Cancel safety
     ///
-    /// Once the future was polled, the seek continues even if the future is dropped. If the process ends first, the new
-    /// position may be in only some of the lease rows.
+    /// Once the future has been polled, the seek continues even if the future is dropped. If the process exits before
+    /// the seek completes, only some of the lease rows may hold the new position.
     pub async fn seek(&self, position: KinesisPosition) -> Result<(), KinesisError> {
         if !self.context.lifecycle.is_running() {
             return Err(KinesisError::NotConnected);

@@ -1,10 +1,10 @@
-//! The one listener of the process for requests to stop (L9).
+//! The process-wide listener for shutdown signals (L9).
 //!
-//! **It remembers a request.** A subscription that is added later closes at once, so no request is lost between two
-//! calls of `subscribe`.
+//! **The listener remembers a signal.** A subscription that is registered later closes immediately, so no signal is
+//! lost between two calls of `subscribe`.
 //!
-//! **It closes the subscriptions from a thread of its own.** A request is then heard while a call blocks the runtime of
-//! the program, and after the runtime that began to listen has ended.
+//! **The listener closes subscriptions from a dedicated thread.** A signal is therefore handled even while a call
+//! blocks the program's runtime, and after the runtime that started the listener has shut down.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -20,7 +20,8 @@ use crate::{
     util::{mutex::lock, signals, watched::Watched},
 };
 
-/// What the signals so far have asked for, and when the last one that counted came.
+/// The shutdown stage that the signals so far have requested, with the time of the last signal that changed it. The
+/// first signal starts the drain, and a later signal ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ShutdownRequest {
     None,
@@ -29,8 +30,9 @@ enum ShutdownRequest {
 }
 
 impl ShutdownRequest {
-    /// None if a signal at this time belongs to the last request: a platform may signal both a script and its child,
-    /// and the script passes its own signal on.
+    /// Returns the state after a signal at `now`, or `None` if the signal is a duplicate within `SIGNAL_DEBOUNCE`.
+    /// Duplicates occur when a platform signals both a script and its child process, and the script also forwards its
+    /// signal.
     fn after_signal(self, now: Instant) -> Option<Self> {
         match self {
             Self::None => Some(Self::Drain(now)),
@@ -39,7 +41,8 @@ impl ShutdownRequest {
         }
     }
 
-    /// A subscription that is over may still have a pipeline that runs.
+    /// Closes the subscription if a signal was received, and also ends its drain after a second signal. This applies to
+    /// a finished subscription too, because its pipeline may still be running.
     fn apply_to(self, context: &SubscriptionContext) {
         if self == Self::None {
             return;
@@ -62,15 +65,17 @@ impl ShutdownRequest {
     }
 }
 
-/// Ctrl-C also ends the reader of a piped log, and a subscriber may then panic. The listener has to go on.
+/// Runs a logging closure and ignores any panic. Ctrl-C also kills the reader of a piped log, which can make a
+/// `tracing` subscriber panic, and the listener must keep running.
 fn log_ignoring_panic(line: impl FnOnce()) {
     _ = catch_unwind(AssertUnwindSafe(line));
 }
 
-/// See the module.
+/// Closes the registered subscriptions when the process receives a shutdown signal, and remembers the signal for later
+/// subscriptions.
 #[derive(Debug)]
 pub(crate) struct ShutdownListener {
-    /// Changes only under the lock of `subscriptions`.
+    /// Modified only while `subscriptions` is locked, so that `register` cannot miss a signal.
     request: Watched<ShutdownRequest>,
     subscriptions: Mutex<Vec<Weak<SubscriptionContext>>>,
 }
@@ -80,7 +85,8 @@ impl ShutdownListener {
         Self { request: Watched::new(ShutdownRequest::None), subscriptions: Mutex::default() }
     }
 
-    /// The listener of the process. It hears each signal that comes after the first call has returned.
+    /// Returns the process-wide listener, and installs the signal handlers if they are not installed yet. The listener
+    /// receives every signal that arrives after the first successful call.
     pub(crate) fn global() -> Result<&'static Self, KinesisError> {
         static LISTENER: LazyLock<ShutdownListener> = LazyLock::new(ShutdownListener::new);
         static IS_LISTENING: Mutex<bool> = Mutex::new(false);
@@ -94,7 +100,8 @@ impl ShutdownListener {
         Ok(&LISTENER)
     }
 
-    /// Closes this subscription at a request to stop, also at one that has come already.
+    /// Registers a subscription to be closed on a shutdown signal. Closes it immediately if a signal has already
+    /// arrived.
     pub(crate) fn register(&self, context: &Arc<SubscriptionContext>) {
         let mut subscriptions = lock(&self.subscriptions);
         subscriptions.retain(|known| known.strong_count() > 0);
@@ -106,6 +113,8 @@ impl ShutdownListener {
         self.request.read(|request| *request).apply_to(context);
     }
 
+    /// Handles a shutdown signal: the first signal closes all registered subscriptions, and a later signal ends their
+    /// drain. Ignores duplicate signals, and warns if no subscription is open.
     pub(crate) fn on_signal(&self) {
         let subscriptions = lock(&self.subscriptions);
         let Some(requested) = self.request.read(|request| request.after_signal(Instant::now())) else { return };
@@ -124,7 +133,7 @@ impl ShutdownListener {
         self.request.modify(|request| *request = requested);
     }
 
-    /// Waits for a request to stop.
+    /// Waits for a shutdown signal. Returns immediately if a signal has already arrived.
     ///
     /// # Cancel safety
     ///

@@ -1,4 +1,4 @@
-//! Starting a subscription. The user gets it once the stream is usable and the first shards are open.
+//! Starts a subscription. `subscribe` returns once the stream is usable and the first shards are open.
 
 use std::sync::Arc;
 
@@ -38,20 +38,21 @@ use crate::{
     util::{clock, timer::notify_if_slow},
 };
 
-/// How long `subscribe` waits for a stream to become usable, and for calls that fail for now.
+/// How long `subscribe` waits for a stream to become usable, and retries transient failures.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long the check of the name repeats reads of a lease table that is slow: each may take twice as long as the one
-/// before, up to 5 minutes.
+/// How long `reject_switch_to_arn` retries reads of a slow lease table. Each read may take twice as long as the
+/// previous read, up to 5 minutes.
 const SLOW_TABLE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// The pause between two DescribeStreamSummary calls: the service allows twenty a second for a whole account.
+/// The delay between DescribeStreamSummary calls while waiting for a stream to become active. The service allows twenty
+/// calls per second for a whole account.
 const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The largest record of a stream for which no size was set.
+/// The default maximum record size of a Kinesis stream.
 const DEFAULT_RECORD_KIB: i32 = 1_024;
 
-/// Marks a subscription as finished if its start fails or is cancelled.
+/// Marks a subscription as finished on drop, if its start fails or is cancelled. Set the field to `None` to disarm it.
 struct FailedStartGuard<'a>(Option<&'a SubscriptionContext>);
 
 impl Drop for FailedStartGuard<'_> {
@@ -62,18 +63,22 @@ impl Drop for FailedStartGuard<'_> {
     }
 }
 
-/// Starts a subscription that shares no connection with others.
+/// Starts a subscription that does not share a connection with other subscriptions.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscription, KinesisError> {
     start_with(context, &DescribeLimiter::default(), |_| {}).await
 }
 
-/// Starts a subscription that its connection has registered. If it is closed meanwhile, this returns it at once, and
-/// its stream has ended. `watch` sees the subscription before its shards open, which can reveal a loss.
+/// Starts a subscription that its connection has registered: checks the streams, spawns the background tasks, and waits
+/// until the first shards are open. If the subscription is closed meanwhile, returns it immediately, with its stream
+/// already ended.
+///
+/// `on_created` is called before the wait for the shards, so that an observer sees any loss that opening a shard
+/// reveals.
 ///
 /// # Cancel safety
 ///
-/// A future that is dropped stops what it started and releases the leases that it took.
+/// Dropping the future stops the tasks that it started, and releases the leases that it took.
 pub(crate) async fn start_with(
     context: Arc<SubscriptionContext>,
     quota: &DescribeLimiter,
@@ -115,7 +120,8 @@ pub(crate) async fn start_with(
     Ok(subscription)
 }
 
-/// Checks the streams, and decides where reading begins and stops.
+/// Checks the streams, and resolves the start and stop positions against the service's clock. Waits if the start is
+/// slightly in the future.
 async fn plan_start(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
@@ -126,15 +132,16 @@ async fn plan_start(
     if let Some(stop_at) = context.settings.stop_at.clone() {
         let stop = StopPoint::from(present.resolve(stop_at));
         stop.check_start(plan.forced.as_ref().or(plan.initial.as_ref()))?;
-        // Nobody else sets it.
+        // Only this function sets `stop_point`.
         context.stop_point.get_or_init(|| stop);
     }
     sleep(present.time_until_start(&plan)).await;
     Ok((beginning, plan))
 }
 
-/// Waits until the stream can be read, its dead-letter stream exists, and its consumer of enhanced fan-out is active.
-/// Creates those that may be created (L4).
+/// Waits until the stream is readable, its dead-letter stream exists, and its enhanced fan-out consumer is active.
+/// Creates any of these that are missing if the settings allow it (L4). Also stores the stream's ARN, retention and
+/// service time in `context`.
 async fn prepare_streams(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
@@ -149,7 +156,7 @@ async fn prepare_streams(
     context.retention.at_start.get_or_init(|| retention);
     let present = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
     context.service_clock.calibrate(present.at_least, Instant::now());
-    // The initial position of a service grows old while its checkpoints advance.
+    // Check `initial_position` only for bounded reads: a long-running consumer outlives its initial position.
     let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
     if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
         && let Some(expired) = present.expired_duration(start.clone(), created_at.unwrap_or(0), retention)
@@ -174,8 +181,10 @@ async fn prepare_streams(
     Ok(StreamStartInfo::new(present, created_at))
 }
 
-/// Refuses the ARN of a stream that this consumer has read under its name: leases belong to what the user gave, so the
-/// consumer would start anew and skip what its checkpoints do not cover.
+/// Fails if the stream is specified by its ARN, but this consumer has read it only by its name. Leases are keyed by the
+/// text that the user passed, so the consumer would start over and skip records that its checkpoints do not cover.
+///
+/// `created` is the stream's creation time, which distinguishes it from other streams with the same name.
 async fn reject_switch_to_arn(context: &SubscriptionContext, created: Option<i64>) -> Result<(), KinesisError> {
     let (Some(StreamArn { name, .. }), Some(_)) = (StreamArn::parse(&context.stream), created) else { return Ok(()) };
     let by_arn = Box::pin(endpoints(context).scope(read_leases_with_retry(context, &context.stream)));
@@ -183,8 +192,8 @@ async fn reject_switch_to_arn(context: &SubscriptionContext, created: Option<i64
         return Ok(());
     }
     let by_name = match read_leases_with_retry(context, name).await {
-        // This store has just accepted the ARN. If it refuses the name, it is for one stream only, and holds no leases
-        // under the name.
+        // The lease store has just accepted the ARN. If it rejects the name, it serves only one stream, and holds no
+        // leases under the name.
         Err(KinesisError::Store { source, .. }) if source.kind() == StoreErrorKind::Unusable => return Ok(()),
         leases => leases?,
     };
@@ -201,7 +210,8 @@ async fn reject_switch_to_arn(context: &SubscriptionContext, created: Option<i64
     Ok(())
 }
 
-/// The leases that this consumer has of a stream. Repeats a read that fails, as all calls of the start.
+/// Reads this consumer's leases for `stream`. Retries a failed read until `START_TIMEOUT`, or until
+/// `SLOW_TABLE_TIMEOUT` if the read was slow. A failure that needs an operator is returned immediately.
 async fn read_leases_with_retry(context: &SubscriptionContext, stream: &str) -> Result<Leases, KinesisError> {
     let (started_at, mut delays) = (Instant::now(), retry_delays());
     loop {
@@ -221,8 +231,11 @@ async fn read_leases_with_retry(context: &SubscriptionContext, stream: &str) -> 
     }
 }
 
-/// The dead-letter stream, if it can be described. Credentials may allow nothing but to write to it, and an outage
-/// passes before it is needed, so only a stream that is missing or cannot be created is an error.
+/// Describes the dead-letter stream, and creates it first if the settings allow it. Returns `None`, with a warning, if
+/// it could not be described.
+///
+/// The credentials may allow only writes, and an outage may end before the stream is needed. So this fails only if the
+/// stream is missing, is not ready, or cannot be created.
 async fn check_dead_letter(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
@@ -232,7 +245,7 @@ async fn check_dead_letter(
     let max_record_kib = source_record_kib.filter(|kib| *kib > DEFAULT_RECORD_KIB);
     let create = context.settings.retries.create_dead_letter.map(|shards| StreamSize { shards, max_record_kib });
     let mut first = quota.describe_cached(&*context.service, dead_letter).await;
-    // A mere check is not worth the quota. A stream that may have to be created is.
+    // Retry a throttled call only if the stream may have to be created. A mere existence check is not worth the quota.
     if first.is_throttled() && create.is_some() {
         first = quota.describe_queued(&*context.service, dead_letter).await;
     }
@@ -257,8 +270,11 @@ async fn check_dead_letter(
     }
 }
 
-/// Waits until a stream is active, and creates it if it does not exist and may be created with this size.
-/// The minute counts from the first describe: the wait for its turn has a limit of its own.
+/// Waits until `stream` is active and returns its summary. If the stream does not exist and `create` is set, creates it
+/// with that size.
+///
+/// `first` is the result of the caller's first describe call. `START_TIMEOUT` counts from when that call was sent,
+/// because the wait in the `DescribeLimiter` has a separate timeout.
 async fn wait_until_usable(
     context: &SubscriptionContext,
     quota: &DescribeLimiter,
@@ -301,8 +317,10 @@ async fn wait_until_usable(
     }
 }
 
-/// Creates the stream, unless that is done. It is no error if another instance just did. A response that cannot be read
-/// is none either: the next describe shows whether the stream exists.
+/// Creates the stream with `size`. Does nothing if `size` is `None`, which means that there is nothing left to create.
+///
+/// It is not an error if another instance has just created the stream, or if the response is unreadable: the next
+/// describe call shows whether the stream exists.
 async fn create_stream(
     context: &SubscriptionContext,
     stream: &str,
@@ -315,7 +333,8 @@ async fn create_stream(
     }
 }
 
-/// How long to wait after a failed call. An error if waiting does not mend it, or if there is no time left.
+/// Logs a failed startup call, and returns the delay before the retry. Returns `failure` as the error if it is not
+/// retryable, or if `deadline` has passed.
 fn retry_delay_after(
     context: &SubscriptionContext,
     stream: &str,
@@ -334,8 +353,8 @@ fn retry_delay_after(
     Ok(delays.next().unwrap_or(MAX_RETRY_DELAY).min(remaining))
 }
 
-/// Whether a failed call of the start may succeed within a minute. An endpoint that cannot be reached is more often
-/// wrong than away, so it is an error at once, after the attempts of the SDK.
+/// Returns whether a failed startup call may succeed within a minute. An unreachable endpoint is more often
+/// misconfigured than temporarily down, so it fails immediately after the SDK's own retries.
 fn is_retryable(kind: FailureKind) -> bool {
     matches!(kind, FailureKind::Throttled | FailureKind::Unavailable | FailureKind::Credentials)
 }

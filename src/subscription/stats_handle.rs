@@ -1,4 +1,4 @@
-//! The handle that takes snapshots of a subscription.
+//! The handle that takes snapshots of a subscription's statistics.
 
 use std::{fmt, sync::Arc};
 
@@ -7,7 +7,8 @@ use crate::{
     status::stats::SubscriptionStats,
 };
 
-/// Takes snapshots of a subscription from any place. Cheap to clone; it outlives the subscription.
+/// A handle that takes snapshots of a subscription's statistics from anywhere. It is cheap to clone, and can outlive
+/// the subscription.
 #[derive(Clone)]
 pub struct StatsHandle {
     context: Arc<SubscriptionContext>,
@@ -19,7 +20,7 @@ impl StatsHandle {
         Self { context, shards }
     }
 
-    /// A snapshot of every shard. It takes one short lock for each.
+    /// Returns a snapshot of the statistics of every shard. Briefly locks each shard.
     #[must_use]
     pub fn snapshot(&self) -> SubscriptionStats {
         snapshot(&self.context, &self.shards)

@@ -1,8 +1,8 @@
 //! The merged stream of all shards, as the user polls it.
 //!
-//! The stream looks at three places, in this order: the events (errors, redeliveries, the end), the page whose records
-//! it delivers, and the pages that the readers have ready. The last two are its [`Merge`]. It registers its waker with
-//! all of them before it returns pending.
+//! Each poll checks three sources, in this order: the events (errors, redeliveries, the end), the page that is being
+//! delivered, and the pages that the readers have ready. [`Merge`] manages the last two. The stream registers its waker
+//! with all three before it returns `Pending`.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -48,25 +48,26 @@ use crate::{
     util::timer::Timer,
 };
 
-/// The records of all shards that this instance reads, merged into one stream. Made by
+/// The records of all shards that this instance reads, merged into one stream. Created by
 /// [`ConnectedKinesisBroker::subscribe`](crate::ConnectedKinesisBroker::subscribe).
 ///
-/// - **It yields** a [`Delivery`] or an error. Deliveries keep the order of their shard. Shards take turns: the
-///   records of one read come one after another, for at most 100 ms if another shard has records ready.
-/// - **An error does not end the stream.** [`KinesisError::class`] says whether the library already handles it.
-///   A [`reliable`](crate::KinesisStream::reliable) or [`tolerant`](Self::tolerant) subscription hides those errors.
-/// - **It ends** once the subscription was closed, once the broker was shut down, after an error of class
-///   [`Fatal`](crate::ErrorClass::Fatal), or once everything was read if
+/// - **Each item** is a [`Delivery`] or an error. Deliveries keep the order of their shard. Shards take turns: the
+///   records of one read are yielded consecutively, for at most 100 ms if another shard has records ready.
+/// - **An error does not end the stream.** [`KinesisError::class`] indicates whether the library already handles the
+///   error. A [`reliable`](crate::KinesisStream::reliable) or [`tolerant`](Self::tolerant) subscription hides the
+///   errors that the library handles.
+/// - **The stream ends** once the subscription is closed, once the broker is shut down, after an error of class
+///   [`Fatal`](crate::ErrorClass::Fatal), or once all records are read if
 ///   [`stop_at_tip`](crate::KinesisStream::stop_at_tip) is set. A subscription that currently holds no shard is
 ///   pending; it has not ended.
 ///
 /// [`batches`](Self::batches) yields many records at a time.
 ///
-/// Each shard is read one page ahead, and reading slows down when the user does. Leases and checkpoints do not depend
+/// Each shard is read one page ahead, and reading slows down when your code does. Leases and checkpoints do not depend
 /// on the stream being polled.
 ///
-/// Dropping the stream stops reading at once. Settled records are stored as checkpoints, the leases are released, and
-/// records in flight are redelivered to the instance that reads the shard next. [`close`](Self::close) waits for
+/// Dropping the stream stops reading immediately. Settled records are checkpointed, the leases are released, and
+/// records in flight are redelivered to the next instance that reads the shard. [`close`](Self::close) waits for
 /// records in flight first.
 ///
 /// # Cancel safety
@@ -82,25 +83,26 @@ pub struct Subscription {
     shards: Arc<Shards>,
     seeker: Seeker,
     merge: Merge,
-    /// When to look at the events again, and the timer that wakes the stream then.
+    /// When `poll_event` next needs to check for events. `timer` wakes an idle stream at that time.
     check_events_at: Option<Instant>,
     timer: Timer,
-    /// The last record was a redelivery. Then a new one goes first, if there is any: records that keep failing must not
-    /// stop the others.
+    /// Whether the last record was a redelivery. If so, a new record goes next if one is ready, so that records that
+    /// keep failing do not starve the others.
     has_redelivered: bool,
-    /// The class of the last item if that was an error. Then the stream is pending once, so that a combinator that
-    /// looks ahead, such as `buffer_unordered`, returns this error before it takes the next one. That one may carry a
-    /// settled record, which a pipeline that ends at the first error would lose.
+    /// The class of the last item, if it was an error. After a non-fatal error, the stream returns `Pending` once, so
+    /// that a combinator that reads ahead, such as `buffer_unordered`, returns this error before it takes the next
+    /// error. The next error may carry a settled record, which a pipeline that ends at the first error would lose.
     last_error: Option<ErrorClass>,
-    /// The losses that a bounded read yields after its records, one for each shard (H7).
+    /// The `Loss` errors that a bounded read yields after all its records, at most one per shard (H7).
     final_losses: BTreeMap<ShardId, KinesisError>,
-    /// The losses that a start has found, each with the time at which it is yielded (H6).
+    /// The `Loss` errors found during startup, each with the time at which to yield it (H6).
     deferred_losses: VecDeque<(Instant, KinesisError)>,
     coop: CoopYield,
-    /// When the last item was delivered, if that was a record of the current page.
+    /// When the last item was delivered, if it was a record of the current page. See `read_clock`.
     delivered_at: Option<Instant>,
     final_wait: FinalSettleWait,
-    /// The longest time for which the adapters that poll it have said that they hold a record.
+    /// The longest total time for which downstream adapters have declared that they hold a record on purpose. It is
+    /// reported to the watchdog as an intended wait.
     declared_linger: Duration,
     registration: StepRegistration,
     end: Option<StreamEnd>,
@@ -133,31 +135,31 @@ impl Subscription {
         }
     }
 
-    /// A snapshot of every shard. It takes one short lock for each.
+    /// Returns a snapshot of the statistics of every shard. Briefly locks each shard.
     #[must_use]
     pub fn stats(&self) -> SubscriptionStats {
         self.stats_handle().snapshot()
     }
 
-    /// A handle that takes [`stats`](Self::stats) from inside a pipeline.
+    /// Returns a handle that can get [`stats`](Self::stats) from inside a pipeline.
     #[must_use]
     pub fn stats_handle(&self) -> StatsHandle {
         StatsHandle::new(Arc::clone(&self.context), Arc::clone(&self.shards))
     }
 
-    /// A handle that repositions the subscription while it runs.
+    /// Returns a handle that repositions the subscription while it runs.
     #[must_use]
     pub fn seeker(&self) -> Seeker {
         self.seeker.clone()
     }
 
-    /// A handle that pauses and resumes delivery.
+    /// Returns a handle that pauses and resumes delivery.
     #[must_use]
     pub fn pauser(&self) -> Pauser {
         Pauser::new(Arc::clone(&self.context), Arc::clone(&self.shards))
     }
 
-    /// A handle that closes the subscription while a pipeline owns it. For Ctrl-C and SIGTERM, see
+    /// Returns a handle that closes the subscription while a pipeline owns it. For Ctrl-C and SIGTERM, see
     /// [`close_on_signals`](crate::KinesisBroker::close_on_signals).
     #[must_use]
     pub fn closer(&self) -> Closer {
@@ -168,8 +170,8 @@ impl Subscription {
     ///
     /// # Cancel safety
     ///
-    /// Once this was polled, closing continues without it. A dropped future loses the report, and drops the
-    /// subscription, after which no drop of a delivery acknowledges it.
+    /// Once the future has been polled, closing continues even if the future is dropped. Dropping the future loses the
+    /// report and drops the subscription, after which dropping a delivery never acknowledges it.
     pub async fn close(self) -> CloseReport {
         self.closer().close().await
     }
@@ -182,9 +184,11 @@ impl Subscription {
         &self.context
     }
 
-    /// The next value, without the errors for which `hides` returns true.
+    /// Polls for the next item, skipping the errors for which `hides` returns `true`. This implements `poll_next` for
+    /// both `Subscription` and `Tolerant`.
     ///
-    /// A value has some 160 bytes, so this writes it once, to where the caller wants it.
+    /// An item is about 160 bytes, so this function is arranged to write it only once, directly to the caller's
+    /// destination.
     pub(super) fn poll_item(
         &mut self,
         cx: &mut Context<'_>,
@@ -194,12 +198,13 @@ impl Subscription {
         if self.end.is_some() {
             return Poll::Ready(None);
         }
-        // Not at the end of the stream, because a second `handle` returns before it has got that far.
+        // Warn here rather than at the end of the stream, because a second `handle` returns before it reaches the end.
         if matches!(self.context.lifecycle.cause(), Some(CloseCause::HandleEnded)) {
             self.context.warn_of_read_after_handle();
         }
         self.context.pipeline.awaits_next_poll.store(false, Ordering::Relaxed);
-        // A subscription that closes has only its error and its end to yield, and a full step needs both.
+        // Ignore a hold-back request while closing: only an error and the end remain to be yielded, and a full step
+        // needs both.
         if poll_scope::poll_held_back(cx) && self.context.lifecycle.is_running() {
             return Poll::Pending;
         }
@@ -226,7 +231,7 @@ impl Subscription {
                 self.on_yield(&event, admitted);
                 return event;
             }
-            // That may have taken longer than the lease lasts.
+            // The user's callback may have blocked past the lease's expiry, so read the clock again.
             if ran_user_callback {
                 continue;
             }
@@ -251,7 +256,8 @@ impl Subscription {
         }
     }
 
-    /// The records of a page that go into a batch in one go share one reading.
+    /// Returns the current time. While a batch is being filled, consecutive records of a page reuse one clock reading
+    /// instead of reading the clock for each record.
     #[inline]
     fn read_clock(&mut self) -> ClockReading {
         let shared =
@@ -259,8 +265,10 @@ impl Subscription {
         shared.map_or_else(|| ClockReading::New(Instant::now()), ClockReading::Shared)
     }
 
-    /// Waits until there may be something to yield, and ends a bounded read that is done. Before that end, it
-    /// returns each of the last losses.
+    /// Handles a poll that found nothing to yield, and closes a bounded read that is done.
+    ///
+    /// Returns `Pending` once the waker and the timer are registered, and `Ready(None)` if the caller should check for
+    /// items again. Before it closes a bounded read, returns each error in `final_losses` as `Ready(Some(_))`.
     fn poll_idle(
         &mut self,
         cx: &mut Context<'_>,
@@ -269,7 +277,7 @@ impl Subscription {
     ) -> Poll<Option<KinesisError>> {
         let is_all_delivered = self.merge.is_empty() && self.context.is_finished();
         if is_all_delivered && self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0 {
-            // The coordinator may have decided just before the rewind, so it decides again.
+            // The coordinator may have declared the read finished just before the rewind, so make it decide again.
             self.context.events.set_finishing(false);
             self.context.wakeups.request_pass();
             return Poll::Ready(None);
@@ -278,7 +286,8 @@ impl Subscription {
         let end_action = unsettled.map(|unsettled| self.final_wait.next_action(unsettled, now));
         let recheck_at = match end_action {
             Some(ReadEndAction::End) => {
-                // At an error, a job would drop the records that it holds. They would expire, and cause the next loss.
+                // Yield a loss only if no record is unsettled. A job that exits on the error would drop the records
+                // that it holds, and they would expire and cause another loss.
                 let holds_records = unsettled.is_some_and(|unsettled| unsettled.records > 0);
                 if !holds_records && let Some((_, lost)) = self.final_losses.pop_first() {
                     return Poll::Ready(Some(lost));
@@ -290,7 +299,7 @@ impl Subscription {
             None => None,
         };
         self.context.events.register(cx.waker());
-        // An outage that ended just now has woken nobody.
+        // Check again after registering the waker: an event or the end of an outage just before that woke no task.
         if self.context.events.has_changed() || admitted != self.context.breaker.delivery_filter(now) {
             return Poll::Ready(None);
         }
@@ -308,6 +317,7 @@ impl Subscription {
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx).map(|()| None))
     }
 
+    /// Sums up the unsettled records of all shards.
     fn unsettled(&self) -> UnsettledSummary {
         let stage = self.context.last_stage();
         self.shards.all().iter().map(|shard| shard.unsettled_summary(stage)).fold(
@@ -320,7 +330,8 @@ impl Subscription {
         )
     }
 
-    /// Notes an item that the stream yields.
+    /// Updates the stream's state for an item that is about to be yielded: records an error or the end, and counts a
+    /// delivery during an outage as a probe.
     fn on_yield(&mut self, item: &Poll<Option<Item>>, admitted: DeliveryFilter) {
         self.final_wait = FinalSettleWait::default();
         self.context.pipeline.awaits_next_poll.store(true, Ordering::Relaxed);
@@ -330,22 +341,26 @@ impl Subscription {
             }
             Poll::Ready(Some(Err(error))) => {
                 self.last_error = Some(error.class());
-                // The error may carry a record, which a later poll settles.
+                // The error may carry a record, so make the next poll check whether that record can be settled.
                 self.check_events_at = Some(Instant::now());
             }
-            // Leftovers are likely to fail again, so a probe goes on to the first record behind them.
+            // Records that an earlier owner left unsettled are likely to fail again, so their first delivery does not
+            // count: the probe continues to the first record after them.
             Poll::Ready(Some(Ok(delivery)))
                 if admitted.next_probe_at.is_some() && !delivery.is_new_inherited_unsettled() =>
             {
                 self.context.breaker.on_probe_delivered();
-                // The shards take turns in a probe.
+                // End the shard's turn, so that probes rotate through the shards.
                 self.merge.set_aside();
             }
             _ => {}
         }
     }
 
-    /// The next event that is due: an error, a redelivery or the end.
+    /// Returns the next event that is due: an error, a redelivery or the end of the stream. Skips the errors for which
+    /// `hides` returns `true`.
+    ///
+    /// If nothing is due, updates `check_events_at` and returns `Pending` without registering a waker.
     fn poll_event(
         &mut self,
         now: Instant,
@@ -363,10 +378,11 @@ impl Subscription {
             admitted.allows_redeliveries && !(self.has_redelivered && admitted.allows_new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {
-                // It was logged when it happened.
+                // A hidden error was already logged when it occurred.
                 SubscriptionEvent::Error(error) | SubscriptionEvent::DeferredError(_, error) if hides(&error) => {}
                 SubscriptionEvent::DeferredError(at, error) => self.deferred_losses.push_back((at, error)),
-                // `StreamRecreated` must precede the records, because a program may clear its state at that error.
+                // A bounded read yields these two losses after its records. `StreamRecreated` is not postponed, because
+                // a program may clear its state on that error, so it must precede the records.
                 SubscriptionEvent::Error(
                     ref lost @ (KinesisError::CheckpointLost { ref shard, .. }
                     | KinesisError::ShardGone { ref shard, .. }),
@@ -395,7 +411,9 @@ impl Subscription {
         Poll::Pending
     }
 
-    /// Delivers a record that is due. None if its generation is over, if it has to wait longer, or if it is too old.
+    /// Turns a due redelivery into an item: a `Delivery` for a retry, or an `AttemptsSpent` error for a record that has
+    /// exhausted its attempts. Returns `None` if the record's generation is over, if the redelivery is postponed, or if
+    /// the record is too old.
     fn redeliver(&mut self, redelivery: Redelivery, now: Instant) -> Option<Item> {
         let nacked = redelivery.record();
         let shard = self.shards.get(&nacked.shard)?;
@@ -424,7 +442,8 @@ impl Subscription {
         }
     }
 
-    /// Makes the error that carries a record whose attempts are spent.
+    /// Builds the `AttemptsSpent` error for a record that has exhausted its attempts, and passes the record to
+    /// `ErrorRecords`, which decides when it is settled.
     fn attempts_spent_error(&mut self, shard: Arc<Shard>, exhausted: NackedRecord) -> KinesisError {
         let NackedRecord {
             record_id,
@@ -454,7 +473,7 @@ impl Stream for Subscription {
         self.get_mut().poll_item(cx, |error| is_tolerant && error.is_handled())
     }
 
-    /// Nothing more once the stream has yielded the error that ends it.
+    /// The upper bound is zero once the stream has ended or has yielded a fatal error.
     fn size_hint(&self) -> (usize, Option<usize>) {
         (0, (self.end.is_some() || self.last_error == Some(ErrorClass::Fatal)).then_some(0))
     }
@@ -469,11 +488,14 @@ impl FusedStream for Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.context.pipeline.abandonment.on_subscription_drop(self.end);
-        // `handle` and the steps that write chunks live on with the last deliveries, so the close has a drain.
+        // A combinator dropped the subscription while `handle` or a chunk-writing step polled it. That step keeps
+        // working on the last deliveries, so close with a drain.
         let cause = if self.registration.is_polled_by_terminal_step() {
             CloseCause::InputMovedOn
         } else {
-            // A program that nacks a record and breaks off has also dropped the unwritten rest of its chunk (A17).
+            // A program that nacks a record and exits early also drops the unwritten rest of its chunk, and
+            // `OnDrop::Ack` acknowledges those drops. Withdraw the remembered acks, so that the next owner repeats the
+            // records (A17).
             if self.end.is_none() && self.context.settings.on_drop == OnDrop::Ack {
                 self.shards.all().iter().for_each(|shard| shard.withdraw_acks());
             }

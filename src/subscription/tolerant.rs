@@ -17,8 +17,8 @@ use crate::{
 
 /// A subscription without the errors that the library handles: see [`Subscription::tolerant`].
 ///
-/// This stream yields the same deliveries as the [`Subscription`] and ends when that ends. The errors that remain are
-/// of the classes [`Record`](crate::ErrorClass::Record), [`Lasting`](crate::ErrorClass::Lasting) and
+/// This stream yields the same deliveries as the [`Subscription`], and ends when the subscription ends. The remaining
+/// errors have the classes [`Record`](crate::ErrorClass::Record), [`Lasting`](crate::ErrorClass::Lasting) and
 /// [`Fatal`](crate::ErrorClass::Fatal).
 #[must_use = "streams do nothing unless polled"]
 pub struct Tolerant<F = fn(&KinesisError)> {
@@ -28,19 +28,21 @@ pub struct Tolerant<F = fn(&KinesisError)> {
 
 impl Subscription {
     /// Hides the errors that the library handles ([`Transient`](crate::ErrorClass::Transient) and
-    /// [`Loss`](crate::ErrorClass::Loss)), so that a `try_` pipeline ends only on errors that need you. The library has
-    /// logged each of them when it happened, and [`SubscriptionStats::errors`](crate::SubscriptionStats::errors) counts
-    /// them.
+    /// [`Loss`](crate::ErrorClass::Loss)), so that a `try_` pipeline ends only on errors that need your attention. The
+    /// library logs each hidden error when it occurs, and counts it in
+    /// [`SubscriptionStats::errors`](crate::SubscriptionStats::errors).
     ///
-    /// A [`reliable`](crate::KinesisStream::reliable) subscription hides these errors already, so this call changes
-    /// nothing there.
+    /// A [`reliable`](crate::KinesisStream::reliable) subscription already hides these errors, so this call has no
+    /// effect on it.
     pub fn tolerant(self) -> Tolerant {
         Tolerant { subscription: self, on_hidden: |_| () }
     }
 
-    /// Like [`tolerant`](Self::tolerant), and `hidden` sees each error that it hides: to count, to alert, to take note
-    /// of a loss. It is called while the stream is polled, so it must not block. It sees the errors of a
-    /// [`reliable`](crate::KinesisStream::reliable) subscription too.
+    /// Like [`tolerant`](Self::tolerant), but calls `hidden` with each hidden error, for example to count errors, raise
+    /// an alert or record a loss.
+    ///
+    /// `hidden` is called while the stream is polled, so it must not block. It also receives the errors that a
+    /// [`reliable`](crate::KinesisStream::reliable) subscription hides.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -60,12 +62,13 @@ impl Subscription {
 }
 
 impl<F> Tolerant<F> {
-    /// The subscription inside.
+    /// Returns a reference to the underlying subscription.
     pub fn get_ref(&self) -> &Subscription {
         &self.subscription
     }
 
-    /// The subscription, which yields all its errors again unless it is [`reliable`](crate::KinesisStream::reliable).
+    /// Returns the underlying subscription, which yields all its errors again unless it is
+    /// [`reliable`](crate::KinesisStream::reliable).
     pub fn into_inner(self) -> Subscription {
         self.subscription
     }
