@@ -1,20 +1,21 @@
-//! Leases: which instance reads a shard, and how far a consumer has read it. Every store implements [`LeaseStore`].
+//! Leases, which record which instance reads a shard and how far the consumer has read it. Every lease store implements
+//! [`LeaseStore`].
 //!
-//! A lease is one row for each consumer, stream and shard. It names an owner, has an *epoch* that grows with every
-//! take, and holds the [`Checkpoint`]. Every write carries its epoch. The store refuses late writes of an instance that
-//! lost its lease.
+//! A lease is one row per consumer, stream and shard. The row names an owner (the *holder* of the lease), has an
+//! *epoch* that increases with every take, and holds the [`Checkpoint`]. Every write carries its epoch, so the store
+//! can refuse late writes from an instance that has lost its lease.
 //!
-//! This folder only stores leases. `coordination/renewer` renews them and stores checkpoints.
+//! This module only stores leases. `coordination/renewer` renews them and writes the checkpoints.
 //!
-//! - [`MemoryLeaseStore`] (`memory`) keeps leases in this process; they end with it.
-//! - `EmbeddedLeaseStore` (`embedded`, a cargo feature) keeps them in a file of this host.
-//! - `DynamoDbLeaseStore` (`dynamodb`, a cargo feature) keeps them in a table that instances share.
-//! - `PostgresLeaseStore` (`postgres`, a cargo feature) does the same on PostgreSQL.
-//! - `contract` (a cargo feature) tests that a store keeps its promises.
+//! - [`MemoryLeaseStore`] (`memory`) keeps leases in memory, so they are lost when the process exits.
+//! - `EmbeddedLeaseStore` (`embedded`, a cargo feature) keeps leases in a local file.
+//! - `DynamoDbLeaseStore` (`dynamodb`, a cargo feature) keeps leases in a DynamoDB table that instances share.
+//! - `PostgresLeaseStore` (`postgres`, a cargo feature) keeps leases in a PostgreSQL table that instances share.
+//! - `contract` (a cargo feature) tests that a store meets the requirements of the trait.
 //!
-//! Mostly `coordination` calls a store; a start reads the leases once if the stream is given by its ARN. Other folders
-//! only use its types. Read the trait first, then `memory`, the
-//! shortest store.
+//! Most store calls come from `coordination`. In addition, a subscription reads the leases at startup if its stream is
+//! given by ARN. Other modules only use the types. Read the trait first, then `memory`, which is the shortest
+//! implementation.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -55,14 +56,14 @@ pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal
 pub struct LeaseKey {
     /// The consumer's name, as set with [`KinesisBroker::consumer`](crate::KinesisBroker::consumer).
     pub consumer: Arc<str>,
-    /// The Kinesis stream: its name, or its ARN if the subscription gave that.
+    /// The Kinesis stream's name, or its ARN if the subscription was given an ARN.
     pub stream: Arc<str>,
-    /// The shard.
+    /// The shard's ID.
     pub shard: ShardId,
 }
 
 impl LeaseKey {
-    /// The key of this consumer, stream and shard.
+    /// Creates the key for a consumer, stream and shard.
     pub fn new(consumer: impl Into<Arc<str>>, stream: impl Into<Arc<str>>, shard: impl Into<ShardId>) -> Self {
         Self { consumer: consumer.into(), stream: stream.into(), shard: shard.into() }
     }
@@ -74,45 +75,52 @@ impl fmt::Display for LeaseKey {
     }
 }
 
-/// One row of the lease table, as it was read.
+/// A snapshot of one row of the lease table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lease {
     /// The consumer, stream and shard that the row belongs to.
     pub key: LeaseKey,
-    /// The instance that holds the shard; none while it is free.
+    /// The instance that holds the lease, or `None` if the lease is free.
     pub owner: Option<Arc<str>>,
-    /// The epoch of the lease, which every take increases.
+    /// The lease's epoch, which increases with every take.
     pub epoch: u64,
-    /// The count of writes: every write of any kind increases it by one. A counter that does not change for the time to
-    /// live of a lease is the sign of a dead owner: the observer measures that on its own monotonic clock, so no two
-    /// clocks are compared.
+    /// The write counter, which every write of any kind increases by one.
+    ///
+    /// If the counter does not change for the lease's time to live, the owner is presumed dead. The observing instance
+    /// measures that time on its own monotonic clock, so clocks are never compared between hosts.
     pub counter: u64,
-    /// How far the consumer has come; none before anything was read.
+    /// The consumer's progress in the shard, or `None` if nothing has been read yet.
     pub checkpoint: Option<Checkpoint>,
-    /// The parents of the shard, oldest knowledge of its lineage once the service stops listing them.
+    /// The shard's parents. They are stored so that the lineage is still available after Kinesis stops listing them.
     pub parents: Vec<ShardId>,
-    /// When the Kinesis stream was created (Unix milliseconds): a stream deleted and created again under its name is
-    /// another stream, to which the checkpoint does not apply. None where the service did not say.
+    /// The creation time of the Kinesis stream in Unix milliseconds, or `None` if the service did not report it.
+    ///
+    /// A stream that is deleted and recreated under the same name is a different stream, and the checkpoint does not
+    /// apply to it.
     pub stream_created: Option<i64>,
-    /// The instance that asked the owner to hand this shard over; none when nobody did.
+    /// The instance that has requested a hand-over of this shard, or `None` if there is no request.
     pub wanted_by: Option<Arc<str>>,
-    /// The holder is another program on the same table, such as the Kinesis Client Library, or may be one. It knows no
-    /// requests and may fail on a row that they changed, so the library sends it none. False by default; only a store
-    /// that shares its table with other programs sets it.
+    /// Whether the holder is, or may be, another program that uses the same table, such as the Kinesis Client Library.
+    ///
+    /// Such a program does not support hand-over requests, and may fail on a row that a request has changed, so the
+    /// library sends it no requests. `false` by default. Only a store that shares its table with other programs sets
+    /// this field.
     pub is_foreign: bool,
-    /// For how long the last owner's lease lives after a write, so that instances with a shorter time to live wait as
-    /// long. None if the owner did not say.
+    /// How long the last owner's lease stays valid after a write, or `None` if the owner did not store a time to live.
+    ///
+    /// Instances that are configured with a shorter time to live also wait this long.
     pub ttl: Option<Duration>,
-    /// What [`LeaseStore::renew_with`] stored last as the mark of an idle or repositioned shard. None by default.
+    /// The last mark that [`LeaseStore::renew_with`] stored for an idle or repositioned shard. `None` by default.
     pub quiet: Option<QuietMark>,
-    /// The throughput of the shard in bytes a second, smoothed, or 1 KiB a record if that is more. None unless its
-    /// last owner balances by throughput. A take replaces it with [`Take::weight`].
+    /// The shard's smoothed throughput in bytes per second, counted as 1 KiB per record if that gives a higher value.
+    ///
+    /// `None` unless the last owner balances by throughput. A take replaces the weight with [`Take::weight`].
     pub weight: Option<u64>,
     pub(crate) in_memory: InMemory,
 }
 
-/// All rows of one consumer and stream, as [`LeaseStore::read_leases`] returns them.
+/// All rows of one consumer and stream, as returned by [`LeaseStore::read_leases`].
 ///
 /// ```
 /// use kinesis_stream::{Lease, LeaseKey, Leases, Seen};
@@ -126,20 +134,20 @@ pub struct Lease {
 pub struct Leases {
     /// The rows, in any order.
     pub rows: Vec<Lease>,
-    /// The rows that exist and are malformed, for example because a person edited them. None by default.
+    /// The rows that exist but are malformed, for example after a manual edit. Empty by default.
     ///
-    /// The library takes no such shard and lets its children wait, and all other shards continue. A store that fails
-    /// the whole call instead stops every shard of the consumer.
+    /// The library does not take a shard whose row is unreadable, and the shard's children wait. All other shards
+    /// continue. A store that fails the whole call instead stops every shard of the consumer.
     pub unreadable: Vec<UnreadableLease>,
 }
 
-/// A row that exists and is malformed.
+/// A lease row that exists but is malformed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UnreadableLease {
     /// The consumer, stream and shard that the row belongs to.
     pub key: LeaseKey,
-    /// Why the row cannot be read. The text names the table, the row and the column.
+    /// The reason why the row cannot be read. The message names the table, the row and the column.
     pub error: StoreError,
 }
 
@@ -150,11 +158,11 @@ impl Leases {
         Self { rows, unreadable: Vec::new() }
     }
 
-    /// The rows, if all can be read.
+    /// Returns the rows, provided that all of them are readable.
     ///
     /// # Errors
     ///
-    /// The error of the first unreadable row.
+    /// Returns the error of the first unreadable row, if there is such a row.
     pub fn into_rows(self) -> Result<Vec<Lease>, StoreError> {
         match self.unreadable.into_iter().next() {
             Some(row) => Err(row.error),
@@ -162,7 +170,8 @@ impl Leases {
         }
     }
 
-    /// Adds the row of this key: a lease, or the reason why it is malformed.
+    /// Adds the row for `key`: to [`rows`](Self#structfield.rows) if `row` is `Ok`, and to
+    /// [`unreadable`](Self#structfield.unreadable) otherwise.
     pub fn push(&mut self, key: LeaseKey, row: Result<Lease, StoreError>) {
         match row {
             Ok(row) => self.rows.push(row),
@@ -183,19 +192,19 @@ impl FromIterator<Lease> for Leases {
     }
 }
 
-/// The lease of one shard as its holder knows it: what [`renew`](LeaseStore::renew),
-/// [`checkpoint`](LeaseStore::checkpoint) and [`release`](LeaseStore::release) are conditional on.
+/// A lease that an instance has taken. [`renew`](LeaseStore::renew), [`checkpoint`](LeaseStore::checkpoint) and
+/// [`release`](LeaseStore::release) are conditional on its owner and epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
     /// The consumer, stream and shard that the lease is for.
     pub key: LeaseKey,
-    /// The holder.
+    /// The instance that holds the lease.
     pub owner: Arc<str>,
-    /// The epoch of the take.
+    /// The epoch that the lease got when it was taken.
     pub epoch: u64,
 }
 
-/// What an instance asks for when it takes a lease.
+/// A request to take a lease, passed to [`LeaseStore::take`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Take {
@@ -203,48 +212,54 @@ pub struct Take {
     pub key: LeaseKey,
     /// The instance that takes the lease.
     pub owner: Arc<str>,
-    /// Kept in the row: see [`Lease::ttl`].
+    /// Stored in the row as [`Lease::ttl`].
     pub ttl: Option<Duration>,
-    /// The row as the instance last saw it; none if there was no row. The take is conditional on it.
+    /// The state of the row when the instance last read it, or `None` if there was no row. The take is conditional on
+    /// this state.
     pub seen: Option<Seen>,
-    /// Kept in the row: see [`Lease::parents`].
+    /// Stored in the row as [`Lease::parents`].
     pub parents: Vec<ShardId>,
-    /// Kept in the row: see [`Lease::stream_created`].
+    /// Stored in the row as [`Lease::stream_created`].
     pub stream_created: Option<i64>,
-    /// The checkpoint of the row is not to be kept: it belongs to another stream of the same name, or a seek replaces
-    /// it. Also set if the row has none: the store then writes that anew, in place of what the Kinesis Client Library
-    /// may have written.
+    /// Whether to discard the row's checkpoint, because it belongs to another stream of the same name or a seek
+    /// replaces it.
+    ///
+    /// Also set if the row has no checkpoint. The store then writes the "no checkpoint" state again, which overwrites
+    /// any value that the Kinesis Client Library may have written.
     pub forget_checkpoint: bool,
-    /// The shard opens at this time (Unix milliseconds, by the service's clock; 0 is its oldest record). The store
-    /// writes [`Checkpoint::Since`] with it, in the same step, so that the next reader opens there, too. Set only if
-    /// the row that was seen has no checkpoint, or has one that is not to be kept.
+    /// The time at which the shard opens, in Unix milliseconds by the service's clock. 0 means the shard's oldest
+    /// record.
+    ///
+    /// The store writes this time as [`Checkpoint::Since`] atomically with the take, so that the next reader opens at
+    /// the same position. Set only if the row that was seen has no checkpoint, or if its checkpoint is to be discarded.
     pub since: Option<i64>,
-    /// The epoch becomes higher than this one, also in a new row. 0 unless the sink of
-    /// [`resume_from`](crate::KinesisStream::resume_from) holds a higher epoch than the row: see
+    /// A value that the new epoch must exceed, even in a new row.
+    ///
+    /// 0 unless the sink of [`resume_from`](crate::KinesisStream::resume_from) holds a higher epoch than the row. See
     /// [`epoch_before`](Self::epoch_before).
     pub epoch_above: u64,
-    /// Kept in the row: see [`Lease::weight`]. None removes the weight of the last owner.
+    /// Stored in the row as [`Lease::weight`]. `None` removes the previous owner's weight.
     pub weight: Option<u64>,
 }
 
-/// The state of a row on which a write is conditional.
+/// The state of a row that a conditional write expects to find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// [`Lease::epoch`] as seen.
+    /// The value of [`Lease::epoch`] when the row was read.
     pub epoch: u64,
-    /// [`Lease::counter`] as seen.
+    /// The value of [`Lease::counter`] when the row was read.
     pub counter: u64,
 }
 
 impl Held {
-    /// The lease of this row, as this owner took it with this epoch.
+    /// Creates a `Held` for the lease `key`, which `owner` has taken with `epoch`.
     pub fn new(key: LeaseKey, owner: impl Into<Arc<str>>, epoch: u64) -> Self {
         Self { key, owner: owner.into(), epoch }
     }
 }
 
 impl Take {
-    /// A take of a row that does not exist yet. The setters say more.
+    /// Creates a take for a row that does not exist yet. Use the `with_*` methods to set the other fields.
     pub fn new(key: LeaseKey, owner: impl Into<Arc<str>>) -> Self {
         let owner = owner.into();
         Self {
@@ -309,15 +324,18 @@ impl Take {
         Self { weight, ..self }
     }
 
-    /// The epoch to which the store adds one: that of the row (0 if there is no row), or
-    /// [`epoch_above`](Self#structfield.epoch_above) if it is higher. For implementations of [`LeaseStore::take`].
+    /// Returns the epoch that the store increments: the higher of `row` and
+    /// [`epoch_above`](Self#structfield.epoch_above).
+    ///
+    /// `row` is the row's current epoch, or 0 if there is no row. This is a helper for implementations of
+    /// [`LeaseStore::take`].
     #[must_use]
     pub fn epoch_before(&self, row: u64) -> u64 {
         row.max(self.epoch_above)
     }
 
-    /// The checkpoint of the row after this take, if the row had this one before. For implementations of
-    /// [`LeaseStore::take`].
+    /// Returns the row's checkpoint after this take, given the checkpoint `before` it. This is a helper for
+    /// implementations of [`LeaseStore::take`].
     #[must_use]
     pub fn checkpoint_after(&self, before: Option<Checkpoint>) -> Option<Checkpoint> {
         before.filter(|_| !self.forget_checkpoint).or_else(|| self.since.map(Checkpoint::Since))
@@ -325,7 +343,7 @@ impl Take {
 }
 
 impl Seen {
-    /// A row with this epoch and this counter.
+    /// Creates a row state with the given epoch and counter.
     #[must_use]
     pub fn new(epoch: u64, counter: u64) -> Self {
         Self { epoch, counter }
@@ -333,7 +351,7 @@ impl Seen {
 }
 
 impl Lease {
-    /// A free row without a checkpoint. The setters say more.
+    /// Creates a free row without a checkpoint. Use the `with_*` methods to set the other fields.
     ///
     /// ```
     /// use kinesis_stream::{Checkpoint, Lease, LeaseKey, Seen};
@@ -418,27 +436,30 @@ impl Lease {
         Self { weight, ..self }
     }
 
-    /// Whether the row belongs to the stream that was created at this time, in Unix milliseconds, and not to another
-    /// one of its name. Whole seconds and milliseconds of one time count as equal, and an unknown time fits any.
+    /// Returns whether the row belongs to the stream with the creation time `created` (Unix milliseconds), and not to
+    /// another stream of the same name.
+    ///
+    /// A time in whole seconds matches the same time in milliseconds, and an unknown time matches any time.
     #[must_use]
     pub fn is_of_stream(&self, created: Option<i64>) -> bool {
         is_same_stream(self.stream_created, created)
     }
 
-    /// No record after the checkpoint arrived before this time, in Unix milliseconds by the service's clock. None
-    /// unless [`quiet`](Self#structfield.quiet) was stored with this epoch and this checkpoint.
+    /// Returns a time before which no record arrived after the checkpoint, in Unix milliseconds by the service's clock.
+    ///
+    /// Returns `None` unless [`quiet`](Self#structfield.quiet) was stored with the row's current epoch and checkpoint.
     #[must_use]
     pub fn quiet_until(&self) -> Option<i64> {
         marks(self).quiet_until
     }
 
-    /// Whether the shard was read to its end.
+    /// Returns whether the shard has been read to its end.
     #[must_use]
     pub fn is_ended(&self) -> bool {
         self.checkpoint == Some(Checkpoint::ShardEnd)
     }
 
-    /// What a conditional write on this row is conditional on.
+    /// Returns the row's epoch and counter, for use as the condition of a write.
     #[must_use]
     pub fn seen(&self) -> Seen {
         Seen { epoch: self.epoch, counter: self.counter }
@@ -451,70 +472,77 @@ impl Lease {
 pub enum Write<T = ()> {
     /// The write was applied.
     Applied(T),
-    /// The condition did not hold and nothing was written. Here is the row as it stands; none if there is no row.
+    /// The condition did not hold, and nothing was written. Contains the current row, or `None` if there is no row.
     Refused(Option<Lease>),
 }
 
-/// Whether a read must show every write that was applied before it.
+/// The consistency of a read. A `Strong` read reflects every write that was applied before it, and an `Eventual` read
+/// may not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Consistency {
     Strong,
     Eventual,
 }
 
-/// The future of a call on a store.
+/// The future that the methods of a [`LeaseStore`] return.
 pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
 /// A table of leases, shared by the instances of a consumer.
 ///
-/// You choose a store or write one; the library calls it. Every method is one atomic step on one row, except
-/// [`leases`](Self::leases), which may read row by row.
+/// You choose a store or implement your own, and the library calls it. Every method is one atomic operation on one row,
+/// except [`leases`](Self::leases), which may read row by row.
 ///
 /// # What a store must do
 ///
-/// - **Check and apply a condition in one step.** Of a hundred concurrent takes of one row, the store applies one.
-/// - **Increase [`Lease::counter`] by one with every applied write,** and [`Lease::epoch`] with takes only: by one, or
-///   to one above [`Take::epoch_above`] if that is higher.
-/// - **Use no clock.** A store neither expires leases nor reads the time; the observer decides what has expired.
-/// - **Report a refused write as a result, not as an [`Err`].** After an `Err` the write may or may not have been
-///   applied. The library retries it or reads the row again, so a retry must be harmless. A repeated renewal or
-///   checkpoint is applied once more. A repeated take, ask or release finds its work done and is refused, with the row
-///   that shows it.
-/// - **Apply the calls of one holder in the order in which they were made.** An abandoned call must not be applied
-///   after a later one, or a stored checkpoint would move back. A store over a network therefore also makes each write
-///   conditional on the counter of its last response.
-/// - **Read consistently.** [`leases`](Self::leases) and the row of a refusal show every write that was applied before
-///   the call.
-/// - **Keep a row that is malformed apart.** [`read_leases`](Self::read_leases) lists it as unreadable. A write that
-///   meets it changes nothing and returns a [`StoreError`] of the kind
+/// - **Check the condition and apply the write atomically.** Of a hundred concurrent takes of one row, the store
+///   applies exactly one.
+/// - **Increase [`Lease::counter`] by one with every applied write.** Increase [`Lease::epoch`] only with a take: by
+///   one, or to one above [`Take::epoch_above`] if that is higher.
+/// - **Do not use a clock.** A store neither expires leases nor reads the time. The instance that reads the rows
+///   decides which leases have expired.
+/// - **Report a refused write as [`Write::Refused`], not as an [`Err`].** After an `Err`, the write may or may not have
+///   been applied. The library retries the write or reads the row again, so a retry must be harmless. A repeated
+///   renewal or checkpoint is applied again. A repeated take, ask or release is refused because it has already taken
+///   effect, and the refusal contains the row that shows this.
+/// - **Apply a holder's calls in the order in which they were made.** An abandoned call must not be applied after a
+///   later call, or a stored checkpoint would move back. A store that works over a network therefore also makes each
+///   write conditional on the counter from its last response.
+/// - **Read consistently.** [`leases`](Self::leases) and the row in a refusal reflect every write that was applied
+///   before the call.
+/// - **Isolate malformed rows.** [`read_leases`](Self::read_leases) lists a malformed row as unreadable. A write to
+///   such a row changes nothing, and returns a [`StoreError`] of the kind
 ///   [`UnreadableRow`](crate::StoreErrorKind::UnreadableRow).
-/// - **Respond in bounded time.** The library abandons a call after one renewal interval and treats it as failed.
-///   A read of all rows may need many round trips and gets more: twice as long after each abandoned call, up to
-///   five minutes. So give each of its round trips a limit.
+/// - **Respond in bounded time.** The library abandons a call after one renewal interval and treats it as failed. A
+///   read of all rows may need many round trips, so it gets more time: its timeout doubles after each abandoned call,
+///   up to five minutes. The store should therefore put a timeout on each round trip.
 ///
-/// The cargo feature `contract` has these promises as a suite of tests, `contract::run`, for authors of a store.
+/// Authors of a store can check these requirements with the test suite `contract::run`, behind the cargo feature
+/// `contract`.
 ///
 /// # Cancel safety
 ///
-/// The library may drop a future before it is ready. As after an `Err`, the write may then be applied or not.
+/// The library may drop a future before it completes. As after an `Err`, the write may or may not have been applied.
 pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
-    /// All rows of one consumer and stream, in any order. Fails if one of them cannot be read.
+    /// Returns all rows of one consumer and stream, in any order. Fails if any row cannot be read.
     fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>>;
 
-    /// All rows of one consumer and stream, with those that are malformed apart. The library calls this method.
+    /// Returns all rows of one consumer and stream, with the malformed rows listed separately. The library reads
+    /// through this method.
     ///
-    /// A store that a person or another program can edit implements it: a row in [`Leases::unreadable`] holds back its
-    /// own shard alone. By default it calls [`leases`](Self::leases), so one such row stops every shard of the
-    /// consumer.
+    /// Implement this method if a person or another program can edit the rows: a row in [`Leases::unreadable`] holds
+    /// back only its own shard. The default implementation calls [`leases`](Self::leases), so a single malformed row
+    /// stops every shard of the consumer.
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         Box::pin(async move { Ok(self.leases(consumer, stream).await?.into()) })
     }
 
-    /// [`read_leases`](Self::read_leases) for several streams of one consumer in one call, with a result for each in
-    /// their order. An error of the call as a whole counts for all.
+    /// Like [`read_leases`](Self::read_leases), but reads several streams of one consumer in one call.
     ///
-    /// A store implements it if that costs less than a call for each, as where every read scans the table. By default
-    /// it is `None`, and each stream is read by itself.
+    /// The future yields one result per stream, in the order of `streams`. If the whole call fails, the error applies
+    /// to every stream.
+    ///
+    /// Implement this method if it costs less than one call per stream, for example because every read scans the table.
+    /// The default implementation returns `None`, and the library then reads each stream separately.
     fn read_streams<'a>(
         &'a self,
         consumer: &'a str,
@@ -524,10 +552,11 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// [`read_streams`](Self::read_streams), eventually consistent: each row may be as it was a short time ago.
+    /// Like [`read_streams`](Self::read_streams), but eventually consistent: each row may be slightly out of date.
     ///
-    /// The library calls it while a fleet is at rest, to see that this is still so. It reads consistently before it
-    /// acts on anything. A store implements it if such a read is cheaper. By default it calls `read_streams`.
+    /// The library calls this method while no lease is moving in the fleet, to check that this is still the case. It
+    /// always does a consistent read before it acts. Implement this method if an eventually consistent read is cheaper.
+    /// The default implementation calls `read_streams`.
     fn read_stale<'a>(
         &'a self,
         consumer: &'a str,
@@ -536,29 +565,36 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
         self.read_streams(consumer, streams)
     }
 
-    /// Makes `take.owner` the holder and increases the epoch by one, if the row is as `take.seen` says (absent if that
-    /// is none). It makes no difference whether the row was held or free. Returns the new row.
+    /// Makes `take.owner` the holder, increases the epoch by one, and returns the new row.
     ///
-    /// A new row starts with counter 1, and with epoch 1 or one above [`Take::epoch_above`]. [`Take::checkpoint_after`]
-    /// gives the checkpoint: an old row keeps its own unless [`Take::forget_checkpoint`] is set, and a row without one
-    /// gets [`Take::since`].
-    /// [`Lease::wanted_by`] is cleared; parents, creation time and time to live are those of the take. A store keeps
-    /// the time to live in milliseconds at least. A store that [keeps weights](Self::keeps_weights) stores that of the
-    /// take. [`Lease::quiet`] should stay, unless the checkpoint is forgotten. If a take removes it, the library writes
-    /// it again, and a crash in between forgets a seek under [`resume_from`](crate::KinesisStream::resume_from).
+    /// The write is conditional on the row matching `take.seen`, or on the row being absent if `take.seen` is `None`.
+    /// It makes no difference whether the lease was held or free.
+    ///
+    /// - A new row starts with counter 1, and with epoch 1 or one above [`Take::epoch_above`].
+    /// - [`Take::checkpoint_after`] computes the checkpoint. An existing row keeps its checkpoint unless
+    ///   [`Take::forget_checkpoint`] is set, and a row without a checkpoint gets [`Take::since`].
+    /// - [`Lease::wanted_by`] is cleared.
+    /// - The parents, the stream's creation time and the time to live are copied from `take`. A store keeps the time to
+    ///   live with at least millisecond precision.
+    /// - A store that [keeps weights](Self::keeps_weights) stores [`Take::weight`].
+    /// - [`Lease::quiet`] should be kept, unless the checkpoint is discarded. If a take removes the mark, the library
+    ///   writes it again, but a crash in between loses a seek under [`resume_from`](crate::KinesisStream::resume_from).
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>>;
 
-    /// Shows that the holder lives: increases the counter and changes nothing else. Conditional on owner and epoch.
+    /// Increases the counter to show that the holder is alive, and changes nothing else. Conditional on owner and
+    /// epoch.
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write>;
 
-    /// A [renewal](Self::renew) that stores more in the same step: a [checkpoint](Self::checkpoint), a
-    /// [`QuietMark`] and a weight, each if it is given.
+    /// [Renews](Self::renew) the lease, and atomically stores the fields that are set in `renewal`: a
+    /// [checkpoint](Self::checkpoint), a [`QuietMark`] and a weight.
     ///
-    /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then
-    /// reads through the empty stretch again, and under [`resume_from`](crate::KinesisStream::resume_from) a seek holds
-    /// only on its own instance until the sink has a newer position. The library then also cannot tell a wiped sink
-    /// from a new one: where a new sink would start after the checkpoint, the earlier records are skipped without an
-    /// error.
+    /// This method is optional. The default implementation stores only the checkpoint, which has these consequences:
+    ///
+    /// - The next reader of an idle shard reads through the idle period again.
+    /// - Under [`resume_from`](crate::KinesisStream::resume_from), a seek applies only on the instance that made it,
+    ///   until the sink has a newer position.
+    /// - Under `resume_from`, the library cannot distinguish a wiped sink from a new sink. If a new sink would start
+    ///   after the checkpoint, the earlier records are skipped without an error.
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         match &renewal.checkpoint {
             Some(checkpoint) => self.checkpoint(held, checkpoint),
@@ -566,38 +602,41 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
         }
     }
 
-    /// Whether both [`take`](Self::take) and [`renew_with`](Self::renew_with) store the weight. False by default, and
-    /// the library then sends none.
+    /// Returns whether both [`take`](Self::take) and [`renew_with`](Self::renew_with) store the weight. The default is
+    /// `false`, in which case the library sends no weights.
     fn keeps_weights(&self) -> bool {
         false
     }
 
-    /// Replaces the checkpoint, whatever it was: only the library knows the order of a shard. A store keeps the
-    /// sub-sequence number of [`Checkpoint::After`] as well. Counts as a renewal. The
-    /// end of a shard also clears [`Lease::wanted_by`], since no instance needs the shard any more. Conditional on
-    /// owner and epoch.
+    /// Replaces the checkpoint and renews the lease. Conditional on owner and epoch.
+    ///
+    /// The new checkpoint replaces any previous value, because only the library can order the positions in a shard. A
+    /// store also keeps the sub-sequence number of [`Checkpoint::After`]. Storing the end of a shard also clears
+    /// [`Lease::wanted_by`], because no instance needs the shard any more.
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write>;
 
-    /// Frees the row: removes the owner and keeps everything else. Conditional on owner and epoch, so later writes of
-    /// that epoch are refused.
+    /// Releases the lease: removes the owner and keeps everything else. Conditional on owner and epoch, so later writes
+    /// with that epoch are refused.
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write>;
 
-    /// Asks the holder to hand the shard over to `by`, through [`Lease::wanted_by`]. Conditional on the row being as
-    /// seen.
+    /// Requests that the holder hand the shard over to the instance `by`, by setting [`Lease::wanted_by`]. Conditional
+    /// on the row matching `seen`.
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write>;
 
-    /// Takes an ask back: clears [`Lease::wanted_by`] and increases the counter. The instance that asked closes and no
-    /// longer needs the shard. Conditional on the row being as seen.
+    /// Withdraws a hand-over request: clears [`Lease::wanted_by`] and increases the counter. Conditional on the row
+    /// matching `seen`.
     ///
-    /// A store may leave this out. By default it changes nothing and is refused without a row. The shard then stays
-    /// without an owner for two renewal intervals after it is released.
+    /// The library calls this method when the requesting instance closes and so does not need the shard any more.
+    ///
+    /// This method is optional. The default implementation changes nothing and returns `Write::Refused(None)`. The
+    /// shard then stays without an owner for two renewal intervals after it is released.
     fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
         let _ = (key, seen);
         Box::pin(async { Ok(Write::Refused(None)) })
     }
 
-    /// Removes the row, because its shard no longer exists and no other row depends on it. Conditional on the row being
-    /// as seen.
+    /// Removes the row of a shard that no longer exists and on which no other row depends. Conditional on the row
+    /// matching `seen`.
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write>;
 }
 

@@ -1,4 +1,4 @@
-//! The promises of a [`LeaseStore`], as a suite of tests that any store can run.
+//! A test suite that checks any [`LeaseStore`] against the requirements of the trait.
 
 use std::sync::Arc;
 
@@ -14,14 +14,16 @@ mod writes;
 
 pub use self::lost_answer::LostAnswer;
 
-/// Checks each promise of a store, on rows of consumers whose names begin with `contract`. The table may hold rows of
-/// other consumers, but none of an earlier run.
+/// Checks that `store` meets each requirement of [`LeaseStore`].
+///
+/// The tests use rows of consumers whose names start with `contract`. The table may contain rows of other consumers,
+/// but no rows from an earlier run.
 ///
 /// Call this on a tokio runtime, preferably one with several threads.
 ///
 /// # Panics
 ///
-/// Panics at the first broken promise, and if the store returns an error.
+/// Panics at the first requirement that the store violates, and if the store returns an error.
 pub async fn run(store: Arc<dyn LeaseStore>) {
     takes::the_first_take_makes_the_row(&*store).await;
     takes::a_take_keeps_the_checkpoint_and_replaces_the_rest(&*store).await;
@@ -47,8 +49,8 @@ pub async fn run(store: Arc<dyn LeaseStore>) {
     lost_answer::a_write_can_be_retried_after_its_response_was_lost(&store).await;
 }
 
-/// Checks that a store keeps a mark of 3,400 bytes, which only
-/// [`remember_acks`](crate::KinesisStream::remember_acks) needs. It uses the table as [`run`] does.
+/// Checks that `store` keeps a mark of 3,400 bytes, which only [`remember_acks`](crate::KinesisStream::remember_acks)
+/// needs. The conditions on the table are the same as for [`run`].
 ///
 /// ```
 /// # use std::sync::Arc;

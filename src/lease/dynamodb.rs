@@ -1,14 +1,15 @@
-//! Leases in a DynamoDB table, which the instances of a consumer share.
+//! A lease store on a DynamoDB table, which the instances of a consumer share.
 //!
-//! Read in this order: `write` and `reading` (the calls), `expression` (a conditional write), `row`, `checkpoint` and
-//! `attribute` (the format), `keys`, `counters`, `take_id`, `table`, `client` and `mismatch`.
+//! Read in this order: `write` and `reading` (the calls), `expression` (the builder for conditional writes), `row`,
+//! `checkpoint` and `attribute` (the row format), `key_format`, `counter_cache`, `take_id`, `table`, `client` and
+//! `endpoint_mismatch`.
 //!
-//! **Each step is one conditional call,** and its refusal shows the row. The holder's writes are also conditional on
-//! the counter, so a call that was abandoned cannot take effect after a later one. A take stores a random id; after a
-//! lost response, the id tells this take from another instance's.
+//! **Each write is one conditional call,** and a refusal returns the current row. The holder's writes are also
+//! conditional on the counter, so an abandoned call cannot take effect after a later call. A take stores a random ID,
+//! which distinguishes it from another instance's take after a lost response.
 //!
-//! **The rows have the attributes of the Kinesis Client Library,** so an application can move from it to this library
-//! and back.
+//! **Rows use the attributes of the Kinesis Client Library (KCL),** so an application can migrate from the KCL to this
+//! library and back.
 
 use std::{fmt, sync::Arc};
 
@@ -45,9 +46,10 @@ use crate::{
     position::Checkpoint,
 };
 
-/// Leases in a DynamoDB table. They outlive the process, and the instances of a consumer share them.
+/// A lease store on a DynamoDB table. The leases outlive the process, and the instances of a consumer share them.
 ///
-/// Clones share one connection and one cache of counters. Behind the cargo feature `dynamodb`, off by default.
+/// Clones share one client and one cache of lease counters. Requires the cargo feature `dynamodb`, which is off by
+/// default.
 ///
 /// ```no_run
 /// use kinesis_stream::{DynamoDbLeaseStore, prelude::*};
@@ -63,9 +65,9 @@ use crate::{
 ///
 /// # The table
 ///
-/// One table holds the leases of any number of consumers and streams. Its hash key is `leaseKey`, a string; it has no
-/// range key, and this library uses no index. [`create_if_missing`](Self::create_if_missing) creates it, or you create
-/// it:
+/// One table holds the leases of any number of consumers and streams. Its hash key is the string `leaseKey`. It has no
+/// range key, and this library uses no index. Call [`create_if_missing`](Self::create_if_missing), or create the table
+/// yourself:
 ///
 /// ```text
 /// aws dynamodb create-table --table-name quake-leases --billing-mode PAY_PER_REQUEST \
@@ -73,7 +75,7 @@ use crate::{
 ///     --attribute-definitions AttributeName=leaseKey,AttributeType=S
 /// ```
 ///
-/// Do not set a time to live on it: a row that expires loses its checkpoint.
+/// Do not enable time to live on the table: a row that expires loses its checkpoint.
 ///
 /// # Permissions
 ///
@@ -88,21 +90,22 @@ use crate::{
 /// }
 /// ```
 ///
-/// [`create_if_missing`](Self::create_if_missing) also needs `dynamodb:CreateTable` and `dynamodb:DescribeTable` if the
-/// table is missing. If it exists, neither is called.
+/// If the table is missing, [`create_if_missing`](Self::create_if_missing) also needs `dynamodb:CreateTable` and
+/// `dynamodb:DescribeTable`. If the table exists, neither operation is called.
 ///
 /// # What it costs
 ///
-/// Each held shard is written at every renewal or checkpoint, and each instance scans the *whole table* up to once
-/// per `renew_interval`. So give a consumer with many shards a separate table. `docs/cost.md` has the figures.
+/// The row of each held shard is written at every renewal or checkpoint, and each instance scans the *whole table* up
+/// to once per `renew_interval`. So give a consumer with many shards a separate table. `docs/cost.md` has the figures.
 ///
 /// # Rows
 ///
-/// A row has the attributes of the Kinesis Client Library, the *KCL*, under its names and types: `leaseKey` (S),
-/// `leaseOwner` (S, absent while free), `leaseCounter` (N), `checkpoint` (S), `checkpointSubSequenceNumber` (N),
-/// `ownerSwitchesSinceCheckpoint` (N), `parentShardId` (SS, absent if there are none). This library adds `epoch` (N),
-/// `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S), `quietMark` (S), `weight` (N),
-/// `weightEpoch` (N), and at most one of these next to `checkpoint = TRIM_HORIZON`:
+/// A row has the attributes of the Kinesis Client Library (*KCL*), with the same names and types: `leaseKey` (S),
+/// `leaseOwner` (S, absent while the lease is free), `leaseCounter` (N), `checkpoint` (S),
+/// `checkpointSubSequenceNumber` (N), `ownerSwitchesSinceCheckpoint` (N) and `parentShardId` (SS, absent if there are
+/// no parents). This library adds `epoch` (N), `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S),
+/// `quietMark` (S), `weight` (N) and `weightEpoch` (N). A row with `checkpoint = TRIM_HORIZON` also has at most one of
+/// these attributes:
 ///
 /// | attribute | meaning |
 /// |---|---|
@@ -110,31 +113,33 @@ use crate::{
 /// | `openAtSequenceNumber` (S) | [`Checkpoint::At`] |
 /// | `openAtTimestamp` (N) | [`Checkpoint::Since`] |
 ///
-/// The library keeps attributes that it does not know, and skips rows whose `entityType` is not `LEASE`.
+/// The library preserves unknown attributes, and skips rows whose `entityType` is not `LEASE`.
 ///
 /// # From the KCL and back
 ///
-/// By default a key is `consumer/stream/shard`. With [`bare_shard_ids`](Self::bare_shard_ids) it is the shard alone, as
-/// in the table that the KCL makes for an application with one stream; with [`kcl_streams`](Self::kcl_streams) it is as
-/// for several streams. So an application can move to this library on its existing table, and back: stop all instances
-/// of one, then start the other. Never run both at once. `docs/migrating-from-kcl.md` has the procedure.
+/// By default, a row's key is `consumer/stream/shard`. With [`bare_shard_ids`](Self::bare_shard_ids), the key is just
+/// the shard ID, as in the table of a single-stream KCL application. With [`kcl_streams`](Self::kcl_streams), the key
+/// has the format of a multi-stream KCL application. An application can therefore migrate to this library on its
+/// existing table, and back: stop all instances that use one library, then start the instances that use the other.
+/// Never run both at the same time. `docs/migrating-from-kcl.md` has the procedure.
 ///
-/// From a checkpoint of the KCL this library continues without losing a record. Both give a checkpoint the same
-/// meaning, also inside an aggregated record. `TRIM_HORIZON` is the oldest record. `LATEST` and `AT_TIMESTAMP` are no
-/// checkpoint, so the subscription's `initial_position` applies.
+/// This library resumes from a KCL checkpoint without losing a record. A checkpoint has the same meaning in both
+/// libraries, even inside an aggregated record. `TRIM_HORIZON` means the oldest record. `LATEST` and `AT_TIMESTAMP`
+/// count as no checkpoint, so the subscription's `initial_position` applies.
 ///
-/// On the way back, the KCL continues after the checkpoints it knows. Where it finds one of this library's attributes,
-/// it reads from the horizon: it reads records again and skips none.
+/// After a migration back, the KCL resumes after every checkpoint that is in its own format. Where the checkpoint is in
+/// one of this library's attributes, the KCL reads from the trim horizon, so it repeats records but skips none.
 ///
 /// # Under the hood
 ///
-/// Every write is one conditional call, and a refusal shows the row. The holder's writes are conditional on owner,
-/// epoch and the counter of the last response, so an abandoned write that arrives late is refused. A take stores a
-/// random id, so after a lost response the store recognizes its take, even between two processes with one owner id.
-/// Reads are consistent, except for [`LeaseStore::read_stale`]. No clock of any host is written or compared.
+/// Every write is one conditional call, and a refusal returns the current row. The holder's writes are conditional on
+/// the owner, the epoch and the counter from the last response, so an abandoned write that arrives late is refused. A
+/// take stores a random ID, so the store recognizes its own take after a lost response, even if two processes have the
+/// same owner ID. Reads are strongly consistent, except for [`LeaseStore::read_stale`]. The store never writes or
+/// compares the clock of any host.
 ///
 /// The SDK retries throttling and short outages within a call, and the library retries beyond that. An error names the
-/// table, the row, the operation and what to do, and keeps the SDK's error as its `source()`.
+/// table, the row, the operation and the remedy, and keeps the SDK's error as its `source()`.
 #[derive(Clone)]
 #[must_use = "a store does nothing until a broker uses it"]
 pub struct DynamoDbLeaseStore {
@@ -144,49 +149,53 @@ pub struct DynamoDbLeaseStore {
 }
 
 impl DynamoDbLeaseStore {
-    /// Leases in this table, configured by the SDK's standard chain: environment, profile, web identity, container,
-    /// instance. The first call loads the chain, so this does no I/O.
+    /// Creates a store for `table`, configured by the SDK's standard provider chain: environment, profile, web
+    /// identity, container and instance.
     ///
-    /// The configuration of the broker does not apply here. If you made that from an `SdkConfig`, make the store with
-    /// [`from_config`](Self::from_config).
+    /// The chain is loaded at the store's first call, so this function does no I/O.
     ///
-    /// The timeout of one attempt is 1 s, and the first pause between attempts is at most 50 ms, because the library
-    /// abandons a call after a `renew_interval`, 3 s by default. At a round trip of 350 ms, new connections time out
-    /// and slow the start down: set a longer timeout with [`from_config`](Self::from_config).
+    /// The broker's configuration does not apply to the store. If you created the broker from an `SdkConfig`, create
+    /// the store with [`from_config`](Self::from_config).
+    ///
+    /// Each attempt times out after 1 s, and the first backoff between attempts is at most 50 ms, because the library
+    /// abandons a call after one `renew_interval` (3 s by default). At a round-trip time of 350 ms, new connections
+    /// time out and slow down startup. In that case, set a longer timeout with [`from_config`](Self::from_config).
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the name is not 3 to 255 letters, digits, `_`, `.` and `-`, nor the ARN of a table.
-    /// An ARN reaches a table of another account in the same region.
+    /// Returns [`KinesisError::Invalid`] if `table` is neither a name of 3 to 255 letters, digits, `_`, `.` and `-`,
+    /// nor a table ARN. An ARN can refer to a table of another account in the same region.
     pub fn new(table: impl Into<Arc<str>>) -> Result<Self, KinesisError> {
         Self::from_source(table.into(), ClientSource::StandardChain(StandardChain::default()))
     }
 
-    /// Leases in this table, with this configuration and its retries and timeouts. If it sets no timeout of an attempt,
-    /// that is 1 s.
+    /// Creates a store for `table` that uses `config`, including its retry and timeout settings. If `config` sets no
+    /// attempt timeout, the store uses 1 s.
     ///
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials) take
-    /// precedence over it.
+    /// precedence over `config`.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the table's name, as for [`new`](Self::new), or the configuration lacks a region,
-    /// credentials or another part that every call needs.
+    /// Returns [`KinesisError::Invalid`] if the table name is invalid (see [`new`](Self::new)), or if `config` is
+    /// missing a region, credentials or another setting that every call needs.
     pub fn from_config(table: impl Into<Arc<str>>, config: SdkConfig) -> Result<Self, KinesisError> {
         config::check(&config, config::DYNAMODB)?;
         Self::from_source(table.into(), ClientSource::from_config(config))
     }
 
-    /// Leases in this table, through this client. Set its timeout of one attempt to about 1 s: the library abandons a
-    /// call after a `renew_interval`, 3 s by default. With adaptive retries and no retry partition, the store uses a
-    /// copy with a rate limiter of its own.
+    /// Creates a store for `table` that uses `client`.
+    ///
+    /// Set the client's attempt timeout to about 1 s, because the library abandons a call after one `renew_interval` (3
+    /// s by default). If the client has adaptive retries and no retry partition, the store uses a copy of the client
+    /// with a separate rate limiter.
     ///
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials) take
-    /// precedence over it.
+    /// precedence over the client's settings.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the table's name, as for [`new`](Self::new).
+    /// Returns [`KinesisError::Invalid`] if the table name is invalid (see [`new`](Self::new)).
     pub fn from_client(table: impl Into<Arc<str>>, client: Client) -> Result<Self, KinesisError> {
         Self::from_source(table.into(), ClientSource::from_client(client::with_own_rate_limiter(client)))
     }
@@ -195,27 +204,31 @@ impl DynamoDbLeaseStore {
         Ok(Self { table: Table::new(table, source)?, keys: KeyFormat::Joined, counters: Arc::default() })
     }
 
-    /// Creates the table at the first call if it is missing, billed on demand. Several instances may do so at once.
+    /// Makes the store create the table at its first call if the table is missing, with on-demand billing. Several
+    /// instances may do so concurrently.
     ///
-    /// The table takes some seconds to become active. Until then calls fail with an error that says so; a subscription
-    /// yields these errors and retries. A table that existed and is missing later is not created again.
+    /// The table takes a few seconds to become active. Until then, calls fail with an error that says so, and a
+    /// subscription yields these errors and retries. If the table existed and goes missing later, it is not created
+    /// again.
     pub fn create_if_missing(mut self) -> Self {
         self.table.create_if_missing = true;
         self
     }
 
-    /// Makes the shard alone the key of a row, as the KCL does for one stream. Use this for a table that the KCL wrote
-    /// or will read.
+    /// Uses just the shard ID as a row's key, as the KCL does for a single stream. Use this for a table that the KCL
+    /// wrote or will read.
     ///
-    /// A table with bare shard ids is for one consumer and one stream. The store refuses every consumer and stream
-    /// other than the first that uses it. It cannot see other processes.
+    /// A table with bare shard IDs serves one consumer and one stream. The store accepts the first consumer and stream
+    /// that use it, and refuses all others. This check cannot detect other processes.
     pub fn bare_shard_ids(mut self) -> Self {
         self.keys = KeyFormat::bare();
         self
     }
 
-    /// Makes the keys of rows as the KCL does for an application with several streams. Use this for a table that such
-    /// an application wrote or will read. Each stream is given as the application has it in its `StreamIdentifier`:
+    /// Uses the row keys of a multi-stream KCL application. Use this for a table that such an application wrote or will
+    /// read.
+    ///
+    /// Pass each stream as it appears in the application's `StreamIdentifier`:
     ///
     /// ```
     /// # use kinesis_stream::{DynamoDbLeaseStore, KinesisError};
@@ -227,34 +240,36 @@ impl DynamoDbLeaseStore {
     /// # }
     /// ```
     ///
-    /// The last number must be the one that the KCL was given. It is in the keys of the table:
-    /// `123456789012:quakes:1700000000:shardId-000000000000`. Such a table is for one consumer. If two accounts have a
-    /// stream of one name, subscribe to them by their ARNs.
+    /// The last number must be the same number that the KCL was given. You can find it in the table's keys:
+    /// `123456789012:quakes:1700000000:shardId-000000000000`. Such a table serves one consumer. If two accounts have
+    /// streams with the same name, subscribe to both streams by ARN.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: a text has another form.
+    /// Returns [`KinesisError::Invalid`] if an identifier does not have the form `account:stream:created`.
     pub fn kcl_streams<S: AsRef<str>>(mut self, streams: impl IntoIterator<Item = S>) -> Result<Self, KinesisError> {
         let streams = streams.into_iter().map(|stream| KclStream::parse(stream.as_ref()));
         self.keys = KeyFormat::kcl(streams.collect::<Result<Vec<_>, _>>()?);
         Ok(self)
     }
 
-    /// The URL of a server other than AWS, for example `http://127.0.0.1:8000`. Not set by default.
+    /// Sets the URL of a server other than AWS, for example `http://127.0.0.1:8000`. Not set by default.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
         self.update_access(|access| access.endpoint = Some(url.into()))
     }
 
-    /// The region of the table. By default the one that the standard chain finds.
+    /// Sets the table's region. The default is the region from the standard provider chain.
     pub fn region(self, region: impl Into<String>) -> Self {
         self.update_access(|access| access.region = Some(region.into()))
     }
 
-    /// Fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless one is set.
+    /// Uses fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless a region is
+    /// set.
     pub fn test_credentials(self) -> Self {
         self.update_access(|access| access.test_credentials = true)
     }
 
+    /// Applies `update` to the endpoint, region and credential overrides of the store's client.
     fn update_access(mut self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
         self.table.source = self.table.source.update_access(update);
         self
@@ -340,7 +355,8 @@ impl fmt::Debug for DynamoDbLeaseStore {
     }
 }
 
-/// Makes a row of the bytes: a name, a type and a short text for each attribute. See [`crate::fuzzing`].
+/// Builds a row from `bytes` and decodes it. The input supplies a name, a type and a short text for each attribute. See
+/// [`crate::fuzzing`].
 #[cfg(fuzzing)]
 pub(crate) fn fuzz_row(mut bytes: &[u8]) {
     use aws_sdk_dynamodb::types::AttributeValue;

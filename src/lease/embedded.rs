@@ -1,7 +1,8 @@
-//! Leases in a file of this host.
+//! A lease store in a local file.
 //!
-//! Read in this order: `worker` (the thread and the queue of calls), `call` (one call), `file` (the transaction),
-//! `rows` (the steps on the table), `row` (the bytes of a row), `failure` (the error texts).
+//! Read in this order: `worker` (the thread and its call queue), `call` (one call), `file` (opening the file and
+//! running transactions), `table_transaction` (the operations on the table), `row` (the row encoding) and `failure`
+//! (the error messages).
 
 use std::{fmt, path::Path, sync::Arc};
 
@@ -21,10 +22,10 @@ mod table_transaction;
 mod tests;
 mod worker;
 
-/// Leases in a file of this host. They outlive the process, also one that is killed, and a power loss.
+/// A lease store in a local file. The leases survive the end of the process, even if it is killed, and a power loss.
 ///
-/// This store is recommended for a service that runs as one instance and has no DynamoDB. It needs no server.
-/// Behind the cargo feature `embedded`.
+/// This store needs no server, and is recommended for a service that runs as a single instance and has no DynamoDB.
+/// Requires the cargo feature `embedded`.
 ///
 /// ```no_run
 /// use kinesis_stream::{EmbeddedLeaseStore, prelude::*};
@@ -33,7 +34,7 @@ mod worker;
 /// let store = EmbeddedLeaseStore::open("/var/lib/quake-archive/leases.redb")?;
 /// let broker = KinesisBroker::new()
 ///     .consumer("quake-archive")
-///     // Only one process opens the file, so a fixed id is safe. After a restart it takes the leases back at once.
+///     // Only one process opens the file, so a fixed ID is safe. A restart then takes the leases back immediately.
 ///     .owner_id("quake-archive")
 ///     .lease_store(store)
 ///     .connect()
@@ -45,69 +46,70 @@ mod worker;
 ///
 /// # When writes are on the disk
 ///
-/// Every write except a renewal is on the disk (`fsync`) before its call returns. So
-/// [`Commit::Stored`](crate::Commit::Stored) holds after a `SIGKILL`, a crash of the system and a power loss, unless
-/// the disk itself loses synced data. A renewal is not synced: it shows that its holder lives, which only matters to
-/// instances in the same process, and those end with it. Calls that wait at the same time share one transaction and one
-/// `fsync`, so a thousand shards cost hardly more than one.
+/// Every write except a renewal is synced to disk (`fsync`) before its call returns. So
+/// [`Commit::Stored`](crate::Commit::Stored) holds after a `SIGKILL`, a system crash or a power loss, unless the disk
+/// itself loses synced data. A renewal is not synced, because it shows that its holder is alive, and that only matters
+/// to instances in the same process, which end when the process does. Concurrent calls share one transaction and one
+/// `fsync`, so a thousand shards cost hardly more than a single shard.
 ///
-/// A process that is killed leaves the file as the last transaction left it. The next process that opens it checks
-/// every page first and repairs an interrupted transaction. If there is more damage than that, `open` returns an error;
-/// it never starts over with an empty file.
+/// If the process is killed, the file stays as the last transaction left it. The next process that opens the file first
+/// checks every page and repairs an interrupted transaction. If there is any other damage, `open` returns an error. It
+/// never starts over with an empty file.
 ///
 /// # One process
 ///
-/// Only one process at a time can open the file; a second one gets an error, and the first continues. Within a process,
-/// clones share the file: give one to each broker of several consumers, or to each of several instances of one
-/// consumer. Opening the same file twice is an error within a process, too.
+/// Only one process at a time can have the file open. A second process gets an error, and the first process continues.
+/// Within a process, clones of the store share the file, so give a clone to each broker, whether the brokers are
+/// different consumers or instances of the same consumer. Opening the same file twice is an error even within one
+/// process.
 ///
-/// After a process was killed, its leases still name it as their owner. With a fixed
-/// [`owner_id`](crate::KinesisBroker::owner_id) the next process takes them back at once; with a random one it waits
-/// until they expire.
+/// After a process is killed, its leases still name it as their owner. With a fixed
+/// [`owner_id`](crate::KinesisBroker::owner_id), the next process takes the leases back immediately. With a random
+/// owner ID, it waits until they expire.
 ///
 /// # Where to put it
 ///
-/// Put the file on a local disk, in a folder that outlives the process: in a container, on a volume. Do not put it on
-/// NFS or another network file system, whose locks and `fsync` are not reliable. This store is not for instances on
-/// several hosts.
+/// Put the file on a local disk, in a directory that outlives the process. In a container, use a volume. Do not put the
+/// file on NFS or another network file system, where locks and `fsync` are not reliable. This store is not for
+/// instances on several hosts.
 ///
-/// The file starts at 0.1 MB and has about 2 MB for a thousand shards. To copy it, stop the process first. It is a
-/// database of [redb](https://docs.rs/redb), and the format of its rows has a version: newer versions of this crate
-/// read the rows of older ones, and refuse a file that is too new.
+/// The file starts at 0.1 MB, and grows to about 2 MB for a thousand shards. Stop the process before you copy the file.
+/// It is a [redb](https://docs.rs/redb) database with a versioned row format: newer versions of this crate read the
+/// rows of older versions, and a file that is too new is refused.
 ///
 /// # Blocking
 ///
-/// Calls never block: one thread of the store reads and writes the file. It ends when the last clone is dropped. That
-/// drop waits some milliseconds until the file is closed, so you can reopen it at once. A subscription keeps a clone
-/// until it has ended.
+/// Calls never block, because a dedicated thread reads and writes the file. The thread exits when the last clone of the
+/// store is dropped. That drop blocks for a few milliseconds until the file is closed, so you can reopen the file
+/// immediately. A subscription keeps a clone until it has ended.
 ///
 /// # Errors
 ///
-/// A call fails with a [`StoreError`] that names the file and says what to do. A failed call has written nothing, with
-/// one exception: after a failed `fsync` the write may or may not be on the disk. The store continues: it reopens the
-/// file for the next call, so it works again once a full disk has room.
+/// A call fails with a [`StoreError`] that names the file and the remedy. A failed call has written nothing, with one
+/// exception: after a failed `fsync`, the write may or may not be on disk. The store stays usable. It reopens the file
+/// for the next call, so it recovers from a full disk once space has been freed.
 #[derive(Clone)]
 pub struct EmbeddedLeaseStore {
     worker: Arc<Worker>,
 }
 
 impl EmbeddedLeaseStore {
-    /// Opens the file, or creates it if it does not exist. Its folder must exist. On Unix, only the user of this
-    /// process may read and write a new file.
+    /// Opens the file at `path`, or creates it if it does not exist. The parent directory must exist. On Unix, a new
+    /// file is readable and writable only by the user that runs this process.
     ///
-    /// This call reads the whole file and blocks the thread for that long: some milliseconds for up to thousands of
-    /// shards. It needs no runtime. It opens the file here, and not at the first call, so that you learn of an unusable
-    /// file at once.
+    /// This call blocks the thread while it reads the whole file, which takes a few milliseconds for up to thousands of
+    /// shards. It does not need a runtime. The file is opened here instead of at the first store call, so that an
+    /// unusable file is reported immediately.
     ///
     /// # Errors
     ///
     /// The error names the file and says why it cannot be used:
     ///
-    /// - its folder does not exist, or this process may not read or write the file;
-    /// - the file is already open, in another process or in this one;
-    /// - it is a symbolic link, which is not followed;
-    /// - it is not a file of leases, it is empty or damaged, or it is the database of another program;
-    /// - a newer version of this crate wrote it.
+    /// - Its directory does not exist, or this process may not read or write the file.
+    /// - The file is already open, in this or another process.
+    /// - The path is a symbolic link, which is not followed.
+    /// - The file is not a lease file, is empty or damaged, or is another program's database.
+    /// - A newer version of this crate wrote the file.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         Self::from_file(LeaseFile::open(path.as_ref())?)
     }
@@ -116,7 +118,8 @@ impl EmbeddedLeaseStore {
         Ok(Self { worker: Arc::new(Worker::start(file)?) })
     }
 
-    /// Changes a row for its holder.
+    /// Applies `change` to the row on the worker thread, if `held` still holds the lease. `sync_need` determines when
+    /// the change must be on disk.
     fn write_as_holder(
         &self,
         held: &Held,
@@ -155,7 +158,7 @@ impl LeaseStore for EmbeddedLeaseStore {
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         let sync_need = if renewal.checkpoint.is_some() { SyncNeed::Now } else { SyncNeed::Later };
-        // One host has no load to share, so the file keeps no weights.
+        // Instances on a single host have no load to balance, so the file stores no weights.
         let renewal = renewal.clone().with_weight(None);
         self.write_as_holder(held, sync_need, |row| renewal.apply_to(row))
     }
@@ -185,7 +188,7 @@ impl LeaseStore for EmbeddedLeaseStore {
     }
 }
 
-/// See [`crate::fuzzing`].
+/// Decodes `bytes` as a row, and checks that a valid row survives re-encoding. See [`crate::fuzzing`].
 #[cfg(fuzzing)]
 pub(crate) fn fuzz_row(bytes: &[u8]) {
     let key = LeaseKey::new("consumer", "stream", "shard");

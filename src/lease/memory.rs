@@ -1,4 +1,4 @@
-//! Leases in the memory of this process: the shortest store, and the one that tests use.
+//! An in-memory lease store. It is the shortest implementation of `LeaseStore`, and the store that tests use.
 
 use std::{
     collections::BTreeMap,
@@ -12,14 +12,14 @@ use crate::{
     util::mutex::lock,
 };
 
-/// Leases in the memory of this process. They end with it, so after a restart a consumer begins at the position that
-/// its descriptor names.
+/// A lease store in the memory of this process. The leases are lost when the process exits, so after a restart, a
+/// consumer starts at the position that is configured on its `KinesisStream`.
 ///
-/// For tests, for tools that read a stream once, and for services that keep their positions elsewhere. Clones share one
-/// table, so several brokers of one process can share the shards of a stream.
+/// Use it for tests, for tools that read a stream once, and for services that keep their positions elsewhere. Clones
+/// share one table, so several brokers in one process can share the shards of a stream.
 ///
-/// A store of your own that returns these rows counts as in memory too. If it persists them, return rows that you have
-/// built with [`Lease::new`].
+/// If a custom store returns the rows of this store, the library treats the custom store as in-memory too. If your
+/// store persists the rows, return rows that you have built with [`Lease::new`] instead.
 ///
 /// ```
 /// use kinesis_stream::{LeaseStore, MemoryLeaseStore};
@@ -37,11 +37,12 @@ pub struct MemoryLeaseStore {
 
 type LeaseMap = BTreeMap<LeaseKey, Lease>;
 
-/// Whether a row ends with the process. The row says that, because it passes through any wrapper of the store.
+/// Whether a row is lost when the process exits. The flag is on the row instead of the store, so that it passes through
+/// any wrapper around the store.
 #[derive(Clone, Copy, Debug, Eq)]
 pub(crate) struct InMemory(pub(crate) bool);
 
-/// Rows with the same content are equal, whichever store they come from.
+/// Always equal, so that rows with the same content compare equal whichever store they come from.
 impl PartialEq for InMemory {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -49,13 +50,13 @@ impl PartialEq for InMemory {
 }
 
 impl MemoryLeaseStore {
-    /// An empty table.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Runs one atomic step.
+    /// Returns a future that runs `operation` atomically, with the rows locked.
     fn with_rows<'a, T>(
         &'a self,
         operation: impl FnOnce(&mut LeaseMap) -> Result<T, StoreError> + Send + 'a,
@@ -63,7 +64,8 @@ impl MemoryLeaseStore {
         Box::pin(async move { operation(&mut lock(&self.rows)) })
     }
 
-    /// Sets which instance wants the row and increases the counter, or refuses.
+    /// Sets or clears the hand-over request and increases the counter, if the row matches `seen`. Otherwise returns a
+    /// refusal with the current row.
     fn set_wanted_by<'a>(
         &'a self,
         key: &'a LeaseKey,
@@ -80,7 +82,8 @@ impl MemoryLeaseStore {
         })
     }
 
-    /// Changes a row for its holder and increases the counter, or refuses.
+    /// Applies `change` to the row and increases its counter, if the row still has the owner and epoch of `held`.
+    /// Otherwise returns a refusal with the current row.
     fn write_as_holder<'a>(
         &'a self,
         held: &'a Held,

@@ -1,10 +1,11 @@
-//! The next epoch or counter of a row. They only grow, so a store refuses a write that would pass the largest number.
+//! Increments a row's epoch or counter. These numbers must never decrease, so a write that would exceed the store's
+//! maximum fails.
 
 use std::fmt::Display;
 
 use crate::error::service::{StoreError, StoreErrorKind};
 
-/// The number after this one, at most `most`. The error names the row and the column.
+/// Returns `number + 1`, or an error that names `row` and `column` if the result would exceed `max`.
 pub(super) fn next_count(row: impl Display, column: &str, number: u64, max: u64) -> Result<u64, StoreError> {
     match number.checked_add(1).filter(|next| *next <= max) {
         Some(next) => Ok(next),
@@ -12,7 +13,7 @@ pub(super) fn next_count(row: impl Display, column: &str, number: u64, max: u64)
     }
 }
 
-/// The row cannot be written any more.
+/// Builds the error for a row that cannot be written, because `column` (its epoch or counter) has reached the maximum.
 pub(super) fn overflow_error(row: impl Display, column: &str, number: u64) -> StoreError {
     let message = format!("{row}: {column} is {number}, the largest number, so the row cannot be written");
     StoreError::new(format!("{message}; fix the row")).with_kind(StoreErrorKind::UnreadableRow)

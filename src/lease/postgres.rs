@@ -1,12 +1,13 @@
-//! Leases in a PostgreSQL table, which the instances of a consumer share.
+//! A lease store on a PostgreSQL table, which the instances of a consumer share.
 //!
-//! Read in this order: `table` (the statements) and `row` (the format). Connections are in [`crate::postgres`].
+//! Read in this order: `table` (the statements) and `row` (the row format). Connections are handled in
+//! [`crate::postgres`].
 //!
 //! **Each write is one statement, conditional on epoch and counter.** An abandoned write that arrives after a later
-//! one thus names an old counter, and is refused. The store remembers the counter of each lease that it has written, so
-//! a holder reads its row only after a failure, or after another instance has changed the row.
+//! write therefore has an outdated counter, and is refused. The store caches the counter of each lease that it has
+//! written, so a holder reads its row only after a failure, or after another instance has changed the row.
 //!
-//! **No transaction spans two round trips,** so a process that stalls holds no lock.
+//! **No transaction spans two round trips,** so a stalled process never holds a lock.
 
 use std::{
     collections::HashMap,
@@ -32,13 +33,13 @@ use crate::{
     util::mutex::lock,
 };
 
-/// How often a holder's write is tried on a row whose counter changes: another instance asks for the shard, or an
-/// abandoned write of this holder arrives.
+/// The maximum number of attempts for a holder's write while the row's counter keeps changing. The counter changes when
+/// another instance requests a hand-over, or when an abandoned write by this holder arrives.
 const MAX_WRITE_ATTEMPTS: u32 = 5;
 
-/// Leases in a PostgreSQL table. They outlive the process, and the instances of a consumer share them.
+/// A lease store on a PostgreSQL table. The leases outlive the process, and the instances of a consumer share them.
 ///
-/// Clones share one pool of connections. Behind the cargo feature `postgres`, off by default.
+/// Clones share one connection pool. Requires the cargo feature `postgres`, which is off by default.
 ///
 /// ```no_run
 /// use kinesis_stream::{PostgresLeaseStore, prelude::*};
@@ -55,45 +56,48 @@ const MAX_WRITE_ATTEMPTS: u32 = 5;
 /// # The table
 ///
 /// One table holds the leases of any number of consumers and streams. The role needs `SELECT`, `INSERT`, `UPDATE` and
-/// `DELETE` on it. [`create_if_missing`](Self::create_if_missing) creates it, or you do, with `CREATE TABLE leases`
-/// and:
+/// `DELETE` on the table. Call [`create_if_missing`](Self::create_if_missing), or create the table yourself with
+/// `CREATE TABLE leases` followed by:
 ///
 /// ```sql
 #[doc = include_str!("postgres/columns.sql")]
 /// ```
 ///
-/// `format` is the version of a row. A row of a later version holds back its own shard, and is never written.
+/// `format` is the row's format version. A row with a later version holds back its own shard, and is never written.
 ///
-/// A write must be durable when it is acknowledged, so the store raises `synchronous_commit` from `off` for its own.
-/// After a failover to an asynchronous replica, checkpoints may move back and an epoch may be given out twice.
+/// A write must be durable when it is acknowledged, so if `synchronous_commit` is `off`, the store turns it on for its
+/// own writes. After a failover to an asynchronous replica, checkpoints may move back and an epoch may be issued twice.
 ///
 /// # TLS
 ///
-/// With the cargo feature `postgres-tls`, `sslmode` and `sslrootcert` mean what they mean in libpq. For Amazon RDS, end
-/// the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`. The default, `prefer`, verifies nothing unless
-/// there are root certificates, and also accepts a server without TLS. [`new`](Self::new) lists all modes. Without the
-/// feature and without [`tls`](Self::tls), connections are not encrypted, and a mode that demands TLS fails.
+/// With the cargo feature `postgres-tls`, `sslmode` and `sslrootcert` have the same meaning as in libpq. For Amazon
+/// RDS, end the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`. The default mode, `prefer`, verifies
+/// nothing unless there are root certificates, and also accepts a server without TLS. [`new`](Self::new) lists all
+/// modes. Without the feature and without [`tls`](Self::tls), connections are not encrypted, and a mode that requires
+/// TLS fails.
 ///
 /// # Connections
 ///
-/// Connections open on demand, and again after the server restarted. They hold no state: no prepared statement,
-/// setting, lock or open transaction. So PgBouncer works in transaction mode. RDS Proxy pins them, because each write
-/// calls `set_config`. In statement mode, each write fails with an error that says so. The first write of a store takes
-/// another round trip to find that out.
+/// Connections are opened on demand, and reopened after a server restart. They hold no state: no prepared statement,
+/// setting, lock or open transaction. So PgBouncer works in transaction mode. If PgBouncer is in statement mode, each
+/// write fails with an error that says so. A store's first write takes an extra round trip to detect that mode. RDS
+/// Proxy pins the connections, because each write calls `set_config`.
 ///
-/// If the connection string lists several hosts, the store uses one that accepts writes, and begins with the one that
-/// did so last. `connect_timeout` then limits the whole login on each host.
+/// If the connection string lists several hosts, the store uses a host that accepts writes, and first tries the host
+/// that accepted them last. `connect_timeout` then limits the whole login on each host.
 ///
-/// A write, and a read of all streams of a consumer, are one round trip each. A holder needs up to three after a
-/// failure, or after another instance has asked for the shard. A round trip times out after 10 s, and the wait of a
-/// write for a lock after 2 s. A read that times out or is abandoned is cancelled on the server. PgBouncer may drop
-/// that cancellation: there, set `lock_timeout` for the role, or reads pile up while the whole table is locked.
+/// A write takes one round trip, and so does a read of all streams of a consumer. A holder's write needs up to three
+/// round trips after a failure, or after another instance has requested the shard. A round trip times out after 10 s,
+/// and a write waits at most 2 s for a lock. A read that times out or is abandoned is cancelled on the server.
+/// PgBouncer may drop that cancellation, so set `lock_timeout` for the role if you use PgBouncer. Otherwise reads pile
+/// up while the whole table is locked.
 ///
-/// A write is never cancelled, because it may be waiting for a synchronous standby. While one does, calls fail with an
-/// error that says so. The first call after any failure takes another round trip to find that out.
+/// A write is never cancelled, because it may be waiting for a synchronous standby. While a write is waiting for a
+/// standby, calls fail with an error that says so. The first call after any failure takes an extra round trip to check
+/// for this.
 ///
-/// Errors and `Debug` show no value of the connection string. A message of the server may name the role or the
-/// database.
+/// Errors and `Debug` output contain no values from the connection string. A message from the server may name the role
+/// or the database.
 #[derive(Clone)]
 #[must_use = "a store does nothing until a broker uses it"]
 pub struct PostgresLeaseStore {
@@ -101,24 +105,25 @@ pub struct PostgresLeaseStore {
     last_written: Arc<Mutex<WrittenRows>>,
 }
 
-/// The owner and the state of each row that a take or a renewal has left behind.
+/// The owner, epoch and counter of each row after this store's last take or renewal. They save a read before the
+/// holder's next write.
 type WrittenRows = HashMap<LeaseKey, (Arc<str>, Seen)>;
 
 impl PostgresLeaseStore {
-    /// Leases in this table of this database. This does no I/O.
+    /// Creates a store for `table` in the database at `connection`. This does no I/O.
     ///
-    /// `connection` is a URL such as `postgres://user:password@host/database`, or `key=value` pairs: see [`Config`].
-    /// `table` is `name` or `schema.name`. Both parts are quoted, so case matters.
+    /// `connection` is a URL such as `postgres://user:password@host/database`, or a list of `key=value` pairs (see
+    /// [`Config`]). `table` is `name` or `schema.name`. Both parts are quoted, so they are case-sensitive.
     ///
     /// # Hosts and passwords
     ///
-    /// A connection string leads to the same host, port, user and database as in libpq, or it is refused. For example,
-    /// `host` in the query replaces the host of the URL, and a second `host=` replaces the first. A store or a sink
-    /// warns of that once, when it is made. To use several hosts, list them with commas.
+    /// A connection string either resolves to the same host, port, user and database as in libpq, or is refused. For
+    /// example, `host` in the query replaces the URL's host, and a second `host=` replaces the first. A store or a sink
+    /// warns about such a replacement once, when it is created. To use several hosts, separate them with commas.
     ///
     /// In a password before the host, write `/` as `%2F` and `@` as `%40`. Unlike libpq, the library accepts a `=` in a
-    /// value of the query, a `%` without two digits, and a raw `/` in a password where libpq's reading has no valid
-    /// port:
+    /// query value, a `%` that is not followed by two digits, and a raw `/` in a password if libpq's interpretation
+    /// would have no valid port:
     ///
     /// | after `postgres://` | is read as |
     /// |---|---|
@@ -127,13 +132,13 @@ impl PostgresLeaseStore {
     /// | `app:/cd@localhost/quakes` | the host `app` with the default port, as in libpq |
     /// | `app:ab/cd@localhost/quakes?port=6432` | the host `app` with the port 6432, as in libpq |
     ///
-    /// In the last three, the end of the password becomes the name of the database. So if that name has a raw `@`, the
-    /// error of a login leaves out the server's message, and says how to encode the password.
+    /// In the last three cases, the end of the password becomes the database name. So if that name contains a raw `@`,
+    /// a login error omits the server's message, and explains how to encode the password.
     ///
     /// # TLS options
     ///
-    /// With the cargo feature `postgres-tls`, `sslmode` has these values. To verify *the authority* is to check that
-    /// the server's certificate is signed by one of your root certificates, or *roots*.
+    /// With the cargo feature `postgres-tls`, `sslmode` has the following values. To verify *the authority* means to
+    /// check that the server's certificate is signed by one of your root certificates (*roots*).
     ///
     /// | `sslmode` | encrypts | verifies |
     /// |---|---|---|
@@ -144,39 +149,40 @@ impl PostgresLeaseStore {
     /// | `verify-ca` | always | the authority |
     /// | `verify-full` | always | the authority and the host name |
     ///
-    /// `sslrootcert` names the roots. It is either the path of a PEM file, or `system` for those of the operating
-    /// system, which implies `verify-full`. The default is `~/.postgresql/root.crt`, if that file exists. The file is
-    /// read again for each new connection, and so is `~/.postgresql/root.crl`, which revokes certificates. A Unix
-    /// socket uses no TLS, in any mode.
+    /// `sslrootcert` selects the roots. It is either the path of a PEM file, or `system` for the operating system's
+    /// roots, which implies `verify-full`. The default is `~/.postgresql/root.crt`, if that file exists. The file is
+    /// read again for each new connection, and so is the revocation list `~/.postgresql/root.crl`. A Unix socket never
+    /// uses TLS, in any mode.
     ///
     /// The library differs from libpq in these ways:
     ///
     /// - If `sslrootcert` names a file that does not exist, that is an error in every mode.
-    /// - These certificates are refused, with an error that names the reason:
-    ///   - one of X.509 version 1, if there are roots or the server has only TLS 1.2;
-    ///   - a signed one that is marked as an authority (`CA:TRUE`);
-    ///   - under `verify-full`, one that has a wildcard only in its common name, or an IP address there beside other
-    ///     names.
-    /// - TLS needs a host that is a DNS name or an IP address. In place of `project:instance` for Cloud SQL, give the
-    ///   address, with `verify-ca`.
-    /// - `root.crl` refuses only the certificates that it lists. It may be expired, and need not cover every authority.
+    /// - These certificates are refused, with an error that gives the reason:
+    ///   - an X.509 version 1 certificate, if there are roots or the server supports only TLS 1.2;
+    ///   - a signed certificate that is marked as an authority (`CA:TRUE`);
+    ///   - under `verify-full`, a certificate that has a wildcard only in its common name, or that has an IP address in
+    ///     its common name in addition to other names.
+    /// - TLS needs a host that is a DNS name or an IP address. For Cloud SQL, pass the address instead of
+    ///   `project:instance`, and use `verify-ca`.
+    /// - `root.crl` rejects only the certificates that it lists. The list may be expired, and does not have to cover
+    ///   every authority.
     /// - Environment variables such as `PGSSLMODE` are not read.
     /// - An unsupported option, such as `sslcert`, causes an error that names the option.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an option that is not
-    /// supported, or a part of the table's name is not 1 to 63 bytes long.
+    /// Returns [`KinesisError::Invalid`] if the connection string is malformed, names no host or has an unsupported
+    /// option, or if a part of the table name is not 1 to 63 bytes long.
     pub fn new(connection: &str, table: &str) -> Result<Self, KinesisError> {
         Self::from_address(Address::parse(connection)?, table)
     }
 
-    /// Makes a store as [`new`](Self::new) does, with this configuration. If it sets no `connect_timeout`, that is 2 s
-    /// for each host.
+    /// Like [`new`](Self::new), but takes a [`Config`] instead of a connection string. If `config` sets no
+    /// `connect_timeout`, the store uses 2 s for each host.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
+    /// Returns [`KinesisError::Invalid`] if `config` names no host, or if the table name is invalid (see `new`).
     pub fn from_config(config: Config, table: &str) -> Result<Self, KinesisError> {
         Self::from_address(config.into(), table)
     }
@@ -185,18 +191,24 @@ impl PostgresLeaseStore {
         Ok(Self { table: SqlTable::new(address, table)?, last_written: Arc::default() })
     }
 
-    /// Creates the table at the first call if it is missing. Several instances may do so at once. The schema must
-    /// exist, and the role needs `CREATE` on it. A table that existed and is missing later is not created again.
+    /// Makes the store create the table at its first call if the table is missing. Several instances may do so
+    /// concurrently.
+    ///
+    /// The schema must exist, and the role needs `CREATE` on it. If the table existed and goes missing later, it is not
+    /// created again.
     pub fn create_if_missing(mut self) -> Self {
         self.table.0.create_if_missing = true;
         self
     }
 
-    /// Replaces the built-in TLS by this connector, such as that of `tokio-postgres-rustls` or `postgres-native-tls`.
-    /// Use it for a client certificate. The connector alone decides which servers it trusts, so each call fails if the
-    /// connection string has `sslrootcert`, `verify-ca` or `verify-full`.
+    /// Replaces the built-in TLS with `connector`, for example from `tokio-postgres-rustls` or `postgres-native-tls`.
+    /// Use this to present a client certificate.
     ///
-    /// Add `sslmode=require` to the connection string: the default, `prefer`, also accepts a server without TLS.
+    /// The connector alone decides which servers it trusts, so every call fails if the connection string contains
+    /// `sslrootcert`, `verify-ca` or `verify-full`.
+    ///
+    /// Add `sslmode=require` to the connection string, because the default, `prefer`, also accepts a server without
+    /// TLS.
     pub fn tls<T>(mut self, connector: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -208,8 +220,8 @@ impl PostgresLeaseStore {
         self
     }
 
-    /// Verifies the certificate of the server in every mode, against the roots of the system unless `sslrootcert` names
-    /// others. The command-line tool needs this; a program sets `sslmode=verify-full`.
+    /// Verifies the server's certificate in every mode, against the system's roots unless `sslrootcert` names other
+    /// roots. This exists for the command-line tool. Applications should set `sslmode=verify-full` instead.
     #[cfg(feature = "postgres-tls")]
     #[doc(hidden)]
     pub fn always_verify(mut self) -> Self {
@@ -217,8 +229,8 @@ impl PostgresLeaseStore {
         self
     }
 
-    /// Asks this function for the password of each new connection, in place of that in the connection string. Use it
-    /// for a password that rotates, or for an IAM token of Amazon RDS, which lasts 15 minutes.
+    /// Calls `password` to get the password for each new connection, instead of using the password in the connection
+    /// string. Use this for a rotating password, or for an Amazon RDS IAM token, which is valid for 15 minutes.
     ///
     /// ```
     /// use kinesis_stream::PostgresLeaseStore;
@@ -230,8 +242,8 @@ impl PostgresLeaseStore {
     /// # Ok::<(), kinesis_stream::KinesisError>(())
     /// ```
     ///
-    /// If the function fails or takes 10 s, the call fails with [`Credentials`](crate::StoreErrorKind::Credentials) and
-    /// is retried. Open connections are not affected.
+    /// If the function fails or does not finish within 10 s, the store call fails with
+    /// [`Credentials`](crate::StoreErrorKind::Credentials) and is retried. Open connections are not affected.
     pub fn password<F, Fut, P, E>(mut self, password: F) -> Self
     where
         F: Fn() -> Fut + Send + Sync + 'static,
@@ -243,22 +255,24 @@ impl PostgresLeaseStore {
         self
     }
 
-    /// The most connections of this store and its clones; 4 by default. Each shard has one write under way at most.
-    /// If a call times out while it waits for a connection, its error names this setting.
+    /// Sets the maximum number of connections that this store and its clones use. The default is 4.
+    ///
+    /// Each shard has at most one write in flight. If a call times out while it waits for a connection, its error names
+    /// this setting.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
+    /// Returns [`KinesisError::Invalid`] if the number is not between 1 and 1,000.
     pub fn max_connections(mut self, most: usize) -> Result<Self, KinesisError> {
         self.table.0.pool = self.table.0.pool.with_size(most)?;
         Ok(self)
     }
 
-    /// Each pair of consumer and stream that has a row in the table, sorted.
+    /// Returns every pair of consumer and stream that has a row in the table, in sorted order.
     ///
     /// # Errors
     ///
-    /// The table cannot be read.
+    /// Returns an error if the table cannot be read.
     ///
     /// # Cancel safety
     ///
@@ -267,7 +281,11 @@ impl PostgresLeaseStore {
         self.table.consumers().await
     }
 
-    /// A write of the holder.
+    /// Applies `change` to the row, if `held` still holds the lease.
+    ///
+    /// The write is also conditional on the counter from this store's last write. The cached counter is removed first,
+    /// so that the row is read again after a failed or abandoned write. If only the counter differs, the write is
+    /// retried with the current counter, for up to [`MAX_WRITE_ATTEMPTS`] attempts in total.
     async fn write_as_holder(&self, held: &Held, change: RowChange<'_>) -> Result<Write, StoreError> {
         let seen_if_held = |row: Option<Lease>| match row {
             Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => Ok(row.seen()),

@@ -1,25 +1,26 @@
-//! The text that a row keeps beside its checkpoint. It has these parts, separated by `; `:
+//! Encodes and parses the text that a lease row stores next to its checkpoint. The text has these parts, separated by
+//! `; `:
 //!
-//! | part | says |
+//! | part | meaning |
 //! |---|---|
-//! | `quiet/1 EPOCH MILLISECONDS CHECKPOINT` | No record followed the checkpoint until then (R14). |
-//! | `sink/1 EPOCH.DELIVERY` | A sink at this position lacks nothing up to that checkpoint. |
+//! | `quiet/1 EPOCH MILLISECONDS CHECKPOINT` | No record arrived between the checkpoint and this time (R14). |
+//! | `sink/1 EPOCH.DELIVERY` | A sink at this position has all data up to the checkpoint in `quiet/1`. |
 //! | `move/1 EPOCH.DELIVERY CHECKPOINT` | A sink with an earlier position resumes at this checkpoint (Z1). |
-//! | `front/1 EPOCH.DELIVERY CHECKPOINT` | As `sink/1`, without a quiet stretch. The checkpoint may be `SHARD_END`. |
-//! | `began/1 MILLISECONDS` | A sink without a position, or a shard without a row (R5), begins at this time. |
-//! | `tentative/1 CHECKPOINT` | That checkpoint holds only if the sink does not know the shard. |
+//! | `front/1 EPOCH.DELIVERY CHECKPOINT` | Like `sink/1`, but without `quiet/1`. The checkpoint may be `SHARD_END`. |
+//! | `began/1 MILLISECONDS` | A sink without a position, or a shard without a row (R5), starts at this time. |
+//! | `tentative/1 CHECKPOINT` | This checkpoint applies only if the shard is unknown to the sink. |
 //!
-//! The parts share one text, so that no store needs another column and 0.1.2 still reads the row. A release ignores a
-//! text with a part that it does not know. So the last three, which 0.1.3 lacks, never stand beside a move of an open
-//! shard.
+//! The parts share one text so that no store needs another column, and so that version 0.1.2 can still read the row.
+//! Every version ignores the whole text if it contains an unknown part. Version 0.1.3 does not support the last three
+//! parts, so they are never written together with `move/1` for an open shard.
 //!
-//! The text may begin with a second front, `front/1 0.0 CHECKPOINT`: see [`Marks::empty_sink_checkpoint`]. For 0.1.4 and 0.1.5,
-//! the `front/1` or `sink/1` that follows replaces it.
+//! The text may start with an additional `front/1 0.0 CHECKPOINT` (see [`Marks::empty_sink_checkpoint`]). In versions
+//! 0.1.4 and 0.1.5, the `front/1` or `sink/1` that follows overrides that part.
 //!
-//! A quiet mark with the epoch 0 may precede all: see [`Marks::stopped_at`]. No lease has that epoch, so releases up to
-//! 0.1.7 ignore that part alone.
+//! A `quiet/1` with the epoch 0 may precede all other parts (see [`Marks::stopped_at`]). No lease has that epoch, so
+//! versions up to 0.1.7 ignore just that part.
 //!
-//! Under `remember_acks`, the mark `acks/1` of `state/progress/ack_mark.rs` may take the place of the whole text.
+//! With `remember_acks`, the mark `acks/1` from `state/progress/ack_mark.rs` may replace the whole text.
 
 use std::fmt;
 
@@ -40,19 +41,22 @@ const BEGAN: &str = "began/1";
 const TENTATIVE: &str = "tentative/1";
 const SEPARATOR: &str = "; ";
 
-/// A store may rely on a text having fewer bytes than this.
+/// The exclusive upper limit on the text's length in bytes. Stores may rely on this limit.
 const TEXT_BYTES_LIMIT: usize = 256;
 
-/// The text without parts. A renewal cannot remove a mark, only replace it.
+/// The text to store if there are no parts. A placeholder is needed because a renewal can replace a mark but cannot
+/// remove it.
 const NO_MARKS: &str = "none";
 
-/// Says that no record followed the checkpoint of a row until some time, so that the next reader of an idle shard need
-/// not walk the empty stretch again. Under [`resume_from`](crate::KinesisStream::resume_from) it also records what the
-/// sink cannot know, such as a seek or a reset. Under [`remember_acks`](crate::KinesisStream::remember_acks) it lists
-/// the settled records after the checkpoint.
+/// A text that a lease row stores next to its checkpoint, mainly to record that a shard is idle.
 ///
-/// A store keeps its text: see [`LeaseStore::renew_with`](crate::LeaseStore::renew_with). The text names the epochs
-/// and the checkpoint for which it counts, so a store never has to remove it.
+/// The mark says that no record arrived between the checkpoint and a given time, so the next reader of an idle shard
+/// does not have to read through the idle period again. With [`resume_from`](crate::KinesisStream::resume_from), it
+/// also records information that the sink does not have, such as a seek or a reset. With
+/// [`remember_acks`](crate::KinesisStream::remember_acks), it lists the settled records after the checkpoint.
+///
+/// A store keeps the mark's text (see [`LeaseStore::renew_with`](crate::LeaseStore::renew_with)). The text names the
+/// epochs and the checkpoint for which it is valid, so a store never has to remove it.
 ///
 /// ```
 /// use kinesis_stream::{Lease, LeaseKey, QuietMark, Seen};
@@ -66,7 +70,11 @@ const NO_MARKS: &str = "none";
 pub struct QuietMark(Box<str>);
 
 impl QuietMark {
-    /// The marks of a row with this epoch and this checkpoint.
+    /// Encodes `marks` for a row with the given `epoch` and `checkpoint`.
+    ///
+    /// While an open shard has a reposition mark, the parts that version 0.1.3 does not support are omitted, because
+    /// that version would ignore the whole text. `marks.stopped_at` is omitted if the text would otherwise be too long
+    /// for [`TEXT_BYTES_LIMIT`].
     pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
         let (quiet, settled) = (marks.quiet_until.zip(checkpoint), marks.settled_stamp.zip(checkpoint));
         let allows_newer_parts = marks.reposition.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
@@ -94,16 +102,18 @@ impl QuietMark {
         Self(if text.is_empty() { NO_MARKS.into() } else { text.into() })
     }
 
-    /// The text to store: a single line of less than 256 bytes for the sequence numbers of Kinesis. Under
-    /// [`remember_acks`](crate::KinesisStream::remember_acks) it has up to 400 bytes, and up to 3,400 in the last write
-    /// before a release. A store that truncates such a text causes repeats, and one that refuses it fails the write.
+    /// Returns the text to store, which is a single line of less than 256 bytes for Kinesis sequence numbers.
+    ///
+    /// With [`remember_acks`](crate::KinesisStream::remember_acks), the text has up to 400 bytes, and up to 3,400 bytes
+    /// in the last write before a release. If a store truncates such a text, records are repeated. If it refuses the
+    /// text, the write fails.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// Any text is accepted. One that this version does not understand has no effect.
+/// Accepts any text. A text that this version cannot parse has no effect.
 impl From<&str> for QuietMark {
     fn from(text: &str) -> Self {
         Self(text.into())
@@ -116,12 +126,15 @@ impl fmt::Display for QuietMark {
     }
 }
 
-/// What the mark of a row says. A quiet stretch counts only if it was written with the row's epoch and checkpoint.
+/// Returns the marks stored in `row`, or empty marks if the row has no text that can be parsed. `quiet_until` is set
+/// only if it was written with the row's current epoch and checkpoint.
 pub(crate) fn marks(row: &Lease) -> Marks {
     row.quiet.as_ref().and_then(|mark| parse(&mark.0, row)).unwrap_or_default()
 }
 
-/// None if a part is unknown, because it may qualify the others.
+/// Parses the mark `text` of `row`, and skips the parts that were written for another epoch or checkpoint.
+///
+/// Returns `None` if a part is malformed or unknown, because an unknown part may change the meaning of the other parts.
 fn parse(text: &str, row: &Lease) -> Option<Marks> {
     let mut marks = Marks::default();
     let is_row_checkpoint = |checkpoint: &str| row.checkpoint.as_ref().is_some_and(|own| own.to_string() == checkpoint);
@@ -159,7 +172,8 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
             _ => return None,
         }
     }
-    // Without a later front that counts, another program may have moved the checkpoint since.
+    // Keep `empty_sink_checkpoint` only if a later `front/1` or `sink/1` is valid for the row. Otherwise another
+    // program may have moved the checkpoint since the mark was written.
     marks.empty_sink_checkpoint.take_if(|_| marks.settled_stamp <= Some(PositionOrder::NONE));
     Some(marks)
 }

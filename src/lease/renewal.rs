@@ -1,4 +1,4 @@
-//! What a renewal can carry.
+//! The data that a lease renewal can store.
 
 use super::{Held, Lease, QuietMark};
 use crate::{
@@ -9,7 +9,8 @@ use crate::{
     types::sink_position::PositionOrder,
 };
 
-/// What [`LeaseStore::renew_with`](crate::LeaseStore::renew_with) stores. A part that is `None` stays as it is.
+/// The data that [`LeaseStore::renew_with`](crate::LeaseStore::renew_with) stores. A field that is `None` leaves the
+/// stored value unchanged.
 ///
 /// ```
 /// use kinesis_stream::{Checkpoint, Renewal};
@@ -20,7 +21,7 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Renewal {
-    /// Stored as by [`LeaseStore::checkpoint`](crate::LeaseStore::checkpoint).
+    /// The new checkpoint, stored in the same way as by [`LeaseStore::checkpoint`](crate::LeaseStore::checkpoint).
     pub checkpoint: Option<Checkpoint>,
     /// Stored as [`Lease::quiet`]. Other writes should keep the mark.
     pub quiet: Option<QuietMark>,
@@ -29,8 +30,11 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// What a tool stores that has taken a lease only to reposition its consumer to this checkpoint. Unlike a plain
-    /// checkpoint, it outranks the older positions of a sink under [`resume_from`](crate::KinesisStream::resume_from).
+    /// Creates a renewal that repositions the consumer to `checkpoint`, for a tool that has taken the lease only for
+    /// that purpose.
+    ///
+    /// Unlike a plain checkpoint, this renewal takes precedence over a sink's older positions under
+    /// [`resume_from`](crate::KinesisStream::resume_from).
     ///
     /// ```
     /// use kinesis_stream::{Checkpoint, Held, LeaseStore, Renewal, StoreError, Write};
@@ -65,17 +69,17 @@ impl Renewal {
         Self { weight, ..self }
     }
 
-    /// The renewal that only stores this checkpoint.
+    /// Creates a renewal that stores only `checkpoint`.
     pub(super) fn from_checkpoint(checkpoint: &Checkpoint) -> Self {
         Self::default().with_checkpoint(Some(checkpoint.clone()))
     }
 
-    /// Whether it stores the end of the shard, which also clears [`Lease::wanted_by`].
+    /// Returns whether the renewal stores the end of the shard, which also clears [`Lease::wanted_by`].
     pub(super) fn ends_shard(&self) -> bool {
         self.checkpoint == Some(Checkpoint::ShardEnd)
     }
 
-    /// Changes all but the counter.
+    /// Applies the renewal to `row`. The caller is responsible for increasing the counter.
     pub(super) fn apply_to(self, row: &mut Lease) {
         if self.ends_shard() {
             row.wanted_by = None;

@@ -1,13 +1,17 @@
-//! Whether two creation times are those of one stream (H7).
+//! Compares the creation times of streams, to detect a stream that was recreated under the same name (H7).
 
-/// How far apart two creation times of one stream may be if one of them is in whole seconds, cut or rounded.
+/// The tolerance if either creation time is in whole seconds, and so may have been truncated or rounded.
 const COARSE_TOLERANCE_MILLIS: u64 = 2_000;
 
-/// How far apart two creation times in milliseconds may be, which travel as floating-point numbers.
+/// The tolerance if both creation times have millisecond precision. It is needed because the times are transmitted as
+/// floating-point numbers.
 const FINE_TOLERANCE_MILLIS: u64 = 1;
 
-/// Whether these are creation times of one stream: servers and their versions tell it in seconds or in milliseconds. An
-/// unknown one says nothing.
+/// Returns whether two creation times, in Unix milliseconds, belong to the same stream. Returns `true` if either time
+/// is unknown.
+///
+/// The comparison has a tolerance, because servers report the time in seconds or in milliseconds, depending on the
+/// server and its version.
 pub(crate) fn is_same_stream(one: Option<i64>, other: Option<i64>) -> bool {
     let Some((one, other)) = one.zip(other) else { return true };
     let in_seconds = one % 1_000 == 0 || other % 1_000 == 0;

@@ -1,4 +1,4 @@
-//! Promises of [`LeaseStore::ask`].
+//! Contract tests for [`LeaseStore::ask`].
 
 use super::row::{OWNER_ONE, OWNER_TWO, TestRow, after};
 use crate::{
@@ -37,7 +37,7 @@ pub(super) async fn an_ask_can_be_withdrawn(store: &dyn LeaseStore) {
     let marked = row.lease().await;
     let withdrawn = row.withdraw_ask(marked.seen()).await;
     if withdrawn == Write::Refused(None) {
-        // The store leaves it out.
+        // `withdraw_ask` is optional, and this store uses the default implementation.
         assert_eq!(row.lease().await, marked, "a refused write changes nothing");
         return;
     }

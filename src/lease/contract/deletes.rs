@@ -1,4 +1,4 @@
-//! Promises of [`LeaseStore::delete`].
+//! Contract tests for [`LeaseStore::delete`].
 
 use super::row::{OWNER_ONE, OWNER_TWO, TestRow, after, first_lease};
 use crate::lease::{LeaseStore, Seen, Write};

@@ -1,4 +1,4 @@
-//! A store that loses a response, and the promise that a retry is then harmless.
+//! A store wrapper that loses a response, and the contract test that a retry is then harmless.
 
 use std::sync::{
     Arc,
@@ -12,8 +12,8 @@ use crate::{
     position::Checkpoint,
 };
 
-/// A store that returns an error for one write although it applied it, as when a connection breaks after the request.
-/// Use it to test code that retries writes.
+/// A store wrapper that applies one write but returns an error for it, as when a connection breaks after the request
+/// was sent. Use it to test code that retries writes.
 #[derive(Debug)]
 pub struct LostAnswer {
     store: Arc<dyn LeaseStore>,
@@ -22,11 +22,13 @@ pub struct LostAnswer {
 }
 
 impl LostAnswer {
-    /// Wraps this store, and loses the response of the `lost`-th write. The first write is 1.
+    /// Wraps `store`, and loses the response to write number `lost`. Writes are numbered from 1.
     pub fn new(store: Arc<dyn LeaseStore>, lost: usize) -> Self {
         Self { store, writes: AtomicUsize::new(0), lost_write_number: lost }
     }
 
+    /// Runs `write` on the inner store and counts it. If it is the write whose response is to be lost, returns an error
+    /// instead of the response.
     fn forward_write<'a, T: Send + 'a>(&'a self, write: StoreFuture<'a, T>) -> StoreFuture<'a, T> {
         Box::pin(async move {
             let response = write.await?;
@@ -68,7 +70,8 @@ impl LeaseStore for LostAnswer {
     }
 }
 
-/// Runs the life of a lease once for each write whose response can be lost. It always ends in the same row.
+/// Takes, checkpoints, renews and releases a lease five times, losing the response to a different write each time.
+/// After the retry, the final row must always be the same, apart from its counter.
 pub(super) async fn a_write_can_be_retried_after_its_response_was_lost(store: &Arc<dyn LeaseStore>) {
     for lost in 1..=5 {
         let flaky = LostAnswer::new(Arc::clone(store), lost);
@@ -98,6 +101,7 @@ pub(super) async fn a_write_can_be_retried_after_its_response_was_lost(store: &A
     }
 }
 
+/// Runs `call`, and retries it once if it fails. Panics if the retry fails too.
 async fn retry_once<'a, T>(call: impl Fn() -> StoreFuture<'a, T> + Send) -> T
 where
     T: Send + 'a,

@@ -1,4 +1,4 @@
-//! One row under test, and the values that the promises use.
+//! The row under test, and the fixtures that the contract tests share.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,26 +8,28 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 
-/// The owners that meet on a row.
+/// The first of two owners that compete for a row.
 pub(super) const OWNER_ONE: &str = "instance-1";
 pub(super) const OWNER_TWO: &str = "instance-2";
 
 const STREAM: &str = "orders";
 const SHARD: &str = "shardId-000000000002";
 
-/// The row that one promise uses. It is absent at first.
+/// The row that one contract test uses. It does not exist at first.
 pub(super) struct TestRow<'a> {
     pub(super) store: &'a dyn LeaseStore,
     pub(super) key: LeaseKey,
 }
 
 impl<'a> TestRow<'a> {
+    /// Creates a handle to a row whose consumer name contains `promise`, the test's label, so that tests never share a
+    /// row.
     pub(super) fn new(store: &'a dyn LeaseStore, promise: &str) -> Self {
         let consumer = format!("contract: {promise}").into();
         Self { store, key: LeaseKey { consumer, stream: STREAM.into(), shard: SHARD.into() } }
     }
 
-    /// The row as `leases` shows it.
+    /// Reads the row through `LeaseStore::leases`. Returns `None` if the row does not exist.
     pub(super) async fn read(&self) -> Option<Lease> {
         let mut rows = self.store.leases(&self.key.consumer, &self.key.stream).await.expect("the leases are read");
         rows.retain(|row| row.key == self.key);
@@ -35,7 +37,7 @@ impl<'a> TestRow<'a> {
         rows.pop()
     }
 
-    /// The row, which must exist.
+    /// Reads the row, and panics if it does not exist.
     pub(super) async fn lease(&self) -> Lease {
         self.read().await.expect("there is a row")
     }
@@ -48,7 +50,7 @@ impl<'a> TestRow<'a> {
         self.store.take(&take(&self.key, owner, seen)).await.expect("the take returns no error")
     }
 
-    /// Makes this owner the holder, whatever the state of the row.
+    /// Takes the lease for `owner`, whatever the current state of the row.
     pub(super) async fn acquire(&self, owner: &str) -> Held {
         match self.take(owner, self.seen().await).await {
             Write::Applied(lease) => self.held(owner, lease.epoch),
@@ -84,7 +86,8 @@ impl<'a> TestRow<'a> {
         self.store.delete(&self.key, seen).await.expect("the delete returns no error")
     }
 
-    /// A renewal, a checkpoint and a release under this owner and epoch are refused, show the row and do not change it.
+    /// Asserts that a renewal, a checkpoint and a release with the owner and epoch of `held` are all refused, return
+    /// the current row, and leave it unchanged.
     pub(super) async fn assert_writes_refused(&self, held: &Held) {
         let before = self.read().await;
         assert_eq!(self.renew(held).await, Write::Refused(before.clone()), "renew as {held:?}");
@@ -98,6 +101,7 @@ impl<'a> TestRow<'a> {
     }
 }
 
+/// Builds a take with the suite's fixed time to live, parents and stream creation time.
 pub(super) fn take(key: &LeaseKey, owner: &str, seen: Option<Seen>) -> Take {
     Take {
         key: key.clone(),
@@ -113,7 +117,7 @@ pub(super) fn take(key: &LeaseKey, owner: &str, seen: Option<Seen>) -> Take {
     }
 }
 
-/// The row after its first take.
+/// Returns the row that is expected after the first take by `owner`.
 pub(super) fn first_lease(key: &LeaseKey, owner: &str) -> Lease {
     Lease {
         key: key.clone(),
@@ -132,11 +136,12 @@ pub(super) fn first_lease(key: &LeaseKey, owner: &str) -> Lease {
     }
 }
 
+/// Returns the checkpoint after the sequence number `number`, with the sub-sequence number 0.
 pub(super) fn after(number: &str) -> Checkpoint {
     user_record(number, 0)
 }
 
-/// The checkpoint after one user record of a Kinesis record.
+/// Returns the checkpoint after user record `sub` within the Kinesis record that has the sequence number `number`.
 pub(super) fn user_record(number: &str, sub: u64) -> Checkpoint {
     Checkpoint::After(ExtendedSequenceNumber::new(number, sub))
 }

@@ -1,4 +1,4 @@
-//! Promises of [`LeaseStore::take`].
+//! Contract tests for [`LeaseStore::take`].
 
 use std::sync::Arc;
 
@@ -53,11 +53,11 @@ pub(super) async fn a_take_stores_the_time_of_latest_in_a_row_without_a_checkpoi
     assert!(matches!(store.take(&new).await, Ok(Write::Applied(Lease { checkpoint, .. })) if checkpoint == since(5)));
     assert_eq!(row.lease().await.checkpoint, since(5));
 
-    // The next take keeps it.
+    // The next take keeps the stored time.
     row.acquire(OWNER_TWO).await;
     assert_eq!(row.lease().await.checkpoint, since(5));
 
-    // A row of another stream gets the new time, and a row without a checkpoint gets its first.
+    // A take that discards the checkpoint stores the new time, and so does a take of a row without a checkpoint.
     let before = row.lease().await;
     let anew = Take { forget_checkpoint: true, since: Some(6), ..take(&row.key, OWNER_ONE, Some(before.seen())) };
     assert!(matches!(store.take(&anew).await, Ok(Write::Applied(Lease { checkpoint, .. })) if checkpoint == since(6)));
@@ -125,7 +125,7 @@ async fn a_take_exceeds_epoch_above(store: &dyn LeaseStore) {
     }
 }
 
-/// On an absent row, on a held one (its owner seems dead), and on a free one.
+/// Races takes on an absent row, on a held row (as when its owner appears dead), and on a free row.
 pub(super) async fn one_of_a_hundred_concurrent_takes_is_applied(store: &Arc<dyn LeaseStore>) {
     let row = TestRow::new(&**store, "the race");
     let winner = race_takes(store, &row).await;
@@ -138,6 +138,8 @@ pub(super) async fn one_of_a_hundred_concurrent_takes_is_applied(store: &Arc<dyn
     race_takes(store, &row).await;
 }
 
+/// Runs a hundred concurrent takes that all expect the current state of `row`. Asserts that exactly one take is applied
+/// and that all refusals contain the winner's row, and returns that row.
 async fn race_takes(store: &Arc<dyn LeaseStore>, row: &TestRow<'_>) -> Lease {
     let before = row.read().await;
     let seen = before.as_ref().map(Lease::seen);

@@ -1,4 +1,4 @@
-//! Promises of [`LeaseStore::leases`].
+//! Contract tests for [`LeaseStore::leases`].
 
 use super::row::{OWNER_ONE, take};
 use crate::{
@@ -6,7 +6,8 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Names that a store confuses if it joins them with a separator, matches prefixes or folds case.
+/// Pairs of consumer and stream names that a store confuses if it joins them with a separator, matches by prefix or
+/// ignores case.
 const CONFUSABLE_NAMES: [(&str, &str); 12] = [
     ("contract-a", "b"),
     ("contract-a", "b-c"),
@@ -42,7 +43,7 @@ pub(super) async fn leases_are_the_rows_of_one_consumer_and_stream(store: &dyn L
     }
 }
 
-/// More than a megabyte of rows, so that a store which reads in pages has to read several.
+/// Writes more than a megabyte of rows, so that a store with paginated reads has to read several pages.
 pub(super) async fn leases_are_all_rows_however_many(store: &dyn LeaseStore) {
     let consumer = "contract-of-many";
     let parents: Vec<ShardId> = (0..10).map(|parent| format!("{parent:0128}").into()).collect();

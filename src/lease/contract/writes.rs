@@ -1,4 +1,5 @@
-//! Promises of the holder's writes: [`LeaseStore::renew`], [`LeaseStore::checkpoint`], [`LeaseStore::release`].
+//! Contract tests for the holder's writes: [`LeaseStore::renew`], [`LeaseStore::checkpoint`] and
+//! [`LeaseStore::release`].
 
 use super::row::{OWNER_ONE, OWNER_TWO, TestRow, after, user_record};
 use crate::{
@@ -105,7 +106,8 @@ async fn a_checkpoint_survives_renewals_release_and_take(store: &dyn LeaseStore)
     }
 }
 
-/// Only the library knows the order of a shard; a seek moves the checkpoint back, also from the end of a shard.
+/// Checks that the store does not compare checkpoints. Only the library can order the positions in a shard, and a seek
+/// moves the checkpoint back, even from the end of the shard.
 async fn a_checkpoint_is_replaced_whatever_it_was(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a replaced checkpoint");
     let held = row.acquire(OWNER_ONE).await;
@@ -136,7 +138,8 @@ async fn a_release_frees_the_row_and_keeps_everything_else(store: &dyn LeaseStor
     assert_eq!(row.lease().await, Lease { owner: None, counter: before.counter + 1, ..before });
 }
 
-/// The holder stalls, another one takes over and continues, and only then the writes of the old holder arrive.
+/// Simulates a holder that stalls, and whose writes arrive only after another instance has taken over and made
+/// progress.
 async fn a_fenced_owner_changes_nothing(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a fenced owner");
     let fenced = row.acquire(OWNER_ONE).await;
@@ -164,7 +167,8 @@ async fn a_write_to_an_absent_row_is_refused_and_makes_none(store: &dyn LeaseSto
     row.assert_writes_refused(&row.held(OWNER_ONE, 1)).await;
 }
 
-/// Also the same write: a release that is retried after its response was lost finds the row free and keeps it free.
+/// Also covers a repeated release: if a release is retried after its response was lost, the row is already free and
+/// stays free.
 async fn a_late_write_after_the_release_is_refused(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a late write");
     let held = row.acquire(OWNER_ONE).await;
@@ -173,7 +177,8 @@ async fn a_late_write_after_the_release_is_refused(store: &dyn LeaseStore) {
     assert_eq!(row.lease().await.owner, None);
 }
 
-/// The longest sequence number that Kinesis allows, with zeros in front: it is text, not a number.
+/// Returns a sequence number of the maximum length that Kinesis allows. Its leading zeros check that the store treats
+/// it as text and not as a number.
 fn longest_sequence_number() -> String {
     format!("{:0>128}", "49590338271490256608559692538361571095921575989136588898")
 }

@@ -1,4 +1,6 @@
-//! The names of a row's attributes: those of the Kinesis Client Library (KCL), and those of this library.
+//! The attribute names of a lease row, from the Kinesis Client Library (KCL) and from this library.
+//!
+//! Each constant's doc gives the DynamoDB type: S (string), N (number), SS (string set) or BOOL.
 
 use std::collections::HashMap;
 
@@ -7,62 +9,65 @@ use aws_sdk_dynamodb::types::AttributeValue;
 /// A row as DynamoDB stores it.
 pub(super) type AttributeMap = HashMap<String, AttributeValue>;
 
-/// The largest epoch and counter. The KCL reads them as 64-bit numbers with a sign, and every write adds one.
+/// The maximum epoch and counter. The KCL reads these numbers as signed 64-bit integers, and every write adds one.
 pub(super) const MAX_COUNT: u64 = i64::MAX as u64 - 1;
 
-/// S, the hash key.
+/// The hash key (S).
 pub(super) const KEY: &str = "leaseKey";
-/// S; absent while the row is free.
+/// The lease's owner (S). Absent while the lease is free.
 pub(super) const OWNER: &str = "leaseOwner";
-/// N
+/// The write counter (N).
 pub(super) const COUNTER: &str = "leaseCounter";
-/// S: a sequence number, or a word of the KCL such as `TRIM_HORIZON`.
+/// The checkpoint (S): a sequence number, or a KCL sentinel such as `TRIM_HORIZON`.
 pub(super) const CHECKPOINT: &str = "checkpoint";
-/// N: the place inside an aggregated record.
+/// The checkpoint's position inside an aggregated record (N).
 pub(super) const SUB_SEQUENCE: &str = "checkpointSubSequenceNumber";
-/// N
+/// The number of owner changes since the last checkpoint (N).
 pub(super) const OWNER_SWITCHES: &str = "ownerSwitchesSinceCheckpoint";
-/// SS; absent if there are none.
+/// The IDs of the parent shards (SS). Absent if there are no parents.
 pub(super) const PARENTS: &str = "parentShardId";
-/// S: the worker that still reads while the KCL hands a lease over. A take ends the hand-over.
+/// The KCL worker that is still reading during a KCL lease handoff (S). A take removes the attribute, which ends the
+/// handoff.
 pub(super) const CHECKPOINT_OWNER: &str = "checkpointOwner";
-/// S: absent in rows that are leases, or [`LEASE`].
+/// The kind of entity in the row (S). In a lease row, it is absent or [`LEASE`].
 pub(super) const ENTITY_TYPE: &str = "entityType";
-/// The pending half of a two-phase checkpoint. As in the KCL, every stored checkpoint ends it.
+/// The attributes for the pending half of a KCL two-phase checkpoint. As in the KCL, storing a checkpoint removes them.
 pub(super) const PENDING_CHECKPOINT: [&str; 3] =
     ["pendingCheckpoint", "pendingCheckpointSubSequenceNumber", "pendingCheckpointState"];
 
-/// S: the stream and the shard, in tables for several streams.
+/// The stream (S). Only multi-stream tables have this attribute and [`SHARD_ID`].
 pub(super) const STREAM_NAME: &str = "streamName";
 pub(super) const SHARD_ID: &str = "shardId";
 
-/// N, ours; absent in rows that only the KCL wrote.
+/// The lease's epoch (N). Added by this library, so it is absent in rows that only the KCL has written.
 pub(super) const EPOCH: &str = "epoch";
-/// N, ours: Unix milliseconds.
+/// The stream's creation time in Unix milliseconds (N). Added by this library.
 pub(super) const STREAM_CREATED: &str = "streamCreated";
-/// N, ours: milliseconds.
+/// The lease's time to live in milliseconds (N). Added by this library.
 pub(super) const TTL_MILLIS: &str = "leaseTtlMillis";
-/// S, ours.
+/// The instance that has requested a hand-over (S). Added by this library.
 pub(super) const WANTED_BY: &str = "wantedBy";
-/// S, ours: the id of the take that made the owner the owner. The holder's writes keep it, and so does the KCL.
+/// The ID of this library's last take (S). The holder's writes preserve the attribute, and so does the KCL.
 pub(super) const TAKE_ID: &str = "takeId";
-/// S, ours: `Checkpoint::At`, for which the KCL has no text.
+/// The sequence number of a `Checkpoint::At` (S). Added by this library, because the KCL cannot express this
+/// checkpoint.
 pub(super) const OPEN_AT_SEQUENCE: &str = "openAtSequenceNumber";
-/// N, ours: `Checkpoint::Since`.
+/// The time of a `Checkpoint::Since` (N). Added by this library.
 pub(super) const OPEN_AT_TIMESTAMP: &str = "openAtTimestamp";
-/// BOOL, ours: there is no checkpoint, a state that the KCL does not allow.
+/// Present if the row has no checkpoint (BOOL). Added by this library, because the KCL does not allow that state.
 pub(super) const OPEN_AT_INITIAL: &str = "openAtInitialPosition";
-/// S, ours: a `QuietMark`.
+/// The text of a `QuietMark` (S). Added by this library.
 pub(super) const QUIET_MARK: &str = "quietMark";
-/// N, ours: bytes a second.
+/// The shard's weight in bytes per second (N). Added by this library.
 pub(super) const WEIGHT: &str = "weight";
-/// N, ours: the epoch under which [`WEIGHT`] was written. Releases without weights keep both when they take a row.
+/// The epoch in which [`WEIGHT`] was written (N). Added by this library to detect an outdated weight, because versions
+/// without weight support leave both attributes in place when they take a lease.
 pub(super) const WEIGHT_EPOCH: &str = "weightEpoch";
 
 /// The value of [`ENTITY_TYPE`] for leases.
 pub(super) const LEASE: &str = "LEASE";
 
-/// The words that stand in place of a sequence number.
+/// The first of the KCL's sentinels, which [`CHECKPOINT`] can hold instead of a sequence number.
 pub(super) const TRIM_HORIZON: &str = "TRIM_HORIZON";
 pub(super) const LATEST: &str = "LATEST";
 pub(super) const AT_TIMESTAMP: &str = "AT_TIMESTAMP";

@@ -1,5 +1,7 @@
-//! A checkpoint as attributes. For a checkpoint that the KCL cannot express, the row says `TRIM_HORIZON`, so the KCL
-//! reads records again rather than skips any. An attribute of this library holds the exact checkpoint.
+//! Encodes a checkpoint as row attributes.
+//!
+//! If the KCL cannot express a checkpoint, the `checkpoint` attribute is set to `TRIM_HORIZON`, so that the KCL repeats
+//! records instead of skipping any. One of this library's `openAt*` attributes then holds the exact checkpoint.
 
 use aws_sdk_dynamodb::types::AttributeValue;
 
@@ -12,11 +14,11 @@ use super::{
 };
 use crate::{error::service::StoreError, position::Checkpoint};
 
-/// The attributes of this library for a checkpoint. A row has at most one.
+/// The attributes that hold checkpoints that the KCL cannot express. A row has at most one of them.
 const OPEN_AT_ATTRIBUTES: [&str; 3] = [OPEN_AT_INITIAL, OPEN_AT_SEQUENCE, OPEN_AT_TIMESTAMP];
 
-/// Refuses a sequence number that could be mistaken for a word of the KCL when it is read, and a sub-sequence number
-/// that the KCL cannot read.
+/// Checks that `checkpoint` can be stored. Fails if its sequence number is not all digits, and so could be read back as
+/// a KCL sentinel, or if its sub-sequence number is too large for the KCL.
 pub(super) fn validate(checkpoint: &Checkpoint) -> Result<(), StoreError> {
     let (number, sub) = match checkpoint {
         Checkpoint::At(number) => (number, 0),
@@ -31,7 +33,9 @@ pub(super) fn validate(checkpoint: &Checkpoint) -> Result<(), StoreError> {
     Err(StoreError::new(format!("the checkpoint {checkpoint} cannot be stored: {problem}")))
 }
 
-/// Writes a checkpoint, or the fact that there is none.
+/// Adds the attribute changes that store `checkpoint` to `write`. `None` stores the "no checkpoint" state.
+///
+/// As in the KCL, this also resets the count of owner switches and removes any pending checkpoint.
 pub(super) fn set_attributes(write: Expression, checkpoint: Option<&Checkpoint>) -> Expression {
     let (kcl_checkpoint, open_at) = match checkpoint {
         None => (TRIM_HORIZON, Some((OPEN_AT_INITIAL, AttributeValue::Bool(true)))),
@@ -56,7 +60,7 @@ pub(super) fn set_attributes(write: Expression, checkpoint: Option<&Checkpoint>)
     }
 }
 
-/// Whether a checkpoint of the KCL is a sequence number and not one of its words.
+/// Returns whether `text` is a sequence number (all digits), as opposed to a KCL sentinel such as `TRIM_HORIZON`.
 pub(super) fn is_sequence_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }

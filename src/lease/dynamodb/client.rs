@@ -1,4 +1,5 @@
-//! The client: given by the user, or made at the first call from the SDK's standard chain.
+//! Provides the DynamoDB client, which is supplied by the user, built from the user's configuration, or loaded from the
+//! SDK's standard provider chain at the first call.
 
 use std::{
     env, fmt,
@@ -31,27 +32,28 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The timeout of one attempt of a call. The library abandons a call after a renewal interval, 3 s by default, and a
-/// second attempt is worth more than a long first one.
+/// The timeout for one attempt of a call. The library abandons a call after one renewal interval (3 s by default), and
+/// a second attempt within that time is more useful than a long first attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a call waits for credentials that are being loaded. The library abandons a call after a renewal interval, 3
-/// s by default; before that, this returns an error that says what is missing.
+/// How long a call waits for credentials to load. The library abandons a call after one renewal interval (3 s by
+/// default). This timeout is shorter, so that the call fails with an error that names the missing credentials.
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The SDK's first pause between attempts is a random part of this. DynamoDB recovers sooner than most services.
+/// The upper bound of the SDK's first, jittered backoff between attempts. It is short because DynamoDB recovers faster
+/// than most services.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Where the client comes from.
+/// The source of the store's DynamoDB client.
 #[derive(Clone)]
 pub(super) enum ClientSource {
-    /// The user made it. Settings make another client of its configuration.
+    /// A client that the user supplied. `client` is a copy of `given` with the overrides in `access` applied.
     Given {
         given: Client,
         access: AwsOverrides,
         client: Result<Client, StoreError>,
     },
-    /// Made from the user's configuration, with settings on top.
+    /// A client built from the user's configuration, with the overrides in `access` applied.
     Configured {
         config: Box<SdkConfig>,
         access: AwsOverrides,
@@ -60,38 +62,39 @@ pub(super) enum ClientSource {
     StandardChain(StandardChain),
 }
 
-/// A client, and its credentials if it was made here.
+/// A client that this module built, with the background loader for its credentials, if it has such a loader.
 #[derive(Clone)]
 pub(super) struct ConfiguredClient {
     client: Client,
     credentials: Option<BackgroundCredentials>,
-    /// None for the region's own endpoint.
+    /// The custom endpoint, or `None` for the region's default endpoint.
     endpoint: Option<String>,
 }
 
-/// The SDK's standard chain, with the user's settings on top.
+/// Lazily loads a client from the SDK's standard provider chain, with the user's overrides applied.
 #[derive(Clone, Default)]
 pub(super) struct StandardChain {
     access: AwsOverrides,
-    /// An abandoned call leaves this, and the next call continues it.
+    /// The shared future that loads the client. It outlives an abandoned call, so the next call continues the load.
     loading: Arc<Mutex<Option<LoadClientFuture>>>,
 }
 
 type LoadClientFuture = Shared<BoxFuture<'static, Result<ConfiguredClient, StoreError>>>;
 
 impl ClientSource {
-    /// A client of this configuration, which the caller has checked.
+    /// Builds a client from `config`, which the caller must have validated.
     pub(super) fn from_config(config: SdkConfig) -> Self {
         let connected = Ok(ConfiguredClient::new(config.clone()));
         Self::Configured { config: Box::new(config), access: AwsOverrides::default(), connected }
     }
 
-    /// This client.
+    /// Wraps a client that the user supplied.
     pub(super) fn from_client(client: Client) -> Self {
         Self::Given { given: client.clone(), access: AwsOverrides::default(), client: Ok(client) }
     }
 
-    /// Changes the settings that take precedence.
+    /// Applies `update` to the endpoint, region and credential overrides, and rebuilds the client. If the overrides are
+    /// invalid, the error is stored, and every later call returns it.
     pub(super) fn update_access(self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
         match self {
             Self::StandardChain(mut chain) => {
@@ -112,7 +115,8 @@ impl ClientSource {
         }
     }
 
-    /// The endpoint, as errors show it. None for the region's own one, or if only the client knows it.
+    /// Returns the custom endpoint, redacted for error messages. Returns `None` for the region's default endpoint, or
+    /// if the endpoint is configured only inside a user-supplied client.
     pub(super) fn endpoint(&self) -> Option<String> {
         let endpoint_override = |access: &AwsOverrides| access.endpoint.clone();
         let endpoint = match self {
@@ -125,7 +129,8 @@ impl ClientSource {
         endpoint.as_deref().map(config::redact_endpoint)
     }
 
-    /// The proxy on the way to the table. None if there is none, or if the user brought the HTTP client.
+    /// Describes the proxy that calls to the table go through. Returns `None` if there is no proxy, or if the user
+    /// supplied the HTTP client.
     pub(super) fn proxy(&self) -> Option<String> {
         let is_built_in_client = match self {
             Self::Given { .. } => false,
@@ -136,7 +141,8 @@ impl ClientSource {
         is_built_in_client.then(proxy_from_env).flatten()
     }
 
-    /// Notes that the table refused the credentials.
+    /// Reports to the background credentials loader, if there is any, that DynamoDB refused the credentials, so that
+    /// they are reloaded.
     pub(super) fn on_credentials_refused(&self) {
         let connected = match self {
             Self::Given { .. } => None,
@@ -146,11 +152,11 @@ impl ClientSource {
         connected.and_then(|connected| connected.credentials).iter().for_each(BackgroundCredentials::on_auth_failure);
     }
 
-    /// The client.
+    /// Returns the client, after waiting for its configuration and credentials to load if necessary.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: the next call continues loading the chain.
+    /// This method is cancel safe: the next call continues loading the provider chain.
     pub(super) async fn client(&self) -> Result<Client, StoreError> {
         match self {
             Self::Given { client, .. } => client.clone(),
@@ -161,7 +167,7 @@ impl ClientSource {
 }
 
 impl ConfiguredClient {
-    /// A client of this configuration, which loads its credentials in a task of their own.
+    /// Builds a client from `config`. The client's credentials are loaded in a background task.
     fn new(config: SdkConfig) -> Self {
         let endpoint = config::endpoint(&config, config::DYNAMODB);
         let config = proxy::bypass_for_loopback(config, endpoint.as_deref());
@@ -175,7 +181,8 @@ impl ConfiguredClient {
         Self { client: with_own_rate_limiter(Client::from_conf(config.build())), credentials, endpoint }
     }
 
-    /// The client, once there are credentials.
+    /// Returns the client once credentials are available. Fails if they cannot be loaded within
+    /// [`CREDENTIALS_TIMEOUT`].
     async fn ready(&self) -> Result<Client, StoreError> {
         if let Some(credentials) = &self.credentials {
             let credentials_error = |error: LoadError| {
@@ -189,24 +196,29 @@ impl ConfiguredClient {
 }
 
 impl StandardChain {
-    /// What was loaded, if that is done.
+    /// Returns the client if it has been loaded successfully, without waiting.
     fn loaded(&self) -> Option<ConfiguredClient> {
         lock(&self.loading).as_ref()?.peek()?.as_ref().ok().cloned()
     }
 
+    /// Returns the client, loading it on first use. Concurrent callers share one load, and a failure is not cached.
     async fn get_or_load(&self) -> Result<ConfiguredClient, StoreError> {
         let loading =
             lock(&self.loading).get_or_insert_with(|| load_client(self.access.clone()).boxed().shared()).clone();
         let loaded = loading.clone().await;
         if loaded.is_err() {
-            // The next call starts over, unless another one has already done so.
+            // Clear the failed load so that the next call retries, unless another call has already replaced it.
             lock(&self.loading).take_if(|current| current.ptr_eq(&loading));
         }
         loaded
     }
 }
 
-/// With adaptive retries, the clients of a region share a rate limiter, so any throttled table would delay renewals.
+/// Gives `client` a separate retry partition, and thus a separate rate limiter, if it uses adaptive retries and has no
+/// partition configured.
+///
+/// By default, all adaptive clients in a region share one rate limiter, so throttling on any other table would delay
+/// lease renewals.
 pub(super) fn with_own_rate_limiter(client: Client) -> Client {
     let config = client.config();
     let is_adaptive = config.retry_config().map(RetryConfig::mode) == Some(RetryMode::Adaptive);
@@ -214,7 +226,7 @@ pub(super) fn with_own_rate_limiter(client: Client) -> Client {
     if is_adaptive && config.retry_partition().is_none() { Client::from_conf(own.build()) } else { client }
 }
 
-/// A client like this one, with these settings.
+/// Returns a copy of `client` with the overrides in `access` applied.
 fn client_with_access(client: &Client, access: &AwsOverrides) -> Result<Client, KinesisError> {
     let mut config = client.config().to_builder();
     if let Some(endpoint) = &access.endpoint {
@@ -237,6 +249,8 @@ fn unusable_config_error(error: KinesisError) -> StoreError {
     failed.caused_by(error)
 }
 
+/// Loads the configuration from the standard provider chain with the overrides in `access`, and builds a client that
+/// uses [`INITIAL_BACKOFF`].
 async fn load_client(access: AwsOverrides) -> Result<ConfiguredClient, StoreError> {
     let loaded = config::load(&access, config::DYNAMODB).await.map_err(unusable_config_error)?;
     let retries = loaded.retry_config().cloned().unwrap_or_else(RetryConfig::standard);

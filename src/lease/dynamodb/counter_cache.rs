@@ -1,6 +1,6 @@
-//! The counter of each row that is held through this store, as the last response showed it.
+//! Caches the counter of each lease that is held through this store, as of the last response.
 //!
-//! Each write of a holder is conditional on it, so an abandoned write that arrives late is refused.
+//! Each write by a holder is conditional on the cached counter, so an abandoned write that arrives late is refused.
 
 use std::{
     collections::HashMap,
@@ -12,7 +12,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The known counters: at most one for each row.
+/// The cached lease counters, at most one per row.
 #[derive(Debug, Default)]
 pub(super) struct CounterCache(Mutex<HashMap<LeaseKey, CachedCounter>>);
 
@@ -30,25 +30,26 @@ impl CachedCounter {
 }
 
 impl CounterCache {
-    /// The counter, if it is known for this holder and epoch.
+    /// Returns the cached counter, if the entry has the owner and epoch of `held`.
     pub(super) fn get(&self, held: &Held) -> Option<u64> {
         lock(&self.0).get(&held.key).filter(|cached| cached.belongs_to(held)).map(|cached| cached.counter)
     }
 
-    /// A lease was taken. This replaces any older entry.
+    /// Caches the counter of a newly taken lease, replacing any previous entry for the row.
     pub(super) fn insert(&self, held: &Held, counter: u64) {
         let cached = CachedCounter { owner: Arc::clone(&held.owner), epoch: held.epoch, counter };
         lock(&self.0).insert(held.key.clone(), cached);
     }
 
-    /// The row showed this counter. An entry of a later epoch stays.
+    /// Caches the counter from a response, unless the row's entry belongs to another holder with the same or a later
+    /// epoch.
     pub(super) fn update(&self, held: &Held, counter: u64) {
         if lock(&self.0).get(&held.key).is_none_or(|cached| cached.belongs_to(held) || cached.epoch < held.epoch) {
             self.insert(held, counter);
         }
     }
 
-    /// The lease is no longer held.
+    /// Removes the entry of a lease that was released or lost, if the entry has the owner and epoch of `held`.
     pub(super) fn remove(&self, held: &Held) {
         let mut entries = lock(&self.0);
         if entries.get(&held.key).is_some_and(|cached| cached.belongs_to(held)) {

@@ -1,16 +1,20 @@
-//! Warns of a local run that would write to the table of the deployed consumer (L3).
+//! Warns if a local run is about to write to the lease table of a deployed consumer (L3).
 //!
-//! The broker's `endpoint` does not apply to the store. An emulator's stream has another creation time than the real
-//! one, so it counts as recreated, and taking its leases discards their checkpoints.
+//! The broker's `endpoint` does not apply to the store, so a run against a Kinesis emulator can end up using a table on
+//! AWS. The emulator's stream has a different creation time than the real stream, so it counts as recreated, and taking
+//! its leases discards their checkpoints.
 
 use http::Uri;
 
 use crate::lease::Endpoints;
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// The log target. It is fixed instead of following the module path, because users filter logs by target.
 const LOG_TARGET: &str = "kinesis_stream::lease::dynamodb::mismatch";
 
-/// Notes where a scan goes. `is_named`: the user has set the store's endpoint, and so means that table.
+/// Records the endpoint that a scan is sent to. On the first scan, warns if the table is on AWS but Kinesis is not.
+///
+/// `is_explicit` means that the user has set the store's endpoint and so chose that table deliberately, which
+/// suppresses the warning.
 pub(super) fn record_table_endpoint(table: &str, table_endpoint: &str, is_explicit: bool) {
     let Some(endpoints) = Endpoints::current() else { return };
     let is_first = endpoints.store.set(table_endpoint.to_owned()).is_ok();

@@ -1,4 +1,5 @@
-//! The expressions of a conditional write. Names and values are parameters, never part of the text.
+//! Builds the condition and update expressions of a conditional write. Attribute names and values are always bound to
+//! placeholders, and never inlined in the expression text.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,7 +8,7 @@ use aws_sdk_dynamodb::types::AttributeValue;
 use super::attribute::{AttributeMap, COUNTER, EPOCH, KEY, OWNER, number, text};
 use crate::lease::{Held, Seen};
 
-/// A write that is being built.
+/// A builder for the expressions of one conditional write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Expression {
     conditions: Vec<String>,
@@ -18,7 +19,7 @@ pub(super) struct Expression {
 }
 
 impl Expression {
-    /// Only if there is no row.
+    /// Starts a write that applies only if the row does not exist.
     pub(super) fn when_absent() -> Self {
         let mut new = Self::default();
         let key = new.bind_name(KEY);
@@ -26,7 +27,7 @@ impl Expression {
         new
     }
 
-    /// Only if the row is as it was seen.
+    /// Starts a write that applies only if the row exists and has the epoch and counter in `seen`.
     pub(super) fn when_seen(seen: Seen) -> Self {
         let mut new = Self::default();
         let key = new.bind_name(KEY);
@@ -34,7 +35,7 @@ impl Expression {
         new.when_number_equals(EPOCH, seen.epoch).when_number_equals(COUNTER, seen.counter)
     }
 
-    /// Only if this is the holder and the row has this counter.
+    /// Starts a write that applies only if the row has the owner and epoch of `held`, and the given `counter`.
     pub(super) fn when_held(held: &Held, counter: u64) -> Self {
         let mut new = Self::when_seen(Seen { epoch: held.epoch, counter });
         let (name, value) = (new.bind_name(OWNER), new.bind_value("if_owner", text(&*held.owner)));
@@ -42,14 +43,15 @@ impl Expression {
         new
     }
 
-    /// And only if the row is free or this owner has it.
+    /// Adds the condition that the lease is free or belongs to `owner`.
     pub(super) fn when_free_or_owned_by(mut self, owner: &str) -> Self {
         let (name, value) = (self.bind_name(OWNER), self.bind_value("if_owner", text(owner)));
         self.conditions.push(format!("(attribute_not_exists({name}) OR {name} = {value})"));
         self
     }
 
-    /// An absent number is 0: the KCL writes no epoch.
+    /// Adds the condition that a numeric attribute equals `expected`. An absent attribute counts as 0, because the KCL
+    /// writes no epoch.
     fn when_number_equals(mut self, attribute: &'static str, expected: u64) -> Self {
         let (name, value) = (self.bind_name(attribute), self.bind_value(&format!("if_{attribute}"), number(expected)));
         self.conditions.push(match expected {
@@ -66,7 +68,7 @@ impl Expression {
         self
     }
 
-    /// Sets an attribute, or removes it.
+    /// Sets an attribute, or removes it if `to` is `None`.
     pub(super) fn set_or_remove(self, attribute: &'static str, to: Option<AttributeValue>) -> Self {
         match to {
             Some(to) => self.set(attribute, to),
@@ -74,7 +76,7 @@ impl Expression {
         }
     }
 
-    /// Adds to a number that may be absent.
+    /// Adds `n` to a numeric attribute. An absent attribute counts as 0.
     pub(super) fn add(mut self, attribute: &'static str, n: u64) -> Self {
         let name = self.bind_name(attribute);
         let (zero, n) = (self.bind_value("zero", number(0)), self.bind_value(attribute, number(n)));
@@ -91,12 +93,12 @@ impl Expression {
         self
     }
 
-    /// The condition.
+    /// Returns the condition expression, which requires all conditions to hold.
     pub(super) fn condition_expression(&self) -> String {
         self.conditions.join(" AND ")
     }
 
-    /// The changes; none for a delete.
+    /// Returns the update expression, or `None` if the write changes no attributes, as for a delete.
     pub(super) fn update_expression(&self) -> Option<String> {
         let clause =
             |keyword: &str, parts: &[String]| (!parts.is_empty()).then(|| format!("{keyword} {}", parts.join(", ")));
@@ -113,13 +115,15 @@ impl Expression {
         (!self.values.is_empty()).then(|| self.values.clone())
     }
 
-    /// Some names are reserved words, so every name gets a placeholder.
+    /// Binds `attribute` to a name placeholder, and returns the placeholder. Every name gets a placeholder, because
+    /// some names are reserved words in DynamoDB.
     fn bind_name(&mut self, attribute: &'static str) -> String {
         let name = format!("#{attribute}");
         self.names.insert(name.clone(), attribute.to_owned());
         name
     }
 
+    /// Binds `value` to the placeholder `:name`, and returns the placeholder.
     fn bind_value(&mut self, name: &str, value: AttributeValue) -> String {
         let name = format!(":{name}");
         self.values.insert(name.clone(), value);
@@ -127,7 +131,7 @@ impl Expression {
     }
 }
 
-/// A set of strings; none if it would be empty, since DynamoDB allows no empty set.
+/// Returns a string set of `texts`, or `None` if there are none, because DynamoDB does not allow empty sets.
 pub(super) fn string_set<'a>(texts: impl IntoIterator<Item = &'a str>) -> Option<AttributeValue> {
     let texts: BTreeSet<_> = texts.into_iter().map(str::to_owned).collect();
     (!texts.is_empty()).then(|| AttributeValue::Ss(texts.into_iter().collect()))

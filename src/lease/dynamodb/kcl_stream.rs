@@ -1,4 +1,4 @@
-//! A stream as a KCL application for several streams names it.
+//! The stream identifiers of a multi-stream KCL application.
 
 use std::fmt;
 
@@ -10,9 +10,10 @@ use crate::{
     },
 };
 
-/// `account:stream:created`, the form of the KCL's `StreamIdentifier`. The last part is the number that the application
-/// gave to the KCL as the time of the stream's creation, in seconds. The KCL does not check it, so it cannot be
-/// computed.
+/// A KCL `StreamIdentifier`, in the form `account:stream:created`.
+///
+/// `created` is the number that the application passed to the KCL as the stream's creation time, in seconds. The KCL
+/// does not validate this number, so it cannot be derived from the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KclStream {
     text: String,
@@ -21,7 +22,7 @@ pub(super) struct KclStream {
 }
 
 impl KclStream {
-    /// Reads the text of a `StreamIdentifier`.
+    /// Parses a `StreamIdentifier` of the form `account:stream:created`.
     pub(super) fn parse(text: &str) -> Result<Self, KinesisError> {
         let parts: Vec<&str> = text.split(':').collect();
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -45,7 +46,8 @@ impl KclStream {
         &self.text
     }
 
-    /// The stream of this name or ARN.
+    /// Returns the entry of `streams` that matches `stream`, a name or an ARN. Fails if no entry or several entries
+    /// match.
     pub(super) fn find<'a>(streams: &'a [Self], stream: &str) -> Result<&'a Self, StoreError> {
         let arn = StreamArn::parse(stream);
         let is_match = |known: &&Self| match arn {

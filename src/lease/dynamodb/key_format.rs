@@ -1,4 +1,4 @@
-//! The hash key of a row, made of consumer, stream and shard.
+//! Encodes and parses a row's hash key, which identifies the consumer, stream and shard.
 
 use std::{
     borrow::Cow,
@@ -15,37 +15,38 @@ use crate::{
 
 const SEPARATOR: char = '/';
 
-/// The formats of keys.
+/// The format of the hash keys in a table.
 #[derive(Clone, Debug)]
 pub(super) enum KeyFormat {
-    /// `consumer/stream/shard`. Stream and shard contain no separator, so the key is parsed from the right. In the ARN
-    /// of a stream, a colon stands in place of the separator.
+    /// `consumer/stream/shard`. The stream and the shard never contain the separator, so the key is parsed from the
+    /// right. In a stream ARN, the separator is replaced by a colon.
     Joined,
-    /// The shard alone, as in a KCL table for one stream. The first call decides which consumer and stream own the
-    /// rows.
+    /// Just the shard ID, as in a single-stream KCL table. The first call fixes the consumer and stream that the rows
+    /// belong to.
     Bare(Arc<OnceLock<(Arc<str>, Arc<str>)>>),
-    /// `account:stream:created:shard`, as in a KCL table for several streams. The first call decides which consumer
-    /// owns the rows.
+    /// `account:stream:created:shard`, as in a multi-stream KCL table. The first call fixes the consumer that the rows
+    /// belong to.
     Kcl { streams: Arc<[KclStream]>, consumer: Arc<OnceLock<Arc<str>>> },
 }
 
 impl KeyFormat {
-    /// The shard alone.
+    /// Returns the format of a single-stream KCL table.
     pub(super) fn bare() -> Self {
         Self::Bare(Arc::default())
     }
 
-    /// The keys of the KCL for these streams.
+    /// Returns the format of a multi-stream KCL table for `streams`.
     pub(super) fn kcl(streams: impl IntoIterator<Item = KclStream>) -> Self {
         Self::Kcl { streams: streams.into_iter().collect(), consumer: Arc::default() }
     }
 
-    /// Whether the KCL can read a shard by such a key. It would take a joined key for the id of a shard.
+    /// Returns whether the KCL can read a shard from a row with a key in this format. The KCL would mistake a joined
+    /// key for a shard ID.
     pub(super) fn is_kcl_compatible(&self) -> bool {
         !matches!(self, Self::Joined)
     }
 
-    /// The key of a row.
+    /// Returns the hash key of the row for `key`.
     pub(super) fn encode(&self, key: &LeaseKey) -> Result<String, StoreError> {
         self.check_exclusive_use(&key.consumer, &key.stream)?;
         let stream = escape_stream(&key.stream);
@@ -59,7 +60,8 @@ impl KeyFormat {
         })
     }
 
-    /// The stream as the KCL stores it in a row, next to the key; none if it stores none.
+    /// Returns the stream identifier that a multi-stream KCL table stores in each row in addition to the key, or `None`
+    /// for the other formats.
     pub(super) fn kcl_stream(&self, stream: &str) -> Result<Option<&KclStream>, StoreError> {
         match self {
             Self::Joined | Self::Bare(_) => Ok(None),
@@ -67,7 +69,8 @@ impl KeyFormat {
         }
     }
 
-    /// The prefix of the keys of a consumer's rows of a stream; none if all rows are theirs.
+    /// Returns the key prefix of the rows of `consumer` and `stream`, or `None` if all rows in the table belong to
+    /// them.
     pub(super) fn prefix(&self, consumer: &str, stream: &str) -> Result<Option<String>, StoreError> {
         self.check_exclusive_use(consumer, stream)?;
         Ok(match self {
@@ -77,7 +80,8 @@ impl KeyFormat {
         })
     }
 
-    /// The shard of a row, if it is a row of this consumer and stream.
+    /// Extracts the shard ID from the hash key `text`. Returns `None` if the row does not belong to `consumer` and
+    /// `stream`.
     pub(super) fn parse_shard(&self, consumer: &str, stream: &str, text: &str) -> Option<ShardId> {
         let shard = match self {
             Self::Joined => {
@@ -94,7 +98,11 @@ impl KeyFormat {
         shard.map(ShardId::from)
     }
 
-    /// A table of bare shard ids cannot tell two streams apart, and no table of the KCL two consumers.
+    /// Fails if this store is already in use for a consumer or stream whose keys would collide with the keys of
+    /// `consumer` and `stream`.
+    ///
+    /// Neither KCL format includes the consumer in its keys, and bare shard IDs do not include the stream either. The
+    /// first call records which consumer, and for bare shard IDs which stream, the table is for.
     fn check_exclusive_use(&self, consumer: &str, stream: &str) -> Result<(), StoreError> {
         let owner = match self {
             Self::Joined => return Ok(()),
@@ -121,12 +129,13 @@ impl KeyFormat {
     }
 }
 
-/// The stream as a part of a key.
+/// Returns `stream` in the form that a joined key uses: in an ARN, the separator is replaced by a colon.
 fn escape_stream(stream: &str) -> Cow<'_, str> {
     if is_arn(stream) { stream.replace(SEPARATOR, ":").into() } else { stream.into() }
 }
 
-/// Other keys have other characters as well: those of the KCL for several streams, and joined keys.
+/// Returns whether `text` consists only of characters that a shard ID may have. This excludes multi-stream KCL keys and
+/// joined keys, which contain `:` or `/`.
 fn is_shard_id(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
 }

@@ -1,4 +1,4 @@
-//! The reads. All are strongly consistent, unless a scan is told otherwise.
+//! Reads lease rows. All reads are strongly consistent, except for scans with `Consistency::Eventual`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,15 +18,18 @@ use crate::{
     lease::{Consistency, Lease, LeaseKey, Leases},
 };
 
-/// How long one page of a scan may take, repeats included. A scan as a whole takes as long as its pages do.
+/// The timeout for one page of a scan, including retries. The store puts no timeout on the scan as a whole.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause before a page is repeated. The SDK has already repeated the call with its own pauses.
+/// The delay before a failed page is retried. By then, the SDK has already retried the call with its own backoff.
 const PAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl DynamoDbLeaseStore {
-    /// The rows of one consumer, for each of these streams. The row's key is the only key of the table, so this scans
-    /// the whole table; DynamoDB filters out the rows of others.
+    /// Reads the rows of `consumer`, and returns one result for each of `streams`, in the same order.
+    ///
+    /// The table's only key is the hash key, so this scans the whole table, and DynamoDB filters the rows by the
+    /// streams' common key prefix. An inner error means that the key format cannot be used for that stream. The outer
+    /// error means that the scan failed.
     pub(super) async fn scan(
         &self,
         consumer: &str,
@@ -62,8 +65,11 @@ impl DynamoDbLeaseStore {
         Ok(leases)
     }
 
-    /// One page, within its limit. A page that fails is repeated, so that one throttled call does not cost the pages
-    /// that came before.
+    /// Reads one page of a scan within [`PAGE_TIMEOUT`], and returns its rows and the start key of the next page, if
+    /// any.
+    ///
+    /// Every page but the first is retried after a failure, so that one throttled call does not waste the pages that
+    /// were already read. `page_number` starts at 1.
     async fn scan_page_with_retries(
         &self,
         prefix: Option<&str>,
@@ -88,7 +94,8 @@ impl DynamoDbLeaseStore {
         }
     }
 
-    /// One page of at most a megabyte before filtering, and the key at which the next page begins.
+    /// Makes one `Scan` call, which reads at most a megabyte before filtering by `prefix`. Returns the rows and the
+    /// start key of the next page, which is `None` after the last page.
     async fn scan_page(
         &self,
         prefix: Option<&str>,
@@ -117,7 +124,7 @@ impl DynamoDbLeaseStore {
         Ok((page.items.unwrap_or_default(), page.last_evaluated_key.filter(|key| !key.is_empty())))
     }
 
-    /// One row.
+    /// Reads the row for `key` with a strongly consistent read. Returns `None` if there is no row.
     pub(super) async fn get_lease(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
         let row = self.keys.encode(key)?;
         let send = |client: Client| {

@@ -1,5 +1,5 @@
-//! Reads a row that this library, the KCL or a person wrote. A value that is malformed is an error that names the row
-//! and the attribute.
+//! Decodes a row that was written by this library, by the KCL or by hand. A malformed value causes an error that names
+//! the row and the attribute.
 
 use std::time::Duration;
 
@@ -27,12 +27,13 @@ use crate::{
 pub(super) struct LeaseItem<'a> {
     pub(super) table: &'a str,
     pub(super) item: &'a AttributeMap,
-    /// Whether its key has a format of the KCL, so that a worker of the KCL may hold it.
+    /// Whether the row's key is in a KCL format, which means that a KCL worker may hold the lease.
     pub(super) has_kcl_key: bool,
 }
 
 impl<'a> LeaseItem<'a> {
-    /// Its key. Every row of a lease table has one; if it is absent, this is empty.
+    /// Returns the row's hash key. Every row in a lease table has a key, but if it is missing, this returns an empty
+    /// string.
     pub(super) fn key(&self) -> &'a str {
         match self.item.get(KEY) {
             Some(AttributeValue::S(key)) => key,
@@ -40,20 +41,23 @@ impl<'a> LeaseItem<'a> {
         }
     }
 
-    /// Whether the row is a lease: the KCL keeps other entities in the same table.
+    /// Returns whether the row is a lease. The KCL keeps other kinds of entities in the same table.
     pub(super) fn is_lease(&self) -> bool {
         self.item.get(ENTITY_TYPE).is_none_or(|kind| kind.as_s().is_ok_and(|kind| kind == LEASE))
     }
 
-    /// Whether this take made the current owner the owner.
+    /// Returns whether the row stores `take_id`, which means that the take with this ID was applied.
     pub(super) fn was_taken_by(&self, take_id: &str) -> bool {
         self.item.get(TAKE_ID).is_some_and(|id| id.as_s().is_ok_and(|id| id == take_id))
     }
 
-    /// Whether this library made the current owner the owner, or there is none. The KCL takes a row and keeps the
-    /// attributes of this library, so their presence says nothing: the take id names the owner that it made.
+    /// Returns whether the lease is free, or its current owner took it through this library.
     ///
-    /// The take ids of release 0.1.0 name no owner. They count only under keys that the KCL cannot use.
+    /// The KCL preserves this library's attributes when it takes a lease, so their presence proves nothing. Instead,
+    /// this checks that the owner hash in the take ID matches the current owner.
+    ///
+    /// Take IDs from release 0.1.0 contain no owner hash. They are accepted only with a key format that the KCL cannot
+    /// use.
     fn is_free_or_taken_by_library(&self) -> bool {
         let Some(AttributeValue::S(owner)) = self.item.get(OWNER) else { return true };
         self.item
@@ -61,7 +65,7 @@ impl<'a> LeaseItem<'a> {
             .is_some_and(|id| id.as_s().is_ok_and(|id| !self.has_kcl_key || take_id::matches_owner(id, owner)))
     }
 
-    /// The whole row as a lease.
+    /// Decodes the row into the `Lease` for `key`.
     pub(super) fn decode(&self, key: LeaseKey) -> Result<Lease, StoreError> {
         Ok(Lease {
             key,
@@ -78,21 +82,23 @@ impl<'a> LeaseItem<'a> {
             } else {
                 None
             },
-            // A mark only saves time, so a malformed one does not hold the shard back.
+            // A mark is only an optimization, so ignore a malformed mark instead of blocking the shard.
             quiet: self.get_string(QUIET_MARK).ok().flatten().map(Into::into),
             weight: self.weight(),
             in_memory: InMemory(false),
         })
     }
 
-    /// The weight, if the last owner wrote it. A malformed one counts as none.
+    /// Returns the weight if the last owner wrote it. Returns `None` if the weight is absent, malformed or left by an
+    /// earlier owner.
     fn weight(&self) -> Option<u64> {
         let is_current =
             self.get_count(WEIGHT_EPOCH).ok()? == self.get_count(EPOCH).ok()? && self.is_free_or_taken_by_library();
         self.get_count(WEIGHT).ok().filter(|_| self.has_attribute(WEIGHT) && is_current)
     }
 
-    /// The checkpoint, in the format of this library or of the KCL.
+    /// Decodes the checkpoint, in either this library's or the KCL's format. Returns `None` if the row has no
+    /// checkpoint, which includes the KCL's `LATEST` and `AT_TIMESTAMP`.
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
         match self.get_string(CHECKPOINT)? {
             None | Some(LATEST | AT_TIMESTAMP) => Ok(None),
@@ -105,6 +111,11 @@ impl<'a> LeaseItem<'a> {
         }
     }
 
+    /// Decodes the checkpoint of a row whose `checkpoint` attribute is `TRIM_HORIZON`.
+    ///
+    /// This library stores checkpoints that the KCL cannot express in its `openAt*` attributes, and `None` means that
+    /// they record "no checkpoint". Without such an attribute, the row really means the oldest record, which is
+    /// `Checkpoint::Since(0)`.
     fn open_at_checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
         if let Some(number) = self.get_string(OPEN_AT_SEQUENCE)? {
             return Ok(Some(Checkpoint::At(number.into())));
@@ -127,7 +138,8 @@ impl<'a> LeaseItem<'a> {
         }
     }
 
-    /// A count; 0 if it is absent. It is at most [`MAX_COUNT`], because every write adds one.
+    /// Reads a non-negative integer attribute, and returns 0 if it is absent. A value above [`MAX_COUNT`] is malformed,
+    /// because every write must be able to add one.
     pub(super) fn get_count(&self, attribute: &str) -> Result<u64, StoreError> {
         let expected = "a whole number (N) from 0 to 2^63 - 2";
         match self.item.get(attribute) {
@@ -151,7 +163,7 @@ impl<'a> LeaseItem<'a> {
         }
     }
 
-    /// Sorted, because a set has no order.
+    /// Returns the IDs of the parent shards. They are sorted, because a DynamoDB set has no order.
     fn parents(&self) -> Result<Vec<ShardId>, StoreError> {
         match self.item.get(PARENTS) {
             None => Ok(Vec::new()),
@@ -164,6 +176,7 @@ impl<'a> LeaseItem<'a> {
         }
     }
 
+    /// Builds the `UnreadableRow` error for a malformed `attribute`. `expected` describes a valid value.
     pub(super) fn malformed_error(&self, attribute: &str, expected: &str) -> StoreError {
         let given = format!("{:?}", self.item.get(attribute));
         let given = truncate(&given);

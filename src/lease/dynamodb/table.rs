@@ -1,4 +1,4 @@
-//! The table: calls on it, its creation, and the texts of its errors.
+//! Sends calls to the lease table, creates the table if necessary, and builds the error messages.
 
 use std::{
     error::Error,
@@ -31,39 +31,41 @@ use crate::{
     },
 };
 
-/// How long one call waits for a table that is being created. The library abandons a call after a renewal interval, 3 s
-/// by default; before that, this returns an error that says what happens.
+/// How long one call waits for a table that is being created. The library abandons a call after one renewal interval (3
+/// s by default). This timeout is shorter, so that the call fails with an error that explains the wait.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause between two looks at a table that is being created.
+/// The interval between status checks on a table that is being created.
 const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long after the first call a table that may be created counts as new. Each host of DynamoDB learns of a new table
-/// at its own time, so one may not know it although another has already answered for it.
+/// How long after the first call a "not found" error counts as temporary, if `create_if_missing` is set. A new table
+/// becomes visible to DynamoDB's hosts at different times, so one host may report it as missing after another host has
+/// served it.
 const NEW_TABLE_GRACE_PERIOD: Duration = Duration::from_mins(1);
 
-/// A table and the client for it.
+/// A lease table and the client that accesses it.
 #[derive(Clone, Debug)]
 pub(super) struct Table {
     pub(super) name: Arc<str>,
     pub(super) source: ClientSource,
     pub(super) create_if_missing: bool,
-    /// A call has succeeded, so the table exists. If it is missing later, someone deleted it on purpose.
+    /// Whether any call has succeeded. If the table goes missing after that, it was deleted on purpose, so it is not
+    /// created again.
     has_existed: Arc<AtomicBool>,
-    /// When the first call began: [`NEW_TABLE_GRACE_PERIOD`] counts from there.
+    /// The start time of the first call, from which [`NEW_TABLE_GRACE_PERIOD`] is measured.
     first_call_at: Arc<OnceLock<Instant>>,
 }
 
-/// Names a call in the text of its error.
+/// Identifies a call in error messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallLabel<'a> {
     pub(super) operation: &'static str,
-    /// The key of the row.
+    /// The row's hash key, or `None` if the call is not for a single row.
     pub(super) row: Option<&'a str>,
 }
 
 impl Table {
-    /// A table by its name or its ARN, which is checked.
+    /// Creates a handle to the table `name`. Fails if `name` is neither a valid table name nor a table ARN.
     pub(super) fn new(name: Arc<str>, source: ClientSource) -> Result<Self, KinesisError> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
         let bare = parse_table_arn(&name).map_or(&*name, |(_, bare)| bare);
@@ -75,7 +77,8 @@ impl Table {
         Ok(Self { name, source, create_if_missing: false, has_existed: Arc::default(), first_call_at: Arc::default() })
     }
 
-    /// Makes a call. If the table is missing and `create_if_missing` is set, creates it and makes the call again.
+    /// Makes a call with `send`, and converts a failure into a `StoreError`. If the table is missing,
+    /// `create_if_missing` is set and no call has succeeded yet, creates the table and retries the call once.
     pub(super) async fn call<T, E, F>(
         &self,
         label: CallLabel<'_>,
@@ -107,7 +110,8 @@ impl Table {
         }
     }
 
-    /// An ARN leads to another account, but not to another region.
+    /// Fails if the table is given by an ARN whose region is not the client's region. An ARN can refer to a table in
+    /// another account, but not in another region.
     fn check_region(&self, client: &Client) -> Result<(), StoreError> {
         match (parse_table_arn(&self.name), client.config().region()) {
             (Some((wanted, _)), Some(region)) if wanted != region.as_ref() => {
@@ -118,8 +122,10 @@ impl Table {
         }
     }
 
-    /// Creates the table, also if another instance does at the same time, and waits until it is active. Each step looks
-    /// at the current state, so the next call continues an abandoned one.
+    /// Creates the table and waits up to [`CREATION_TIMEOUT`] for it to become active.
+    ///
+    /// Another instance may create the table concurrently. Each step depends only on the table's current state, so the
+    /// next call can continue after an abandoned call.
     async fn create(&self, client: &Client) -> Result<(), StoreError> {
         let deadline = Instant::now() + CREATION_TIMEOUT;
         match create_table_request(client, &self.name).send().await {
@@ -143,7 +149,7 @@ impl Table {
     async fn is_active(&self, client: &Client) -> Result<bool, StoreError> {
         match client.describe_table().table_name(&*self.name).send().await {
             Ok(described) => Ok(described.table().and_then(|table| table.table_status()) == Some(&TableStatus::Active)),
-            // A new table is not visible everywhere at once.
+            // A new table takes a while to become visible everywhere.
             Err(error) if error.as_service_error().is_some_and(DescribeTableError::is_resource_not_found_exception) => {
                 Ok(false)
             }
@@ -151,12 +157,14 @@ impl Table {
         }
     }
 
-    /// Whether another instance, or this one, may just have created the table.
+    /// Returns whether this or another instance may have just created the table, so that a "not found" error may be
+    /// temporary.
     fn may_be_new(&self) -> bool {
         self.create_if_missing && self.first_call_at.get().is_some_and(|at| at.elapsed() < NEW_TABLE_GRACE_PERIOD)
     }
 
-    /// The error of a failed call: the table, the operation, the reason, and what to do.
+    /// Converts an SDK error into a classified `StoreError` that names the table, the operation, the cause and the
+    /// remedy. A credentials error also triggers a reload of the credentials.
     fn call_error<E>(&self, label: CallLabel<'_>, client: &Client, error: SdkError<E, HttpResponse>) -> StoreError
     where
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
@@ -204,7 +212,7 @@ impl Table {
         let store_kind = match kind {
             _ if defect.is_some() || is_denied => StoreErrorKind::Unusable,
             FailureKind::NotFound if !may_be_new => StoreErrorKind::Unusable,
-            // A key that does not exist, or a wrong signature: new credentials may come.
+            // An unknown access key or a wrong signature may be fixed by refreshed credentials.
             FailureKind::Denied | FailureKind::Credentials => StoreErrorKind::Credentials,
             _ => StoreErrorKind::Temporary,
         };
@@ -217,7 +225,7 @@ impl Table {
     }
 }
 
-/// The region and the name in the ARN of a table. None if the text is no such ARN.
+/// Returns the region and the table name from a table ARN, or `None` if `table` is not a table ARN.
 fn parse_table_arn(table: &str) -> Option<(&str, &str)> {
     let (partition, rest) = table.strip_prefix("arn:")?.split_once(':')?;
     let (region, rest) = rest.strip_prefix("dynamodb:")?.split_once(':')?;
@@ -226,25 +234,30 @@ fn parse_table_arn(table: &str) -> Option<(&str, &str)> {
     (!partition.is_empty() && !region.is_empty() && is_account).then_some((region, name))
 }
 
-/// Whether KMS denied the call. DynamoDB passes that on under the code of its own denials.
+/// Returns whether the error `message` shows that KMS denied the call. DynamoDB reports such a denial with the same
+/// error code as its own denials.
 fn is_kms_denial(message: Option<&str>) -> bool {
     message.is_some_and(|message| message.contains("KMS key") || message.contains("kms:Decrypt"))
 }
 
-/// What is wrong with a table whose calls are refused as invalid.
+/// A problem with the table that makes DynamoDB fail calls with a `ValidationException`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TableDefect {
-    /// The key with which it is encrypted is disabled, or is being deleted.
+    /// The table's KMS key is disabled or pending deletion.
     KmsKey,
-    /// Every call names the key of a row in the same form, so the table has another one.
+    /// The table has the wrong primary key. Every call passes a row's key in the same form, so a key mismatch must come
+    /// from the table's schema.
     PrimaryKey,
 }
 
 impl TableDefect {
+    /// Identifies the defect from an error's code and message. Returns `None` unless the error is a
+    /// `ValidationException` with a recognized message.
     fn from_error(code: Option<&str>, message: Option<&str>) -> Option<Self> {
         let message = message.filter(|_| code == Some("ValidationException"))?.to_lowercase();
         let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
-        // Only these phrases: the advice for another primary key abandons the checkpoints.
+        // Match only these exact phrases. The advice for a wrong primary key is to use another table, which abandons
+        // the checkpoints.
         let mismatches =
             ["key element does not match", "conditions on the keys", "missing the key", "type mismatch for key"];
         if contains_any(&["kms ", ".kms.", ":kms:"]) {
@@ -255,7 +268,8 @@ impl TableDefect {
     }
 }
 
-/// The definition of a table as the KCL makes it: the key of the lease and nothing else.
+/// Builds the `CreateTable` request. Like the KCL's table, the table has the lease key as its hash key and defines
+/// nothing else.
 fn create_table_request(client: &Client, name: &str) -> CreateTableFluentBuilder {
     let key = KeySchemaElement::builder().attribute_name(KEY).key_type(KeyType::Hash).build();
     let attribute = AttributeDefinition::builder().attribute_name(KEY).attribute_type(ScalarAttributeType::S).build();

@@ -1,27 +1,28 @@
-//! The id of a take: a random number, and a mark of the owner that it makes.
+//! The ID of a take, which consists of random bytes and a hash of the new owner.
 //!
-//! The random part tells a take whose response was lost from another instance's. The mark tells whether the present
-//! owner of a row came by a take of this library: the KCL takes a row and keeps the attributes that it does not know,
-//! so their presence says nothing.
+//! After a lost response, the random bytes distinguish a take from another instance's take. The hash shows whether a
+//! row's current owner took the lease through this library. The KCL preserves unknown attributes when it takes a lease,
+//! so the mere presence of a take ID does not show that.
 
 use uuid::Uuid;
 
-/// The first bytes are random; the rest is the mark.
+/// The offset of the owner hash within the 16 bytes of an ID. The bytes before it are random.
 const OWNER_HASH_OFFSET: usize = 10;
 
-/// A new id for a take that makes this owner.
+/// Generates the ID for a take by `owner`.
 pub(super) fn new(owner: &str) -> String {
     let mut bytes = *Uuid::new_v4().as_bytes();
     bytes[OWNER_HASH_OFFSET..].copy_from_slice(&owner_hash(owner));
     Uuid::from_bytes(bytes).to_string()
 }
 
-/// Whether a take with this id made this owner.
+/// Returns whether `id` was generated for a take by `owner`.
 pub(super) fn matches_owner(id: &str, owner: &str) -> bool {
     Uuid::parse_str(id).is_ok_and(|id| id.as_bytes()[OWNER_HASH_OFFSET..] == owner_hash(owner))
 }
 
-/// FNV-1a, a hash that is the same on every host and in every version.
+/// Returns the low six bytes of the FNV-1a hash of `owner`. FNV-1a gives the same result on every host and in every
+/// version.
 fn owner_hash(owner: &str) -> [u8; 16 - OWNER_HASH_OFFSET] {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     let [_, _, hash_bytes @ ..] = owner.bytes().fold(0xcbf2_9ce4_8422_2325, step).to_be_bytes();

@@ -1,4 +1,4 @@
-//! The writes: each is one conditional call on one row, and a refusal shows the row.
+//! Writes lease rows. Each write is one conditional call on one row, and a refusal returns the current row.
 
 use std::sync::Arc;
 
@@ -27,22 +27,29 @@ use crate::{
     types::id::ShardId,
 };
 
-/// How often a holder's write is tried on a row whose counter changes. Two writes can change it, each once in a renewal
-/// interval: an instance that asks for the shard, and a late write of this holder.
+/// The maximum number of attempts for a holder's write while the row's counter keeps changing. Two kinds of writes can
+/// change the counter, each once per renewal interval: another instance's hand-over request, and a late write by this
+/// holder.
 const MAX_WRITE_ATTEMPTS: u32 = 5;
 
-/// The outcome of a call. A refusal has the current row; none if there is no row.
+/// The outcome of a conditional call. `Applied` contains the new row if the call requested it. `Refused` contains the
+/// current row, or `None` if there is no row.
 enum WriteOutcome {
     Applied(Option<AttributeMap>),
     Refused(Option<AttributeMap>),
 }
 
 impl DynamoDbLeaseStore {
+    /// Implements `LeaseStore::take`.
+    ///
+    /// The KCL's `ownerSwitchesSinceCheckpoint` must increase only if the owner changes, but `take` does not include
+    /// the previous owner. So the first attempt assumes that no other instance owns the lease. If only that assumption
+    /// fails, a second attempt takes the lease as an owner switch.
     pub(super) async fn take_lease(&self, take: &Take) -> Result<Write<Lease>, StoreError> {
         let id = take_id::new(&take.owner);
         let first = self.try_take(take, &id, false).await?;
         match &first {
-            // The row is still as it was seen, so the take was refused because another owner has it: it changes hands.
+            // The epoch and counter still match, so the take was refused only because the lease has another owner.
             Write::Refused(Some(row)) if Some(row.seen()) == take.seen && row.owner.is_some() => {
                 self.try_take(take, &id, true).await
             }
@@ -50,8 +57,10 @@ impl DynamoDbLeaseStore {
         }
     }
 
-    /// One try of a take. With `switches` it counts as a change of the owner; without, it is only applied if it is
-    /// none.
+    /// Makes one attempt at `take`, with the take ID `id`, and caches the new counter on success.
+    ///
+    /// If `is_owner_switch` is set, the take counts as a change of owner in `ownerSwitchesSinceCheckpoint`. Otherwise
+    /// it applies only if the lease is free or already belongs to `take.owner`.
     async fn try_take(&self, take: &Take, id: &str, is_owner_switch: bool) -> Result<Write<Lease>, StoreError> {
         let seen = take.seen.unwrap_or(Seen { epoch: 0, counter: 0 });
         let write = match take.seen {
@@ -74,7 +83,8 @@ impl DynamoDbLeaseStore {
             Some(stream) => write.set(STREAM_NAME, text(stream.as_str())).set(SHARD_ID, text(take.key.shard.as_str())),
             None => write,
         };
-        // A time is given only if the row that was seen keeps no checkpoint, and the write is conditional on that row.
+        // `since` is set only if the row that was seen has no checkpoint worth keeping, and the write is conditional on
+        // that row. So it is safe to overwrite the checkpoint.
         let write = if take.seen.is_none() || take.forget_checkpoint || take.since.is_some() {
             checkpoint::set_attributes(write, take.since.map(Checkpoint::Since).as_ref())
         } else {
@@ -95,6 +105,8 @@ impl DynamoDbLeaseStore {
         Ok(Write::Applied(lease))
     }
 
+    /// Renews the lease, and stores the checkpoint, mark and weight from `renewal` in the same write. Storing the end
+    /// of the shard also clears any hand-over request.
     pub(super) async fn renew_lease(&self, held: &Held, renewal: &Renewal) -> Result<Write, StoreError> {
         renewal.checkpoint.iter().try_for_each(checkpoint::validate)?;
         let change = |mut write: Expression| {
@@ -109,9 +121,12 @@ impl DynamoDbLeaseStore {
         self.write_as_holder(held, change).await
     }
 
-    /// A write of the holder, conditional on the counter of the last response. If only the counter differs, another
-    /// instance asked for the shard or a write of this holder was late: the write is tried again with the current
-    /// counter.
+    /// Applies `change` to the row and increases its counter, if `held` still holds the lease.
+    ///
+    /// The write is also conditional on the counter from the last response. The counter is read from the table if it is
+    /// not cached. If only the counter differs, either another instance has requested a hand-over or an earlier write
+    /// by this holder arrived late. The write is then retried with the current counter, for up to
+    /// [`MAX_WRITE_ATTEMPTS`] attempts in total.
     pub(super) async fn write_as_holder(
         &self,
         held: &Held,
@@ -148,7 +163,7 @@ impl DynamoDbLeaseStore {
         )))
     }
 
-    /// A write on a row, conditional on it being as seen.
+    /// Applies `change` to the row and increases its counter, if the row still matches `seen`.
     pub(super) async fn write_if_unchanged(
         &self,
         key: &LeaseKey,
@@ -161,6 +176,7 @@ impl DynamoDbLeaseStore {
         self.decode_outcome(key, outcome)
     }
 
+    /// Deletes the row if it still matches `seen`. A refusal contains the current row.
     pub(super) async fn delete_if_unchanged(&self, key: &LeaseKey, seen: Seen) -> Result<Write, StoreError> {
         let (row, write) = (self.keys.encode(key)?, Expression::when_seen(seen));
         let label = CallLabel { operation: "DeleteItem", row: Some(&row) };
@@ -189,6 +205,8 @@ impl DynamoDbLeaseStore {
         self.decode_outcome(key, outcome)
     }
 
+    /// Sends `write` as a conditional `UpdateItem` call. A failed condition is returned as [`WriteOutcome::Refused`],
+    /// not as an error. `returned` selects the attributes that an applied write returns.
     async fn update_item(
         &self,
         key: &LeaseKey,
@@ -230,12 +248,12 @@ impl DynamoDbLeaseStore {
         }
     }
 
-    /// The row of a refusal.
+    /// Decodes the row from a refusal, if there is a row.
     fn decode_lease(&self, key: &LeaseKey, row: Option<AttributeMap>) -> Result<Option<Lease>, StoreError> {
         row.map(|row| self.lease_item(&row).decode(key.clone())).transpose()
     }
 
-    /// The next epoch or counter of a row.
+    /// Returns `count + 1` for the epoch or counter named `attribute`. Fails if the result would exceed `MAX_COUNT`.
     fn next_count_for(&self, key: &LeaseKey, attribute: &str, count: u64) -> Result<u64, StoreError> {
         let (table, row) = (&self.table.name, self.keys.encode(key)?);
         next_count(format_args!("table {table:?}, row {row:?}"), attribute, count, MAX_COUNT)
@@ -246,6 +264,8 @@ impl DynamoDbLeaseStore {
     }
 }
 
+/// Adds `weight` to `write`, together with the `epoch` in which it is valid. If `weight` is `None`, the stored weight
+/// is left in place, and readers ignore it once the row's epoch has changed.
 fn set_weight(write: Expression, weight: Option<u64>, epoch: u64) -> Expression {
     let Some(weight) = weight else { return write };
     write.set(WEIGHT, number(weight.min(MAX_COUNT))).set(WEIGHT_EPOCH, number(epoch))

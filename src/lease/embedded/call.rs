@@ -1,26 +1,28 @@
-//! A call from a future to the worker. Its response waits until the changes of the call are on the disk.
+//! A store call that is queued for the worker thread. Its response is held back until its transaction has finished.
 
 use tokio::sync::oneshot;
 
 use super::table_transaction::{OperationError, TableTransaction};
 use crate::error::service::StoreError;
 
-/// One call, with any type of response.
+/// A queued call, with its response type erased.
 pub(super) trait Call: Send {
-    /// Whether the caller dropped its future.
+    /// Returns whether the caller has dropped its future.
     fn is_abandoned(&self) -> bool;
 
-    /// Runs the call and keeps its response. An error is a failure of the file and ends the transaction.
+    /// Runs the call in the transaction `rows`, and keeps the result for [`respond`](Self::respond). An `Err` is a
+    /// storage failure, which ends the whole transaction.
     fn run(&mut self, rows: &mut TableTransaction<'_>) -> Result<(), redb::StorageError>;
 
-    /// Responds to the caller, once the outcome of the transaction is known.
+    /// Sends the result to the caller. `outcome` is the outcome of the transaction: if it is an error, the caller gets
+    /// that error instead.
     fn respond(self: Box<Self>, outcome: Result<(), StoreError>);
 }
 
-/// Where the caller waits for the response.
+/// The channel on which the caller waits for the response.
 pub(super) type ResponseReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 
-/// Makes a call of a step, and the receiver of its response.
+/// Wraps `operation` in a [`Call`], and returns the call and the receiver for its response.
 pub(super) fn new_call<T, S>(operation: S) -> (Box<dyn Call>, ResponseReceiver<T>)
 where
     T: Send + 'static,

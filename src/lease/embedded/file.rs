@@ -1,12 +1,13 @@
-//! The file: opening it, and running a group of calls in one transaction.
+//! Opens the lease file, and runs groups of calls in one transaction each.
 //!
-//! **A renewal is not synced.** A crash takes back the counter and nothing else; a take, whose epoch fences, is synced.
-//! The only observer of the counter was in the one process that had the file open, and it ended with the process.
-//! Within that process the counter can move back only after a failed transaction. Then an observer waits longer, or
-//! takes a lease whose holder the epoch fences.
+//! **Renewals are not synced, unless they store a checkpoint.** A crash can roll back only the counter and a mark that
+//! such a renewal stored. A take is synced, because its epoch fences the previous owner. Losing the counter is
+//! harmless, because all its observers were in the one process that had the file open, and ended with that process.
+//! Within the process, the counter can move back only after a failed transaction. An observer then either waits longer,
+//! or takes the lease, in which case the new epoch fences the previous holder.
 //!
-//! **The file appears in one step.** It is created under another name and linked to its final one. So a process that is
-//! killed meanwhile leaves nothing that the next process has to refuse as damaged.
+//! **The file is created atomically.** It is created under a temporary name and then hard-linked to its final name. So
+//! a process that is killed in between leaves no partial file that the next process would have to refuse as damaged.
 
 use std::{
     any::Any,
@@ -28,50 +29,53 @@ use super::{
 };
 use crate::error::service::StoreError;
 
-/// The table that holds the version of the file's format.
+/// The table that holds the file's format version.
 const METADATA_TABLE: TableDefinition<&str, u64> = TableDefinition::new("kinesis-stream");
 const FORMAT_KEY: &str = "format";
 const FORMAT_VERSION: u64 = 1;
 
-/// Four times what a thousand rows take.
+/// The size of redb's cache: four times the size of a thousand rows.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
-/// How many transactions in a row may stay unsynced. The file keeps the pages that they replaced until the next synced
-/// one, and would grow by a megabyte a day for each idle shard.
+/// The maximum number of consecutive unsynced transactions. The file keeps the pages that they replace until the next
+/// synced transaction, so without a limit it would grow by a megabyte per day for each idle shard.
 const MAX_UNSYNCED_TRANSACTIONS: u32 = 1_000;
 
 /// Whether a missing file may be created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OpenMode {
-    /// The user opens the file, and it may be new.
+    /// Create the file if it is missing. Used when the user opens the store.
     Create,
-    /// The file failed before. If it is missing now, so are the checkpoints, and a new file would hide that.
+    /// Fail if the file is missing. Used to reopen the file after a failure: if the file is gone, so are the
+    /// checkpoints, and a new file would hide that loss.
     Existing,
 }
 
-/// Opens the database: at a path, or a replacement in a test.
+/// A function that opens the database. It normally opens a path, but tests can substitute another backend.
 pub(super) type OpenDatabase = Box<dyn Fn(OpenMode) -> Result<Database, DatabaseError> + Send>;
 
-/// A file of leases. It reopens its database after a failure.
+/// The lease file. It reopens its database after a failure.
 pub(super) struct LeaseFile {
     path: PathBuf,
     open_database: OpenDatabase,
-    /// None after a failure: a database that failed once fails every call, so the next call reopens it.
+    /// The open database, or `None` after a failure. A database that has failed once fails every later call, so the
+    /// next call reopens it.
     database: Option<Database>,
-    /// Transactions since the last synced one.
+    /// The number of transactions since the last synced transaction.
     unsynced_transactions: u32,
 }
 
 impl LeaseFile {
-    /// Opens the file at a path, or creates it.
+    /// Opens the file at `path`, or creates it if it is missing.
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
-        // The file may have to be opened again after the program has changed its folder.
+        // Use an absolute path, because the working directory may change before the file has to be reopened.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let target = path.clone();
         Self::open_with(path, Box::new(move |mode| open_database_at(&target, mode)))
     }
 
-    /// Opens the file through this function.
+    /// Opens the database with `open_database`, which is kept to reopen it after a failure. `path` is used in error
+    /// messages.
     pub(super) fn open_with(path: PathBuf, open_database: OpenDatabase) -> Result<Self, StoreError> {
         let mut file = Self { path, open_database, database: None, unsynced_transactions: 0 };
         file.database = Some(file.open_and_check(OpenMode::Create)?);
@@ -82,14 +86,16 @@ impl LeaseFile {
         &self.path
     }
 
-    /// Puts the file in the state after a failed transaction.
+    /// Drops the database, as a failed transaction does.
     #[cfg(test)]
     pub(super) fn fail(&mut self) {
         self.database = None;
     }
 
-    /// Runs these calls in one transaction. When this returns, the transaction is on the disk, unless it wrote renewals
-    /// only. After an error, no call has changed anything.
+    /// Runs `calls` in one transaction, after reopening the database if the previous transaction failed.
+    ///
+    /// On success, the transaction is on disk, unless it contained only renewals. On error, none of the calls has
+    /// changed anything, except that a transaction whose `fsync` failed may still be on disk.
     pub(super) fn run_calls(&mut self, calls: &mut [Box<dyn Call>]) -> Result<(), StoreError> {
         let database = match self.database.take() {
             Some(database) => database,
@@ -104,7 +110,7 @@ impl LeaseFile {
         Ok(())
     }
 
-    /// Opens the database and checks that it is one of this library.
+    /// Opens the database, and checks that it is a lease file in a supported format.
     fn open_and_check(&self, mode: OpenMode) -> Result<Database, StoreError> {
         let database = self.catch_failures(|| (self.open_database)(mode))?;
         let (database, file_format) =
@@ -116,7 +122,8 @@ impl LeaseFile {
         }
     }
 
-    /// Runs a step, and turns its error or panic into a [`StoreError`]: a damaged file can make the database panic.
+    /// Runs `operation`, and converts its error or panic into a [`StoreError`]. Panics are caught because a damaged
+    /// file can make redb panic.
     fn catch_failures<T, E: Into<redb::Error>>(
         &self,
         operation: impl FnOnce() -> Result<T, E>,
@@ -128,13 +135,14 @@ impl LeaseFile {
     }
 }
 
-/// The message of a panic.
+/// Extracts the message from a panic payload.
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no reason given")
 }
 
-/// Opens the database at a path.
+/// Opens the database at `path`. With [`OpenMode::Create`], also creates the file if it is missing, and syncs its
+/// directory.
 fn open_database_at(path: &Path, mode: OpenMode) -> Result<Database, DatabaseError> {
     let file = match open_existing(path) {
         Err(error) if error.kind() == ErrorKind::NotFound && mode == OpenMode::Create => {
@@ -143,7 +151,7 @@ fn open_database_at(path: &Path, mode: OpenMode) -> Result<Database, DatabaseErr
         }
         file => file?,
     };
-    // The file is not empty, so this creates nothing.
+    // `open_existing` refuses an empty file, so this only opens the database and never creates it.
     let database = builder().create_with_backend(FileBackend::new(file))?;
     if mode == OpenMode::Create {
         sync_folder(path)?;
@@ -151,8 +159,11 @@ fn open_database_at(path: &Path, mode: OpenMode) -> Result<Database, DatabaseErr
     Ok(database)
 }
 
-/// Opens a file that is there. A symbolic link is refused: whoever may write to the folder could lead this process,
-/// which may be allowed more, to another file. So is an empty file, which another program may have made.
+/// Opens an existing file for reading and writing.
+///
+/// Refuses a symbolic link, because anyone with write access to the directory could use a link to redirect this
+/// process, which may have more privileges, to another file. Also refuses an empty file, which another program may have
+/// created.
 fn open_existing(path: &Path) -> io::Result<fs::File> {
     let path_metadata = fs::symlink_metadata(path)?;
     if !path_metadata.is_file() && !path_metadata.is_dir() {
@@ -160,7 +171,7 @@ fn open_existing(path: &Path) -> io::Result<fs::File> {
     }
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let file_metadata = file.metadata()?;
-    // A link that replaced the file before it was opened.
+    // Detect a symbolic link that replaced the file between the first check and the open.
     if !is_same_file(&file_metadata, &fs::symlink_metadata(path)?) {
         return Err(ErrorKind::InvalidInput.into());
     }
@@ -181,17 +192,19 @@ fn is_same_file(_opened: &fs::Metadata, path_metadata: &fs::Metadata) -> bool {
     path_metadata.is_file()
 }
 
-/// Puts an empty database there in one step, so that a process that is killed meanwhile leaves no half-made file. Where
-/// the file system has no links, the database is made in place.
+/// Creates an empty database at `path` atomically, so that a process that is killed midway leaves no partial file.
+///
+/// The database is created under a temporary name and then hard-linked to `path`. If the file system does not support
+/// hard links, it is created in place.
 fn create_empty(path: &Path) -> Result<(), DatabaseError> {
     let new = path.with_added_extension(format!("new-{}", Uuid::new_v4()));
     let linked = create_in_place(&new).and_then(|()| Ok(fs::hard_link(&new, path)?));
     let _ = fs::remove_file(&new);
-    // Unlike a rename, a link never replaces the file of a faster process.
+    // Unlike a rename, a hard link never replaces a file that another process created first.
     if linked.is_ok() || fs::symlink_metadata(path).is_ok() { Ok(()) } else { create_in_place(path) }
 }
 
-/// Creates an empty database that nobody but this user may read or write.
+/// Creates an empty database directly at `path`. On Unix, only the current user may read or write it.
 fn create_in_place(path: &Path) -> Result<(), DatabaseError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true);
@@ -201,7 +214,8 @@ fn create_in_place(path: &Path) -> Result<(), DatabaseError> {
     Ok(())
 }
 
-/// Syncs the folder: a new file survives a power loss only once its folder is on the disk, too.
+/// Syncs the directory that contains `path`, on Unix. A new file survives a power loss only once its directory entry is
+/// on disk too.
 fn sync_folder(path: &Path) -> io::Result<()> {
     if cfg!(unix) {
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -210,19 +224,23 @@ fn sync_folder(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the redb builder for lease files, which limits the cache size and checks the file's integrity on open.
 pub(super) fn builder() -> Builder {
     let mut builder = Builder::new();
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
     builder
 }
 
+/// The kind of database in a file: a supported lease file, a lease file with a newer format version, or another
+/// program's database.
 enum FileFormat {
     Supported,
     Newer(u64),
     Foreign,
 }
 
-/// Finds out which program wrote the database, and initializes an empty one.
+/// Determines from the metadata table which program and format version wrote the database. Initializes an empty
+/// database as a lease file.
 fn check_or_init_format(database: &Database) -> Result<FileFormat, redb::Error> {
     let transaction = database.begin_write()?;
     let tables: Vec<_> = transaction.list_tables()?.map(|table| table.name().to_owned()).collect();
@@ -241,10 +259,12 @@ fn check_or_init_format(database: &Database) -> Result<FileFormat, redb::Error> 
     Ok(FileFormat::Supported)
 }
 
-/// Runs these calls and commits their changes.
+/// Runs `calls` in one write transaction, and commits their changes, if any. Returns whether the transaction was synced
+/// to disk.
 ///
-/// Renewals alone need not be on the disk, if they `may_wait`. A crash takes back the counters of rows; every observer
-/// of those was in this process, the only one that has the file open, and ended with it. Returns whether it was synced.
+/// If `may_defer_sync` is set, a transaction that contains only renewals is not synced. A crash then rolls back the
+/// rows' counters. That is harmless, because only this process has the file open, so every observer of the counters
+/// ends with it.
 fn run_transaction(
     path: &Path,
     database: &Database,

@@ -1,12 +1,13 @@
-//! The bytes of a row in the file: a pure codec.
+//! Encodes and decodes the rows in the file. The codec does no I/O.
 //!
 //! ```text
 //! version 1 | { tag | u32 length | that many bytes }*
 //! ```
 //!
-//! Numbers are big-endian and texts are UTF-8. Consumer, stream and shard are the key of the row, so the row does not
-//! repeat them. An absent field is none, so a later version of this crate can add fields and still read the rows of
-//! this one. This version refuses rows with fields that it does not know: rewriting them would lose those fields.
+//! Numbers are big-endian, and strings are UTF-8. The consumer, stream and shard form the row's key, so the row does
+//! not repeat them. An absent field decodes as `None`, so a later version of this crate can add fields and still read
+//! this version's rows. This version refuses rows with unknown fields, because rewriting such a row would lose those
+//! fields.
 
 use std::{str, time::Duration};
 
@@ -27,16 +28,16 @@ const SINCE: u8 = 4;
 const AT: u8 = 5;
 const AFTER: u8 = 6;
 const SHARD_END: u8 = 7;
-/// Once for each parent.
+/// Appears once for each parent shard.
 const PARENT: u8 = 8;
 const STREAM_CREATED: u8 = 9;
 const WANTED_BY: u8 = 10;
 const TTL_MILLIS: u8 = 11;
-/// Behind [`AFTER`], unless it is 0.
+/// Follows [`AFTER`]. Omitted if the sub-sequence number is 0.
 const SUB_SEQUENCE: u8 = 12;
 const QUIET_MARK: u8 = 13;
 
-/// Why a row cannot be read.
+/// The reason why a row cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RowDecodeError {
     #[error(
@@ -51,7 +52,7 @@ pub(super) enum RowDecodeError {
     Damaged,
 }
 
-/// Writes a row as bytes.
+/// Encodes `lease` as a row. The key and the weight are not included.
 pub(super) fn encode(lease: &Lease) -> Vec<u8> {
     let mut row = vec![VERSION];
     put_text(&mut row, OWNER, lease.owner.as_deref());
@@ -89,14 +90,15 @@ fn put_text(row: &mut Vec<u8>, tag: u8, text: Option<&str>) {
     }
 }
 
-/// No field is longer than 4 GiB: the database takes values of up to 3 GiB.
+/// Appends a field to `row`: its tag, its length and its bytes. A `u32` length (4 GiB) is sufficient, because redb
+/// limits values to 3 GiB.
 fn put_field(row: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     row.put_u8(tag);
     row.put_u32(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
     row.put_slice(bytes);
 }
 
-/// Reads a row from these bytes.
+/// Decodes `row` into the `Lease` for `key`.
 pub(super) fn decode(key: &LeaseKey, mut row: &[u8]) -> Result<Lease, RowDecodeError> {
     match row.try_get_u8() {
         Ok(VERSION) => {}
@@ -111,6 +113,8 @@ pub(super) fn decode(key: &LeaseKey, mut row: &[u8]) -> Result<Lease, RowDecodeE
     Ok(lease)
 }
 
+/// Splits the next field off the front of `row`, and returns its tag and bytes. Returns `None` if the field is
+/// truncated.
 fn next_field<'a>(row: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let tag = row.try_get_u8().ok()?;
     let length = usize::try_from(row.try_get_u32().ok()?).ok()?;
@@ -119,6 +123,7 @@ fn next_field<'a>(row: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     Some((tag, bytes))
 }
 
+/// Decodes the `bytes` of the field `tag` into `lease`.
 fn set_field(lease: &mut Lease, tag: u8, bytes: &[u8]) -> Result<(), RowDecodeError> {
     let text = || str::from_utf8(bytes).map_err(|_| RowDecodeError::Damaged);
     let number = || bytes.try_into().map_err(|_| RowDecodeError::Damaged);

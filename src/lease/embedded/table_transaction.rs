@@ -1,4 +1,4 @@
-//! The table of leases in one write transaction, and the steps of [`LeaseStore`](crate::LeaseStore) on it.
+//! Implements the operations of [`LeaseStore`](crate::LeaseStore) on the lease table, within one write transaction.
 
 use std::{path::Path, sync::Arc};
 
@@ -13,28 +13,29 @@ use crate::{
     },
 };
 
-/// Consumer, stream and shard, so the rows of one consumer and stream are adjacent.
+/// The table's key: consumer, stream and shard, in that order, so that the rows of one consumer and stream are
+/// adjacent.
 type Key = (&'static str, &'static str, &'static str);
 
 pub(super) const LEASES_TABLE: TableDefinition<Key, &[u8]> = TableDefinition::new("leases");
 
-/// When the changes have to be on the disk.
+/// How soon a change must be synced to disk. The variants are ordered by urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SyncNeed {
     /// Nothing changed.
     None,
-    /// Together with the next change that is synced.
+    /// The change can wait for the next synced transaction.
     Later,
-    /// Before the response.
+    /// The change must be synced before the call returns.
     Now,
 }
 
-/// Why a step failed.
+/// The reason why an operation failed.
 #[derive(Debug)]
 pub(super) enum OperationError {
-    /// Its row cannot be read. Other steps of the transaction can continue.
+    /// The operation's row cannot be read or written. The other operations in the transaction can continue.
     Row(StoreError),
-    /// The file failed, and the transaction with it.
+    /// A storage failure, which fails the whole transaction.
     File(StorageError),
 }
 
@@ -44,7 +45,7 @@ impl From<StorageError> for OperationError {
     }
 }
 
-/// The table in a transaction.
+/// The lease table, opened in a write transaction.
 pub(super) struct TableTransaction<'txn> {
     path: &'txn Path,
     table: Table<'txn, Key, &'static [u8]>,
@@ -56,12 +57,12 @@ impl<'txn> TableTransaction<'txn> {
         Self { path, table, sync_need: SyncNeed::None }
     }
 
-    /// When the changes of all steps so far have to be on the disk.
+    /// Returns the most urgent [`SyncNeed`] of the operations so far.
     pub(super) fn sync_need(&self) -> SyncNeed {
         self.sync_need
     }
 
-    /// See [`LeaseStore::leases`](crate::LeaseStore::leases).
+    /// Implements [`LeaseStore::read_leases`](crate::LeaseStore::read_leases).
     pub(super) fn leases(&self, consumer: &str, stream: &str) -> Result<Leases, OperationError> {
         let mut leases = Leases::default();
         for entry in self.table.range((consumer, stream, "")..)? {
@@ -77,7 +78,7 @@ impl<'txn> TableTransaction<'txn> {
         Ok(leases)
     }
 
-    /// See [`LeaseStore::take`](crate::LeaseStore::take).
+    /// Implements [`LeaseStore::take`](crate::LeaseStore::take).
     pub(super) fn take(&mut self, take: &Take) -> Result<Write<Lease>, OperationError> {
         let row = self.get(&take.key)?;
         if row.as_ref().map(Lease::seen) != take.seen {
@@ -106,7 +107,7 @@ impl<'txn> TableTransaction<'txn> {
         Ok(Write::Applied(taken))
     }
 
-    /// Changes a row for its holder.
+    /// Applies `change` to the row and increases its counter, if the row still has the owner and epoch of `held`.
     pub(super) fn write_as_holder(
         &mut self,
         held: &Held,
@@ -117,17 +118,17 @@ impl<'txn> TableTransaction<'txn> {
         self.update_if(&held.key, is_held, need, change)
     }
 
-    /// See [`LeaseStore::ask`](crate::LeaseStore::ask).
+    /// Implements [`LeaseStore::ask`](crate::LeaseStore::ask).
     pub(super) fn ask(&mut self, key: &LeaseKey, seen: Seen, by: Arc<str>) -> Result<Write, OperationError> {
         self.update_if(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = Some(by))
     }
 
-    /// See [`LeaseStore::withdraw_ask`](crate::LeaseStore::withdraw_ask).
+    /// Implements [`LeaseStore::withdraw_ask`](crate::LeaseStore::withdraw_ask).
     pub(super) fn withdraw_ask(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, OperationError> {
         self.update_if(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = None)
     }
 
-    /// See [`LeaseStore::delete`](crate::LeaseStore::delete).
+    /// Implements [`LeaseStore::delete`](crate::LeaseStore::delete).
     pub(super) fn delete(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, OperationError> {
         match self.get(key)? {
             Some(row) if row.seen() == seen => {
@@ -139,6 +140,8 @@ impl<'txn> TableTransaction<'txn> {
         }
     }
 
+    /// Applies `change` to the row and increases its counter, if the row exists and satisfies `condition`. Otherwise
+    /// returns a refusal with the current row. `need` determines when the change must be on disk.
     fn update_if(
         &mut self,
         key: &LeaseKey,
@@ -162,6 +165,8 @@ impl<'txn> TableTransaction<'txn> {
         row.map(|row| self.decode_row(key, row.value())).transpose().map_err(OperationError::Row)
     }
 
+    /// Decodes a stored row. A row whose epoch or counter is `u64::MAX` is unreadable, because no write could increase
+    /// that number.
     fn decode_row(&self, key: &LeaseKey, bytes: &[u8]) -> Result<Lease, StoreError> {
         let row =
             row::decode(key, bytes).map_err(|unreadable| failure::unreadable_row_error(self.path, key, unreadable))?;
@@ -173,11 +178,13 @@ impl<'txn> TableTransaction<'txn> {
         Ok(row)
     }
 
-    /// The next epoch or counter. The largest number stays free: a row that holds it is unreadable.
+    /// Returns `number + 1` for the epoch or counter named `column`. Fails instead of returning `u64::MAX`, because a
+    /// row with that value is unreadable.
     fn next_count_for(&self, key: &LeaseKey, column: &str, number: u64) -> Result<u64, OperationError> {
         next_count(failure::row_label(self.path, key), column, number, u64::MAX - 1).map_err(OperationError::Row)
     }
 
+    /// Writes the row for `lease`, and raises the transaction's [`SyncNeed`] to at least `need`.
     fn put(&mut self, lease: &Lease, need: SyncNeed) -> Result<(), OperationError> {
         self.sync_need = self.sync_need.max(need);
         self.table.insert(table_key(&lease.key), row::encode(lease).as_slice())?;

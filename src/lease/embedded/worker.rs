@@ -1,14 +1,14 @@
-//! The one thread that reads and writes the file, and the queue of its calls.
+//! The worker thread that reads and writes the file, and its call queue.
 //!
-//! **The store commits in groups.** Calls wait in one queue of 1,024. One thread takes all that are in it, runs them in
-//! one transaction and responds once that is on the disk. So a single call waits for no other, and a thousand calls at
-//! once cost one `fsync`. One queue keeps a holder's calls in order, whether or not the caller still waits. A
-//! transaction that fails or panics fails its calls; then the thread reopens the file, since the database fails
-//! every call after a disk error.
+//! **The store uses group commit.** Calls wait in one queue with a capacity of 1,024. The worker takes all queued
+//! calls, runs them in one transaction, and responds once the transaction has committed. So a lone call never waits for
+//! a group to fill, and a thousand concurrent calls cost one `fsync`. The single queue keeps a holder's calls in order,
+//! whether or not the caller is still waiting. If a transaction fails or panics, all its calls fail. The worker then
+//! reopens the file, because redb fails every call after a disk error.
 //!
-//! **The last clone of the store waits for the thread,** so that the file is free once the clone is dropped. This
-//! blocks for the milliseconds of one commit. If the file became free at some later time, reopening it would need
-//! guesses about when.
+//! **Dropping the last clone of the store joins the thread,** so the file is closed when the drop returns. This blocks
+//! for the few milliseconds that one commit takes. Otherwise, a caller that wants to reopen the file would have to
+//! guess when it has been closed.
 
 use std::{
     path::{Path, PathBuf},
@@ -25,14 +25,14 @@ use super::{
 };
 use crate::error::service::StoreError;
 
-/// The length of the queue, and so the largest group. While the queue is full, further callers wait outside of it; a
-/// future that is dropped there leaves no call behind.
+/// The capacity of the call queue, which is also the maximum group size. While the queue is full, further callers wait
+/// to enqueue. If a future is dropped during that wait, its call is never queued.
 const QUEUE_CAPACITY: usize = 1_024;
 
-/// The queue and its thread. The thread ends when this is dropped, and closes the file.
+/// A handle to the worker thread and its queue. Dropping the handle stops the thread, which closes the file.
 pub(super) struct Worker {
     path: PathBuf,
-    /// None once the worker is being dropped.
+    /// The sender for the call queue. Set to `None` on drop, which closes the queue and so stops the thread.
     queue: Option<mpsc::Sender<Box<dyn Call>>>,
     thread: Option<thread::JoinHandle<()>>,
 }
@@ -46,7 +46,7 @@ impl Worker {
         Ok(Self { path, queue: Some(queue), thread: Some(thread) })
     }
 
-    /// A worker whose thread has ended.
+    /// Creates a worker that behaves as if its thread had exited.
     #[cfg(test)]
     pub(super) fn ended(path: PathBuf) -> Self {
         Self { path, queue: Some(mpsc::channel(QUEUE_CAPACITY).0), thread: None }
@@ -56,7 +56,8 @@ impl Worker {
         &self.path
     }
 
-    /// Makes the thread run a step, and waits until its changes are on the disk.
+    /// Runs `operation` on the worker thread, and returns its result once the transaction has finished. By then, the
+    /// changes are on disk if their `SyncNeed` requires it.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&mut TableTransaction<'_>) -> Result<T, OperationError> + Send + 'static,
@@ -72,17 +73,17 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.queue = None;
         if let Some(thread) = self.thread.take() {
-            // If the thread panicked, its callers already got an error.
+            // If the thread panicked, its callers have already received an error.
             let _ = thread.join();
         }
     }
 }
 
-/// Runs all queued calls as one group, again and again until the queue is closed.
+/// The worker thread's main loop. Repeatedly runs all queued calls in one transaction, until the queue is closed.
 fn run_worker(mut file: LeaseFile, mut calls: mpsc::Receiver<Box<dyn Call>>) {
     let mut group = Vec::new();
     while calls.blocking_recv_many(&mut group, QUEUE_CAPACITY) > 0 {
-        // An abandoned call need not run. After a disk that hung, there are many.
+        // Skip the calls whose callers have stopped waiting. Many such calls pile up while a disk hangs.
         group.retain(|call| !call.is_abandoned());
         if group.is_empty() {
             continue;

@@ -1,4 +1,4 @@
-//! The format of a row: the columns of `columns.sql`, and a checkpoint as text.
+//! The row format: the columns in `columns.sql`, and the text encoding of a checkpoint.
 
 use std::time::Duration;
 
@@ -12,22 +12,24 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 
-/// The version in the column `format`.
+/// The row format version, which is stored in the `format` column.
 pub(super) const FORMAT: i32 = 1;
 
-/// What [`lease`] reads, and the rest of the key. A table may have more columns.
+/// The columns that statements return: the stream and shard, and the columns that [`decode_lease`] reads. A table may
+/// have additional columns.
 pub(super) const COLUMNS: &str = "stream, shard, format, owner, epoch, counter, checkpoint, parents, stream_created, \
                                   wanted_by, ttl_millis, quiet, weight";
 
-/// The largest `bigint`. A row whose epoch or counter has reached it is unreadable.
+/// The maximum `bigint`. A row whose epoch or counter has reached this value is unreadable.
 pub(super) const MAX_BIGINT: u64 = i64::MAX.unsigned_abs();
 
-/// A number as a `bigint`, or the largest one.
+/// Converts `number` to a `bigint`. Returns `i64::MAX` if it does not fit.
 pub(super) fn bigint(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
-/// The lease in a row. The error names the row and the column.
+/// Decodes `row` into the `Lease` for `key`. Fails with an error that names the row and the column if a value is
+/// malformed, or if the epoch or counter has reached [`MAX_BIGINT`].
 pub(super) fn decode_lease(table: &TableName, key: &LeaseKey, row: &Row) -> Result<Lease, StoreError> {
     let lease = decode_columns(key, row).map_err(|reason| {
         StoreError::new(format!("{} cannot be read: {reason}", table.row_label(key)))
@@ -39,6 +41,7 @@ pub(super) fn decode_lease(table: &TableName, key: &LeaseKey, row: &Row) -> Resu
     }
 }
 
+/// Checks the row's format version, and decodes its columns. The error is the reason why the row is unreadable.
 fn decode_columns(key: &LeaseKey, row: &Row) -> Result<Lease, String> {
     let format: i32 = get_column(row, "format")?;
     if format != FORMAT {
@@ -73,7 +76,8 @@ fn malformed_column(column: &str) -> String {
     format!("the column {column} is malformed or has another type; correct it, or delete the row")
 }
 
-/// The text of a checkpoint. Refuses one that could not be read again.
+/// Encodes `checkpoint` as text. Fails if the text could not be parsed back, because the sequence number is not all
+/// digits.
 pub(super) fn checkpoint_text(checkpoint: &Checkpoint) -> Result<String, StoreError> {
     let text = match checkpoint {
         Checkpoint::Since(millis) => format!("since {millis}"),
@@ -91,6 +95,7 @@ pub(super) fn checkpoint_text(checkpoint: &Checkpoint) -> Result<String, StoreEr
     }
 }
 
+/// Parses the text that [`checkpoint_text`] produces. Returns `None` if it is malformed.
 fn parse_checkpoint(text: &str) -> Option<Checkpoint> {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     match text.split(' ').collect::<Vec<_>>()[..] {

@@ -1,4 +1,4 @@
-//! The statements on the table. Each is a separate transaction.
+//! The SQL statements on the lease table. Each statement runs in a separate transaction.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -29,10 +29,10 @@ const TABLE_KIND: TableKind = TableKind {
                 CREATE on its schema",
 };
 
-/// The row of a key. [`SqlTable::query_row`] binds these parameters.
+/// The condition that selects one row by its key. [`SqlTable::query_row`] binds these parameters.
 const KEY_CONDITION: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
-/// A write other than a take. Those of a holder name it.
+/// Any write other than a take. `Renew` and `Release` carry the holder's owner ID, which the row must match.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RowChange<'a> {
     Renew(&'a str, &'a Renewal),
@@ -49,7 +49,7 @@ impl SqlTable {
         PooledTable::new(&TABLE_KIND, address, name).map(Self)
     }
 
-    /// The rows of each of these streams, in their order.
+    /// Reads the rows of `consumer` in one query, and returns one `Leases` for each of `streams`, in the same order.
     pub(super) async fn read(&self, consumer: &str, streams: &[Arc<str>]) -> Result<Vec<Leases>, StoreError> {
         if let Some((endpoints, endpoint)) = Endpoints::current().zip(self.0.endpoint()) {
             endpoints.store.get_or_init(|| endpoint);
@@ -94,7 +94,8 @@ impl SqlTable {
         row.map(|row| row::decode_lease(&self.0.name, key, &row)).transpose()
     }
 
-    /// See [`LeaseStore::take`](crate::LeaseStore::take).
+    /// Implements [`LeaseStore::take`](crate::LeaseStore::take), with an `INSERT` if no row was seen, and a conditional
+    /// `UPDATE` otherwise.
     pub(super) async fn take(&self, take: &Take) -> Result<Write<Lease>, StoreError> {
         let (table, key, seen) = (&self.0.name, &take.key, take.seen.unwrap_or(Seen::new(0, 0)));
         let epoch = next_count(table.row_label(key), "epoch", take.epoch_before(seen.epoch), MAX_BIGINT - 1)?;
@@ -130,7 +131,7 @@ impl SqlTable {
         })
     }
 
-    /// Changes a row if it is as seen.
+    /// Applies `change` to the row if it still matches `seen`. A refusal contains the current row.
     pub(super) async fn write(&self, key: &LeaseKey, seen: Seen, change: RowChange<'_>) -> Result<Write, StoreError> {
         let written = match change {
             RowChange::Renew(owner, renewal) => {
@@ -182,13 +183,17 @@ impl SqlTable {
         })
     }
 
-    /// The statement that makes these assignments in a row that is as seen and meets the condition, and increases its
-    /// counter.
+    /// Builds an `UPDATE` that applies `assignments` and increases the counter, if the row has the expected epoch and
+    /// counter and satisfies `condition`.
     fn update_statement(&self, assignments: &str, condition: &str) -> String {
         conditional_statement(&format!("UPDATE {} SET counter = counter + 1, {assignments}", self.0.name), condition)
     }
 
-    /// Runs a write that returns its row if it was applied. `$4` and `$5` are epoch and counter, and the values follow.
+    /// Runs `statement`, a conditional write that returns the row if it was applied. If it returns no row, reads the
+    /// current row for the refusal.
+    ///
+    /// `$1` to `$3` are bound to `key`, `$4` and `$5` to the epoch and counter in `seen`, and the following parameters
+    /// to `values`.
     async fn write_if_unchanged(
         &self,
         statement: &str,
@@ -199,12 +204,13 @@ impl SqlTable {
         let seen: [Parameter<'_>; 2] = [(&bigint(seen.epoch), Type::INT8), (&bigint(seen.counter), Type::INT8)];
         Ok(match self.query_row(StatementKind::Write, statement, key, &[&seen, values].concat()).await? {
             Some(row) => Write::Applied(row),
-            // A second statement: the snapshot of the write lacks the concurrent write that it waited for.
+            // Read the row in a second statement. If the write waited for a concurrent write, its snapshot does not
+            // include that write's changes.
             None => Write::Refused(self.get_lease(key).await?),
         })
     }
 
-    /// Runs a statement whose first three parameters are the key.
+    /// Runs `sql` with `key` bound to `$1` to `$3`, followed by `extra_parameters`. Returns the resulting row, if any.
     async fn query_row(
         &self,
         kind: StatementKind,
@@ -217,13 +223,14 @@ impl SqlTable {
         Ok(self.0.query(kind, sql, &[&key, extra_parameters].concat()).await?.pop())
     }
 
-    /// A column of the key.
+    /// Reads one of the text columns that make up the row's key.
     fn key_column<'a>(&self, row: &'a Row, column: &str) -> Result<&'a str, StoreError> {
         row.try_get(column).map_err(|error| self.0.store_error(PostgresFailure::Column(error)))
     }
 }
 
-/// Makes a write conditional on the row being as seen, and of this format.
+/// Completes the `UPDATE` or `DELETE` in `write` with `WHERE` and `RETURNING` clauses. The row must have the key `$1`
+/// to `$3`, the epoch `$4`, the counter `$5` and the supported format version, and must satisfy `condition`.
 fn conditional_statement(write: &str, condition: &str) -> String {
     let is_as_seen = format!("epoch = $4 AND counter = $5 AND format = {FORMAT} AND {condition}");
     format!("{write} WHERE {KEY_CONDITION} AND {is_as_seen} RETURNING {COLUMNS}")
