@@ -1,29 +1,30 @@
-//! The calls that this library makes on Kinesis, behind a private trait.
+//! The Kinesis API calls that this library makes, behind a private trait.
 //!
-//! - `service`: the trait [`Service`] and the values that its calls take.
-//! - `answers`: the values that its calls return.
-//! - `records`: the records of one response, in one buffer.
-//! - `put_result`: what a response says about the published records.
-//! - `put_outages`: the log of requests to publish that keep failing. `full_shards`: of shards that keep throttling.
-//! - `sdk`: [`SdkService`], which makes the calls with the AWS SDK. Besides `aws`, `cbor` and `json`, no other code
-//!   knows the SDK's types for Kinesis.
-//! - `cbor`: the bodies of the calls that carry records, in CBOR instead of the SDK's JSON.
-//! - `json`: pages of records in JSON, read before the SDK sees them.
-//! - `body`: collects the body of a response. `spare_buffers`: into a buffer that was used before.
-//! - `fan_out`: the calls of enhanced fan-out, as a trait of their own. `sdk/fan_out` makes them.
-//! - `frames`: the frames of an event stream, each with its length first.
-//! - `listing_pages`: when a listing of the shards is complete.
-//! - `malformed`: records with a field that does not parse.
-//! - `describes`: how the subscriptions of a connection share the account's quota of DescribeStreamSummary.
-//! - `date_header`: the service's clock, from the `Date` header of a response.
+//! - `service`: the [`Service`] trait and its request types.
+//! - `responses`: the response types.
+//! - `records`: the records of one response, stored in one buffer.
+//! - `put_result`: the per-record results of publishing.
+//! - `put_outages`: logs publish requests that keep failing.
+//! - `full_shards`: logs shards that keep throttling published records.
+//! - `sdk`: [`SdkService`], which makes the calls with the AWS SDK. Apart from `aws`, `cbor` and `json`, no other code
+//!   uses the SDK's Kinesis types.
+//! - `cbor`: encodes and decodes the calls that carry records in CBOR instead of the SDK's JSON.
+//! - `json`: parses JSON pages of records, bypassing the SDK's parser.
+//! - `body`: collects a response body into one buffer.
+//! - `spare_buffers`: reuses response buffers.
+//! - `fan_out`: a separate trait for the enhanced fan-out calls, implemented in `sdk/fan_out`.
+//! - `frames`: reads the length-prefixed frames of an event stream.
+//! - `listing_pages`: collects the pages of a shard listing, and detects when the listing is complete.
+//! - `malformed`: recovers records with a field that does not parse.
+//! - `describe_limiter`: shares the account's DescribeStreamSummary quota among the subscriptions of a connection.
+//! - `date_header`: reads the service's clock from the `Date` header of a response.
 //!
-//! Code above this folder sees values of this crate only. An SDK error becomes a
-//! [`ServiceFailure`](crate::error::service::ServiceFailure) in [`classify`](crate::aws::classify). Read `service`
-//! first, then `sdk`.
+//! Higher layers see only this crate's types. [`classify`](crate::aws::classify) converts an SDK error into a
+//! [`ServiceFailure`](crate::error::service::ServiceFailure). Read `service` first, then `sdk`.
 //!
-//! **Why a private trait.** The library makes a dozen kinds of call on Kinesis, and all of them go through this trait.
-//! Tests put a scripted service here and run all time-driven logic under a paused clock. Tests of the wire format run
-//! against an emulator behind a layer of injected faults.
+//! **Why a private trait.** The library uses about a dozen Kinesis operations, and all of them go through this trait.
+//! Tests substitute a scripted service and run all time-driven logic on a paused clock. Wire format tests run against
+//! an emulator behind a fault injection layer.
 
 pub(crate) mod body;
 mod cbor;

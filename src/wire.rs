@@ -1,14 +1,15 @@
-//! The bytes of a record on the wire: pure codecs without I/O.
+//! Codecs for the wire format of a record. They do no I/O.
 //!
-//! - `envelope`: a record's headers, in front of its payload. Publishing encodes it; reading decodes it.
-//! - `aggregate`: aggregated records of the Kinesis Producer Library. Reading recognises them and reads their user
-//!   records. Publishing builds them if the cargo feature `kpl` is on.
-//! - `hash_keys`: which shard a partition key belongs to.
+//! - `envelope`: stores a record's headers in front of its payload. Publishing encodes the envelope, and reading
+//!   decodes it.
+//! - `aggregate`: the aggregated records of the Kinesis Producer Library. Reading detects them and extracts their user
+//!   records. Publishing builds them if the cargo feature `kpl` is enabled.
+//! - `hash_keys`: maps partition keys to shards.
 //!
-//! Kinesis itself stores a blob and a partition key and knows neither format. Both formats belong to other programs
-//! too, so they never change here; tests compare them byte by byte.
+//! Kinesis itself stores only a blob and a partition key, and interprets neither format. Other programs use both
+//! formats too, so the formats must never change. Tests compare them byte by byte.
 //!
-//! This folder uses `error` and `types` only. Read `envelope` first.
+//! This folder depends only on `error` and `types`. Read `envelope` first.
 
 pub(crate) mod aggregate;
 pub(crate) mod envelope;

@@ -1,5 +1,5 @@
-//! An HTTP client that serves fixed responses in order and records the requests, for tests of how the SDK reads and
-//! writes bytes.
+//! An HTTP client that serves fixed responses in order and records the requests, for tests of the SDK's serialization
+//! and deserialization.
 
 use std::{
     collections::VecDeque,
@@ -23,15 +23,15 @@ use aws_types::sdk_config;
 
 use crate::util::mutex::lock;
 
-/// The `Date` header of every response, and the same time in Unix milliseconds.
+/// The `Date` header of every response. `DATE_MILLIS` is the same time in Unix milliseconds.
 pub(crate) const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 #[cfg(test)]
 pub(crate) const DATE_MILLIS: i64 = 784_111_777_000;
 
-/// The content type of the SDK's own format.
+/// The content type of the SDK's JSON protocol.
 pub(crate) const JSON: &str = "application/x-amz-json-1.1";
 
-/// The client. Clones share the responses and the recorded requests.
+/// An HTTP client that serves queued responses. Clones share the responses and the recorded requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Canned(Arc<Mutex<CannedState>>);
 
@@ -39,32 +39,32 @@ pub(crate) struct Canned(Arc<Mutex<CannedState>>);
 struct CannedState {
     responses: VecDeque<CannedResponse>,
     requests: Vec<String>,
-    /// The SDK will not use the connection again.
+    /// Set when the SDK poisons the connection to prevent its reuse.
     is_poisoned: Arc<AtomicBool>,
 }
 
-/// Status, content type and body.
+/// A response's status code, content type and body.
 type CannedResponse = (u16, &'static str, Vec<u8>);
 
 impl Canned {
-    /// Serves these responses, as status and body. A request after the last one hangs.
+    /// Creates a client that serves the given `(status, body)` pairs as JSON. Once they run out, requests hang forever.
     #[cfg(test)]
     pub(crate) fn new<'a>(answers: impl IntoIterator<Item = (u16, &'a str)>) -> Self {
         Self::with_responses(answers.into_iter().map(|(status, body)| (status, JSON, body.into())))
     }
 
-    /// Serves these responses, as status, content type and body.
+    /// Creates a client that serves the given `(status, content type, body)` responses.
     #[cfg(test)]
     pub(crate) fn with_responses(answers: impl IntoIterator<Item = CannedResponse>) -> Self {
         Self(Arc::new(Mutex::new(CannedState { responses: answers.into_iter().collect(), ..CannedState::default() })))
     }
 
-    /// Serves this response next, and forgets the requests so far.
+    /// Replaces all queued responses with `response`, and clears the recorded requests.
     pub(crate) fn serve_only(&self, response: CannedResponse) {
         *lock(&self.0) = CannedState { responses: [response].into(), ..CannedState::default() };
     }
 
-    /// A complete configuration that uses this client.
+    /// Returns a builder with a complete SDK configuration that uses this client.
     pub(crate) fn config(&self) -> sdk_config::Builder {
         let keys = Credentials::new("key", "secret", None, None, "test");
         SdkConfig::builder()
@@ -74,13 +74,13 @@ impl Canned {
             .http_client(self.clone())
     }
 
-    /// Whether the SDK will not use the connection again.
+    /// Returns whether the SDK has poisoned the connection to prevent its reuse.
     #[cfg(test)]
     pub(crate) fn is_poisoned(&self) -> bool {
         lock(&self.0).is_poisoned.load(Ordering::Relaxed)
     }
 
-    /// The requests so far, each as operation and body.
+    /// Returns the requests received so far, each formatted as its operation name followed by its body.
     #[cfg(test)]
     pub(crate) fn requests(&self) -> Vec<String> {
         lock(&self.0).requests.clone()

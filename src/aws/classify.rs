@@ -1,7 +1,7 @@
-//! Turns an error of the SDK into a [`ServiceFailure`].
+//! Converts SDK errors into [`ServiceFailure`]s.
 //!
-//! **Why one place.** This is the only file that turns an SDK error into a `ServiceFailure` kind, so the retry rules
-//! above it never depend on the SDK's types.
+//! **Why one place.** This is the only file that maps an SDK error to a `ServiceFailure` kind, so the retry logic in
+//! higher layers never depends on SDK types.
 
 use std::{error::Error, iter};
 
@@ -16,7 +16,8 @@ use crate::{
     util::truncate::truncate,
 };
 
-/// Classifies an error by how a caller reacts to it, and describes it. The error becomes the source.
+/// Converts the SDK error of a call to `action` into a [`ServiceFailure`], whose kind determines how callers react. The
+/// SDK error is kept as the failure's source.
 pub(crate) fn to_service_failure<E>(action: Action, error: SdkError<E, HttpResponse>) -> ServiceFailure
 where
     E: ProvideErrorMetadata + Error + Send + Sync + 'static,
@@ -38,26 +39,27 @@ where
     if is_service_error(&error) { failure.with_included_source(error) } else { failure.caused_by(error) }
 }
 
-/// Whether the service answered with an error: [`kind_and_detail`] then says all of it.
+/// Returns whether the service sent an error response. In that case, the description from [`kind_and_detail`] already
+/// contains the error's full text.
 pub(crate) fn is_service_error<E>(error: &SdkError<E, HttpResponse>) -> bool {
     matches!(error, SdkError::ServiceError(_))
 }
 
-/// Whether the connection broke before a response began. The HTTP client calls that an I/O error if the peer reset the
-/// connection, and another one of a known kind if the peer closed it.
+/// Returns whether the connection broke before a response started. The HTTP client reports a connection reset as an I/O
+/// error, and a connection closed by the peer as an "other" error with a known kind.
 fn is_connection_lost<E>(error: &SdkError<E, HttpResponse>) -> bool {
     matches!(error, SdkError::DispatchFailure(failed)
         if failed.is_io() || failed.as_other().is_some())
 }
 
-/// Whether the service refuses an argument. Of a request for an iterator or a subscription this is its position:
-/// earlier calls have shown that the stream and the shard are valid.
+/// Returns whether the service rejected an argument. For GetShardIterator and SubscribeToShard, that argument must be
+/// the starting position, because earlier calls have shown that the stream and the shard are valid.
 fn is_invalid_argument<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
     matches!(error, SdkError::ServiceError(response) if response.err().meta().code() == Some("InvalidArgumentException"))
 }
 
-/// Whether the service knows the credentials and says that they may not make this call. Otherwise it does not accept
-/// the credentials themselves, as for some seconds after they were made or replaced.
+/// Returns whether the service recognizes the credentials but does not authorize this call. Any other denial means that
+/// the service rejects the credentials themselves, as it does for a few seconds after they are created or rotated.
 fn is_action_forbidden<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
     let SdkError::ServiceError(response) = error else { return false };
     let forbidden_codes = [
@@ -71,7 +73,8 @@ fn is_action_forbidden<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse
     response.err().meta().code().is_some_and(|code| forbidden_codes.contains(&code))
 }
 
-/// The kind and the description of an error, for any AWS service. The error itself tells why no response came.
+/// Returns the failure kind and a description for an error from any AWS service. If no response arrived, the
+/// description is generic, and only `error` itself has the reason.
 pub(crate) fn kind_and_detail<E>(error: &SdkError<E, HttpResponse>) -> (FailureKind, String)
 where
     E: ProvideErrorMetadata + Error + 'static,
@@ -88,9 +91,10 @@ where
     }
 }
 
-/// The service answered with an error.
+/// Returns the failure kind and a description for an error response. A known error code takes precedence over the HTTP
+/// status.
 fn classify_service_error(meta: &ErrorMetadata, status: u16) -> (FailureKind, String) {
-    // The SDK calls a success that it cannot read an error of the service, too.
+    // The SDK also reports a successful response that it cannot parse as a service error.
     if meta.code().is_none() && is_success(status) {
         return classify_unreadable_response(status);
     }
@@ -107,8 +111,11 @@ fn classify_service_error(meta: &ErrorMetadata, status: u16) -> (FailureKind, St
     (kind, truncate(&detail).into_owned())
 }
 
-/// The kind for an error code and its message. A signature is refused if it does not match, and also if it is too old
-/// or too young, as after a pause of the process; the next one is good.
+/// Returns the failure kind for an error code and its message, or `None` if the code is unknown.
+///
+/// The service uses the same codes for a signature that does not match and for a signature whose timestamp is too old
+/// or in the future, for example after the process was suspended. Only the message distinguishes the two. A bad
+/// timestamp is not classified as a denial, because the next signature will be valid.
 pub(crate) fn kind_from_code_and_message(code: &str, message: Option<&str>) -> Option<FailureKind> {
     let is_signature_time_error = || {
         let message = message.unwrap_or_default();
@@ -120,17 +127,19 @@ pub(crate) fn kind_from_code_and_message(code: &str, message: Option<&str>) -> O
     }
 }
 
-/// The response is not one of Kinesis: a gateway answered, or the server closed the connection half-way.
+/// Returns the failure kind and a description for a response that cannot be parsed, because it came from a gateway
+/// instead of Kinesis, or because the server closed the connection partway through.
 fn classify_unreadable_response(status: u16) -> (FailureKind, String) {
     (kind_from_status(status), format!("HTTP {status} with an answer that cannot be read"))
 }
 
-/// The response reports success but lacks the requested value.
+/// Returns the failure for a successful response that is missing a required value. `missing` names that value.
 pub(crate) fn missing_field_failure(action: Action, missing: &str) -> ServiceFailure {
     ServiceFailure::new(action, FailureKind::Unreadable, format!("the answer holds no {missing}"))
 }
 
-/// No response arrived. A request that could not be signed ends here too.
+/// Returns the failure kind and a description for a call that received no response, including a request that could not
+/// be signed. The kind is `Credentials` if a credentials error is among the causes, and `kind` otherwise.
 fn classify_no_response(error: &(dyn Error + 'static), kind: FailureKind) -> (FailureKind, String) {
     let mut causes = iter::successors(error.source(), |cause| (*cause).source());
     if causes.any(<dyn Error>::is::<CredentialsError>) {
@@ -140,11 +149,12 @@ fn classify_no_response(error: &(dyn Error + 'static), kind: FailureKind) -> (Fa
     (kind, detail.to_owned())
 }
 
-/// The kind for an error code: the codes of the Kinesis model, of [KMS] behind it, and the [common] ones.
+/// Returns the failure kind for an error code, or `None` if the code is unknown. Covers the codes of the Kinesis API,
+/// the [KMS] errors that Kinesis passes on, and the [common] AWS errors.
 ///
-/// Two codes mislead. A disabled or missing KMS key is neither a missing stream nor a wrong request, since the same
-/// request succeeds once the key is back. `LimitExceeded` is a call rate for most calls, but for `CreateStream` also a
-/// quota on shards.
+/// Two cases are misleading. A disabled or missing KMS key is neither a missing stream nor an invalid request, since
+/// the same request succeeds once the key is restored. `LimitExceeded` means a rate limit for most calls, but for
+/// `CreateStream` it can also mean the shard quota.
 ///
 /// [KMS]: https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html#API_GetRecords_Errors
 /// [common]: https://docs.aws.amazon.com/kinesis/latest/APIReference/CommonErrors.html
@@ -205,8 +215,8 @@ fn kind_from_code(code: &str) -> Option<FailureKind> {
     Some(kind)
 }
 
-/// The kind for an HTTP status, if there is no known error code. A bare 503 counts as an outage and not as a throttle,
-/// because throttles are not reported and an outage must be.
+/// Returns the failure kind for an HTTP status, for responses without a known error code. A bare 503 counts as an
+/// outage instead of throttling, because throttling is not reported and an outage must be.
 fn kind_from_status(status: u16) -> FailureKind {
     match status {
         429 => FailureKind::Throttled,

@@ -1,5 +1,5 @@
-//! The SDK's configuration: loads it, or checks the one that the user brought. No configuration that passes the check
-//! makes the SDK panic.
+//! Loads the SDK configuration, or validates a user-supplied configuration. A configuration that passes validation
+//! cannot make the SDK panic.
 
 use std::{fmt, future::ready, time::Duration};
 
@@ -18,24 +18,24 @@ use http::{Uri, uri::Authority};
 
 use crate::{aws::standard_credentials::StandardCredentials, error::KinesisError};
 
-/// The service names under which the environment and profiles configure endpoints.
+/// The service ID under which environment variables and profiles configure the Kinesis endpoint.
 pub(crate) const KINESIS: &str = "Kinesis";
 #[cfg(feature = "dynamodb")]
 pub(crate) const DYNAMODB: &str = "DynamoDB";
 
-/// The region for test credentials, if neither the user nor the environment names one.
+/// The region used with test credentials if neither the user nor the environment sets a region.
 pub(crate) const TEST_REGION: &str = "us-east-1";
 
-/// Durations above this are refused: the SDK adds some up as floating-point seconds and panics when they overflow,
-/// which `Duration::MAX` in the place of "never" provokes.
+/// The maximum timeout or backoff accepted in an SDK configuration. The SDK adds some durations as floating-point
+/// seconds and panics on overflow, which happens if `Duration::MAX` is used to mean "never".
 const MAX_SDK_DURATION: Duration = Duration::from_hours(365 * 24);
 
-/// How to reach Kinesis. Unset parts come from the SDK's standard chain.
+/// The user's overrides for connecting to Kinesis. Unset values come from the SDK's default provider chain.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct AwsOverrides {
     pub(crate) endpoint: Option<String>,
     pub(crate) region: Option<String>,
-    /// Sign with fixed keys that no AWS account knows and local servers accept.
+    /// Whether to sign with fixed keys that belong to no AWS account but that local servers accept.
     pub(crate) test_credentials: bool,
 }
 
@@ -49,33 +49,33 @@ impl fmt::Debug for AwsOverrides {
     }
 }
 
-/// A URL without the user and password that it may hold, for texts that people read.
+/// Removes the user name and password from a URL, so that it can appear in logs and messages.
 pub(crate) fn strip_userinfo(url: &str) -> String {
     let start = url.find("//").map_or(0, |index| index + 2);
-    // The last `@` anywhere: a password may hold a `/`, `?` or `#` that should have been escaped.
+    // Search the whole URL for the last `@`, because a password may contain an unescaped `/`, `?` or `#`.
     let host = url[start..].rfind('@').map_or(start, |index| start + index + 1);
     format!("{}{}", &url[..start], &url[host..])
 }
 
-/// An endpoint as errors show it: without a user, a password and a query.
+/// Returns an endpoint URL without its user name, password, query and fragment, for use in errors.
 pub(crate) fn redact_endpoint(url: &str) -> String {
     let url = strip_userinfo(url);
     url.split(['?', '#']).next().unwrap_or_default().to_owned()
 }
 
-/// The keys of [`AwsOverrides::test_credentials`].
+/// Returns the fixed credentials used for [`AwsOverrides::test_credentials`].
 pub(crate) fn test_keys() -> Credentials {
     Credentials::new("test", "test", None, None, "test credentials")
 }
 
-/// A configuration with these settings instead of its own.
+/// Applies `overrides` to an existing configuration. Fails if the endpoint override is not a valid URL.
 pub(crate) fn with_overrides(config: SdkConfig, overrides: &AwsOverrides) -> Result<SdkConfig, KinesisError> {
     let has_region = config.region().is_some();
     let mut builder = config.into_builder();
     if let Some(endpoint) = &overrides.endpoint {
         check_endpoint(endpoint)?;
         builder.set_endpoint_url(Some(endpoint.clone()));
-        // Otherwise an endpoint of the environment takes precedence.
+        // Mark the endpoint as set in code. Otherwise an endpoint from the environment takes precedence.
         builder.insert_origin("endpoint_url", Origin::shared_config());
     }
     if overrides.test_credentials {
@@ -89,7 +89,7 @@ pub(crate) fn with_overrides(config: SdkConfig, overrides: &AwsOverrides) -> Res
     Ok(builder.build())
 }
 
-/// Loads the configuration for this service. The first request fetches the credentials.
+/// Loads and validates the configuration for `service`. Credentials are not fetched until the first request.
 pub(crate) async fn load(overrides: &AwsOverrides, service: &str) -> Result<SdkConfig, KinesisError> {
     if let Some(endpoint) = &overrides.endpoint {
         check_endpoint(endpoint)?;
@@ -104,7 +104,7 @@ pub(crate) async fn load(overrides: &AwsOverrides, service: &str) -> Result<SdkC
     Ok(config)
 }
 
-/// A configuration with which no request can be signed, for this reason.
+/// Returns a configuration whose credentials provider always fails with `reason`, so that no request can be signed.
 pub(crate) fn failing_config(reason: &'static str) -> SdkConfig {
     let refuse = move || ready(Err(CredentialsError::not_loaded(reason)));
     SdkConfig::builder()
@@ -114,6 +114,7 @@ pub(crate) fn failing_config(reason: &'static str) -> SdkConfig {
         .build()
 }
 
+/// Returns the SDK's default configuration loader with `overrides` applied.
 fn loader(overrides: &AwsOverrides) -> ConfigLoader {
     let mut loader = aws_config::defaults(BehaviorVersion::latest());
     if let Some(endpoint) = &overrides.endpoint {
@@ -128,17 +129,19 @@ fn loader(overrides: &AwsOverrides) -> ConfigLoader {
     loader
 }
 
-/// The standard chain without its last link, the EC2 metadata service: a test would wait for it without an answer.
+/// Returns the region provider for test credentials. It omits the default chain's last provider, the EC2 instance
+/// metadata service, because a test would wait for a response that never comes. It falls back to [`TEST_REGION`].
 fn local_region() -> RegionProviderChain {
     RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new())
         .or_else(ProfileFileRegionProvider::new())
         .or_else(Region::from_static(TEST_REGION))
 }
 
-/// Checks that a client of this service with this configuration cannot panic.
+/// Validates `config`, so that a client for `service` built from it cannot panic.
 ///
-/// It does not ask for a behavior version, sleep implementation, time source or cache: the features with which this
-/// crate builds the SDK supply them. They supply an HTTP client only with the feature `default-https-client`.
+/// A behavior version, sleep implementation, time source and cache are not required, because the SDK features that this
+/// crate enables provide defaults for them. A default HTTP client is provided only with the `default-https-client`
+/// feature.
 pub(crate) fn check(config: &SdkConfig, service: &str) -> Result<(), KinesisError> {
     if let Some(endpoint) = endpoint(config, service) {
         check_endpoint(&endpoint)?;
@@ -152,13 +155,14 @@ pub(crate) fn check(config: &SdkConfig, service: &str) -> Result<(), KinesisErro
     check_durations(config)
 }
 
-/// Whether the SDK brings an HTTP client where the configuration names none. Another crate of the program can have
-/// switched that on, so without our own feature the SDK is asked.
+/// Returns whether the SDK provides a default HTTP client for configurations that set none. Another crate in the build
+/// may have enabled that client, so if this crate's feature is off, the SDK is queried at run time.
 fn has_default_client(version: BehaviorVersion) -> bool {
     cfg!(feature = "default-https-client") || default_http_client_plugin_v2(version).is_some()
 }
 
-/// Without a client the SDK panics while it loads its standard chain, or fails each call.
+/// Returns a configuration error unless an HTTP client `exists`. Without a client, the SDK panics while loading its
+/// default provider chain, or fails every call.
 fn check_http_client(exists: bool) -> Result<(), KinesisError> {
     if exists {
         return Ok(());
@@ -168,11 +172,12 @@ fn check_http_client(exists: bool) -> Result<(), KinesisError> {
     Err(KinesisError::invalid("http_client", remedy))
 }
 
-/// The attempt timeouts that can be set: below them no call is answered, above them a dead connection is no news.
+/// The minimum attempt timeout that can be set. No call would complete within a shorter timeout.
 const MIN_CALL_TIMEOUT: Duration = Duration::from_millis(1);
+/// The maximum attempt timeout that can be set. A longer timeout would detect a dead connection too late to be useful.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Checks that this is a valid timeout for an attempt.
+/// Checks that `limit` is within the allowed range for an attempt timeout.
 pub(crate) fn check_call_timeout(limit: Duration) -> Result<(), KinesisError> {
     if (MIN_CALL_TIMEOUT..=MAX_CALL_TIMEOUT).contains(&limit) {
         return Ok(());
@@ -180,13 +185,14 @@ pub(crate) fn check_call_timeout(limit: Duration) -> Result<(), KinesisError> {
     Err(KinesisError::invalid("call_timeout", format!("expected 1 ms to 1 h; given: {limit:?}")))
 }
 
-/// Sets the attempt timeout, unless the configuration sets or disables it.
+/// Sets the attempt timeout to `limit`, unless the configuration already sets or disables that timeout.
 pub(crate) fn with_call_timeout(config: SdkConfig, limit: Duration) -> SdkConfig {
     let timeouts = timeouts(&config, limit);
     config.into_builder().timeout_config(timeouts).build()
 }
 
-/// The configuration's timeouts, with this attempt timeout unless the configuration sets or disables it.
+/// Returns the configuration's timeouts, with `limit` as the attempt timeout unless the configuration already sets or
+/// disables that timeout.
 pub(crate) fn timeouts(config: &SdkConfig, limit: Duration) -> TimeoutConfig {
     let defaults = TimeoutConfig::builder().operation_attempt_timeout(limit);
     match config.timeout_config() {
@@ -195,8 +201,9 @@ pub(crate) fn timeouts(config: &SdkConfig, limit: Duration) -> TimeoutConfig {
     }
 }
 
-/// The endpoint that a client would use, if it is not the region's default. It can come from the environment or a
-/// profile, for this service or for all services; the [`SdkConfig`] itself does not hold it then.
+/// Returns the endpoint that a client for `service` would use, or `None` for the region's default endpoint. The
+/// endpoint can come from the environment or a profile, for this service or for all services, in which case the
+/// [`SdkConfig`] does not hold it directly.
 pub(crate) fn endpoint(config: &SdkConfig, service: &str) -> Option<String> {
     let configured = || config.endpoint_url().map(str::to_owned);
     if config.get_origin("endpoint_url").is_client_config() {
@@ -205,12 +212,13 @@ pub(crate) fn endpoint(config: &SdkConfig, service: &str) -> Option<String> {
     service_endpoint(config, service).or_else(configured)
 }
 
-/// The endpoint that the environment or the profile names for this service, or for all.
+/// Returns the endpoint that the environment or the profile sets, either for `service` or for all services.
 pub(crate) fn service_endpoint(config: &SdkConfig, service: &str) -> Option<String> {
     let key = ServiceConfigKey::builder().service_id(service).env("AWS_ENDPOINT_URL").profile("endpoint_url").build();
     config.service_config()?.load_config(key.ok()?)
 }
 
+/// Checks that `endpoint` is an absolute HTTP or HTTPS URL with a valid host and port.
 pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), KinesisError> {
     let absolute = endpoint.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https")) && uri.authority().is_some_and(has_valid_host_and_port)
@@ -224,12 +232,14 @@ pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), KinesisError> {
     ))
 }
 
-/// Whether the authority names a host and, if it has a port, a valid one: the parser ignores a port that is too large.
+/// Returns whether the authority has a host and either no port or a valid port. The URI parser silently ignores a port
+/// that is too large.
 fn has_valid_host_and_port(authority: &Authority) -> bool {
     !authority.host().is_empty() && (authority.port().is_some() || authority.as_str().ends_with(authority.host()))
 }
 
-/// The SDK builds a host name from the region, so the region must be a valid label, even if an endpoint is set.
+/// Checks that a region is set and is a valid DNS label. The SDK builds a host name from the region, so this is
+/// required even if an endpoint is set.
 fn check_region(region: Option<&Region>) -> Result<(), KinesisError> {
     let Some(region) = region.map(AsRef::as_ref) else {
         let remedy = "none is known: set AWS_REGION, the region of the AWS profile, or region(..)";
@@ -244,6 +254,7 @@ fn check_region(region: Option<&Region>) -> Result<(), KinesisError> {
     Err(KinesisError::invalid("region", format!("1 to 63 letters, digits and hyphens are needed; given: {region:?}")))
 }
 
+/// Rejects timeouts and backoffs above [`MAX_SDK_DURATION`], which could make the SDK panic on overflow.
 fn check_durations(config: &SdkConfig) -> Result<(), KinesisError> {
     let timeouts = config.timeout_config();
     let retries = config.retry_config();

@@ -1,15 +1,15 @@
-//! Credentials that load in a task of their own.
+//! Loads credentials in a background task.
 //!
-//! **Why.** The SDK loads credentials inside an attempt of a call, under the timeout of the attempt. A load that takes
-//! longer, as with single sign-on, a credential process or a slow STS, is cut off by each attempt and begins again with
-//! the next one, without an end. Here a load survives the call that began it, all calls share it, and a call waits for
-//! it before its own time begins.
+//! **Why.** The SDK loads credentials inside a call attempt, under the attempt's timeout. A load that takes longer, as
+//! with single sign-on, a credential process or a slow STS, is cancelled by each attempt and restarted by the next
+//! attempt, so it never finishes. Here a load outlives the call that started it, all calls share the load, and a call
+//! waits for the load before its own timeout starts.
 //!
-//! Credentials that expire are loaded again ahead of that, while calls still use the old ones.
+//! Expiring credentials are refreshed before they expire, while calls continue to use the old credentials.
 //!
-//! **An outage of the source.** AWS may go on accepting credentials after their stated end while it cannot issue new
-//! ones. Its own providers mark such credentials. As in the SDK's cache, they stay in use while loads fail, and the
-//! service judges them.
+//! **Outages of the credential source.** While AWS cannot issue new credentials, it may continue to accept existing
+//! credentials past their expiry. AWS's own providers mark such credentials as `StaticStabilityEligible`. As in the
+//! SDK's cache, they stay in use while loads fail, and the service decides whether to accept them.
 
 use std::{
     error::Error,
@@ -36,36 +36,39 @@ use crate::{
     util::{clock, mutex::lock},
 };
 
-/// How long one load may take. A credential process may ask a person.
+/// The timeout for one load. It is long because a credential process may prompt a person for input.
 const LOAD_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// How far ahead of their end credentials are loaded again, if their life is long enough.
+/// How long before their expiry credentials are refreshed. Capped at a quarter of their lifetime.
 const REFRESH_AHEAD: Duration = Duration::from_mins(5);
 
-/// The last part of their life, in which they are not used: a request takes time, and clocks differ.
+/// How long before their expiry credentials stop being used, to allow for request latency and clock skew.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
-/// The pause after a refresh that failed or brought credentials that end as soon. It doubles while refreshes fail.
+/// The initial backoff after a refresh that failed or did not return longer-lived credentials. It doubles while
+/// refreshes fail, up to `MAX_REFRESH_BACKOFF`.
 const MIN_REFRESH_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_REFRESH_BACKOFF: Duration = Duration::from_mins(1);
 
-/// How long a failed load answers the calls that have no credentials to use.
+/// How long a load error is cached. During that time, calls without usable credentials fail immediately with that
+/// error.
 const FAILURE_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// How long credentials stay in use after a load that brought no better ones. It spans the next pause and load, so no
-/// call of a busy program waits. A program that was idle for longer asks the source first.
+/// How long credentials stay in use after a load that produced no valid replacement. This covers the next backoff and
+/// load, so calls in a busy program never wait. A program that was idle for longer tries the credential source first.
 const EXPIRY_EXTENSION: Duration = Duration::from_mins(4);
 
-/// How long a call waits for a load if it may use the expired credentials instead.
+/// How long a call waits for a load if it can fall back to the expired credentials.
 const MAX_WAIT_IF_EXTENSIBLE: Duration = Duration::from_secs(5);
 
-/// When credentials without an end are loaded again.
+/// The refresh interval for credentials without an expiry time.
 const NO_EXPIRY_REFRESH_INTERVAL: Duration = Duration::from_mins(15);
 
-/// No life is longer than this, so that adding it to a time cannot overflow.
+/// The cap on a credential lifetime, so that adding the lifetime to an `Instant` cannot overflow.
 const MAX_LIFETIME: Duration = Duration::from_hours(24 * 365);
 
-/// A provider around another one. Clones share the loads and the credentials.
+/// A credentials provider that wraps another provider, caches its credentials and refreshes them in a background task.
+/// Clones share the cache and the load in flight.
 #[derive(Clone)]
 pub(crate) struct BackgroundCredentials(Arc<CredentialsInner>);
 
@@ -79,20 +82,23 @@ struct CredentialsInner {
 struct LoadState {
     current: Option<(Credentials, CredentialsLifetime)>,
     in_flight: Option<SharedCredentialsLoad>,
-    /// The last load, if it failed, and when.
+    /// The error and end time of the last load, if it failed.
     last_failure: Option<(LoadError, Instant)>,
-    /// How many loads in a row brought no valid credentials.
+    /// The number of consecutive loads that produced no valid credentials.
     failed_loads: u32,
 }
 
 impl LoadState {
-    /// The lifetime of the credentials, if they may be used after their end.
+    /// Returns the lifetime of the cached credentials if their provider allows them to be used past their expiry.
     fn extensible_lifetime(&mut self) -> Option<&mut CredentialsLifetime> {
         let (credentials, lifetime) = self.current.as_mut()?;
         credentials.get_property::<StaticStabilityEligible>().map(|_| lifetime)
     }
 
-    /// Notes how a load ended. Returns what the calls that waited for it get.
+    /// Updates the cache with the result of a load, and schedules the next refresh.
+    ///
+    /// Returns the result for the calls that waited for the load. After a failed load, that is the cached credentials
+    /// if they are still usable, and the error otherwise.
     fn on_load_finished(&mut self, result: CredentialsResult, now: Instant, unix_now: i64) -> CredentialsResult {
         let backoff =
             MIN_REFRESH_BACKOFF.saturating_mul(2_u32.saturating_pow(self.failed_loads)).min(MAX_REFRESH_BACKOFF);
@@ -101,7 +107,7 @@ impl LoadState {
             Ok(credentials) => {
                 let mut lifetime = CredentialsLifetime::new(expiry_millis(&credentials), now, unix_now);
                 if lifetime.freshness(now, unix_now) == CredentialsFreshness::Expired {
-                    // The source has no better ones, or the clock of this host is ahead.
+                    // Either the source has no newer credentials, or this host's clock is ahead.
                     lifetime.extend_to_at_least(EXPIRY_EXTENSION, now, unix_now);
                     lifetime.refresh_at = now + backoff;
                 } else {
@@ -119,7 +125,7 @@ impl LoadState {
         }
         let Some((credentials, lifetime)) = &mut self.current else { return Err(error) };
         (lifetime.loaded_at, lifetime.refresh_at) = (now, now + backoff);
-        // Without new ones, the margin is worth using.
+        // Without a replacement, drop the safety margin and use the credentials until their actual expiry.
         lifetime.extend_to_at_least(
             expiry_millis(credentials).map_or(Duration::ZERO, |expiry| time_until(expiry, unix_now)),
             now,
@@ -133,12 +139,13 @@ impl LoadState {
     }
 }
 
-/// The stated end of credentials, in Unix milliseconds.
+/// Returns the credentials' expiry time in Unix milliseconds, or `None` if they do not expire.
 fn expiry_millis(credentials: &Credentials) -> Option<i64> {
     i64::try_from(credentials.expiry()?.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
 }
 
-/// The time until an end in Unix milliseconds.
+/// Returns the time from `unix_now` until `expiry`, both in Unix milliseconds, clamped to between zero and
+/// [`MAX_LIFETIME`].
 fn time_until(expiry: i64, unix_now: i64) -> Duration {
     Duration::from_millis(u64::try_from(expiry.saturating_sub(unix_now)).unwrap_or(0)).min(MAX_LIFETIME)
 }
@@ -146,7 +153,7 @@ fn time_until(expiry: i64, unix_now: i64) -> Duration {
 type CredentialsResult = Result<Credentials, LoadError>;
 type SharedCredentialsLoad = Shared<oneshot::Receiver<CredentialsResult>>;
 
-/// A load that failed. All calls that waited for it get it.
+/// The error of a failed load, shared by all calls that waited for the load.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadError(Arc<dyn Error + Send + Sync>);
 
@@ -155,41 +162,44 @@ impl LoadError {
         Self(text.into().into())
     }
 
-    /// Whether the source says that this is no outage, as when a login has expired.
+    /// Returns whether the credential source reported a permanent error instead of an outage, such as an expired login.
     fn is_unrecoverable(&self) -> bool {
         let causes = iter::successors(Some::<&(dyn Error + 'static)>(&*self.0), |cause| (*cause).source());
         let mut errors = causes.filter_map(<dyn Error>::downcast_ref::<CredentialsError>);
         errors.any(|error| error.is_non_recoverable() || matches!(error, CredentialsError::SourceExpired(_)))
     }
 
-    /// What went wrong.
+    /// Returns the underlying error.
     pub(crate) fn into_cause(self) -> Arc<dyn Error + Send + Sync> {
         self.0
     }
 }
 
-/// How long credentials are used. Wall time tells that they have expired while the host was suspended.
+/// When cached credentials are refreshed and when they expire. Expiry also uses the wall clock, to detect credentials
+/// that expired while the host was suspended.
 #[derive(Clone, Copy, Debug)]
 struct CredentialsLifetime {
-    /// When the last load ended.
+    /// When the last load finished, whether or not it succeeded.
     loaded_at: Instant,
     refresh_at: Instant,
-    /// The end on the monotonic clock, and in Unix milliseconds.
+    /// When the credentials stop being used, on the monotonic clock and in Unix milliseconds. `None` if they never
+    /// expire.
     deadline: Option<(Instant, i64)>,
 }
 
-/// What to do before credentials are used.
+/// Whether cached credentials can be used, and whether they need a refresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CredentialsFreshness {
     Fresh,
-    /// Load new ones, and use these meanwhile.
+    /// The credentials are still usable, but a background refresh should start.
     RefreshDue,
-    /// Wait for new ones.
+    /// The credentials are unusable, so calls must wait for a new load.
     Expired,
 }
 
 impl CredentialsLifetime {
-    /// The life of credentials that were loaded now.
+    /// Computes the refresh time and deadline of credentials that were just loaded. `expiry` is in Unix milliseconds,
+    /// or `None` if the credentials do not expire.
     fn new(expiry: Option<i64>, now: Instant, unix_now: i64) -> Self {
         let Some(expiry) = expiry else {
             return Self { loaded_at: now, refresh_at: now + NO_EXPIRY_REFRESH_INTERVAL, deadline: None };
@@ -202,7 +212,7 @@ impl CredentialsLifetime {
         Self { loaded_at: now, refresh_at: now + refresh_after, deadline }
     }
 
-    /// Puts the end off, so that at least this much time is left.
+    /// Postpones the deadline if necessary, so that the credentials stay usable for at least `duration`.
     fn extend_to_at_least(&mut self, duration: Duration, now: Instant, unix_now: i64) {
         if let Some((end, unix_end)) = &mut self.deadline {
             *end = (*end).max(now + duration);
@@ -221,11 +231,12 @@ impl CredentialsLifetime {
     }
 }
 
-/// Makes a configuration load its credentials in a task of their own. None if it has no provider.
+/// Returns a copy of `config` that loads its credentials in a background task, together with the new provider. The
+/// provider is `None` if `config` has no credentials provider to wrap.
 pub(crate) fn with_background_loading(config: &SdkConfig) -> (SdkConfig, Option<BackgroundCredentials>) {
     let Some(provider) = config.credentials_provider() else { return (config.clone(), None) };
     let credentials = BackgroundCredentials::new(provider);
-    // The provider is the cache. A second one on top would keep credentials that were refreshed.
+    // `BackgroundCredentials` is already a cache. The SDK's cache on top would serve old credentials after a refresh.
     let builder = config.clone().into_builder().identity_cache(IdentityCache::no_cache());
     let builder = builder.credentials_provider(SharedCredentialsProvider::new(credentials.clone()));
     (builder.build(), Some(credentials))
@@ -236,7 +247,10 @@ impl BackgroundCredentials {
         Self(Arc::new(CredentialsInner { provider, state: Mutex::default(), warnings: WarningLimiter::default() }))
     }
 
-    /// Waits until there are credentials, at most for this time. The load continues after that.
+    /// Waits up to `limit` for usable credentials. The load continues in the background after a timeout.
+    ///
+    /// If the cached credentials may be used past their expiry, the wait is capped at [`MAX_WAIT_IF_EXTENSIBLE`], and a
+    /// timeout extends their lifetime instead of returning an error.
     pub(crate) async fn ready(&self, limit: Duration) -> Result<(), LoadError> {
         let limit =
             if lock(&self.0.state).extensible_lifetime().is_some() { limit.min(MAX_WAIT_IF_EXTENSIBLE) } else { limit };
@@ -253,23 +267,26 @@ impl BackgroundCredentials {
         Ok(())
     }
 
-    /// Notes that the service refused the credentials: the next call has them loaded again, unless they are new.
+    /// Handles the service rejecting the credentials. The next call triggers a refresh, unless the last load finished
+    /// less than [`MIN_REFRESH_BACKOFF`] ago.
     pub(crate) fn on_auth_failure(&self) {
         let refused = {
             let Some((credentials, lifetime)) = &mut lock(&self.0.state).current else { return };
             lifetime.refresh_at = lifetime.refresh_at.min(lifetime.loaded_at + MIN_REFRESH_BACKOFF);
             credentials.clone()
         };
-        // The provider of `aws login` would return the same ones again.
+        // Without this notification, the `aws login` provider would return the same credentials again.
         if let Some(marker) = refused.get_property::<StaticStabilityEligible>() {
             marker.notify_invalidated(&refused.clone().into());
         }
     }
 
+    /// Returns the cached credentials, starting a background refresh if it is due. If there are no usable credentials,
+    /// waits for the shared load, or returns the cached error of a load that just failed.
     async fn get(&self) -> CredentialsResult {
         let load = {
             let state = &mut *lock(&self.0.state);
-            // A task that panicked or ended with its runtime left its load behind.
+            // Discard a stale load whose task panicked or was dropped with its runtime.
             state.in_flight.take_if(|load| load.clone().now_or_never().is_some());
             let freshness = |lifetime: &CredentialsLifetime| lifetime.freshness(Instant::now(), clock::unix_millis());
             match &state.current {
@@ -287,12 +304,12 @@ impl BackgroundCredentials {
         };
         let task_ended_error = || LoadError::new("the task that loaded the credentials ended");
         let result = load.clone().await.unwrap_or_else(|_| Err(task_ended_error()));
-        // The task removes it, unless it panicked or ended with its runtime.
+        // The load task clears `in_flight` itself, unless it panicked or was dropped with its runtime.
         lock(&self.0.state).in_flight.take_if(|current| current.ptr_eq(&load));
         result
     }
 
-    /// Begins to load.
+    /// Spawns a task that loads credentials and updates the cache. Returns a shared future for the result.
     fn spawn_load(&self) -> SharedCredentialsLoad {
         let (sender, receiver) = oneshot::channel();
         let inner = Arc::clone(&self.0);
@@ -310,7 +327,7 @@ impl BackgroundCredentials {
             }
             inner.warnings.log_repeats(None);
             let result = lock(&inner.state).on_load_finished(result, Instant::now(), clock::unix_millis());
-            // It fails if no call waits.
+            // Sending fails if no call is waiting for the result, which is harmless.
             let _ = sender.send(result);
         });
         receiver.shared()

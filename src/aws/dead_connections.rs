@@ -1,10 +1,11 @@
-//! Stops the reuse of a connection on which a call has timed out.
+//! Prevents the reuse of a connection on which a call has timed out.
 //!
-//! **Why the SDK does not do it.** The SDK drops a connection if a response is an error. After a timeout there is no
-//! response. All calls to one host share an HTTP/2 connection. So if the network path fails silently, every call times
-//! out until the operating system closes the connection, after some 15 minutes.
+//! **Why the SDK is not enough.** The SDK drops a connection after an error response, but a timeout has no response.
+//! All calls to one host share an HTTP/2 connection, so if the network path fails silently, every call times out until
+//! the operating system closes the connection, after about 15 minutes.
 //!
-//! The [pool](super::http_clients) finds most dead connections earlier. This also covers a client of the user's.
+//! The [pool](super::http_clients) detects most dead connections earlier. This interceptor also covers a user-supplied
+//! HTTP client.
 
 use aws_smithy_runtime_api::{
     box_error::BoxError,
@@ -16,7 +17,8 @@ use aws_smithy_runtime_api::{
 };
 use aws_smithy_types::config_bag::ConfigBag;
 
-/// See the module. Other calls on the connection may still finish.
+/// An interceptor that poisons the connection of an attempt that timed out, so that it is not reused. Other calls in
+/// flight on the connection may still finish.
 #[derive(Debug)]
 pub(crate) struct DeadConnections;
 

@@ -1,5 +1,5 @@
-//! Where a request really goes. The SDK chooses the host from the region, the account and the environment, and the
-//! configuration of a client does not show the result.
+//! Reports the endpoint to which a request is actually sent. The SDK resolves the host from the region, the account and
+//! the environment, and a client's configuration does not expose the result.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use aws_smithy_types::config_bag::ConfigBag;
 
 use crate::aws::config::redact_endpoint;
 
-/// An interceptor that calls a function before each attempt, with the endpoint as a log may show it.
+/// An interceptor that calls a function before each attempt, with the endpoint redacted for logging.
 pub(crate) struct OnDestination<F>(pub(crate) F);
 
 impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {

@@ -1,4 +1,4 @@
-//! The SDK's own HTTP clients, unless the user has brought one.
+//! Creates and pools the SDK's default HTTP clients. A user-supplied HTTP client is not pooled.
 
 use std::time::Duration;
 
@@ -15,14 +15,15 @@ mod latency;
 pub(crate) mod pool;
 mod pooled_client;
 
-/// How long calls may have no response before their connection is checked.
+/// How long calls may wait without a response before their connection gets a liveness check.
 pub(crate) const CALL_SILENCE_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// How long a subscription to a shard may be silent before its connection is checked. Kinesis sends an event every five
-/// seconds.
+/// How long a shard subscription may be silent before its connection gets a liveness check. Kinesis sends an event
+/// every five seconds.
 pub(crate) const EVENT_SILENCE_THRESHOLD: Duration = Duration::from_secs(6);
 
-/// Makes the SDK's own HTTP clients. It makes none if the configuration names a client.
+/// Creates instances of the SDK's default HTTP client. Holds `None`, and creates no clients, if the configuration
+/// already has an HTTP client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DefaultClientFactory(Option<BehaviorVersion>);
 
@@ -32,13 +33,16 @@ impl DefaultClientFactory {
         Self(config.http_client().is_none().then(version))
     }
 
-    /// A new client with connections of its own.
+    /// Creates a client that shares no connections with other clients. Returns `None` if the user supplied a client or
+    /// the SDK has no default client.
     fn new_client(self) -> Option<SharedHttpClient> {
         let plugin = default_http_client_plugin_v2(self.0?)?;
         plugin.runtime_components(&RuntimeComponentsBuilder::new("own client")).http_client()
     }
 
-    /// A client that spreads its calls over as many clients as they need, and checks one after this much silence.
+    /// Creates a `ClientPool` that spreads calls over as many clients as needed, and checks a client's connection after
+    /// `silence_threshold` without a response. Returns `None` if the user supplied a client or the SDK has no default
+    /// client.
     pub(crate) fn new_pool(self, silence_threshold: Duration) -> Option<SharedHttpClient> {
         let first = self.new_client()?;
         Some(SharedHttpClient::new(ClientPool::new(

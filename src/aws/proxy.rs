@@ -1,9 +1,9 @@
-//! The proxies that the environment names. The SDK's HTTP client uses them for every endpoint.
+//! Handles proxies configured by environment variables. The SDK's HTTP client uses them for every endpoint.
 //!
-//! **A server on this host is reached directly.** A proxy on the way to it is never what a user wants, and an emulator
-//! behind a proxy that cannot reach it is an error that nobody understands.
+//! **Plain HTTP to a loopback address bypasses proxies.** Users never want a proxy for a local server, and a proxy that
+//! cannot reach a local emulator causes confusing errors.
 //!
-//! **An error names the proxy,** since "connection refused" may be about the proxy.
+//! **Errors name the proxy,** since "connection refused" may refer to the proxy instead of the service.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,8 @@ use aws_config::SdkConfig;
 use http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 
-/// Makes calls to a server on this host go past proxies. A client that the user brought stays.
+/// Installs an HTTP client that ignores proxies if `endpoint` is a plain HTTP URL on a loopback host. A user-supplied
+/// HTTP client is never replaced.
 #[cfg(feature = "default-https-client")]
 pub(crate) fn bypass_for_loopback(config: SdkConfig, endpoint: Option<&str>) -> SdkConfig {
     let is_plain_http = |uri: &Uri| uri.scheme_str() == Some("http") && uri.host().is_some_and(is_loopback_host);
@@ -22,14 +23,17 @@ pub(crate) fn bypass_for_loopback(config: SdkConfig, endpoint: Option<&str>) -> 
     config.into_builder().http_client(aws_smithy_http_client::Builder::new().build_http()).build()
 }
 
-/// Without the SDK's own HTTP client, the user's client decides about proxies.
+/// Returns `config` unchanged. Without the SDK's default HTTP client, the user's client decides about proxies.
 #[cfg(not(feature = "default-https-client"))]
 pub(crate) fn bypass_for_loopback(config: SdkConfig, _endpoint: Option<&str>) -> SdkConfig {
     config
 }
 
-/// Names the proxy on the way to this endpoint, and the variable that sets it. None if there is none, or if it is on
-/// this host and reached directly. Without an endpoint, the service is reached by HTTPS.
+/// Describes the proxy used for `endpoint` and the environment variable that sets it, for error messages. Returns
+/// `None` if no proxy applies, including for a loopback endpoint that is reached directly.
+///
+/// An `endpoint` of `None` stands for the default AWS endpoint, which uses HTTPS. `env_var` looks up an environment
+/// variable.
 pub(crate) fn describe_proxy(endpoint: Option<&str>, env_var: impl Fn(&str) -> Option<String>) -> Option<String> {
     let uri = endpoint.and_then(|endpoint| endpoint.parse::<Uri>().ok()).unwrap_or_default();
     let (is_plain_http, host) = (uri.scheme_str() == Some("http"), uri.host().unwrap_or("amazonaws.com"));
@@ -49,9 +53,9 @@ fn is_loopback_host(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// Whether `NO_PROXY` covers the host, by the matcher that the SDK's HTTP client uses.
+/// Returns whether the `NO_PROXY` value covers `host`, using the same matcher as the SDK's HTTP client.
 fn matches_no_proxy(host: &str, no_proxy: &str) -> bool {
-    // The matcher shows an exception only as the absence of a proxy, so it needs one.
+    // The matcher reports an exclusion only by returning no proxy, so it needs a dummy proxy.
     let matcher = Matcher::builder().all("http://proxy.invalid").no(no_proxy).build_lossy();
     format!("http://{host}").parse().is_ok_and(|uri| matcher.intercept(&uri).is_none())
 }

@@ -1,9 +1,9 @@
-//! The credentials of the SDK's standard chain.
+//! Provides credentials from the SDK's default provider chain.
 //!
-//! **Why not the SDK's provider itself.** A chain reads the profile files once and keeps what it found. Another program
-//! may replace the keys in them, for example every hour. So a chain whose credentials do not expire by themselves is
-//! made anew for the next load, and so is one that failed. The others are kept, because they hold the tokens with
-//! which they get the next credentials.
+//! **Why not the SDK's provider directly.** A chain reads the profile files once and caches their contents, but another
+//! program may rotate the keys in those files, for example every hour. So the chain is rebuilt for the next load if it
+//! failed or returned credentials without an expiry. A chain that returned expiring credentials is kept, because it
+//! holds the tokens needed to refresh them.
 
 use std::sync::Mutex;
 
@@ -12,7 +12,7 @@ use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvid
 
 use crate::util::mutex::lock;
 
-/// See the module.
+/// A credentials provider that wraps the SDK's default chain, and rebuilds the chain to pick up rotated keys.
 #[derive(Debug)]
 pub(crate) struct StandardCredentials {
     region: Option<Region>,
@@ -20,12 +20,12 @@ pub(crate) struct StandardCredentials {
 }
 
 impl StandardCredentials {
-    /// The region is that of the services which some links of the chain call.
+    /// Creates the provider. `region` is used by the providers in the chain that call AWS services.
     pub(crate) fn new(region: Option<Region>) -> Self {
         Self { region, cached_chain: Mutex::default() }
     }
 
-    /// A new chain, with the settings of the environment and the profile.
+    /// Builds a new default chain from the current environment and profile settings.
     async fn build_chain(&self) -> Result<SharedCredentialsProvider, CredentialsError> {
         let loaded = aws_config::defaults(BehaviorVersion::latest()).region(self.region.clone()).load().await;
         loaded.credentials_provider().ok_or_else(|| CredentialsError::not_loaded("the SDK has no chain of providers"))

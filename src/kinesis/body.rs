@@ -1,4 +1,4 @@
-//! The body of a response, collected into one buffer.
+//! Collects a response body into one buffer.
 
 use std::{future::pending, mem, sync::Arc};
 
@@ -13,21 +13,24 @@ use tokio::select;
 use super::spare_buffers::SpareBuffers;
 use crate::util::watched::Watched;
 
-/// The most memory that is reserved for the length that a response claims. The largest page has 10 MiB of data.
+/// The maximum memory preallocated for a response's declared length. The largest page has 10 MiB of data.
 const MAX_PREALLOCATED_BYTES: usize = 12 << 20;
 
 tokio::task_local! {
     static GATE: Arc<BodyGate>;
 }
 
+/// A task-local check that decides from a response's declared length whether to receive its body.
 struct BodyGate {
     admits: Box<dyn Fn(usize) -> bool + Send + Sync>,
-    /// The length of the body that was not admitted.
+    /// The length of the body that `admits` rejected, if any.
     refused_length: Watched<Option<usize>>,
 }
 
-/// Makes a call, and abandons it before the body of its response is received unless `admits` takes its length. The
-/// error is that length.
+/// Runs `call`, and cancels it before its response body is received if `admits` returns `false` for the body's length.
+/// In that case, returns the length as the error.
+///
+/// The length is the `Content-Length` header capped at [`MAX_PREALLOCATED_BYTES`], or zero if the header is missing.
 pub(crate) async fn with_body_admission<T>(
     admits: impl Fn(usize) -> bool + Send + Sync + 'static,
     call: impl Future<Output = T>,
@@ -40,7 +43,8 @@ pub(crate) async fn with_body_admission<T>(
     }
 }
 
-/// Whether the caller waits for a body of this length.
+/// Returns whether the enclosing [`with_body_admission`] accepts a body of `length` bytes, and signals it to cancel the
+/// call if not. Always `true` outside `with_body_admission`.
 fn is_admitted(length: usize) -> bool {
     let check = |gate: &Arc<BodyGate>| {
         let is_admitted = (gate.admits)(length);
@@ -52,10 +56,11 @@ fn is_admitted(length: usize) -> bool {
     GATE.try_with(check).unwrap_or(true)
 }
 
-/// Replaces the body with one part: what `change` makes of all of it.
+/// Replaces the response body with a single-frame body, which collects the original body and passes it through
+/// `transform`.
 ///
-/// Each part that arrives is copied and dropped at once. The SDK alone would keep all parts until the last one, so that
-/// the HTTP client needs new memory for each of them.
+/// Each frame is copied and dropped as soon as it arrives. The SDK would keep all frames until the body ends, forcing
+/// the HTTP client to allocate new memory for each frame.
 pub(super) fn replace(
     response: &mut HttpResponse,
     buffers: SpareBuffers,
@@ -68,6 +73,8 @@ pub(super) fn replace(
     *response.body_mut() = SdkBody::from_body_1_x(StreamBody::new(stream::once(part)));
 }
 
+/// Reads `body` into a pooled buffer with capacity for `reserve` bytes. If that length is not admitted, stays pending
+/// until [`with_body_admission`] cancels the call.
 async fn collect_body(mut body: SdkBody, buffers: &SpareBuffers, reserve: usize) -> Result<Bytes, BoxError> {
     if !is_admitted(reserve) {
         return pending().await;

@@ -1,8 +1,8 @@
-//! The time of a response by the service's own clock.
+//! Reads the time of a response according to the service's clock.
 //!
-//! **Why the service's clock.** A shard opened at LATEST that has read no record is reopened at the time of opening.
-//! That time comes from the `Date` header of the service's response, minus one second, because a local clock may
-//! run ahead. Reopening can repeat records of that second; it loses none.
+//! **Why the service's clock.** A shard that was opened at LATEST and has yielded no record yet is reopened at the time
+//! when it was first opened. That time is the response's `Date` header minus one second, because the local clock may
+//! run ahead. Reopening can repeat records from that second, but loses none.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,15 +14,15 @@ use aws_sdk_kinesis::{
 
 use crate::{kinesis::ServiceTime, util::mutex::lock};
 
-/// An interceptor that reads the `Date` header of one call's response. Clones share the time.
+/// An interceptor that reads the `Date` header of one call's response. Clones share the recorded time.
 ///
-/// The header has whole seconds, so the time is up to a second before the response. `AT_TIMESTAMP` refers to this
-/// clock, and no response body contains its time.
+/// The header has a resolution of one second, so the time can be up to a second earlier than the response.
+/// `AT_TIMESTAMP` refers to the service's clock, and no response body contains that clock's current time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ResponseTime(Arc<Mutex<Option<ServiceTime>>>);
 
 impl ResponseTime {
-    /// `None` before the response arrives, and after one without a readable date.
+    /// Returns the response's time, or `None` if no response has arrived or it has no valid `Date` header.
     pub(super) fn get(&self) -> Option<ServiceTime> {
         *lock(&self.0)
     }

@@ -1,8 +1,8 @@
-//! The DescribeStreamSummary calls with which the subscriptions of one connection start (L4).
+//! Limits the DescribeStreamSummary calls that the subscriptions of one connection make when they start (L4).
 //!
-//! The service allows twenty a second for a whole account, and a fleet starts at once. So a connection describes one
-//! stream at a time, a throttled call keeps its turn while it pauses, and subscriptions share what they learn of a
-//! dead-letter stream.
+//! The service allows 20 calls per second for a whole account, and the instances of a fleet tend to start
+//! simultaneously. So a connection describes one stream at a time, and a throttled call holds the lock during its
+//! backoff. The results for streams that are published to, such as dead-letter streams, are cached and shared.
 
 use std::{
     collections::HashMap,
@@ -23,23 +23,24 @@ use crate::{
     kinesis::{Service, StreamStatus, StreamSummary},
 };
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
 const LOG_TARGET: &str = "kinesis_stream::kinesis::describes";
 
-/// How long throttled calls are repeated: time for 12,000 subscriptions of an account.
+/// How long throttled calls are retried. At the account's rate limit, this is enough for 12,000 subscriptions to start.
 const THROTTLE_RETRY_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// A call that takes longer gives up its turn, so that calls that hang do not add up.
+/// How long one call may hold the lock. A slower call continues without the lock, so that the delays of hanging calls
+/// do not accumulate.
 const MAX_LOCK_HOLD: Duration = Duration::from_secs(5);
 
-/// How long the answer about a dead-letter stream serves other subscriptions.
+/// How long `describe_cached` reuses a result.
 const CACHE_TTL: Duration = Duration::from_mins(1);
 
-/// The pauses after failed calls double from the first to the longest, before jitter.
+/// The initial retry delay, before jitter. It doubles after each failed call, up to `MAX_RETRY_DELAY`.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// What came of a call, and when it was sent.
+/// The result of a DescribeStreamSummary call, and when the call was sent.
 #[derive(Clone, Debug)]
 pub(crate) struct DescribeOutcome {
     pub(crate) sent_at: Instant,
@@ -51,7 +52,8 @@ impl DescribeOutcome {
         self.result.as_ref().is_err_and(|failure| failure.kind() == FailureKind::Throttled)
     }
 
-    /// Whether the stream is missing or not active. Somebody may change that at any moment.
+    /// Returns whether the stream is missing or not active. Such a result is not reused, because the stream could
+    /// become usable at any time.
     fn is_unusable(&self) -> bool {
         match &self.result {
             Ok(described) => described.status != StreamStatus::Usable,
@@ -60,16 +62,18 @@ impl DescribeOutcome {
     }
 }
 
-/// See the module.
+/// Serializes the DescribeStreamSummary calls with which a connection's subscriptions start, and caches the results for
+/// dead-letter streams and other publish targets.
 #[derive(Debug, Default)]
 pub(crate) struct DescribeLimiter {
     call_lock: Mutex<()>,
-    /// By stream, with the time of the answer.
+    /// The results cached by `describe_cached`, by stream, each with the time at which it arrived.
     dead_letter_streams: Mutex<HashMap<String, (Instant, DescribeOutcome)>>,
 }
 
 impl DescribeLimiter {
-    /// Describes a stream after those that asked earlier. It is throttled only if that lasted for ten minutes.
+    /// Describes `stream`, queueing behind earlier callers. Throttled calls are retried with backoff, so the outcome is
+    /// a throttling error only after [`THROTTLE_RETRY_TIMEOUT`].
     pub(crate) async fn describe_queued(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
         let (deadline, mut delays) = (Instant::now() + THROTTLE_RETRY_TIMEOUT, retry_delays());
         let (mut guard, mut has_warned) = (None, false);
@@ -101,7 +105,8 @@ impl DescribeLimiter {
         }
     }
 
-    /// Describes a dead-letter stream with one call, unless another subscription just did.
+    /// Describes a dead-letter stream or other publish target with a single call, or returns the cached result of a
+    /// recent call. A result that shows a missing or inactive stream is never reused.
     pub(crate) async fn describe_cached(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
         let mut cache = self.dead_letter_streams.lock().await;
         cache.retain(|_, (cached_at, outcome)| cached_at.elapsed() < CACHE_TTL && !outcome.is_unusable());
@@ -114,7 +119,8 @@ impl DescribeLimiter {
     }
 }
 
-/// Pauses that double, each with up to as much again as jitter: a fleet that starts at once is throttled at once.
+/// Returns an endless sequence of exponential backoff delays, each extended by up to 100 % jitter. The jitter spreads
+/// out the retries of instances that start, and are throttled, simultaneously.
 pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
     let seed = RandomState::new().hash_one(0);
     let delays = ExponentialBuilder::new().with_min_delay(MIN_RETRY_DELAY).with_max_delay(MAX_RETRY_DELAY);

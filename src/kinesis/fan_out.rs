@@ -1,4 +1,4 @@
-//! The calls of enhanced fan-out as a trait, and their values.
+//! The trait for the enhanced fan-out calls, and its request and response types.
 
 use std::{fmt, sync::Arc};
 
@@ -14,10 +14,10 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// How a request names a registered consumer.
+/// Identifies a registered consumer in a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ConsumerRef<'a> {
-    /// A consumer of the stream with this ARN, by its name.
+    /// Identifies the consumer by its stream's ARN and its own name.
     Named {
         stream_arn: &'a str,
         name: &'a str,
@@ -28,7 +28,7 @@ pub(crate) enum ConsumerRef<'a> {
 /// The state of a registered consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConsumerStatus {
-    /// Not usable yet.
+    /// The consumer is being created and cannot be used yet.
     Creating,
     Active,
     Deleting,
@@ -41,37 +41,40 @@ pub(crate) struct RegisteredConsumer {
     pub(crate) status: ConsumerStatus,
 }
 
-/// One event of a subscription to a shard. An idle shard sends one without records every few seconds.
+/// One event of a shard subscription. An idle shard sends an event without records every few seconds.
 #[derive(Clone, Debug)]
 pub(crate) struct FanOutEvent {
     pub(crate) records: PageRecords,
-    /// Where the next subscription has to start, *after* this number, to continue behind this event. No record has to
-    /// have it. None at the end of the shard.
+    /// The sequence number *after* which a new subscription must start in order to resume after this event. It does not
+    /// necessarily belong to a record. `None` at the end of the shard.
     pub(crate) continuation: Option<SequenceNumber>,
     /// How far this event lags behind the tip of the shard, in milliseconds.
     pub(crate) millis_behind: i64,
-    /// At the end of the shard: its children.
+    /// The child shards. Only set at the end of the shard.
     pub(crate) children: Vec<ListedShard>,
 }
 
-/// The most bytes of an event that is received without an announcement. Heartbeats thus never wait for room.
+/// The maximum size of an event that is received without first yielding [`FanOutItem::Announced`]. Heartbeats are
+/// smaller, so they never wait for capacity.
 pub(crate) const MAX_UNANNOUNCED_BYTES: usize = 16 << 10;
 
-/// What a subscription yields.
+/// An item of a [`FanOutStream`].
 #[derive(Debug)]
 pub(crate) enum FanOutItem {
-    /// The next event has so many bytes on the wire. It is received only when the stream is polled again.
+    /// Announces the next event's size on the wire, in bytes. The event is not received until the stream is polled
+    /// again.
     Announced(usize),
     Event(FanOutEvent),
 }
 
-/// The events of one subscription in order, at most for five minutes. The first error ends it.
+/// The events of one shard subscription, in order. The stream lasts at most five minutes, and ends after the first
+/// error.
 pub(crate) type FanOutStream = BoxStream<'static, Result<FanOutItem, ServiceFailure>>;
 
 /// The response to SubscribeToShard.
 pub(crate) struct SubscribeResponse {
     pub(crate) events: FanOutStream,
-    /// When the service answered.
+    /// The time of the response, according to the service's clock.
     pub(crate) service_time: Option<ServiceTime>,
 }
 
@@ -81,18 +84,18 @@ impl fmt::Debug for SubscribeResponse {
     }
 }
 
-/// The calls of enhanced fan-out, with the same rules as those of [`Service`](crate::kinesis::Service).
+/// The enhanced fan-out calls. They follow the same rules as the calls of [`Service`](crate::kinesis::Service).
 pub(crate) trait FanOutService {
-    /// DescribeStreamConsumer.
+    /// Calls DescribeStreamConsumer.
     fn describe_consumer<'a>(&'a self, consumer: ConsumerRef<'a>) -> ServiceFuture<'a, RegisteredConsumer>;
 
-    /// RegisterStreamConsumer.
+    /// Calls RegisterStreamConsumer.
     fn register_consumer<'a>(&'a self, stream_arn: &'a str, name: &'a str) -> ServiceFuture<'a, RegisteredConsumer>;
 
-    /// DeregisterStreamConsumer.
+    /// Calls DeregisterStreamConsumer.
     fn deregister_consumer<'a>(&'a self, consumer_arn: &'a str) -> ServiceFuture<'a, ()>;
 
-    /// SubscribeToShard, one attempt. The events arrive over a connection of their own.
+    /// Calls SubscribeToShard once, without retries. The events arrive over a dedicated connection.
     fn subscribe<'a>(
         &'a self,
         consumer_arn: &'a str,
@@ -100,6 +103,7 @@ pub(crate) trait FanOutService {
         origin: &'a Origin,
     ) -> ServiceFuture<'a, SubscribeResponse>;
 
-    /// SubscribeToShard as a dry run: whether this program may subscribe. It takes the shard from nobody.
+    /// Calls SubscribeToShard as a dry run, to check that this program is allowed to subscribe. It does not displace an
+    /// existing subscription to the shard.
     fn subscribe_dry_run<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> ServiceFuture<'a, ()>;
 }

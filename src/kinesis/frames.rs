@@ -1,4 +1,4 @@
-//! The frames of an event stream, received only when they are asked for. The SDK's decoder checks them.
+//! Reads the frames of an event stream on demand. The SDK's frame decoder validates them.
 
 use std::mem;
 
@@ -8,15 +8,16 @@ use aws_smithy_types::{body::SdkBody, event_stream::Message};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 
-/// The most memory that is reserved for the length that a frame claims.
+/// The maximum memory preallocated for a frame's declared length.
 const MAX_PREALLOCATED_BYTES: usize = 32 << 20;
 
-/// The body of a response, frame by frame.
+/// Splits a response body into event stream frames.
 pub(super) struct FrameReader {
     body: SdkBody,
-    /// The next frame so far. Each part is copied here and dropped, so that the HTTP client reuses its memory.
+    /// The bytes of the next frame received so far. Each body chunk is copied here and dropped, so that the HTTP client
+    /// can reuse its memory.
     frame: Vec<u8>,
-    /// The rest of the last part.
+    /// The unconsumed remainder of the last body chunk.
     rest: Bytes,
 }
 
@@ -25,13 +26,14 @@ impl FrameReader {
         Self { body, frame: Vec::new(), rest: Bytes::new() }
     }
 
-    /// The bytes of the next frame, with which a frame begins. None at the end of the stream.
+    /// Returns the next frame's total length in bytes, read from its prefix, without consuming the frame. Returns
+    /// `None` at the end of the stream.
     pub(super) async fn peek_length(&mut self) -> Result<Option<usize>, BoxError> {
         self.fill_to(size_of::<u32>()).await?;
         Ok(self.frame.first_chunk().map(|length| u32::from_be_bytes(*length) as usize))
     }
 
-    /// The next frame. None at the end of the stream.
+    /// Receives and decodes the next frame. Returns `None` at the end of the stream.
     pub(super) async fn next(&mut self) -> Result<Option<Message>, BoxError> {
         let Some(length) = self.peek_length().await? else { return Ok(None) };
         self.frame.reserve_exact(length.min(MAX_PREALLOCATED_BYTES));
@@ -39,7 +41,8 @@ impl FrameReader {
         Ok(Some(read_message_from(&mem::take(&mut self.frame)[..])?))
     }
 
-    /// Waits until the frame has so many bytes, or the stream ends before it.
+    /// Reads from the body until `self.frame` holds `bytes` bytes. Also succeeds if the stream ends between frames, but
+    /// fails if it ends within a frame.
     async fn fill_to(&mut self, bytes: usize) -> Result<(), BoxError> {
         while self.frame.len() < bytes {
             if self.rest.is_empty() {

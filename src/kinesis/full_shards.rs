@@ -1,6 +1,6 @@
-//! Warns of a shard that keeps throttling the records that are published to it (P4).
+//! Warns about a shard that keeps throttling the records published to it (P4).
 //!
-//! The connection keeps the counts, because each call of `publish` and `publish_all` has a sender of its own.
+//! The counts are kept per connection, because each call to `publish` or `publish_all` has its own sender.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -11,37 +11,39 @@ use tokio::time::{Duration, Instant};
 
 use crate::{kinesis::PutResults, types::id::ShardId, util::mutex::lock};
 
-/// A shard is full if it has throttled for this long, and at least one entry in `FULL_IF_THROTTLED_ONE_IN`.
+/// How long a shard must keep throttling to count as full.
 const FULL_AFTER: Duration = Duration::from_secs(8);
+/// A shard counts as full only if it throttled at least one in this many entries.
 const FULL_IF_THROTTLED_ONE_IN: u64 = 10;
 
-/// A shard that stores an entry has recovered if it has throttled none for this long.
+/// How long after its last throttle a shard counts as recovered, if it has stored an entry since.
 const RECOVERED_AFTER: Duration = Duration::from_secs(3);
 
-/// A shard that stores nothing has recovered after this time, which is longer than any backoff.
+/// How long after its last throttle a shard counts as recovered, if it has stored nothing since. This is longer than
+/// any retry backoff.
 const RESET_AFTER_IDLE: Duration = Duration::from_secs(15);
 
-/// The least time between two warnings for a stream.
+/// The minimum interval between warnings for one stream.
 const WARNING_INTERVAL: Duration = Duration::from_mins(5);
 
-/// How many entries of a request each shard has throttled. None stands for the shards that are not known.
+/// The number of throttled entries in one request, by shard. The key `None` counts entries whose shard is unknown.
 pub(crate) type ShardThrottles = BTreeMap<Option<ShardId>, u64>;
 
-/// The streams that have throttled lately.
+/// Tracks the streams that recently throttled published records, and warns about their full shards.
 #[derive(Debug, Default)]
 pub(crate) struct FullShardLog(Mutex<HashMap<String, ThrottlingStream>>);
 
 #[derive(Debug, Default)]
 struct ThrottlingStream {
-    /// By the name of the shard, or `UNKNOWN`.
+    /// The current throttle runs, keyed by shard ID or `UNKNOWN_SHARD`.
     runs: BTreeMap<Vec<u8>, ThrottleRun>,
-    /// Nothing is counted until then.
+    /// After a warning, responses are ignored until this time.
     silent_until: Option<Instant>,
 }
 
 const UNKNOWN_SHARD: &[u8] = b"unknown";
 
-/// The entries of one shard since it began to throttle.
+/// The entry counts for one shard since it started throttling.
 #[derive(Clone, Copy, Debug)]
 struct ThrottleRun {
     since: Instant,
@@ -52,13 +54,19 @@ struct ThrottleRun {
 }
 
 impl ThrottleRun {
+    /// Returns whether the shard has recovered. That takes longer if it has stored nothing since its last throttle,
+    /// because its entries may just be waiting in backoff.
     fn is_over(&self, now: Instant) -> bool {
         now >= self.last_throttle + if self.has_stored_since { RECOVERED_AFTER } else { RESET_AFTER_IDLE }
     }
 }
 
 impl ThrottlingStream {
-    /// Counts a response. Returns a shard that is full.
+    /// Counts the throttled and stored entries of one response. `stored_in` yields the shard ID of each stored entry.
+    ///
+    /// Returns the ID and counts of a shard that has become full, if any, and then ignores responses for
+    /// [`WARNING_INTERVAL`]. A run that reaches [`FULL_AFTER`] with too small a share of throttled entries is
+    /// discarded.
     fn record_response<'a>(
         &mut self,
         throttles: &ShardThrottles,
@@ -95,7 +103,8 @@ impl ThrottlingStream {
 }
 
 impl FullShardLog {
-    /// Notes the throttles of a request, and its results if it has any.
+    /// Records the throttled and stored entries of one request, and logs a warning if a shard has become full.
+    /// `results` is `None` if the whole request failed.
     pub(crate) fn record_response(&self, stream: &str, throttles: &ShardThrottles, results: Option<&PutResults>) {
         let mut streams = lock(&self.0);
         if throttles.is_empty() && !streams.contains_key(stream) {

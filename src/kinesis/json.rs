@@ -1,13 +1,13 @@
-//! Pages of records in JSON, read before the SDK sees them: the events of enhanced fan-out, which has no other format,
-//! and the responses of GetRecords on a connection without CBOR.
+//! Parses JSON pages of records, bypassing the SDK's parser. This covers enhanced fan-out events, which have no other
+//! format, and GetRecords responses on a connection without CBOR.
 //!
-//! The SDK's parser makes three allocations for each record, and looks at its Base64 byte by byte. So the library
-//! reads an ordinary page itself. All else reaches the SDK as it came: errors, the last page of a shard with children,
-//! and whatever is [`malformed`](crate::kinesis::malformed).
+//! The SDK's parser makes three allocations per record and processes base64 byte by byte, so the library parses
+//! *ordinary* pages itself. Everything else is passed to the SDK unchanged: errors, a shard's last page if it lists
+//! child shards, and [`malformed`](crate::kinesis::malformed) pages.
 //!
-//! - `page`: reads an ordinary page.
-//! - `object`: the parts of JSON that it needs.
-//! - `response`: the interceptor of GetRecords.
+//! - `page`: parses an ordinary page.
+//! - `object`: the JSON deserialization helpers for `page`.
+//! - `response`: the GetRecords interceptor.
 
 mod object;
 mod page;

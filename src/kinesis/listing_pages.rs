@@ -1,7 +1,8 @@
-//! The pages of one listing.
+//! Collects the pages of one shard listing.
 //!
-//! A listing ends with the page that has no token. A server that always returns a token would keep it from ending, so a
-//! listing that makes no progress fails: it repeats a token, or shows no new shard for many pages.
+//! A listing ends with the first page that has no continuation token. A server that always returns a token would make
+//! the listing run forever, so a listing fails if it makes no progress: it repeats a token, or returns many pages
+//! without a new shard.
 
 use std::collections::BTreeSet;
 
@@ -13,29 +14,30 @@ use crate::{
     types::id::ShardId,
 };
 
-/// How many pages in a row may show no new shard. A page has up to 1,000 shards.
+/// The number of consecutive pages without a new shard at which a listing fails. A page holds up to 1,000 shards.
 const MAX_IDLE_PAGES: u32 = 100;
 
-/// A shard, and when the page that shows it came.
+/// A listed shard, with the time at which its page arrived.
 pub(crate) type ListedAt = (ListedShard, Instant);
 
-/// The pages so far.
+/// The shards and pagination state of a listing in progress.
 #[derive(Debug, Default)]
 pub(crate) struct ListingPages {
     pub(crate) listed: Vec<ListedAt>,
     seen: BTreeSet<ShardId>,
     token: Option<String>,
-    /// Pages in a row that showed no new shard.
+    /// The number of consecutive pages without a new shard.
     idle_pages: u32,
 }
 
 impl ListingPages {
-    /// Which page to ask for.
+    /// Returns the cursor for the next ListShards request.
     pub(crate) fn next_request<'a>(&'a self, stream: &'a str) -> ListingCursor<'a> {
         self.token.as_deref().map_or(ListingCursor::Stream(stream), ListingCursor::Token)
     }
 
-    /// Adds a page that came at this time. Returns whether it is the last one. A shard counts once.
+    /// Adds a page that arrived at `now`, skipping shards that were already listed. Returns `true` if it is the last
+    /// page, and an error if the listing makes no progress.
     pub(crate) fn add(&mut self, page: ListedPage, now: Instant) -> Result<bool, ServiceFailure> {
         let before = self.listed.len();
         let new = page.shards.into_iter().filter(|shard| self.seen.insert(shard.id.clone()));

@@ -1,11 +1,12 @@
-//! Records with a field that does not parse (R1).
+//! Recovers records with a field that does not parse (R1).
 //!
-//! The service sends such a record again at each read, so an error would stall its shard until it expires. It is
-//! delivered instead: a partition key with replacement characters, without an arrival time, with its data as it came.
-//! Only a record without a sequence number fails its page, since no checkpoint can name it.
+//! The service returns such a record again on every read, so an error would stall the shard until the record expires.
+//! The record is delivered instead: a malformed partition key gets replacement characters, a malformed arrival time is
+//! omitted, and malformed data is passed on undecoded. Only a record without a sequence number fails its page, since no
+//! checkpoint could refer to it.
 //!
-//! `cbor` reads every response like this. `json` leaves such a page to the SDK, and it comes here if the SDK
-//! refuses it.
+//! The `cbor` module applies these rules to every response. The `json` module leaves a malformed page to the SDK, and
+//! this module recovers the page if the SDK rejects it.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,15 +21,15 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// The least time between two warnings.
+/// The minimum interval between warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Warns of malformed records. Clones share the time of the last warning.
+/// Logs rate-limited warnings about malformed records. Clones share the rate limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MalformedLog(Arc<Mutex<Option<Instant>>>);
 
 impl MalformedLog {
-    /// Notes that at least one of these records is malformed.
+    /// Warns that at least one of `records` is malformed, unless a warning was logged within [`WARNING_INTERVAL`].
     pub(super) fn warn(&self, records: &PageRecords) {
         let mut warned_at = lock(&self.0);
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
@@ -43,8 +44,10 @@ impl MalformedLog {
     }
 }
 
-/// Text with one replacement character for each run of bytes that are not UTF-8, so that a key does not grow beyond its
-/// limit: half a surrogate pair has three such bytes.
+/// Decodes UTF-8, replacing each run of invalid bytes with a single replacement character.
+///
+/// Replacing each byte separately could grow a partition key beyond its length limit, because an unpaired surrogate has
+/// three invalid bytes.
 pub(super) fn decode_utf8_lossy(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -57,12 +60,13 @@ pub(super) fn decode_utf8_lossy(bytes: &[u8]) -> String {
     text
 }
 
-/// A response of GetRecords in JSON. None if it has no records, or if more is wrong with it than their fields.
+/// Leniently parses a JSON GetRecords response that the SDK rejected. Returns `None` if it has no records, or if the
+/// damage is not limited to record fields.
 pub(super) fn recover_page(body: &[u8]) -> Option<FetchedPage> {
     parse_lenient(body, "NextShardIterator")
 }
 
-/// An event of a subscription, as [`fetched`].
+/// Leniently parses a subscription event that the SDK rejected, like [`recover_page`].
 pub(super) fn recover_event(payload: &[u8]) -> Option<FanOutEvent> {
     let FetchedPage { records, next_iterator, millis_behind, children } =
         parse_lenient(payload, "ContinuationSequenceNumber")?;
@@ -70,7 +74,8 @@ pub(super) fn recover_event(payload: &[u8]) -> Option<FanOutEvent> {
     Some(FanOutEvent { records, continuation, millis_behind: millis_behind.unwrap_or_default(), children })
 }
 
-/// Records, and where to continue by the member of this name.
+/// Parses a JSON page, tolerating malformed record fields. `next` names the member that holds the continuation, which
+/// is returned as `next_iterator`. Returns `None` if the page has no records or cannot be recovered.
 fn parse_lenient(json: &[u8], next: &str) -> Option<FetchedPage> {
     let json = decode_utf8_lossy(json).into_bytes();
     let page: Value = serde_json::from_slice(&replace_lone_surrogates(&json).unwrap_or(json)).ok()?;
@@ -83,11 +88,14 @@ fn parse_lenient(json: &[u8], next: &str) -> Option<FetchedPage> {
     })
 }
 
-/// The items of a list that may be absent. None if one of them cannot be read.
+/// Parses each element of a JSON array with `item`, treating null as an empty array. Returns `None` if `value` is not
+/// an array or any element fails to parse.
 fn parse_list<T>(value: &Value, item: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
     if value.is_null() { Some(Vec::new()) } else { value.as_array()?.iter().map(item).collect() }
 }
 
+/// Leniently parses one record. Data that is not valid base64 is kept undecoded, and an invalid key or timestamp is
+/// omitted. Returns `None` only if the sequence number is missing or invalid.
 fn parse_record(record: &Value) -> Option<RawRecord> {
     let data = match &record["Data"] {
         Value::Null => Vec::new(),

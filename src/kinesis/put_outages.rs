@@ -1,6 +1,6 @@
-//! Says once that the requests to a stream keep failing, and once that they work again (P4).
+//! Logs when publish requests to a stream keep failing, and when they recover, without repeating the messages (P4).
 //!
-//! The connection keeps the outages, because each call of `publish` and `publish_all` has a sender of its own.
+//! Outages are tracked per connection, because each call to `publish` or `publish_all` has its own sender.
 
 use std::{collections::HashMap, sync::Mutex};
 
@@ -15,22 +15,26 @@ use crate::{
     util::mutex::lock,
 };
 
-/// How long requests fail before a warning says so. The first retries pass over a broken connection.
+/// How long requests must keep failing before a warning is logged. This gives the first retries time to get past a
+/// broken connection.
 const WARN_AFTER: Duration = Duration::from_secs(3);
 
-/// The streams to which no request has succeeded since one failed.
+/// Tracks the streams for which no publish request has succeeded since a failure.
 #[derive(Debug, Default)]
 pub(crate) struct PutOutages(Mutex<HashMap<String, Outage>>);
 
 #[derive(Debug)]
 struct Outage {
     since: Instant,
-    /// The kinds of failure that were logged.
+    /// The failure kinds that have already been logged during this outage.
     logged: Vec<FailureKind>,
 }
 
 impl PutOutages {
-    /// Notes the answer to a request that took this long.
+    /// Records the response to a publish request that took `elapsed`.
+    ///
+    /// Once an outage has lasted for [`WARN_AFTER`], each kind of failure is logged once. A response with at least one
+    /// stored record ends the outage.
     pub(crate) fn record_response(
         &self,
         stream: &str,
@@ -50,7 +54,7 @@ impl PutOutages {
             }
             return;
         };
-        // These failures are not retried for long, and the caller gets them.
+        // These failures need no warning, because they are retried at most briefly and then returned to the caller.
         let is_denial = failure.kind() == FailureKind::Denied && !failure.has_unknown_credentials();
         if is_denial || matches!(failure.kind(), FailureKind::Rejected | FailureKind::NotFound) {
             return;

@@ -1,4 +1,4 @@
-//! What a response says about the published records, in JSON and in CBOR.
+//! The per-record results of PutRecord and PutRecords, shared by the JSON and CBOR paths.
 
 use std::{borrow::Cow, ops::Range, sync::Arc};
 
@@ -11,47 +11,47 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// The members of one result, as they are in the response.
+/// The raw members of one record's result, as they appear in the response.
 #[derive(Debug, Default)]
 pub(super) struct PutResult<'a> {
     pub(super) shard: Option<Cow<'a, str>>,
     pub(super) sequence_number: Option<Cow<'a, str>>,
-    /// A failed entry of PutRecords has its error code in a response with status 200.
+    /// The error code of a failed PutRecords entry. The response as a whole still has HTTP status 200.
     pub(super) code: Option<Cow<'a, str>>,
     pub(super) message: Option<Cow<'a, str>>,
 }
 
-/// Where a record is stored. Both are valid text.
+/// The borrowed shard ID and sequence number of a stored record. Both are valid UTF-8.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PutReceiptRef<'a> {
     pub(crate) shard: &'a [u8],
     sequence_number: &'a [u8],
 }
 
-/// The results of PutRecords: one for each entry, in their order.
+/// The results of a PutRecords call, one per entry, in request order.
 #[derive(Debug, Default)]
 pub(crate) struct PutResults {
     response: Bytes,
     entries: Vec<PutResultEntry>,
-    /// The buffer of the request, for the next one. It may be empty.
+    /// The request's buffer, for reuse by the next request. May be empty.
     pub(crate) spare_buffer: Vec<u8>,
 }
 
 #[derive(Debug)]
 enum PutResultEntry {
-    /// Where the shard and the sequence number are in the response.
+    /// A stored entry, as the byte ranges of its shard ID and sequence number in the response body.
     InResponse([Range<usize>; 2]),
     Other(Box<Result<PutReceipt, ServiceFailure>>),
 }
 
 impl PutResult<'_> {
-    /// Where the record is stored. None if the response does not say.
+    /// Returns the record's shard ID and sequence number, or `None` if either is missing.
     pub(super) fn receipt(&self) -> Option<PutReceipt> {
         let (shard, number) = (self.shard.as_deref()?, self.sequence_number.as_deref()?);
         Some(PutReceipt { shard: ShardId::from(shard), sequence_number: SequenceNumber::from(number) })
     }
 
-    /// The result of an entry of PutRecords.
+    /// Converts a PutRecords entry to its receipt, or to a failure if it has an error code or is incomplete.
     pub(super) fn to_entry_result(&self) -> Result<PutReceipt, ServiceFailure> {
         let Some(code) = self.code.as_deref() else {
             return self.receipt().ok_or_else(|| missing_field_failure(Action::PutRecords, "sequence number"));
@@ -81,12 +81,12 @@ impl PutReceipt {
 }
 
 impl PutResults {
-    /// No results yet, of those in this response.
+    /// Creates an empty result list for the body `response`, which the ranges passed to `push_stored` refer to.
     pub(super) fn for_response(response: Bytes) -> Self {
         Self { entries: Vec::with_capacity(response.len() / 100), response, spare_buffer: Vec::new() }
     }
 
-    /// Adds a stored entry by the places of its shard and its sequence number in the response.
+    /// Adds a stored entry, given the byte ranges of its shard ID and sequence number in the response body.
     pub(super) fn push_stored(&mut self, ranges: [Range<usize>; 2]) {
         self.entries.push(PutResultEntry::InResponse(ranges));
     }
@@ -109,7 +109,7 @@ impl PutResults {
         })
     }
 
-    /// The entries that have failed, each with its index.
+    /// Returns the failures, each with the index of its entry.
     pub(crate) fn failures(&self) -> impl Iterator<Item = (usize, &ServiceFailure)> {
         self.entries.iter().enumerate().filter_map(|(index, entry)| match entry {
             PutResultEntry::InResponse(_) => None,
@@ -117,7 +117,7 @@ impl PutResults {
         })
     }
 
-    /// Names the region and the endpoint in each failure.
+    /// Attaches the region and the endpoint to each failure.
     pub(super) fn with_target(mut self, target: &Arc<CallTarget>) -> Self {
         for entry in &mut self.entries {
             if let PutResultEntry::Other(result) = entry

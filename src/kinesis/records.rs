@@ -1,11 +1,12 @@
-//! The records of one response: all their bytes in one buffer, and where each record lies in it.
+//! The records of one response, stored as one buffer plus each record's offsets into it.
 //!
-//! **Why one buffer.** A page has up to 10,000 records. One allocation for a page, instead of three for each record,
-//! costs far less: the thread that reads a page is not the one that drops its records, and allocators are slow where
-//! many small blocks change threads. A response in CBOR is that buffer itself, so no record is copied.
+//! **Why one buffer.** A page has up to 10,000 records. One allocation per page costs far less than three per record,
+//! because records are dropped on a different thread than the thread that read them, and allocators are slow when many
+//! small blocks cross threads. A CBOR response body serves as the buffer itself, so no record is copied.
 //!
-//! **A record holds its whole page in memory.** What the library keeps for long is copied out
-//! ([`Kept::detached`](crate::types::record::Kept::detached)), and the statistics count the pages that the user keeps.
+//! **A record keeps its whole page in memory.** Records that the library retains for long are copied out of the page
+//! ([`RetainedRecord::detached`](crate::types::record::RetainedRecord::detached)), and the statistics count the pages
+//! that the user keeps alive.
 
 use std::{fmt, ops::Range};
 
@@ -18,7 +19,7 @@ pub(crate) struct PageRecords {
     entries: Vec<RecordSpans>,
 }
 
-/// Where a record lies in the buffer.
+/// The locations of one record's fields in the page's buffer, and its arrival time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecordSpans {
     pub(super) data: Span,
@@ -27,7 +28,8 @@ pub(super) struct RecordSpans {
     pub(super) arrived_at: Option<i64>,
 }
 
-/// A range of the buffer. It is half the size of a `Range<usize>`: a page of small records is mostly these.
+/// A byte range in the page's buffer. It is half the size of a `Range<usize>`, which matters because spans make up much
+/// of a page of small records.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Span {
     start: u32,
@@ -44,20 +46,20 @@ impl Span {
     }
 }
 
-/// A response has more bytes than a [`Span`] can address: 4 GiB. The service sends 10 MiB at most.
+/// The error for a response larger than the 4 GiB that a [`Span`] can address. The service sends at most 10 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the response is larger than 4 GiB")]
 pub(crate) struct TooLarge;
 
-/// One of the [`PageRecords`], without its sequence number.
+/// One record of a [`PageRecords`], without its sequence number.
 #[derive(Debug)]
 pub(crate) struct RecordView {
-    /// A slice of the buffer.
+    /// The record's data, as a slice of the page's buffer.
     pub(crate) data: Bytes,
-    /// Valid text, and a slice as well. The service leaves it out if the stream itself distributes records over its
-    /// shards.
+    /// The partition key, as a valid UTF-8 slice of the page's buffer. The service omits the key if the stream
+    /// distributes records over its shards automatically.
     pub(crate) partition_key: Option<Bytes>,
-    /// Roughly when the record arrived, in Unix milliseconds.
+    /// The approximate arrival time, in Unix milliseconds.
     pub(crate) arrived_at: Option<i64>,
 }
 
@@ -74,7 +76,7 @@ pub(crate) struct RawRecord {
     pub(crate) data: Bytes,
     pub(crate) partition_key: Option<String>,
     pub(crate) sequence_number: String,
-    /// Roughly when the record arrived, in Unix milliseconds.
+    /// The approximate arrival time, in Unix milliseconds.
     pub(crate) arrived_at: Option<i64>,
 }
 
@@ -91,8 +93,8 @@ impl PageRecords {
         Ok(builder.finish())
     }
 
-    /// Like [`copied`](Self::copied), but neighbours whose data are clones of each other share one copy. So a simulated
-    /// backlog of gigabytes costs no time to copy.
+    /// Like [`copy_from`](Self::copy_from), but adjacent records whose data are clones of the same `Bytes` share one
+    /// copy. This lets tests simulate a backlog of gigabytes without the time to copy it.
     #[cfg(test)]
     pub(crate) fn sharing_data(records: &[RawRecord]) -> Result<Self, TooLarge> {
         let mut builder = RecordsBuilder::with_capacity(records.len(), 0);
@@ -132,38 +134,36 @@ impl PageRecords {
         self.entries.is_empty()
     }
 
-    /// The size of all records as the service counts it: their data and their partition keys.
+    /// Returns the total size of the records as the service counts it: data plus partition keys.
     pub(crate) fn bytes(&self) -> usize {
         self.entries.iter().map(|entry| entry.data.len() + entry.partition_key.map_or(0, Span::len)).sum()
     }
 
-    /// The sequence number of the record at this index.
     pub(crate) fn sequence_number(&self, index: usize) -> Option<&str> {
         self.entries.get(index).map(|entry| self.text(entry.sequence_number))
     }
 
-    /// The sequence number of the last record.
     pub(crate) fn last_sequence_number(&self) -> Option<&str> {
         self.sequence_number(self.len().checked_sub(1)?)
     }
 
-    /// The data of the record at this index, for a look at it.
+    /// Borrows the data of the record at `index`, without creating a `Bytes` slice.
     #[inline]
     pub(crate) fn data(&self, index: usize) -> Option<&[u8]> {
         self.entries.get(index).map(|entry| &self.buffer[entry.data.range()])
     }
 
-    /// When a record arrived, in Unix milliseconds.
+    /// Returns the arrival time of the record at `index`, in Unix milliseconds.
     pub(crate) fn arrived_at(&self, index: usize) -> Option<i64> {
         self.entries.get(index)?.arrived_at
     }
 
-    /// The sequence number of each record, and when it arrived.
+    /// Returns each record's sequence number and arrival time in Unix milliseconds.
     pub(crate) fn positions(&self) -> impl DoubleEndedIterator<Item = (&str, Option<i64>)> {
         self.entries.iter().map(|entry| (self.text(entry.sequence_number), entry.arrived_at))
     }
 
-    /// Keeps this many records. The bytes of the others stay in the buffer.
+    /// Keeps only the first `records` records. The bytes of the removed records stay in the buffer.
     pub(crate) fn truncate(&mut self, records: usize) {
         self.entries.truncate(records);
     }
@@ -173,7 +173,7 @@ impl PageRecords {
         self.entries.drain(..self.entries.len().min(1));
     }
 
-    /// The record at this index.
+    /// Returns the record at `index`, as slices of the shared buffer.
     #[inline]
     pub(crate) fn get(&self, index: usize) -> Option<RecordView> {
         let entry = self.entries.get(index)?;
@@ -184,7 +184,7 @@ impl PageRecords {
         })
     }
 
-    /// The same records, whose buffer owns this value as well: it is dropped with the last slice of the buffer.
+    /// Attaches `owned` to the buffer, so that it is dropped together with the last slice of the buffer.
     pub(crate) fn with_owned<T: Send + 'static>(self, owned: T) -> Self {
         let buffer = Bytes::from_owner(OwningBuffer { bytes: self.buffer, _owned: owned });
         Self { buffer, ..self }
@@ -195,7 +195,7 @@ impl PageRecords {
     }
 }
 
-/// Shows no payload.
+/// Omits the payload.
 impl fmt::Debug for PageRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Records")
@@ -216,7 +216,8 @@ impl<T> AsRef<[u8]> for OwningBuffer<T> {
     }
 }
 
-/// Collects [`PageRecords`] whose bytes lie in a response, or are copied behind it.
+/// Builds a [`PageRecords`]. Spans refer either to the response body or to copied bytes, which are appended after the
+/// body.
 #[derive(Debug)]
 pub(super) struct RecordsBuilder {
     response: Bytes,
@@ -225,30 +226,31 @@ pub(super) struct RecordsBuilder {
 }
 
 impl RecordsBuilder {
-    /// A builder for records that lie in this response.
+    /// Creates a builder whose spans can refer to the body `response`.
     pub(super) fn new(response: Bytes) -> Self {
         Self { response, copied: Vec::new(), entries: Vec::new() }
     }
 
-    /// A builder for copied records.
+    /// Creates a builder without a response body, with capacity to copy `records` records totalling `bytes` bytes.
     pub(super) fn with_capacity(records: usize, bytes: usize) -> Self {
         Self { response: Bytes::new(), copied: Vec::with_capacity(bytes), entries: Vec::with_capacity(records) }
     }
 
-    /// The last `len` bytes of the response before this position.
+    /// Returns the span of the `len` bytes that end at `position`.
     #[inline]
     pub(super) fn span_ending_at(position: usize, len: usize) -> Result<Span, TooLarge> {
         let end = u32::try_from(position).map_err(|_| TooLarge)?;
         Ok(Span { start: end.saturating_sub(u32::try_from(len).map_err(|_| TooLarge)?), end })
     }
 
-    /// Copies bytes that do not lie in the response as they are.
+    /// Appends bytes that do not appear verbatim in the response body, and returns their span.
     pub(super) fn copy(&mut self, bytes: &[u8]) -> Result<Span, TooLarge> {
         self.copied.extend_from_slice(bytes);
         Self::span_ending_at(self.response.len() + self.copied.len(), bytes.len())
     }
 
-    /// Copies the bytes that this Base64 stands for. None if it is malformed, or too large.
+    /// Decodes `base64`, appends the bytes, and returns their span. Returns `None` if the input is malformed or the
+    /// buffer grows too large.
     pub(super) fn decode_base64(&mut self, base64: &[u8]) -> Option<Span> {
         let start = self.copied.len();
         base64_simd::STANDARD.decode_append(base64, &mut self.copied).ok()?;
@@ -260,7 +262,7 @@ impl RecordsBuilder {
         self.entries.push(entry);
     }
 
-    /// Adds a record whose `data` is copied already.
+    /// Adds `record`, copying its key and sequence number. Its data has already been copied to the span `data`.
     fn push_raw(&mut self, record: &RawRecord, data: Span) -> Result<(), TooLarge> {
         let partition_key = record.partition_key.as_ref().map(|key| self.copy(key.as_bytes())).transpose()?;
         let sequence_number = self.copy(record.sequence_number.as_bytes())?;
@@ -268,6 +270,8 @@ impl RecordsBuilder {
         Ok(())
     }
 
+    /// Returns the collected records. The response body is reused as their buffer, unless bytes were copied, in which
+    /// case the body and the copied bytes are joined.
     pub(super) fn finish(self) -> PageRecords {
         let Self { response, copied, entries } = self;
         let buffer = match (response.is_empty(), copied.is_empty()) {

@@ -1,4 +1,4 @@
-//! The values that the calls return.
+//! The response types of the Kinesis calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,21 +12,21 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// The future of one call.
+/// The future returned by a Kinesis call.
 pub(crate) type ServiceFuture<'a, T> = BoxFuture<'a, Result<T, ServiceFailure>>;
 
-/// A time by the service's own clock, in Unix milliseconds.
+/// A time according to the service's clock, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ServiceTime(pub(crate) i64);
 
 /// The state of a stream, from DescribeStreamSummary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamStatus {
-    /// Being created: not usable yet.
+    /// The stream is being created and cannot be used yet.
     Creating,
-    /// Usable: active, or being updated.
+    /// The stream is active or being updated.
     Usable,
-    /// Being deleted.
+    /// The stream is being deleted.
     Deleting,
 }
 
@@ -39,23 +39,24 @@ pub(crate) struct StreamSummary {
     pub(crate) created_at: Option<i64>,
     /// How long the stream keeps records.
     pub(crate) retention: Option<Duration>,
-    /// The stream places records without regard to their keys: its record distribution strategy is AUTO.
+    /// Whether the stream assigns records to shards regardless of their keys, as with the record distribution strategy
+    /// AUTO.
     pub(crate) ignores_keys: bool,
-    /// The size of the largest record that the stream takes, in KiB.
+    /// The maximum record size that the stream accepts, in KiB.
     pub(crate) max_record_kib: Option<i32>,
-    /// When the service answered.
+    /// The time of the response, according to the service's clock.
     pub(crate) service_time: Option<ServiceTime>,
 }
 
-/// A shard as ListShards or the last page of its parent describes it.
+/// A shard, as described by ListShards or by its parent's last page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ListedShard {
     pub(crate) id: ShardId,
-    /// None, one (a split) or two (a merge).
+    /// The parent shards: none for an original shard, one after a split, and two after a merge.
     pub(crate) parents: Vec<ShardId>,
-    /// A closed shard takes no new records. Readers can still read the records that it holds.
+    /// Whether the shard is closed. A closed shard accepts no new records, but its existing records can still be read.
     pub(crate) closed: bool,
-    /// None if the service does not say.
+    /// The shard's hash key range, or `None` if the response has no valid range.
     pub(crate) hash_keys: Option<ShardHashRange>,
 }
 
@@ -69,9 +70,9 @@ impl ListedShard {
 #[derive(Clone, Debug)]
 pub(crate) struct ListedPage {
     pub(crate) shards: Vec<ListedShard>,
-    /// The service's time, if the response tells it.
+    /// The time of the response according to the service's clock, if available.
     pub(crate) service_time: Option<ServiceTime>,
-    /// The token of the next page; none on the last.
+    /// The token for the next page, or `None` on the last page.
     pub(crate) next_token: Option<String>,
 }
 
@@ -79,7 +80,7 @@ pub(crate) struct ListedPage {
 #[derive(Clone, Debug)]
 pub(crate) struct ShardIteratorResponse {
     pub(crate) iterator: String,
-    /// When the service answered.
+    /// The time of the response, according to the service's clock.
     pub(crate) service_time: Option<ServiceTime>,
 }
 
@@ -87,15 +88,15 @@ pub(crate) struct ShardIteratorResponse {
 #[derive(Clone, Debug)]
 pub(crate) struct FetchedPage {
     pub(crate) records: PageRecords,
-    /// The iterator of the next read; none at the end of a closed shard.
+    /// The iterator for the next read, or `None` at the end of a closed shard.
     pub(crate) next_iterator: Option<String>,
     /// How far this response lags behind the tip of the shard, in milliseconds.
     pub(crate) millis_behind: Option<i64>,
-    /// At the end of a shard: its children, if the service names them.
+    /// The child shards. Only set at the end of a shard, and only if the service lists them.
     pub(crate) children: Vec<ListedShard>,
 }
 
-/// The response to PutRecord, and to one entry of PutRecords.
+/// The location of a stored record, from PutRecord or from one entry of PutRecords.
 #[derive(Clone, Debug)]
 pub(crate) struct PutReceipt {
     pub(crate) shard: ShardId,

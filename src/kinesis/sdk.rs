@@ -1,10 +1,11 @@
-//! The calls, made with the AWS SDK.
+//! Implements the Kinesis calls with the AWS SDK.
 //!
-//! **Who retries.** The SDK never retries GetRecords, PutRecord or PutRecords. The reader paces and repeats its own
-//! reads. The accumulator knows which records failed, and until when to retry them; the SDK would resend all of them.
+//! **Retries.** SDK retries are disabled for GetRecords, PutRecord and PutRecords. The reader paces and retries its own
+//! reads. The publisher's accumulator tracks which records failed and how long to retry them, whereas the SDK would
+//! resend all records of a request.
 //!
-//! **Timeouts.** Each attempt of a call has a timeout (`call_timeout`, 30 s by default) unless the user's configuration
-//! sets another one. A call waits for credentials before its first attempt begins.
+//! **Timeouts.** Each attempt of a call has a timeout (`call_timeout`, 30 s by default), unless the user's
+//! configuration sets a different timeout. A call waits for credentials before its first attempt starts.
 
 use std::{
     env,
@@ -52,43 +53,44 @@ mod events;
 mod fan_out;
 mod records;
 
-/// How long one attempt of a call may take, unless the user set another timeout. The SDK has no such limit by default,
-/// and a connection whose peer is gone can hang without an end. A page of 10 MiB takes 5 seconds at the rate of a
-/// shard.
+/// The timeout for one attempt of a call, unless the user set a different timeout. The SDK has no default for it, and a
+/// connection whose peer is gone can hang forever. A 10 MiB page takes 5 seconds at a shard's throughput limit.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a call waits for credentials that are being loaded.
 const CREDENTIALS_WAIT: Duration = Duration::from_secs(30);
 
-/// When a describe without a response is warned of. It is the first call of a start, and takes 90 s to fail (L4).
+/// How long DescribeStreamSummary may wait for a response before a warning is logged. It is the first call when a
+/// subscription starts, and takes 90 s to fail (L4).
 const DESCRIBE_WARNING_DELAY: Duration = Duration::from_secs(10);
 
-/// The most shards that `ListShards` puts on a page.
+/// The maximum number of shards that `ListShards` returns per page.
 const LIST_LIMIT: i32 = 1_000;
 
-/// The service by the SDK. All calls share the connections and the credentials.
+/// The `Service` implementation that uses the AWS SDK. All calls share the connections and the credentials.
 #[derive(Debug)]
 pub(crate) struct SdkService {
     client: Client,
-    /// The same without retries, for the calls that carry records. An override would be resolved for each call.
+    /// Like `client`, but with retries disabled, for the calls that carry records. It is a separate client because a
+    /// configuration override would be resolved again for each call.
     no_retry_client: Client,
-    /// HTTP clients for subscriptions to shards.
+    /// Creates the dedicated HTTP clients for shard subscriptions.
     http_clients: DefaultClientFactory,
-    /// Loaded in a task of their own; none if the configuration has no provider.
+    /// The credentials, loaded in a background task. `None` if the configuration has no provider.
     credentials: Option<BackgroundCredentials>,
-    /// The proxy on the way to the service.
+    /// A description of the proxy used to reach the service, if any, for errors and warnings.
     proxy: Option<String>,
     target: Arc<CallTarget>,
-    /// The format of the calls that carry records.
+    /// Selects CBOR or JSON for the calls that carry records.
     format: FormatNegotiator,
     malformed_log: MalformedLog,
-    /// For the responses of GetRecords.
+    /// Reusable buffers for GetRecords responses.
     buffers: SpareBuffers,
 }
 
 impl SdkService {
-    /// Creates the client; does no I/O. The configuration must have passed [`check`](crate::aws::config::check), so
-    /// that this does not panic.
+    /// Creates the service without doing any I/O. The configuration must have passed
+    /// [`check`](crate::aws::config::check), or this may panic.
     pub(crate) fn new(config: &SdkConfig, format: WireFormat) -> Self {
         let endpoint = config::endpoint(config, config::KINESIS);
         let uses_default_http_client = config.http_client().is_none();
@@ -123,7 +125,8 @@ impl SdkService {
         }
     }
 
-    /// A failed call. It names the region and the endpoint, and if no response came, the proxy.
+    /// Converts an SDK error into a failure that names the region and the endpoint, and also the proxy if no response
+    /// arrived. If the credentials were the problem, also schedules their refresh.
     fn classify_error<E>(&self, action: Action, error: SdkError<E, HttpResponse>) -> ServiceFailure
     where
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
@@ -138,7 +141,7 @@ impl SdkService {
         }
     }
 
-    /// The response reports success but lacks the requested value.
+    /// Returns the failure for a successful response that is missing a required value. `missing` names that value.
     fn incomplete_response(&self, action: Action, missing: &str) -> ServiceFailure {
         missing_field_failure(action, missing).with_target(&self.target)
     }
@@ -150,7 +153,7 @@ impl SdkService {
         );
     }
 
-    /// Waits for credentials, outside of the timeouts of the call.
+    /// Waits for credentials before a call starts, so that a slow load does not count towards the call's timeouts.
     async fn wait_for_credentials(&self, action: Action) -> Result<(), ServiceFailure> {
         let Some(credentials) = &self.credentials else { return Ok(()) };
         let to_failure = |error: LoadError| {
@@ -185,11 +188,11 @@ impl Service for SdkService {
             let Some(summary) = output.stream_description_summary else {
                 return Err(self.incomplete_response(Action::DescribeStreamSummary, "stream description"));
             };
-            // The SDK reports a missing time as zero.
+            // The SDK reports a missing timestamp as zero.
             let created_at = unix_millis(&summary.stream_creation_timestamp).filter(|created_at| *created_at > 0);
             let hours = u64::try_from(summary.retention_period_hours).ok().filter(|hours| *hours > 0);
             let (status, retention) = (convert_stream_status(&summary.stream_status), hours.map(Duration::from_hours));
-            // A strategy that this version does not know may ignore keys, too.
+            // Assume that an unknown strategy ignores keys too.
             let strategy = summary.record_distribution_strategy;
             let ignores_keys = strategy.is_some_and(|it| it != RecordDistributionStrategy::UserPartitionKey);
             let (arn, max_record_kib) = (summary.stream_arn.into(), summary.max_record_size_in_kib);
@@ -224,7 +227,7 @@ impl Service for SdkService {
                     let StreamParams { name, arn } = StreamParams::new(stream);
                     call.set_stream_name(name).set_stream_arn(arn)
                 }
-                // The service takes neither a name nor an ARN next to a token.
+                // The service rejects a stream name or ARN in combination with a token.
                 ListingCursor::Token(token) => call.next_token(token),
             };
             let time = ResponseTime::default();
@@ -277,7 +280,7 @@ impl Service for SdkService {
     }
 }
 
-/// What the parameters `StreamName` and `StreamARN` say. Exactly one of them is set.
+/// The `StreamName` and `StreamARN` request parameters. Exactly one of them is set.
 struct StreamParams {
     name: Option<String>,
     arn: Option<String>,
@@ -312,7 +315,8 @@ fn convert_hash_keys(range: &types::HashKeyRange) -> Option<ShardHashRange> {
     ShardHashRange::parse(&range.starting_hash_key, &range.ending_hash_key)
 }
 
-/// A shard that its parent's last page names is new, so it is open.
+/// Converts an entry of `ChildShards`. The child is reported as open, because a shard named in its parent's last page
+/// is new.
 fn convert_child_shard(shard: types::ChildShard) -> ListedShard {
     let parents = shard.parent_shards.into_iter().map(ShardId::from).collect();
     let hash_keys = shard.hash_key_range.as_ref().and_then(convert_hash_keys);
@@ -336,14 +340,15 @@ fn with_starting_position(call: GetShardIteratorFluentBuilder, origin: &Origin) 
     }
 }
 
-/// Rounds, because the SDK reads `1700000000.123` as the floating-point number just below it.
+/// Converts an SDK timestamp to Unix milliseconds, or returns `None` on overflow. Rounds instead of truncating, because
+/// the SDK parses `1700000000.123` as a floating-point number just below that value.
 pub(super) fn unix_millis(time: &DateTime) -> Option<i64> {
     let millis = (i64::from(time.subsec_nanos()) + 500_000) / 1_000_000;
     time.secs().checked_mul(1_000)?.checked_add(millis)
 }
 
-/// A number too large for the wire becomes the largest one. The service refuses it, like other numbers that are too
-/// large.
+/// Converts a count to the API's `i32`, saturating at `i32::MAX`. The service then rejects that value like any other
+/// number that is too large.
 fn saturating_i32(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }

@@ -1,4 +1,4 @@
-//! The calls as a trait, and the values that they take.
+//! The trait for the Kinesis calls, and its request types.
 
 use std::fmt;
 
@@ -15,20 +15,20 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// Which page of a listing to ask for.
+/// Selects the page of a shard listing to request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ListingCursor<'a> {
-    /// The first page of this stream.
+    /// The first page of the given stream.
     Stream(&'a str),
-    /// The page that this token names. The request then names no stream.
+    /// The page for the given continuation token. Such a request does not name the stream.
     Token(&'a str),
 }
 
-/// The size of a stream that is created.
+/// The shard count and record size limit of a stream to be created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StreamSize {
     pub(crate) shards: u32,
-    /// The largest record, in KiB. None for the default of the service.
+    /// The maximum record size in KiB, or `None` for the service's default.
     pub(crate) max_record_kib: Option<i32>,
 }
 
@@ -36,40 +36,43 @@ pub(crate) struct StreamSize {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PutEntry {
     pub(crate) partition_key: String,
-    /// Takes precedence over the hash of the partition key.
+    /// Overrides the hash of the partition key when the service selects the shard.
     pub(crate) explicit_hash_key: Option<u128>,
-    /// The payload, with the envelope of its headers if it has one.
+    /// The payload, wrapped in the header envelope if the record needs an envelope.
     pub(crate) data: Bytes,
 }
 
-/// The calls. Each call ends within bounded time, because each attempt has a timeout. Dropping a future abandons its
-/// call. A stream is given by its name or by its ARN.
+/// The Kinesis calls that the library makes.
+///
+/// Every call completes in bounded time, because each attempt has a timeout. Dropping a future cancels its call. A
+/// `stream` argument is a stream name or an ARN.
 pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
-    /// Whether its records exist only for one subscription, so that no later one can resume behind them.
+    /// Returns whether the service's records exist for only one subscription, so that a later subscription cannot
+    /// resume from their positions.
     fn is_ephemeral(&self) -> bool {
         false
     }
 
-    /// The region of the service. None if it has none.
+    /// Returns the service's region, if it has a region.
     fn region(&self) -> Option<&str> {
         None
     }
 
-    /// The endpoint of the service, as a log may show it. None for the region's own one.
+    /// Returns the service's endpoint, redacted for logging, or `None` for the region's default endpoint.
     fn endpoint(&self) -> Option<&str> {
         None
     }
 
-    /// DescribeStreamSummary.
+    /// Calls DescribeStreamSummary.
     fn describe<'a>(&'a self, stream: &'a str) -> ServiceFuture<'a, StreamSummary>;
 
-    /// CreateStream.
+    /// Calls CreateStream.
     fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> ServiceFuture<'a, ()>;
 
-    /// ListShards, one page.
+    /// Calls ListShards for one page.
     fn list<'a>(&'a self, from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage>;
 
-    /// GetShardIterator.
+    /// Calls GetShardIterator.
     fn get_shard_iterator<'a>(
         &'a self,
         stream: &'a str,
@@ -77,14 +80,15 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
         origin: &'a Origin,
     ) -> ServiceFuture<'a, ShardIteratorResponse>;
 
-    /// GetRecords, one attempt: no implementation retries a throttled or failed call. The iterator is one of this
-    /// stream.
+    /// Calls GetRecords once. Implementations must not retry a throttled or failed call. `iterator` must belong to
+    /// `stream`.
     fn read<'a>(&'a self, stream: &'a str, iterator: &'a str, limit: u32) -> ServiceFuture<'a, FetchedPage>;
 
-    /// PutRecord.
+    /// Calls PutRecord.
     fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt>;
 
-    /// PutRecord with `SequenceNumberForOrdering`. A service that numbers records strictly by arrival ignores it.
+    /// Calls PutRecord with `SequenceNumberForOrdering`. The default implementation ignores that parameter, which suits
+    /// a service that numbers records strictly in arrival order.
     fn put_after<'a>(
         &'a self,
         stream: &'a str,
@@ -94,6 +98,6 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
         self.put(stream, entry)
     }
 
-    /// PutRecords, one attempt as for [`read`](Self::read). The batch was written for this stream.
+    /// Calls PutRecords once, without retries, like [`read`](Self::read). `batch` must have been encoded for `stream`.
     fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> ServiceFuture<'a, PutResults>;
 }

@@ -1,7 +1,8 @@
-//! The buffers of dropped pages, kept for the next responses.
+//! Keeps the buffers of dropped pages for reuse by later responses.
 //!
-//! **Why.** glibc's allocator returns large blocks to the system, and each 4 KiB of the next response is then a page
-//! fault. A reader that is behind gets one full page after another, so the buffer of the last one fits.
+//! **Why.** glibc's allocator returns large blocks to the operating system, so every 4 KiB of the next response would
+//! cause a page fault. A lagging reader receives one full page of records after another, so the previous buffer fits
+//! the next response.
 
 use std::{
     collections::VecDeque,
@@ -13,22 +14,22 @@ use bytes::Bytes;
 
 use crate::util::mutex::lock;
 
-/// The allocator keeps smaller blocks itself.
+/// The minimum capacity of a pooled buffer. The allocator already reuses smaller blocks.
 const MIN_POOLED_CAPACITY: usize = 128 << 10;
 
-/// The most bytes that are kept.
+/// The maximum total capacity of the pooled buffers.
 const MAX_POOLED_BYTES: usize = 8 << 20;
 
-/// The oldest buffer comes first.
+/// The pooled buffers, oldest first.
 type SpareBufferQueue = Mutex<VecDeque<Vec<u8>>>;
 
-/// The spare buffers of one connection. Clones share them.
+/// A pool of response buffers for one connection. Clones share the pool.
 #[derive(Clone, Default)]
 pub(super) struct SpareBuffers(Arc<SpareBufferQueue>);
 
 impl SpareBuffers {
-    /// An empty buffer for this many bytes, and at most an eighth more. If no spare one fits, the oldest one is freed,
-    /// so that a reader that has caught up keeps none.
+    /// Returns an empty buffer with capacity for `bytes`, plus at most an eighth. If no pooled buffer fits, allocates a
+    /// new buffer and frees the oldest pooled buffer, so that the pool empties once a reader has caught up.
     pub(super) fn take(&self, bytes: usize) -> Vec<u8> {
         let capacity =
             if bytes < MIN_POOLED_CAPACITY { bytes } else { bytes.next_multiple_of(bytes.next_power_of_two() / 16) };
@@ -41,7 +42,7 @@ impl SpareBuffers {
         spare.filter(fits).unwrap_or_else(|| Vec::with_capacity(capacity))
     }
 
-    /// The bytes of a buffer, which comes back here with their last slice.
+    /// Converts `buffer` to `Bytes`. A large buffer returns to the pool when the last slice of it is dropped.
     pub(super) fn lend(&self, buffer: Vec<u8>) -> Bytes {
         if buffer.capacity() < MIN_POOLED_CAPACITY {
             return buffer.into();
@@ -56,6 +57,7 @@ impl fmt::Debug for SpareBuffers {
     }
 }
 
+/// Owns a lent buffer, and returns it to the pool on drop unless that would exceed [`MAX_POOLED_BYTES`].
 struct PooledBuffer {
     buffer: Vec<u8>,
     spares: Weak<SpareBufferQueue>,

@@ -1,10 +1,9 @@
-//! Records that the Kinesis Producer Library aggregated (R12): recognises them, reads their user records, and builds
-//! them. Pure codecs.
+//! Detects, decodes and encodes the aggregated records of the Kinesis Producer Library (R12), without I/O.
 //!
-//! An [aggregated record](https://github.com/awslabs/amazon-kinesis-producer/blob/master/aggregation-format.md) is a
-//! magic, a protobuf message that holds user records, and the MD5 of that message as a trailer. Any payload may begin
-//! with the four bytes of the magic. So a blob with a wrong trailer, or with a message that does not parse, is a plain
-//! record, as it is for the KCL.
+//! An [aggregated record](https://github.com/awslabs/amazon-kinesis-producer/blob/master/aggregation-format.md)
+//! consists of a magic number, a protobuf message with the user records, and the message's MD5 digest as a trailer. Any
+//! payload may happen to start with the four magic bytes. So, as in the KCL, a blob with a wrong trailer or an
+//! unparsable message is treated as a plain record.
 
 #[cfg(any(test, fuzzing))]
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,10 +26,10 @@ pub(crate) use self::{message::AggregateSummary, user_records::UserRecords};
 
 const MAGIC: &[u8] = b"\xf3\x89\x9a\xc2";
 
-/// The size of an MD5.
+/// The size of an MD5 digest, in bytes.
 const TRAILER_LEN: usize = 16;
 
-/// The message between the magic and its MD5.
+/// Builds an aggregated record from a protobuf message, by adding the magic number and the MD5 trailer.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn seal(message: &[u8]) -> Bytes {
     let mut blob = BytesMut::with_capacity(MAGIC.len() + message.len() + TRAILER_LEN);
@@ -40,12 +39,13 @@ pub(crate) fn seal(message: &[u8]) -> Bytes {
     blob.freeze()
 }
 
-/// Whether this blob is an aggregated record.
+/// Returns whether `blob` is a valid aggregated record.
 pub(crate) fn is_aggregated(blob: &[u8]) -> bool {
     contents(blob).is_some()
 }
 
-/// What this blob holds; none if it is a plain record. A blob without the magic costs one comparison.
+/// Validates `blob` as an aggregated record and returns its summary, or `None` for a plain record. A blob without the
+/// magic number costs one comparison.
 pub(crate) fn contents(blob: &[u8]) -> Option<AggregateSummary> {
     let (message, trailer) = blob.strip_prefix(MAGIC)?.split_last_chunk::<TRAILER_LEN>()?;
     let is_checksum_valid = !message.is_empty() && Md5::digest(message).as_slice() == trailer;

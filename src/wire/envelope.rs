@@ -1,16 +1,16 @@
-//! The envelope that carries a record's headers (S5): a pure codec.
+//! Encodes and decodes the envelope that carries a record's headers (S5), without I/O.
 //!
 //! ```text
 //! "RSK2" | u32 length of the block | block: { u32 length | name | u32 length | value }* | payload
 //! ```
 //!
-//! Numbers are big-endian, names are UTF-8. The format is shared with services that are already deployed, so it does
-//! not change. Kinesis does not mark a record as enveloped, hence two rules. A blob whose headers do not parse is a
-//! plain payload. A payload that would parse, or that a reader would take for an aggregated record, is wrapped in an
-//! empty envelope before it is sent.
+//! Lengths are big-endian, and names are UTF-8. The format is shared with services that are already deployed, so it
+//! must not change. Kinesis does not mark a record as enveloped, which leads to two rules. A blob whose headers do not
+//! parse is a plain payload. A payload that would parse as an envelope, or that a reader would mistake for an
+//! aggregated record, is wrapped in an empty envelope before it is sent.
 //!
-//! **The number of headers is bounded.** A header may have 8 bytes on the wire and takes ten times as much in memory,
-//! so without a bound one record could hold more than the budget counts.
+//! **The number of headers is bounded.** A header can be as small as 8 bytes on the wire but takes ten times as much in
+//! memory, so without a bound, one record could use more memory than the read budget accounts for.
 
 use std::str;
 
@@ -20,20 +20,20 @@ use crate::{error::KinesisError, types::record::Headers, wire::aggregate::is_agg
 
 const MAGIC: &[u8] = b"RSK2";
 
-/// The size of a length field.
 const LENGTH_PREFIX_BYTES: usize = size_of::<u32>();
 
-/// The most headers of a record. A blob with more is a payload.
+/// The maximum number of headers per record. A blob with more headers is treated as a plain payload.
 const MAX_HEADERS: usize = 1_024;
 
-/// Whether a record needs an envelope: for its headers, or because a reader would mistake its payload for an envelope
-/// or an aggregated record.
+/// Returns whether a record needs an envelope, either because it has headers or because a reader would mistake its
+/// payload for an envelope or an aggregated record.
 #[inline]
 pub(crate) fn is_needed(headers: &[(String, Bytes)], payload: &Bytes) -> bool {
     !headers.is_empty() || parse(payload).is_some() || is_aggregated(payload)
 }
 
-/// The blob to send. It is the payload itself, not copied, unless an envelope [is needed](is_needed).
+/// Returns the blob to send for a record. This is `payload` itself, without a copy, unless an envelope [is
+/// needed](is_needed). Fails if the headers are too many or too large.
 pub(crate) fn encode(headers: &[(String, Bytes)], payload: Bytes) -> Result<Bytes, KinesisError> {
     if !is_needed(headers, &payload) {
         return Ok(payload);
@@ -57,8 +57,8 @@ pub(crate) fn encode(headers: &[(String, Bytes)], payload: Bytes) -> Result<Byte
     Ok(blob.freeze())
 }
 
-/// The headers and the payload of a blob, both as slices of it. A blob that is no envelope is all payload. A blob
-/// without the magic costs one comparison.
+/// Splits a blob into its headers and payload. The header values and the payload are slices of the blob. A blob that is
+/// not an envelope is returned whole as the payload. A blob without the magic number costs one comparison.
 #[inline]
 pub(crate) fn decode(blob: Bytes) -> (Headers, Bytes) {
     match blob.starts_with(MAGIC).then(|| parse(&blob)).flatten() {
@@ -68,8 +68,10 @@ pub(crate) fn decode(blob: Bytes) -> (Headers, Bytes) {
 }
 
 impl Headers {
-    /// The headers and the payload in the data of a record, as Kinesis and other tools return it. None if the record
-    /// has no headers: its data is then the payload. Copies the headers.
+    /// Splits a record's raw data, as Kinesis and other tools return it, into its headers and payload.
+    ///
+    /// Returns `None` if the data has no header envelope, in which case all of the data is the payload. The headers are
+    /// copied.
     ///
     /// ```
     /// use kinesis_stream::Headers;
@@ -89,6 +91,8 @@ impl Headers {
     }
 }
 
+/// Parses an envelope into its headers and payload. Returns `None` if `blob` is not a valid envelope, or has more than
+/// [`MAX_HEADERS`] headers.
 fn parse(blob: &Bytes) -> Option<(Vec<(String, Bytes)>, Bytes)> {
     if !blob.starts_with(MAGIC) {
         return None;
@@ -106,7 +110,7 @@ fn parse(blob: &Bytes) -> Option<(Vec<(String, Bytes)>, Bytes)> {
     Some((headers, rest))
 }
 
-/// Takes a length and that many bytes from the front.
+/// Consumes a big-endian `u32` length and that many bytes from `input`. Returns `None` if `input` is too short.
 fn read_length_prefixed(input: &mut Bytes) -> Option<Bytes> {
     let length = usize::try_from(input.try_get_u32().ok()?).ok()?;
     (length <= input.len()).then(|| input.split_to(length))

@@ -1,9 +1,9 @@
-//! Which shard a partition key belongs to: pure.
+//! Maps partition keys to shards by their hash key ranges, without I/O.
 
 use md5::{Digest, Md5};
 
-/// The hash keys of a shard, both ends included. The hash key of a record is the MD5 of its partition key, or the
-/// explicit hash key that its producer set.
+/// The inclusive range of hash keys that a shard covers. A record's hash key is the MD5 digest of its partition key,
+/// unless its producer set an explicit hash key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ShardHashRange {
     first: u128,
@@ -11,13 +11,14 @@ pub(crate) struct ShardHashRange {
 }
 
 impl ShardHashRange {
-    /// Reads the two decimal numbers of a listing.
+    /// Parses the decimal bounds of a shard's range, as they appear in a listing. Returns `None` if either bound is not
+    /// a `u128`.
     pub(crate) fn parse(first: &str, last: &str) -> Option<Self> {
         Some(Self { first: first.parse().ok()?, last: last.parse().ok()? })
     }
 
-    /// Whether a record with these keys belongs to the shard. If the explicit hash key is no number, nobody can say,
-    /// and it does.
+    /// Returns whether a record with the given keys belongs to this shard. If the explicit hash key is not a number,
+    /// the shard cannot be determined, and the result is `true`.
     pub(crate) fn contains_record(&self, partition_key: &str, explicit_hash_key: Option<&str>) -> bool {
         let hash_key = match explicit_hash_key.map(str::parse) {
             Some(Ok(hash_key)) => hash_key,
@@ -35,7 +36,7 @@ impl ShardHashRange {
         self.last
     }
 
-    /// Whether these ranges, in this order, hold each hash key once.
+    /// Returns whether `ranges`, in the given order, cover the whole hash key space without gaps or overlaps.
     pub(crate) fn cover_key_space(ranges: &[Self]) -> bool {
         ranges.first().is_some_and(|lowest| lowest.first == 0)
             && ranges.last().is_some_and(|highest| highest.last == u128::MAX)

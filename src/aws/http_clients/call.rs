@@ -1,5 +1,5 @@
-//! One call in a pool: it tells its member of each byte that arrives, and fails when the member is dead or
-//! its body stalls. Its upload ends with it.
+//! Monitors one call made through the pool. The call reports all received bytes to its `PooledClient`, and fails if
+//! that client's connection is dead or the response body stalls. When the call ends, its upload stops too.
 
 use std::{
     io,
@@ -29,19 +29,22 @@ use tokio::{
 use super::{latency::PoolLatencyTracker, pooled_client::ClientCallGuard};
 use crate::util::timer::Timer;
 
-/// How long the body of a call that is safe to repeat may stall. Kinesis sends an event every five seconds.
+/// How long the response body may stall for a call that is safe to retry. Kinesis sends a subscription event every five
+/// seconds.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How long the body may still go on after its stall was noticed. A stopped process has yet to read its sockets.
+/// The extra time allowed after a stall is detected. A process that was suspended needs time to read its sockets.
 const STALL_GRACE: Duration = Duration::from_secs(1);
 
-/// A subscription that has had events for this long has shown that its server sends them when the shard is idle too.
+/// How long a subscription must have received events before stall detection starts. By then, the server has shown that
+/// it also sends events while the shard is idle.
 const STALL_DETECTION_WARM_UP: Duration = Duration::from_secs(9);
 
-/// The usual size of a frame of HTTP/2. Pieces of 4 KiB cost a publisher up to 17 % more CPU there, and these 2 %.
+/// The size of an upload chunk, equal to the usual HTTP/2 frame size. Over HTTP/2, 4 KiB chunks cost a publisher up to
+/// 17 % more CPU, and 16 KiB chunks cost 2 % more.
 const UPLOAD_CHUNK_BYTES: usize = 16 << 10;
 
-/// What a call does, as far as that decides whether it may be cut off or repeated.
+/// The type of a call, which determines whether it may be aborted on a stall or sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PooledCallKind {
     Read,
@@ -59,22 +62,22 @@ impl PooledCallKind {
     }
 }
 
-/// How the body of a response is arriving.
+/// The state of stall detection for a response body.
 #[derive(Clone, Copy, Debug)]
 enum BodyStallState {
-    /// No part is awaited, or a stall would prove nothing.
+    /// No body data is awaited, or stall detection is off because a stall would not indicate a dead connection.
     Flowing,
-    /// The next part is awaited since this time.
+    /// The next body frame has been awaited since this time.
     Waiting(Instant),
-    /// The stall was noticed at this time.
+    /// The stall was detected at this time. The call fails after a further [`STALL_GRACE`].
     Stalled(Instant),
 }
 
-/// See the module.
+/// A call in flight on a pooled client. It fails as soon as the client's connection is found to be dead.
 pub(super) struct WatchedCall {
     guard: ClientCallGuard,
     kind: PooledCallKind,
-    /// Completes when the member is dead. None once it has.
+    /// Completes when the client's connection is found to be dead. `None` once it has completed.
     dead_signal: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     latency: Arc<PoolLatencyTracker>,
 }
@@ -89,7 +92,9 @@ impl WatchedCall {
         Self { guard, kind, dead_signal: Some(death), latency }
     }
 
-    /// Waits for the response to begin. The stream is open until the body is read, so the body then owns the call.
+    /// Waits for the response head, or fails if the connection is found to be dead first.
+    ///
+    /// The HTTP stream stays open until the body has been read, so the call moves into the returned response's body.
     pub(super) async fn wait_for_response(
         mut self,
         response: HttpConnectorFuture,
@@ -116,6 +121,7 @@ impl WatchedCall {
         Ok(response)
     }
 
+    /// Returns `Ready` with the error for this call once its connection has been found to be dead.
     fn poll_connection_dead(&mut self, cx: &mut Context<'_>) -> Poll<BoxError> {
         if self.dead_signal.as_mut().is_some_and(|death| death.as_mut().poll(cx).is_pending()) {
             return Poll::Pending;
@@ -129,6 +135,7 @@ fn silent_connection_error() -> BoxError {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the connection went silent").into()
 }
 
+/// A response body that reports received bytes to its pooled client, and fails if it stalls or the connection is dead.
 struct WatchedBody {
     body: SdkBody,
     call: WatchedCall,
@@ -139,7 +146,8 @@ struct WatchedBody {
 }
 
 impl WatchedBody {
-    /// Ready once the body has stalled for too long.
+    /// Returns `Ready` once no data has arrived for [`BODY_STALL_TIMEOUT`] plus [`STALL_GRACE`]. Stays pending while
+    /// stall detection is off.
     fn poll_stall(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             self.stall_state = match self.stall_state {
@@ -185,10 +193,12 @@ impl Body for WatchedBody {
     }
 }
 
-/// Lets an upload end with its call (P4). The result has no known length, so its request needs `Content-Length`.
+/// Splits a request body into chunks, so that the upload stops when its call ends (P4). The returned body has no known
+/// length, so the request must already have a `Content-Length` header.
 ///
-/// Over HTTP/1.1, hyper sends all that it has taken from a body, even after the call has timed out. A whole body would
-/// occupy a slow line, and be stored beside its retry. Of a body in pieces, hyper takes only 16 ahead.
+/// Over HTTP/1.1, hyper sends everything that it has taken from a body, even after the call has timed out. An unsplit
+/// body would keep occupying a slow link, and its records would be stored in addition to the retried records. With a
+/// chunked body, hyper takes only 16 chunks ahead.
 pub(super) fn into_chunked_body(body: SdkBody) -> SdkBody {
     let split = |mut rest: Bytes| {
         let chunks = (0..rest.len().div_ceil(UPLOAD_CHUNK_BYTES))

@@ -1,4 +1,4 @@
-//! How long a pool waits for a silent client, from what its recent responses have shown (L3).
+//! Adapts how long the pool waits before checking a silent client, based on recent response latencies (L3).
 
 use std::sync::Mutex;
 
@@ -6,27 +6,28 @@ use tokio::time::{Duration, Instant};
 
 use crate::util::mutex::lock;
 
-/// A silence that is this much longer than the least patience shows a slow service: not even a probe has ended it.
+/// A silence that exceeds the minimum silence threshold by this margin indicates a slow service, because not even the
+/// probe got an earlier response.
 const SLOW_RESPONSE_MARGIN: Duration = Duration::from_millis(400);
 
 /// A response within this time shows that the service is no longer slow.
 const FAST_RESPONSE_TIME: Duration = Duration::from_millis(500);
 
-/// How long a slow response or upload is remembered.
+/// How long a slow response, read or upload affects the pool's behavior.
 const SLOWNESS_TTL: Duration = Duration::from_mins(1);
 
 const MAX_SILENCE_THRESHOLD: Duration = Duration::from_mins(1);
 
-/// How long a member may be silent before it is checked. The time grows while the service is slow, because each check
-/// would cost a connection.
+/// Tracks recent latencies to decide how long a client may be silent before it gets a liveness check. The threshold
+/// grows while the service is slow, because each check would cost a new connection.
 #[derive(Debug)]
 pub(super) struct PoolLatencyTracker {
     min_threshold: Duration,
-    /// The last silence that a slow response has ended, and when.
+    /// The length of the last silence that ended in a slow response, and when that response arrived.
     last_slow_response: Mutex<Option<(Duration, Instant)>>,
-    /// When an upload was last slow or cut off.
+    /// When an upload was last slow or aborted.
     slow_upload_at: Mutex<Option<Instant>>,
-    /// When repeating a read last showed that the service is slow.
+    /// When a hedged read last showed that the service is slow.
     slow_read_at: Mutex<Option<Instant>>,
 }
 
@@ -40,12 +41,18 @@ impl PoolLatencyTracker {
         }
     }
 
+    /// Returns how long a client may be silent before it gets a liveness check. After a recent slow response, this is
+    /// 1.5 times that response's silence, up to `MAX_SILENCE_THRESHOLD`. Otherwise it is the minimum threshold.
     pub(super) fn silence_threshold(&self, now: Instant) -> Duration {
         let recent = lock(&self.last_slow_response).filter(|(_, at)| now < *at + SLOWNESS_TTL);
         recent.map_or(self.min_threshold, |(silence, _)| MAX_SILENCE_THRESHOLD.min(silence * 3 / 2))
     }
 
-    /// Notes a silence that the response to a request has ended. The time before that request proves no slowness.
+    /// Records a response to a request sent at `sent_at`, which ended a `silence` on its connection. A fast response
+    /// resets the silence threshold, and a slow response raises it or marks uploads as slow.
+    ///
+    /// Only the part of the silence after `sent_at` counts, because earlier silence is no evidence that the service is
+    /// slow.
     pub(super) fn record_response(&self, silence: Duration, sent_at: Instant, is_upload: bool) {
         let elapsed = sent_at.elapsed();
         if elapsed < FAST_RESPONSE_TIME {
@@ -65,12 +72,14 @@ impl PoolLatencyTracker {
         *lock(&self.slow_read_at) = Some(Instant::now());
     }
 
-    /// Whether a read without a response is likely to be slow, so that repeating it would only add load.
+    /// Returns whether reads were recently slow. If so, a read without a response is probably just slow too, and
+    /// hedging it would only add load.
     pub(super) fn are_reads_slow(&self) -> bool {
         lock(&self.slow_read_at).is_some_and(|at| at.elapsed() < SLOWNESS_TTL)
     }
 
-    /// Whether a silent member that uploads may only be slow. A probe waits behind an upload, so it cannot tell.
+    /// Returns whether an upload was recently slow or aborted. If so, a silent client with an upload in flight may just
+    /// be slow. A probe queues behind the upload, so it cannot distinguish a slow connection from a dead connection.
     pub(super) fn are_uploads_slow(&self) -> bool {
         lock(&self.slow_upload_at).is_some_and(|at| at.elapsed() < SLOWNESS_TTL)
     }

@@ -1,22 +1,25 @@
-//! Gives each call a client that has room and a living connection (L3).
+//! Assigns each call to an HTTP client that has spare capacity and a live connection (L3).
 //!
-//! **Why more than one client.** Over HTTP/2 a client has one connection to a host, and opens no second one when that
-//! is full. Kinesis has been seen to allow five streams on a connection. With one client, a whole broker would then
-//! make five calls at a time, and a put would queue behind the reads of all shards. Over HTTP/1.1 each call has a
-//! connection of its own, whichever client makes it, so the number of connections is the same as with one client.
+//! **Why more than one client.** Over HTTP/2, a client has one connection per host, and does not open a second
+//! connection when the first is saturated. Kinesis has been observed to allow five concurrent streams per connection.
+//! With one client, a whole broker would be limited to five concurrent calls, and a put would queue behind the reads of
+//! all shards. Over HTTP/1.1, each call has its own connection regardless of the client, so the pool opens no more
+//! connections than a single client would.
 //!
-//! **A silent client is checked, whether its calls still wait or were dropped.** Silence alone does not tell a dead
-//! connection from a slow service, and a put that is cut off may be stored twice. The SDK offers no HTTP/2 ping. So the
-//! pool sends a *probe*, an unsigned `GET /`, which any server answers with an error. The connection is dead only if
-//! another client, the *witness*, gets an answer to the same probe and the silent one still gets none.
+//! **A silent client gets a liveness check, whether its calls are still waiting or were dropped.** Silence alone does
+//! not distinguish a dead connection from a slow service, and an aborted put may be stored twice. The SDK does not
+//! expose HTTP/2 pings, so the pool sends a *probe*: an unsigned `GET /`, to which any server responds with an error.
+//! The connection is considered dead only if the same request on another client, the *control probe*, gets a response
+//! while the silent client still gets none.
 //!
-//! **An upload on a slow line looks the same,** because the probe waits behind it. So once an upload was cut off or
-//! slow, the uploads of the next minute are left to their timeouts.
+//! **An upload on a slow link looks like a dead connection,** because the probe queues behind the upload. So for one
+//! minute after an upload was slow or aborted, uploads end only by their own timeouts.
 //!
-//! **A probe cannot use every connection:** neither one of HTTP/1.1 on which a call waits, nor one of HTTP/2 that hyper
-//! has forgotten, 90 s after its last request began. It then opens another one, whose answer proves nothing. So a read
-//! without a response is sent once more by a new client, and the first page counts. A call that is safe to repeat also
-//! fails if its body stalls.
+//! **A probe cannot reach every connection.** It cannot use an HTTP/1.1 connection that is busy with a call, or an
+//! HTTP/2 connection that hyper has removed from its pool, 90 s after the last request on it started. The probe then
+//! opens a new connection, whose response proves nothing. To cover these cases, a read without a response is *hedged*:
+//! a new client sends it again, and the first page to arrive is used. A call that is safe to retry also fails if its
+//! response body stalls.
 
 use std::{
     fmt,
@@ -50,38 +53,41 @@ use super::{
 };
 use crate::util::mutex::lock;
 
-/// How many calls share a client. One less than five: the server counts a stream a little longer than the client does,
-/// and a probe needs one.
+/// The maximum number of concurrent calls per client. It is below the server's limit of five streams, because the
+/// server counts a stream as open slightly longer than the client does, and a probe needs a stream too.
 const MAX_CALLS_PER_CLIENT: usize = 4;
 
-/// A request of this many bytes is an upload.
+/// The request body size from which a call counts as an upload.
 const MIN_UPLOAD_BYTES: u64 = 32 << 10;
 
-/// How long a probe may take before a witness is asked, which may cost a connection.
+/// How long a probe may take before the control probe is sent, which may cost a new connection.
 const CONTROL_PROBE_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a silent client may still answer after the witness has, besides twice the time that the witness took.
+/// How long a silent client has to respond after the control probe succeeds, in addition to twice the control probe's
+/// latency. Also the delay between attempts of a control probe or a hedged read.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 
-/// After this time without an answer to any probe, the service itself is unreachable.
+/// The timeout for a liveness check. If no probe gets a response in this time, the service itself is unreachable.
 const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client that has had a response this long after another one fell silent has survived whatever happened to that.
+/// A client that received data at least this long after another client fell silent is known to be unaffected by the
+/// cause of that silence.
 const PROVEN_ALIVE_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a read may have no response before it is sent once more. A check has ended by then.
+/// How long a read may wait for a response before it is hedged. A liveness check has finished by then.
 const HEDGE_DELAY: Duration = Duration::from_secs(8);
 
-/// See the module.
+/// An HTTP client that spreads calls over a growing set of inner clients, and evicts clients with dead connections.
 pub(crate) struct ClientPool {
-    /// Answers the SDK's questions about the clients, and makes no call.
+    /// A client used only for the SDK's configuration validation and metadata queries. It sends no requests.
     template: SharedHttpClient,
     shared: Arc<ClientPoolShared>,
 }
 
 struct ClientPoolShared {
     new_client: Box<dyn Fn() -> SharedHttpClient + Send + Sync>,
-    /// A call goes to the first one that fits, so that the connections of the last ones close after a burst.
+    /// The pooled clients. A call uses the first eligible client, so that the connections of later clients become idle
+    /// and close after a burst.
     clients: Mutex<Vec<Arc<PooledClient>>>,
     latency: Arc<PoolLatencyTracker>,
 }
@@ -100,7 +106,7 @@ impl ClientPool {
 }
 
 impl HttpClient for ClientPool {
-    /// The SDK asks for a connector for each attempt.
+    /// Returns a connector backed by the pool. The SDK calls this once per attempt.
     fn http_connector(&self, settings: &HttpConnectorSettings, components: &RuntimeComponents) -> SharedHttpConnector {
         let (pool, sdk) = (Arc::clone(&self.shared), Arc::new((settings.clone(), components.clone())));
         SharedHttpConnector::new(PoolConnector { pool, sdk })
@@ -129,7 +135,7 @@ impl fmt::Debug for ClientPool {
     }
 }
 
-/// The pool, with what the SDK has given for one attempt of a call. The probes of a check use the same settings.
+/// A handle to the pool, with the SDK's settings for one call attempt. Probes use the same settings.
 #[derive(Clone)]
 struct PoolConnector {
     pool: Arc<ClientPoolShared>,
@@ -154,6 +160,8 @@ impl HttpConnector for PoolConnector {
 }
 
 impl PoolConnector {
+    /// Sends `request` on the client that `guard` belongs to. The client is monitored while the call is in flight, and
+    /// the call fails if the connection is found to be dead.
     fn send_watched(&self, guard: ClientCallGuard, request: HttpRequest) -> HttpConnectorFuture {
         let kind = PooledCallKind::from_request(&request);
         let response = self.send(&guard.client, request);
@@ -162,7 +170,10 @@ impl PoolConnector {
         HttpConnectorFuture::new(call.wait_for_response(response))
     }
 
-    /// The response to a read, or to its repetition if that comes first.
+    /// Waits for the response to the read `first`. If none arrives within [`HEDGE_DELAY`], sends `request`, a copy of
+    /// the read, on a new client, and returns the response that arrives first.
+    ///
+    /// The copy is not sent if reads were recently slow, because it would only add load.
     async fn hedge_if_silent(
         self,
         first: HttpConnectorFuture,
@@ -188,7 +199,11 @@ impl PoolConnector {
         }
     }
 
-    /// Repeats a read until it succeeds. A refusal, such as a throttle, must not end the first call, which may be slow.
+    /// Sends a copy of a read on `client`, retrying until it succeeds. Returns `None` if the request cannot be cloned.
+    ///
+    /// Errors such as throttling are never returned, because they must not end the original call, which may just be
+    /// slow. A fast success shows that the original connection is dead, and a slow success shows that the service is
+    /// slow.
     async fn send_hedged_read(&self, client: &Arc<PooledClient>, request: &HttpRequest) -> Option<HttpResponse> {
         loop {
             let sent_at = Instant::now();
@@ -210,7 +225,12 @@ impl PoolConnector {
         client.http.http_connector(settings, components).call(request)
     }
 
-    /// Hands the first member with room to `take`, or a new one. While any is silent, only survivors are chosen.
+    /// Selects the first client for `origin` that has spare capacity, or creates a client, and passes it to
+    /// `use_client` while the pool is locked.
+    ///
+    /// Also starts a liveness check for each client that has been silent for too long. While there is such a client, an
+    /// existing client is eligible only if it received data at least [`PROVEN_ALIVE_AFTER`] after the latest silence
+    /// started.
     fn pick_client<T>(&self, origin: &str, use_client: impl FnOnce(&Arc<PooledClient>) -> T) -> T {
         let (mut clients, now) = (lock(&self.pool.clients), Instant::now());
         let threshold = self.pool.latency.silence_threshold(now);
@@ -230,7 +250,8 @@ impl PoolConnector {
         use_client(&client)
     }
 
-    /// Checks the member whenever it is silent. Completes once it is dead.
+    /// Starts a liveness check whenever `client` has been silent for too long. Completes once its connection is found
+    /// to be dead.
     async fn monitor_until_dead(self, client: Arc<PooledClient>) {
         let checks = async {
             loop {
@@ -244,7 +265,8 @@ impl PoolConnector {
         client.dead_token.run_until_cancelled(checks).await;
     }
 
-    /// Since when the member is silent, if that is too long. A check is then under way.
+    /// If `client` has been silent for at least `threshold`, spawns a liveness check, unless a check is already
+    /// running, and returns when the silence started. Returns `None` otherwise.
     fn start_check_if_silent(&self, client: &Arc<PooledClient>, threshold: Duration, now: Instant) -> Option<Instant> {
         let since = client.activity().silent_since.filter(|since| now >= *since + threshold)?;
         if let Some(check) = client.try_start_check() {
@@ -253,7 +275,12 @@ impl PoolConnector {
         Some(since)
     }
 
-    /// Finds out whether the connection of a silent member is dead, and acts on that.
+    /// Checks the connection of a client that has been silent since `since`, and evicts the client if the connection is
+    /// dead.
+    ///
+    /// The check ends without an eviction if the client receives any data or its probe completes. The connection is
+    /// dead if only the control probe gets a response. The control probe is skipped if a slow upload could explain the
+    /// silence. If the check times out, the client is removed from the pool only if it has no calls in flight.
     async fn check_liveness(self, check: LivenessCheckGuard, since: Instant) {
         let client = &check.0;
         let bytes_received = client.bytes_received();
@@ -272,7 +299,8 @@ impl PoolConnector {
         }
     }
 
-    /// Whether the member gets a response. An error also ends its silence: the client has given the connection up.
+    /// Sends an unsigned `GET /` on `client`, and returns whether any HTTP response arrived. A transport error also
+    /// ends the client's silence, because the client has then discarded the connection.
     async fn probe(&self, client: &PooledClient) -> bool {
         let Ok(request) = HttpRequest::get(format!("{}/", client.origin)) else { return false };
         let (sent_at, response) = (Instant::now(), self.send(client, request).await);
@@ -280,7 +308,8 @@ impl PoolConnector {
         response.is_ok()
     }
 
-    /// Completes once another member has had a response, and a living connection would have had one too.
+    /// Probes `origin` with other clients until a probe gets a response, and then waits for a grace period. When this
+    /// completes, the silent client would have received a response too if its connection were alive.
     async fn run_control_probe(&self, origin: &str) {
         sleep(CONTROL_PROBE_DELAY).await;
         loop {
@@ -292,7 +321,10 @@ impl PoolConnector {
         }
     }
 
-    /// Fails the calls of a dead member. Idle members that are no survivors leave the pool with it.
+    /// Removes a client with a dead connection from the pool, and fails its calls in flight.
+    ///
+    /// Idle clients may have been affected too, so they are also removed, unless they received data at least
+    /// [`PROVEN_ALIVE_AFTER`] after `since`, the start of the silence.
     fn evict_dead_client(&self, client: &Arc<PooledClient>, since: Instant) {
         lock(&self.pool.clients).retain(|other| {
             let activity = other.activity();
@@ -313,7 +345,8 @@ impl fmt::Debug for PoolConnector {
     }
 }
 
-/// A URI up to its path. With the ARN of a stream, the SDK calls one host for records and another for the rest.
+/// Returns the scheme and authority of `uri`. Clients are pooled per origin because, given a stream ARN, the SDK uses
+/// one host for the calls that carry records and another host for all other calls.
 fn origin(uri: &str) -> &str {
     let host = uri.find("//").map_or(0, |index| index + 2);
     uri[host..].find(['/', '?']).map_or(uri, |end| &uri[..host + end])

@@ -1,4 +1,4 @@
-//! One client of a pool, and since when its calls have had no response.
+//! One client in the pool, with its calls in flight and how long they have waited for data.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,14 +11,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{aws::config::strip_userinfo, util::mutex::lock};
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
 const LOG_TARGET: &str = "kinesis_stream::aws::http_clients::member";
 
-/// A client that calls one host, so that it has one HTTP/2 connection.
+/// An HTTP client that is used for only one host, so that it has a single HTTP/2 connection.
 #[derive(Debug)]
 pub(super) struct PooledClient {
     pub(super) http: SharedHttpClient,
-    /// The scheme, host and port.
+    /// The scheme, host and port that this client calls.
     pub(super) origin: Box<str>,
     /// Cancelled once the connection is found to be dead.
     pub(super) dead_token: CancellationToken,
@@ -26,15 +26,16 @@ pub(super) struct PooledClient {
     receive_notify: Notify,
 }
 
-/// What a member does at the moment.
+/// A snapshot of a pooled client's calls in flight and the data that it last received.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientActivity {
     pub(super) calls: usize,
-    /// How many of the calls have a large request.
+    /// How many of the calls are uploads, which have a large request body.
     pub(super) uploads: usize,
-    /// When the last bytes arrived, or else when the member was made.
+    /// When data last arrived, or when the client was created if no data has arrived yet.
     pub(super) last_received_at: Instant,
-    /// Since when a response is owed. A call that is dropped without one does not end the silence.
+    /// Since when the client has waited for data without receiving any, or `None` if it is not waiting. Dropping a call
+    /// before its response arrives does not end the silence.
     pub(super) silent_since: Option<Instant>,
     is_being_checked: bool,
 }
@@ -56,7 +57,8 @@ impl PooledClient {
         *lock(&self.activity)
     }
 
-    /// Notes that bytes have arrived. Returns how long the silence before them was.
+    /// Records that data has arrived, and wakes a running liveness check. Returns the length of the silence that the
+    /// data ended.
     pub(super) fn on_bytes_received(&self) -> Duration {
         let (now, mut activity) = (Instant::now(), lock(&self.activity));
         let silence = activity.silent_since.map_or(Duration::ZERO, |since| now - since);
@@ -69,12 +71,13 @@ impl PooledClient {
         silence
     }
 
-    /// Completes when bytes arrive during a check.
+    /// Returns a future that completes when data arrives. It is notified only while a liveness check is running.
     pub(super) fn bytes_received(&self) -> Notified<'_> {
         self.receive_notify.notified()
     }
 
-    /// Counts a call until the result is dropped.
+    /// Counts a call as in flight until the returned guard is dropped, and starts the silence timer unless it is
+    /// already running.
     pub(super) fn start_call(self: &Arc<Self>, is_upload: bool) -> ClientCallGuard {
         let mut activity = lock(&self.activity);
         activity.calls += 1;
@@ -91,19 +94,20 @@ impl PooledClient {
         );
     }
 
-    /// None if a check is under way.
+    /// Marks the client as being checked until the returned guard is dropped. Returns `None` if a liveness check is
+    /// already running.
     pub(super) fn try_start_check(self: &Arc<Self>) -> Option<LivenessCheckGuard> {
         let was_being_checked = std::mem::replace(&mut lock(&self.activity).is_being_checked, true);
         (!was_being_checked).then(|| LivenessCheckGuard(Arc::clone(self)))
     }
 }
 
-/// The place of one call in a member.
+/// Counts one call as in flight on a pooled client until it is dropped.
 #[derive(Debug)]
 pub(super) struct ClientCallGuard {
     pub(super) client: Arc<PooledClient>,
     pub(super) is_upload: bool,
-    /// The response has begun.
+    /// Whether the response head or a transport error has arrived.
     pub(super) has_response: bool,
 }
 
@@ -118,7 +122,7 @@ impl Drop for ClientCallGuard {
     }
 }
 
-/// The right to check a member.
+/// Marks a client as being checked until it is dropped, so that only one liveness check runs at a time.
 #[derive(Debug)]
 pub(super) struct LivenessCheckGuard(pub(super) Arc<PooledClient>);
 

@@ -1,8 +1,8 @@
-//! One call in CBOR: an interceptor that writes the request and reads the response.
+//! An interceptor that encodes the request and decodes the response of one call in CBOR.
 //!
-//! The SDK asks it at two moments. Before it signs a request, the body becomes CBOR. When the head of a response is
-//! there, a success gets a deserializer that reads the records, and the body of an error becomes JSON, so that the SDK
-//! makes its typed error of it.
+//! The interceptor hooks into the SDK at two points. Before the request is signed, it replaces the body with CBOR. When
+//! the response head arrives, it installs a CBOR deserializer for a successful response, or converts an error body to
+//! JSON so that the SDK can build its typed error.
 
 use std::{
     fmt,
@@ -34,12 +34,13 @@ use crate::{
     util::mutex::lock,
 };
 
-/// An operation whose requests and responses this library writes and reads itself.
+/// A Kinesis operation whose requests and responses this library encodes and decodes itself, in CBOR.
 pub(in crate::kinesis) trait CborOperation: Send + Sync + 'static {
-    /// What a response holds.
+    /// The decoded response.
     type Response: Send + 'static;
 
-    /// Writes the request, whose JSON form the SDK has written.
+    /// Encodes the request body in CBOR. `json` is the body that the SDK serialized, which the default implementation
+    /// transcodes.
     fn encode_request(&self, json: &[u8]) -> Result<Bytes, BoxError> {
         let request = serde_json::from_slice(json)?;
         let mut e = Encoder::new(Vec::with_capacity(json.len()));
@@ -47,17 +48,18 @@ pub(in crate::kinesis) trait CborOperation: Send + Sync + 'static {
         Ok(e.into_writer().into())
     }
 
-    /// Reads the response to a successful call.
+    /// Decodes the body of a successful response.
     fn decode_response(body: &Bytes) -> Result<Self::Response, decode::Error>;
 
-    /// An empty output of this operation: the SDK wants one.
+    /// Returns an empty placeholder output for this operation, because the SDK requires a deserializer to return an
+    /// output.
     fn empty_output() -> Output;
 
-    /// An error of this operation.
+    /// Builds this operation's SDK error type from `meta`.
     fn error(meta: ErrorMetadata) -> OperationError;
 }
 
-/// One call. Clones share the answer.
+/// The interceptor and response deserializer for one CBOR call. Clones share the decoded response.
 pub(in crate::kinesis) struct Exchange<O: CborOperation> {
     operation: Arc<O>,
     response: Arc<Mutex<Option<O::Response>>>,
@@ -74,7 +76,7 @@ impl<O: CborOperation> Clone for Exchange<O> {
     }
 }
 
-/// Shows no payload.
+/// Omits the payload.
 impl<O: CborOperation> fmt::Debug for Exchange<O> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Exchange").finish_non_exhaustive()
@@ -86,12 +88,12 @@ impl<O: CborOperation> Exchange<O> {
         Self { operation: Arc::new(operation), response: Arc::default(), buffers: SpareBuffers::default() }
     }
 
-    /// Collects the response in one of these buffers.
+    /// Makes the exchange collect the response body in a buffer from `buffers`.
     pub(in crate::kinesis) fn with_buffers(self, buffers: &SpareBuffers) -> Self {
         Self { buffers: buffers.clone(), ..self }
     }
 
-    /// The answer. None if the call failed, or was answered in JSON.
+    /// Takes the decoded response. Returns `None` if the call failed or the server responded in JSON.
     pub(in crate::kinesis) fn take_response(&self) -> Option<O::Response> {
         lock(&self.response).take()
     }
@@ -144,7 +146,7 @@ impl<O: CborOperation> DeserializeResponse for Exchange<O> {
                 *lock(&self.response) = Some(decoded);
                 Ok(O::empty_output())
             }
-            // Without a code, this is a success that cannot be read.
+            // An error without a code is classified as a successful response that cannot be parsed.
             Err(error) => {
                 let meta = ErrorMetadata::builder().message(error.to_string()).build();
                 Err(OrchestratorError::operation(O::error(meta)))

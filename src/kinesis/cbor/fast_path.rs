@@ -1,14 +1,16 @@
-//! A record as the service writes it, read by patterns of bytes. The decoder, which takes every form that CBOR allows,
-//! needs several times as long for a small record. It reads all other records.
+//! Parses records in the exact encoding that the service uses, by matching byte patterns. The general decoder, which
+//! accepts every valid CBOR encoding, takes several times as long for a small record, so it is only the fallback for
+//! other encodings.
 
 use super::items::CborTimestamp;
 use crate::kinesis::records::{RecordSpans, RecordsBuilder, Span};
 
-/// The record at this position of a response, and the position after it. None if it is in any other form, or malformed.
+/// Parses the record at `position` in `body`, and returns it with the position after it. Returns `None` if the record
+/// is malformed or uses another encoding, in which case the caller falls back to the general decoder.
 #[inline]
 pub(super) fn parse_record(body: &[u8], position: usize) -> Option<(RecordSpans, usize)> {
     let mut input = ByteCursor { rest: body.get(position..)?, end: body.len() };
-    // A map has a number of members, or ends with a mark.
+    // A map either declares its member count, or has an indefinite length and ends with a break byte.
     let members = match input.take()? {
         [0xbf] => None,
         [head @ 0xa0..=0xb7] => Some(head - 0xa0),
@@ -40,14 +42,15 @@ pub(super) fn parse_record(body: &[u8], position: usize) -> Option<(RecordSpans,
     Some((RecordSpans { data, partition_key, sequence_number: sequence_number?, arrived_at }, input.position()))
 }
 
-/// The major types of a byte string and a text, as they stand in a head.
+/// The CBOR major type of a byte string, as it appears in the initial byte.
 const BYTES: u8 = 0x40;
+/// The CBOR major type of a text string, as it appears in the initial byte.
 const TEXT: u8 = 0x60;
 
-/// What is left of a response.
+/// A cursor over the unread part of a response body.
 struct ByteCursor<'b> {
     rest: &'b [u8],
-    /// The length of the response.
+    /// The total length of the response body.
     end: usize,
 }
 
@@ -62,13 +65,13 @@ impl<'b> ByteCursor<'b> {
         Some(*taken)
     }
 
-    /// Skips these bytes if they come next.
+    /// Skips `bytes` if the input starts with them, and returns whether it did.
     #[inline]
     fn skip_prefix<const N: usize>(&mut self, bytes: &[u8; N]) -> bool {
         self.rest.strip_prefix(bytes).map(|rest| self.rest = rest).is_some()
     }
 
-    /// A string of this major type, in one piece.
+    /// Reads a definite-length string of the given major type. Returns `None` for any other item or truncated input.
     #[inline]
     fn string(&mut self, major: u8) -> Option<&'b [u8]> {
         let [head] = self.take()?;
@@ -82,6 +85,7 @@ impl<'b> ByteCursor<'b> {
         self.rest.split_off(..len)
     }
 
+    /// Reads a definite-length text string and returns its span, or `None` if the next item is not valid UTF-8 text.
     #[inline]
     fn text(&mut self) -> Option<Span> {
         self.string(TEXT)
@@ -89,7 +93,7 @@ impl<'b> ByteCursor<'b> {
             .and_then(|text| self.span(text))
     }
 
-    /// Where the bytes lie that were just read.
+    /// Returns the span of `bytes`, which must be the bytes that were just read.
     fn span(&self, bytes: &[u8]) -> Option<Span> {
         RecordsBuilder::span_ending_at(self.position(), bytes.len()).ok()
     }

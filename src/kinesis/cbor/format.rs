@@ -1,7 +1,7 @@
-//! Which format a connection speaks.
+//! Negotiates whether a connection uses CBOR or JSON.
 //!
-//! An answer in CBOR decides it for good, and so does a plain refusal. An error that any server may give on a bad day
-//! decides nothing: CBOR is tried again, after pauses that grow.
+//! A successful CBOR response or a definite refusal of CBOR decides the format permanently. An ambiguous error, which
+//! any server could return during a transient fault, decides nothing: CBOR is retried with exponential backoff.
 
 use std::sync::{Mutex, Once};
 
@@ -14,33 +14,34 @@ use crate::{
     util::{backoff::exponential_backoff, mutex::lock},
 };
 
-/// How long CBOR is not tried after the second doubtful refusal, and at most.
+/// The minimum and maximum backoff before CBOR is retried. The backoff starts with the second ambiguous refusal.
 const CBOR_RETRY_DELAY_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_mins(5)];
 
-/// How a server refused a call in CBOR.
+/// How clearly a failed CBOR call shows that the server does not support CBOR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::kinesis) enum CborRefusal {
-    /// It does not understand CBOR.
+    /// The server does not support CBOR.
     Definite,
-    /// It may have failed for another reason.
+    /// The call may have failed for another reason.
     Ambiguous,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum CborSupport {
     Decided(WireFormat),
-    /// After so many doubtful refusals, calls are in JSON until this time.
+    /// The format is not decided yet. There have been `refusals` ambiguous refusals, and calls use JSON until
+    /// `json_until`.
     Undecided {
         refusals: u32,
         json_until: Option<Instant>,
     },
 }
 
-/// The format of one connection.
+/// Tracks whether one connection uses CBOR or JSON.
 #[derive(Debug)]
 pub(in crate::kinesis) struct FormatNegotiator {
     support: Mutex<CborSupport>,
-    /// Logs once that times are in seconds.
+    /// Ensures that the warning about timestamps in seconds is logged only once.
     seconds_warning: Once,
 }
 
@@ -52,11 +53,11 @@ impl CborSupport {
         }
     }
 
-    /// After a call that was refused in CBOR, and succeeded in JSON.
+    /// Returns the new state after a call was refused in CBOR and then succeeded in JSON.
     fn after_refusal(self, refusal: CborRefusal, now: Instant) -> Self {
         match (self, refusal) {
             (Self::Undecided { .. }, CborRefusal::Definite) => Self::Decided(WireFormat::Json),
-            // Calls that fail together count as one, or two.
+            // Refusals during the backoff are ignored, so concurrent failures count at most twice.
             (Self::Undecided { refusals, .. }, CborRefusal::Ambiguous) if self.is_cbor(now) => {
                 let json_until = (refusals > 0)
                     .then(|| now + exponential_backoff(CBOR_RETRY_DELAY_RANGE[0], CBOR_RETRY_DELAY_RANGE[1], refusals));
@@ -74,24 +75,26 @@ impl FormatNegotiator {
         Self { support: support.into(), seconds_warning: Once::new() }
     }
 
-    /// Whether to send the next call in CBOR.
+    /// Returns whether the next call should be sent in CBOR.
     pub(in crate::kinesis) fn is_cbor(&self) -> bool {
         lock(&self.support).is_cbor(Instant::now())
     }
 
-    /// Whether the server may refuse CBOR. This stays true once it has refused it: other calls may be under way.
+    /// Returns whether a failed CBOR call could be a refusal of the format, which is the case unless CBOR is known to
+    /// work. This stays `true` after the switch to JSON, because other CBOR calls may still be in flight.
     pub(in crate::kinesis) fn may_be_refused(&self) -> bool {
         !matches!(*lock(&self.support), CborSupport::Decided(WireFormat::Cbor))
     }
 
-    /// The server answered in CBOR.
+    /// Records a successful CBOR response, which selects CBOR permanently unless the format is already decided.
     pub(in crate::kinesis) fn on_cbor_response(&self) {
         if let undecided @ CborSupport::Undecided { .. } = &mut *lock(&self.support) {
             *undecided = CborSupport::Decided(WireFormat::Cbor);
         }
     }
 
-    /// The server answered in JSON, after this refusal if the call was first made in CBOR.
+    /// Records a successful JSON response. `refusal` is how the server refused the same call in CBOR, or `None` if CBOR
+    /// was not tried, in which case nothing changes.
     pub(in crate::kinesis) fn on_json_response(&self, refusal: Option<CborRefusal>) {
         let Some(refusal) = refusal else { return };
         let mut support = lock(&self.support);
@@ -101,7 +104,7 @@ impl FormatNegotiator {
         *support = support.after_refusal(refusal, Instant::now());
     }
 
-    /// The server wrote times in seconds.
+    /// Warns, once per connection, that the server sends timestamps in seconds instead of milliseconds.
     pub(in crate::kinesis) fn warn_timestamps_in_seconds(&self) {
         self.seconds_warning.call_once(|| {
             tracing::warn!("the server tells times in seconds where Kinesis tells milliseconds; they are scaled");
@@ -113,12 +116,13 @@ pub(super) fn is_cbor(response: &HttpResponse) -> bool {
     response.headers().get("content-type").is_some_and(|content| content.starts_with(CONTENT_TYPE))
 }
 
-/// Whether a call seems to have failed because the server does not understand CBOR.
+/// Returns the kind of refusal if a call seems to have failed because the server does not support CBOR, and `None` for
+/// any other error.
 ///
-/// Such a server answers with an error in another format that says nothing about the call itself: it cannot parse the
-/// request, does not find its operation, or fails over it. A gateway that answers for a server (502 to 504) says
-/// nothing about it. The call is repeated in JSON. If the server failed for another reason, a record may be stored
-/// twice, as after any such failure.
+/// Such a server responds with a non-CBOR error that is unrelated to the content of the call: it cannot parse the
+/// request, does not find the operation, or fails internally. A gateway error (502 to 504) reveals nothing about the
+/// server. The caller retries a refused call in JSON. If the server actually failed for another reason, a record may be
+/// stored twice, as after any such failure.
 pub(in crate::kinesis) fn classify_refusal<E: ProvideErrorMetadata>(
     error: &SdkError<E, HttpResponse>,
 ) -> Option<CborRefusal> {

@@ -1,4 +1,4 @@
-//! Reads the response of GetRecords. Its records are slices of the response.
+//! Decodes the GetRecords response. The decoded records are slices of the response body.
 
 use aws_sdk_kinesis::operation::get_records::{GetRecordsError, GetRecordsOutput};
 use aws_smithy_runtime_api::client::interceptors::context::{Error as OperationError, Output};
@@ -21,17 +21,17 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// The operation.
+/// The GetRecords operation in CBOR.
 #[derive(Debug)]
 pub(in crate::kinesis) struct GetRecords;
 
-/// A response, and what is odd about it.
+/// A decoded page, with flags for anomalies that the caller logs.
 #[derive(Debug)]
 pub(in crate::kinesis) struct GetRecordsResponse {
     pub(in crate::kinesis) page: FetchedPage,
-    /// The server wrote times in seconds.
+    /// Whether the server sent timestamps in seconds instead of milliseconds.
     pub(in crate::kinesis) has_times_in_seconds: bool,
-    /// A field of a record does not parse: see [`malformed`](crate::kinesis::malformed).
+    /// Whether a record has a field that does not parse. See [`malformed`](crate::kinesis::malformed).
     pub(in crate::kinesis) has_malformed: bool,
 }
 
@@ -52,7 +52,7 @@ impl CborOperation for GetRecords {
     }
 }
 
-/// A response while it is read.
+/// The state of decoding one GetRecords response.
 struct PageReader<'b> {
     body: &'b Bytes,
     records: RecordsBuilder,
@@ -91,6 +91,7 @@ impl<'b> PageReader<'b> {
         })
     }
 
+    /// Reads the next record, with the fast path if its encoding allows, and with the general decoder otherwise.
     fn read_record(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
         let Some((record, end)) = fast_path::parse_record(d.input(), d.position()) else {
             return self.read_record_slow(d);
@@ -100,6 +101,8 @@ impl<'b> PageReader<'b> {
         Ok(())
     }
 
+    /// Reads the next record in any valid CBOR encoding. A malformed key, timestamp or data field is recovered, so that
+    /// it cannot stall the shard (R1). A missing sequence number is an error.
     fn read_record_slow(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
         let (mut data, mut partition_key, mut sequence_number, mut arrived_at) = (Span::default(), None, None, None);
         read_map(d, |d, name| {
@@ -122,24 +125,29 @@ impl<'b> PageReader<'b> {
             }
             Ok(())
         })?;
-        // Without its number, a record cannot be in a checkpoint.
+        // A checkpoint cannot refer to a record without a sequence number.
         let missing = || Error::message("a record has no sequence number").at(d.position());
         let sequence_number = sequence_number.ok_or_else(missing)?;
         self.records.push(RecordSpans { data, partition_key, sequence_number, arrived_at });
         Ok(())
     }
 
-    /// Reads the value at `start` again, which is not what its field should hold. Returns its bytes if it is a string.
+    /// Flags the page as malformed, and rewinds to `start` to consume a field value that failed to parse. Returns the
+    /// value's raw bytes if it is a text or byte string, and `None` otherwise.
     fn reread_malformed(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Option<Vec<u8>>, Error> {
         self.has_malformed = true;
         d.set_position(start);
         read_unchecked_string(d)
     }
 
+    /// Recovers the malformed partition key at `start` by replacing invalid UTF-8. Returns `None` if the value is not a
+    /// string.
     fn read_malformed_key(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Option<Span>, Error> {
         self.reread_malformed(d, start)?.map(|key| self.copy(start, decode_utf8_lossy(&key).as_bytes())).transpose()
     }
 
+    /// Recovers the malformed data field at `start`. Returns the span of the string's raw content, or of the value's
+    /// CBOR encoding if it is not a string.
     fn read_malformed_data(&mut self, d: &mut Decoder<'b>, start: usize) -> Result<Span, Error> {
         match self.reread_malformed(d, start)? {
             Some(data) => self.copy(start, &data),
@@ -147,6 +155,8 @@ impl<'b> PageReader<'b> {
         }
     }
 
+    /// Reads a text string and returns its span, or `None` for null. An indefinite-length string is copied, because it
+    /// is not contiguous in the body.
     fn read_text_span(&mut self, d: &mut Decoder<'b>) -> Result<Option<Span>, Error> {
         match d.datatype()? {
             Type::String => {
@@ -158,7 +168,7 @@ impl<'b> PageReader<'b> {
         }
     }
 
-    /// Data is a byte string. Some emulators send base64.
+    /// Reads a record's data and returns its span. Kinesis sends a byte string, but some emulators send base64 text.
     fn read_data_span(&mut self, d: &mut Decoder<'b>) -> Result<Span, Error> {
         match d.datatype()? {
             Type::Bytes => {
@@ -179,17 +189,19 @@ impl<'b> PageReader<'b> {
         }
     }
 
+    /// Copies `bytes` into the page's buffer and returns their span. `position` is only used in the error.
     fn copy(&mut self, position: usize, bytes: &[u8]) -> Result<Span, Error> {
         self.records.copy(bytes).map_err(|error| Error::custom(error).at(position))
     }
 }
 
-/// The bytes of the response that were just read.
+/// Returns the span of the last `len` bytes that the decoder read.
 fn last_read_span(d: &Decoder<'_>, len: usize) -> Result<Span, Error> {
     RecordsBuilder::span_ending_at(d.position(), len).map_err(|error| Error::custom(error).at(d.position()))
 }
 
-/// A shard that its parent's last page names is new, so it is open.
+/// Reads an entry of `ChildShards`. The child is reported as open, because a shard named in its parent's last page is
+/// new.
 fn read_child_shard(d: &mut Decoder<'_>) -> Result<ListedShard, Error> {
     let (mut id, mut parents, mut keys) = (None, Vec::new(), None);
     read_map(d, |d, name| {
@@ -209,6 +221,7 @@ fn read_child_shard(d: &mut Decoder<'_>) -> Result<ListedShard, Error> {
     Ok(ListedShard { id, parents, closed: false, hash_keys: keys })
 }
 
+/// Reads a shard's `HashKeyRange`. Returns `None` if a bound is missing or is not a number.
 fn read_hash_keys(d: &mut Decoder<'_>) -> Result<Option<ShardHashRange>, Error> {
     let (mut first, mut last) = (None, None);
     read_map(d, |d, name| {
@@ -223,7 +236,7 @@ fn read_hash_keys(d: &mut Decoder<'_>) -> Result<Option<ShardHashRange>, Error> 
     Ok(first.zip(last).and_then(|(first, last)| ShardHashRange::parse(&first, &last)))
 }
 
-/// Reads a body of any content, and each record of it.
+/// Fuzzing entry point: decodes arbitrary bytes as a response, and accesses every record.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(body: &[u8]) {
     use crate::kinesis::RecordView;

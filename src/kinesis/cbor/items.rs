@@ -1,4 +1,4 @@
-//! Maps, lists and times in CBOR, and texts from and to JSON.
+//! Helpers for reading CBOR maps, lists, strings and timestamps, and for converting between CBOR and JSON.
 
 use std::borrow::Cow;
 
@@ -10,16 +10,17 @@ use minicbor::{
 };
 use serde_json::{Map, Value};
 
-/// A time below this cannot be in milliseconds: Kinesis is younger than 1973. Some emulators send seconds.
+/// The smallest plausible timestamp in Unix milliseconds. It falls in 1973, long before Kinesis existed, so a smaller
+/// value must be in seconds, which some emulators send.
 const MIN_PLAUSIBLE_MILLIS: i64 = 100_000_000_000;
 
-/// Values of a single byte.
+/// The single-byte encoding of null.
 const NULL: u8 = 0xf6;
 const UNDEFINED: u8 = 0xf7;
-/// The end of a map, a list or a text without a length.
+/// The break byte, which ends an indefinite-length map, list or string.
 const BREAK: u8 = 0xff;
 
-/// Calls `each` for every entry of a map, which must read or skip the value.
+/// Calls `visit` with the name of each map entry. `visit` must read or skip the entry's value.
 pub(super) fn read_map<'b>(
     d: &mut Decoder<'b>,
     mut visit: impl FnMut(&mut Decoder<'b>, &'b [u8]) -> Result<(), Error>,
@@ -32,14 +33,16 @@ pub(super) fn read_map<'b>(
     Ok(())
 }
 
-/// The name of a member. It is only compared, so nothing checks that it is valid text.
+/// Reads a map key as bytes. Keys are only compared, so the fast path skips UTF-8 validation.
 fn read_member_name<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
     read_short_text(d).map_or_else(|| d.str().map(str::as_bytes), Ok)
 }
 
-/// The bytes of a text in one piece of at most 255 bytes, unchecked. None, and nothing is read, if it is anything else.
+/// Reads a definite-length text string of at most 255 bytes, without validating UTF-8. Returns `None`, and consumes
+/// nothing, for any other item.
 ///
-/// Most of a page of small records is such texts, and the decoder takes several times longer for one.
+/// A page of small records consists mostly of such strings, and the general decoder takes several times longer to read
+/// them.
 pub(super) fn read_short_text<'b>(d: &mut Decoder<'b>) -> Option<&'b [u8]> {
     let (start, len) = match d.input().get(d.position()..)? {
         [head @ 0x60..=0x77, ..] => (d.position() + 1, usize::from(head - 0x60)),
@@ -51,7 +54,7 @@ pub(super) fn read_short_text<'b>(d: &mut Decoder<'b>) -> Option<&'b [u8]> {
     Some(text)
 }
 
-/// Calls `each` for every item of a list, which must read or skip it.
+/// Calls `visit` for each item of a list. `visit` must read or skip the item.
 pub(super) fn read_list<'b>(
     d: &mut Decoder<'b>,
     mut visit: impl FnMut(&mut Decoder<'b>) -> Result<(), Error>,
@@ -63,7 +66,8 @@ pub(super) fn read_list<'b>(
     Ok(())
 }
 
-/// Whether a map or list has another entry. Its length is known or ends with a mark, which this skips.
+/// Returns whether a map or list has another entry, and decrements `remaining`. If `remaining` is `None`, the length is
+/// indefinite, and the terminating break byte is consumed when it is reached.
 fn has_next(d: &mut Decoder<'_>, remaining: &mut Option<u64>) -> bool {
     match remaining {
         Some(0) => false,
@@ -75,19 +79,19 @@ fn has_next(d: &mut Decoder<'_>, remaining: &mut Option<u64>) -> bool {
     }
 }
 
-/// Skips the next byte if it is one of these.
+/// Skips the next byte if it is in `heads`, and returns whether it did.
 fn skip_if_one_of(d: &mut Decoder<'_>, heads: &[u8]) -> bool {
     let is_match = d.input().get(d.position()).is_some_and(|head| heads.contains(head));
     d.set_position(d.position() + usize::from(is_match));
     is_match
 }
 
-/// Skips a null. An absent value and a null mean the same.
+/// Skips the next item if it is null or undefined, and returns whether it did. Callers treat null like an absent value.
 pub(super) fn skip_null(d: &mut Decoder<'_>) -> bool {
     skip_if_one_of(d, &[NULL, UNDEFINED])
 }
 
-/// A text in one piece or in several.
+/// Reads a definite-length or indefinite-length text string.
 pub(super) fn read_text<'b>(d: &mut Decoder<'b>) -> Result<Cow<'b, str>, Error> {
     match d.datatype()? {
         Type::StringIndef => d.str_iter()?.collect::<Result<String, _>>().map(Cow::Owned),
@@ -95,8 +99,9 @@ pub(super) fn read_text<'b>(d: &mut Decoder<'b>) -> Result<Cow<'b, str>, Error> 
     }
 }
 
-/// Reads any value. Returns the bytes of a text or a byte string, unchecked: the decoder cannot even skip a text that
-/// is not UTF-8.
+/// Consumes any value. Returns the raw bytes of a text or byte string, and `None` for other types.
+///
+/// Text is not validated as UTF-8. The general decoder cannot even skip a text string with invalid UTF-8.
 pub(super) fn read_unchecked_string(d: &mut Decoder<'_>) -> Result<Option<Vec<u8>>, Error> {
     match d.datatype()? {
         Type::String | Type::Bytes => read_definite_string(d).map(|bytes| Some(bytes.to_vec())),
@@ -113,13 +118,13 @@ pub(super) fn read_unchecked_string(d: &mut Decoder<'_>) -> Result<Option<Vec<u8
     }
 }
 
-/// The bytes of a text or a byte string with a length.
+/// Reads the raw bytes of a definite-length text or byte string, without validating UTF-8.
 fn read_definite_string<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
     let (kind, rest) = (d.datatype()?, &d.input()[d.position()..]);
     if !matches!(kind, Type::String | Type::Bytes) {
         return Err(Error::type_mismatch(kind).at(d.position()));
     }
-    // Without its major type, the head is a number: the length.
+    // With its major type bits cleared, the string's head decodes as an unsigned integer, which is the length.
     let mut head = rest[..rest.len().min(9)].to_vec();
     head[0] &= 0x1f;
     let mut length = Decoder::new(&head);
@@ -129,7 +134,7 @@ fn read_definite_string<'b>(d: &mut Decoder<'b>) -> Result<&'b [u8], Error> {
     Ok(bytes)
 }
 
-/// A whole number, also if it is written with a fraction.
+/// Reads an integer. A floating-point value is accepted too, and rounded.
 pub(super) fn read_integer(d: &mut Decoder<'_>) -> Result<i64, Error> {
     #[expect(clippy::cast_possible_truncation, reason = "the cast saturates, and only emulators write fractions")]
     match d.datatype()? {
@@ -139,11 +144,11 @@ pub(super) fn read_integer(d: &mut Decoder<'_>) -> Result<i64, Error> {
     }
 }
 
-/// A time in Unix milliseconds, with its tag or without.
+/// A Unix timestamp, in the unit that the server appears to use. Its CBOR tag is optional.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CborTimestamp {
     Millis(i64),
-    /// The server wrote seconds.
+    /// A value too small to be milliseconds, so the server must have sent seconds.
     Seconds(i64),
 }
 
@@ -155,6 +160,8 @@ impl CborTimestamp {
         read_integer(d).map(Self::from_raw)
     }
 
+    /// Infers the unit of a Unix timestamp from its magnitude, because some emulators send seconds instead of
+    /// milliseconds.
     pub(super) fn from_raw(value: i64) -> Self {
         if (1..MIN_PLAUSIBLE_MILLIS).contains(&value) { Self::Seconds(value) } else { Self::Millis(value) }
     }
@@ -167,7 +174,7 @@ impl CborTimestamp {
     }
 }
 
-/// Writes a JSON value. In the requests of this library, numbers are whole.
+/// Encodes a JSON value as CBOR. This library's requests contain only integer numbers.
 pub(super) fn write_json<W: Write>(e: &mut Encoder<W>, value: &Value) -> Result<(), encode::Error<W::Error>> {
     match value {
         Value::Null => e.null()?,
@@ -186,7 +193,8 @@ pub(super) fn write_json<W: Write>(e: &mut Encoder<W>, value: &Value) -> Result<
     Ok(())
 }
 
-/// Writes the beginning of a map: these members. The caller writes as many `more`.
+/// Writes a map header and `members`. The header also counts `extra_members` further entries, which the caller must
+/// write afterwards.
 pub(super) fn write_members<W: Write>(
     e: &mut Encoder<W>,
     members: &Map<String, Value>,
@@ -199,8 +207,10 @@ pub(super) fn write_members<W: Write>(
     })
 }
 
-/// The texts of a map as a JSON object: all that an error consists of. Empty if the body cannot be read, so that the
-/// status and the headers still say what happened.
+/// Converts the text members of a CBOR map to a JSON object. An error body has no other members.
+///
+/// Never fails: an unreadable body yields an empty or partial object, so that the error can still be classified by its
+/// status and headers.
 pub(super) fn texts_as_json(body: &[u8]) -> Value {
     let mut texts = Map::new();
     let read = read_map(&mut Decoder::new(body), |d, name| {
@@ -212,7 +222,7 @@ pub(super) fn texts_as_json(body: &[u8]) -> Value {
         }
         Ok(())
     });
-    // The texts before a broken one are true.
+    // Ignore a decoding error, because the members read before it are still valid.
     drop(read);
     texts.into()
 }

@@ -1,7 +1,7 @@
-//! The entries of one PutRecords request, as its body in CBOR.
+//! Stores the entries of one PutRecords request directly as its CBOR body.
 //!
-//! A sink writes each record straight into this buffer, and the buffer goes on the wire as it is. Whoever needs
-//! another format reads the entries back.
+//! A publish sink writes each record straight into this buffer, which is then sent unchanged. Code that needs another
+//! format decodes the entries from the buffer.
 
 use std::fmt;
 
@@ -11,10 +11,11 @@ use minicbor::{Decoder, Encoder, decode};
 use super::items::{read_list, read_map};
 use crate::{config::stream_arn::is_arn, kinesis::PutEntry};
 
-/// An entry takes at most this in addition to its data and key: names, lengths and an explicit hash key.
+/// The maximum encoded size of an entry beyond its data and partition key: member names, lengths and an explicit hash
+/// key.
 pub(super) const ENTRY_OVERHEAD: usize = 96;
 
-/// See the module. Clones share the buffer.
+/// The CBOR-encoded body of one PutRecords request. Clones share the buffer.
 #[derive(Clone)]
 pub(crate) struct PutBatch {
     pub(super) body: Bytes,
@@ -29,8 +30,8 @@ pub(crate) struct BatchWriter {
 }
 
 impl BatchWriter {
-    /// A writer of exactly `len` entries, whose data and keys have at most so many bytes. It uses the spare buffer if
-    /// that has about the right size.
+    /// Creates a writer for exactly `len` entries, whose data and keys total at most `bytes`. Reuses the `spare` buffer
+    /// if it has about the right capacity.
     pub(crate) fn new(stream: &str, len: usize, bytes: usize, spare: Vec<u8>) -> Self {
         let max_size = stream.len() + bytes + (len + 1) * ENTRY_OVERHEAD;
         let mut buffer =
@@ -43,7 +44,7 @@ impl BatchWriter {
         Self { body: buffer, len }
     }
 
-    /// The key is valid text.
+    /// Appends an entry. `key` must be valid UTF-8.
     #[inline]
     pub(crate) fn push(&mut self, key: &[u8], explicit_hash_key: Option<u128>, data: &[u8]) {
         self.body.push(0xa2 + u8::from(explicit_hash_key.is_some()));
@@ -55,7 +56,8 @@ impl BatchWriter {
     }
 }
 
-/// Writes the members of an entry. The general encoder takes five times the instructions.
+/// Writes the members of an entry, without the map header. The general encoder would take five times as many
+/// instructions.
 #[inline]
 pub(super) fn write_entry(body: &mut Vec<u8>, key: &[u8], explicit_hash_key: Option<u128>, data: &[u8]) {
     const BYTES: u8 = 0x40;
@@ -70,7 +72,8 @@ pub(super) fn write_entry(body: &mut Vec<u8>, key: &[u8], explicit_hash_key: Opt
     }
 }
 
-/// Writes a string of this major type. A record is far below 4 GiB.
+/// Writes a definite-length CBOR string of the given major type. A 32-bit length is enough, because a record is far
+/// smaller than 4 GiB.
 #[inline]
 fn write_string(body: &mut Vec<u8>, major: u8, content: &[u8]) {
     match u32::try_from(content.len()).unwrap_or(u32::MAX).to_be_bytes() {
@@ -97,7 +100,7 @@ impl PutBatch {
         self.len
     }
 
-    /// Its entries, whose data are slices of the buffer.
+    /// Decodes the entries from the body. Their data are slices of the batch's buffer.
     pub(crate) fn entries(&self) -> Vec<PutEntry> {
         let mut entries = Vec::with_capacity(self.len);
         let read = read_map(&mut Decoder::new(&self.body), |d, name| match name {
@@ -108,11 +111,13 @@ impl PutBatch {
         entries
     }
 
-    /// Its buffer, for the next request. Empty while a clone exists: a request that timed out may still be read.
+    /// Returns the buffer for reuse by the next request. Returns an empty `Vec` instead if a clone still exists, as
+    /// when a request that timed out is still being sent.
     pub(crate) fn into_spare_buffer(self) -> Vec<u8> {
         self.body.try_into_mut().map(Vec::from).unwrap_or_default()
     }
 
+    /// Decodes one entry written by [`BatchWriter`]. Its data is a slice of the batch's buffer.
     fn read_entry(&self, d: &mut Decoder<'_>) -> Result<PutEntry, decode::Error> {
         let mut entry = PutEntry { partition_key: String::new(), explicit_hash_key: None, data: Bytes::new() };
         read_map(d, |d, name| {
@@ -127,7 +132,7 @@ impl PutBatch {
     }
 }
 
-/// Shows no payload.
+/// Omits the payload.
 impl fmt::Debug for PutBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PutBatch").field("len", &self.len).finish_non_exhaustive()

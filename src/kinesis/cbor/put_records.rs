@@ -1,4 +1,4 @@
-//! Writes the request of PutRecord, and reads the responses of PutRecord and PutRecords.
+//! Encodes the PutRecord request, and decodes the PutRecord and PutRecords responses.
 
 use std::{
     error::Error as StdError,
@@ -25,10 +25,11 @@ use crate::{
     util::mutex::lock,
 };
 
-/// PutRecord, with its record. Once the request is written, the data is a slice of it, so that a call holds one copy.
+/// The PutRecord operation in CBOR, with the record to send. Encoding replaces the record's data with a slice of the
+/// request body, so that the call holds only one copy.
 pub(in crate::kinesis) struct PutRecord(pub(in crate::kinesis) Arc<Mutex<PutEntry>>);
 
-/// PutRecords, with its entries.
+/// The PutRecords operation in CBOR, with the entries to send.
 pub(in crate::kinesis) struct PutRecords(pub(in crate::kinesis) PutBatch);
 
 impl CborOperation for PutRecord {
@@ -93,8 +94,10 @@ impl CborOperation for PutRecords {
     }
 }
 
-/// Where the shard and the sequence number of a stored entry are, if it has the two members as the service writes them.
-/// None, and nothing is read, for anything else.
+/// Parses the result of a successfully stored entry, if it has exactly the two members and the encoding that the
+/// service uses. Returns the byte ranges of the shard ID and the sequence number, in that order.
+///
+/// Returns `None`, and consumes nothing, for any other input.
 fn read_stored_fast(d: &mut Decoder<'_>) -> Option<[Range<usize>; 2]> {
     let input = d.input();
     let text = |offset: usize, name: &[u8]| {
@@ -116,6 +119,8 @@ fn read_stored_fast(d: &mut Decoder<'_>) -> Option<[Range<usize>; 2]> {
     Some([shard, number])
 }
 
+/// Decodes the result for one record with the general decoder: a PutRecord response, or one entry of a PutRecords
+/// response.
 fn read_result<'b>(d: &mut Decoder<'b>) -> Result<PutResult<'b>, Error> {
     let mut result = PutResult::default();
     read_map(d, |d, name| {
@@ -134,7 +139,7 @@ fn read_result<'b>(d: &mut Decoder<'b>) -> Result<PutResult<'b>, Error> {
     Ok(result)
 }
 
-/// Reads a body of any content as both responses.
+/// Fuzzing entry point: decodes arbitrary bytes as a PutRecord response and as a PutRecords response.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(body: &[u8]) {
     let body = Bytes::copy_from_slice(body);

@@ -1,16 +1,19 @@
-//! Objects and texts that borrow from their JSON. `serde_derive` would write this, and add to every build.
+//! Deserializers for objects and strings that borrow from the JSON input. They are handwritten because `serde_derive`
+//! would add to every build's compile time.
 
 use std::{borrow::Cow, fmt};
 
 use serde_core::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 
-/// A value that the members of an object fill in.
+/// A value that is populated from the members of a JSON object.
 pub(super) trait JsonMembers<'j>: Default {
-    /// Reads or skips the value of the member with this name. Returns a bit of its own for a member that it knows.
+    /// Reads or skips the value of the member `name`. Returns a distinct bit for each known member, which is used to
+    /// detect duplicates, and 0 for an unknown member.
     fn read_member<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error>;
 }
 
-/// An object whose names have no escapes, and which has no known member twice: parsers differ on which one counts.
+/// Deserializes a JSON object into `T`. Member names must not contain escapes. A duplicate known member is an error,
+/// because parsers differ on which occurrence wins.
 pub(super) struct JsonObject<T>(pub(super) T);
 
 impl<'j, T: JsonMembers<'j>> Deserialize<'j> for JsonObject<T> {
@@ -39,7 +42,7 @@ impl<'j, T: JsonMembers<'j>> Visitor<'j> for JsonObject<T> {
     }
 }
 
-/// A text, which is copied only if it has escapes.
+/// A JSON string, which is copied only if it contains escapes.
 pub(super) struct JsonText<'j>(pub(super) Cow<'j, str>);
 
 impl<'j> Deserialize<'j> for JsonText<'j> {

@@ -1,4 +1,4 @@
-//! Reads an ordinary page: a response of GetRecords, or an event of a subscription. Its records go into one buffer.
+//! Parses an ordinary page, either a GetRecords response or a subscription event, and stores its records in one buffer.
 
 use aws_sdk_kinesis::primitives::DateTime;
 use serde_core::de::{IgnoredAny, MapAccess};
@@ -10,7 +10,8 @@ use crate::kinesis::{
     sdk::unix_millis,
 };
 
-/// A response of GetRecords. None if it is not ordinary.
+/// Parses a GetRecords response. Returns `None` if the page is malformed or lists child shards, in which case the SDK
+/// must parse it.
 pub(in crate::kinesis) fn parse_page(body: &[u8]) -> Option<FetchedPage> {
     let page = JsonPage::parse(body)?;
     let (records, next_iterator) = (page.records()?, page.iterator.map(|next_iterator| next_iterator.0.into_owned()));
@@ -22,7 +23,8 @@ pub(in crate::kinesis) fn parse_page(body: &[u8]) -> Option<FetchedPage> {
     })
 }
 
-/// An event of a subscription. None if it is not ordinary.
+/// Parses a subscription event. Returns `None` if the event is malformed or lists child shards, in which case the SDK
+/// must parse it.
 pub(in crate::kinesis) fn parse_event(payload: &[u8]) -> Option<FanOutEvent> {
     let page = JsonPage::parse(payload)?;
     Some(FanOutEvent {
@@ -58,11 +60,15 @@ impl<'j> JsonMembers<'j> for JsonPage<'j> {
 }
 
 impl<'j> JsonPage<'j> {
+    /// Parses a page. Returns `None` if it does not parse or if it lists child shards, which are left to the SDK's
+    /// parser.
     fn parse(json: &'j [u8]) -> Option<Self> {
         let JsonObject(page): JsonObject<Self> = serde_json::from_slice(json).ok()?;
         page.children.as_ref().is_none_or(Vec::is_empty).then_some(page)
     }
 
+    /// Decodes all records into one buffer. Returns `None` if a record has no sequence number or invalid base64 data,
+    /// or if the buffer would be too large.
     fn records(&self) -> Option<PageRecords> {
         let bytes = self.records.iter().map(|record| record.0.max_decoded_size()).sum();
         let mut builder = RecordsBuilder::with_capacity(self.records.len(), bytes);
@@ -82,7 +88,7 @@ impl<'j> JsonPage<'j> {
 
 #[derive(Default)]
 struct JsonRecord<'j> {
-    /// As bytes, since decoding checks them anyway.
+    /// The base64-encoded data. It is borrowed as bytes, without UTF-8 validation, since decoding validates it anyway.
     base64: &'j [u8],
     partition_key: Option<JsonText<'j>>,
     sequence_number: Option<&'j str>,
@@ -104,7 +110,7 @@ impl<'j> JsonMembers<'j> for JsonRecord<'j> {
 }
 
 impl JsonRecord<'_> {
-    /// The most bytes that it takes in the buffer.
+    /// Returns an upper bound on the bytes that this record occupies in the page's buffer.
     fn max_decoded_size(&self) -> usize {
         let key = self.partition_key.as_ref().map_or(0, |key| key.0.len());
         self.base64.len() / 4 * 3 + key + self.sequence_number.map_or(0, str::len)

@@ -1,4 +1,4 @@
-//! The interceptor that reads an ordinary response of GetRecords.
+//! The interceptor that parses ordinary JSON responses to GetRecords.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,10 +14,10 @@ use crate::{
     util::mutex::lock,
 };
 
-/// What the SDK gets in place of a page that was read.
+/// The placeholder body that the SDK receives when the interceptor has already parsed the page.
 const EMPTY_PAGE: &[u8] = br#"{"Records":[]}"#;
 
-/// One call. Clones share the page.
+/// An interceptor that parses the JSON response of one GetRecords call. Clones share the parsed page.
 #[derive(Clone, Debug)]
 pub(in crate::kinesis) struct ResponseReader {
     page: Arc<Mutex<Option<FetchedPage>>>,
@@ -29,12 +29,13 @@ impl ResponseReader {
         Self { page: Arc::default(), buffers: buffers.clone() }
     }
 
-    /// The page. None if the call failed, or if the SDK got the response as it came.
+    /// Takes the parsed page. Returns `None` if the call failed, or if the response was left to the SDK's parser.
     pub(in crate::kinesis) fn take_page(&self) -> Option<FetchedPage> {
         lock(&self.page).take()
     }
 
-    /// Returns what the SDK is to read.
+    /// Parses `body` and stores the page. Returns the body for the SDK to deserialize: [`EMPTY_PAGE`] on success, and
+    /// the unchanged `body` otherwise.
     fn read(&self, body: Bytes) -> Bytes {
         let Some(page) = page::parse_page(&body) else { return body };
         *lock(&self.page) = Some(page);

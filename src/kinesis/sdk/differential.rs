@@ -1,4 +1,4 @@
-//! Compares the library's parser of pages in JSON with the SDK's, for tests and for fuzzing.
+//! Compares the library's JSON page parser with the SDK's parser, for tests and fuzzing.
 
 use aws_sdk_kinesis::{
     Client,
@@ -15,7 +15,7 @@ use crate::{
 
 const CONSUMER: &str = "arn:aws:kinesis:us-east-1:123456789012:stream/s/consumer/c:1700000000";
 
-/// The SDK's parser, which only a call reaches.
+/// Runs the SDK's parser by making calls against canned responses, since the parser cannot be invoked directly.
 struct SdkParser {
     canned: Canned,
     client: Client,
@@ -50,13 +50,15 @@ impl SdkParser {
     }
 }
 
-/// Reads a body as a response and as an event, with both parsers. Returns how many of the two both have accepted.
+/// Parses `body` with both parsers, once as a GetRecords response and once as a subscription event. Returns how many of
+/// these two interpretations both parsers accepted.
 ///
-/// The library leaves to the SDK what it does not accept. What only the SDK refuses would be mended (R1).
+/// Input that only one parser accepts is not a mismatch. The library falls back to the SDK for input that its own
+/// parser rejects, and input that only the SDK rejects would be recovered as malformed (R1).
 ///
 /// # Panics
 ///
-/// If both accept it, and read different things.
+/// Panics if both parsers accept the input but produce different results.
 pub(crate) fn compare(body: &[u8]) -> usize {
     SDK.with(|sdk| {
         let response = json::parse_page(body).and_then(|ours| {
@@ -77,7 +79,7 @@ pub(crate) fn compare(body: &[u8]) -> usize {
     })
 }
 
-/// The data, the key, the number and the time of each record.
+/// Returns the data, partition key, sequence number and arrival time of each record.
 fn record_fields(records: &PageRecords) -> Vec<(Bytes, Option<Bytes>, String, Option<i64>)> {
     let record = |(index, (number, _)): (usize, (&str, _))| {
         let record = records.get(index).expect("each position has its record");

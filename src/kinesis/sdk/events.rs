@@ -1,8 +1,9 @@
-//! The events of one subscription.
+//! Reads the event stream of one shard subscription.
 //!
-//! **The library receives the frames, and the SDK only interprets some.** A frame begins with its length, so a large
-//! event is announced before it is received, and the reader can wait for room first. An ordinary event is read by
-//! [`json`]. Any other frame goes to the SDK, which gets a body of its own for that.
+//! **The library receives the frames, and the SDK decodes only some of them.** A frame starts with its length, so a
+//! large event can be announced before it is received, which lets the reader wait for capacity first. Ordinary events
+//! are parsed by [`json`]. Error frames and events that `json` rejects are forwarded to the SDK, through a substitute
+//! response body.
 
 use std::{
     convert::Infallible,
@@ -39,15 +40,17 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The body that the SDK reads.
+/// Sends frames into the substitute response body that the SDK reads.
 type SdkFrameSender = mpsc::UnboundedSender<Bytes>;
 
-/// The interceptor that takes the body of a response from the SDK. Clones share the body.
+/// An interceptor that takes the response body away from the SDK, and gives the SDK a substitute. Clones share the
+/// taken body.
 #[derive(Clone, Default)]
 pub(super) struct BodyTaker(Arc<Mutex<Option<(FrameReader, SdkFrameSender)>>>);
 
 impl BodyTaker {
-    /// The events of the call with this output, once the service has begun to send.
+    /// Waits for the service to start sending, and returns the subscription's event stream. `output` is the SDK's
+    /// output for the intercepted call, which decodes the frames that are forwarded to the SDK.
     pub(super) async fn events(
         self,
         output: SubscribeToShardOutput,
@@ -81,7 +84,7 @@ impl Intercept for BodyTaker {
         let response = context.response_mut();
         if response.status().is_success() {
             let (to_sdk, frames) = mpsc::unbounded();
-            // The call returns only after its first frame.
+            // The SDK's call does not return until it has read a first frame, so send it a synthetic initial response.
             to_sdk.unbounded_send(encode_frame(&event_message(INITIAL_RESPONSE, Bytes::new()))?)?;
             let frames = StreamBody::new(frames.map(|frame| Ok::<_, Infallible>(Frame::data(frame))));
             let sent = mem::replace(response.body_mut(), SdkBody::from_body_1_x(frames));
@@ -111,14 +114,15 @@ struct EventReader {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EventReaderState {
     Idle,
-    /// The next frame was announced.
+    /// The next frame's size has been announced, so the next poll receives the frame.
     Announced,
-    /// The SDK has refused a frame, and reads no more.
+    /// The SDK returned an error for a frame, and decodes no further frames.
     Finished,
 }
 
 impl EventReader {
-    /// None at the end. Kinds of events that this version does not know are passed over.
+    /// Returns the next event, preceded by an announcement of its size if it is large. Returns `None` at the end of the
+    /// stream. Unknown event types are skipped.
     async fn next(&mut self) -> Result<Option<FanOutItem>, ServiceFailure> {
         while self.state != EventReaderState::Finished {
             let length = self.frames.peek_length().await.map_err(connection_failure)?;
@@ -137,6 +141,10 @@ impl EventReader {
         Ok(None)
     }
 
+    /// Decodes one frame into an event, or returns `None` for an event type that carries no records.
+    ///
+    /// Tries the library's JSON parser first, and then the SDK's parser. If the SDK returns an error, the stream ends
+    /// after this frame, which is recovered if only its record fields are malformed (R1).
     async fn decode_message(&mut self, message: &Message) -> Result<Option<FanOutEvent>, ServiceFailure> {
         if let Ok(headers) = parse_response_headers(message)
             && headers.message_type.as_str() == "event"
@@ -177,7 +185,7 @@ pub(super) fn encode_frame(message: &Message) -> Result<Bytes, BoxError> {
 }
 
 pub(super) fn convert_event(event: SubscribeToShardEvent) -> Result<FanOutEvent, ServiceFailure> {
-    // The SDK turns a missing number into an empty one.
+    // The SDK reports a missing sequence number as an empty string.
     let continuation = Some(event.continuation_sequence_number).filter(|number| !number.is_empty());
     Ok(FanOutEvent {
         records: convert_records(Action::SubscribeToShard, event.records)?,
@@ -192,7 +200,7 @@ fn connection_failure(cause: BoxError) -> ServiceFailure {
     failure.caused_by(io::Error::other(cause)).with_lost_connection()
 }
 
-/// The failure for a frame that is an error of the service, or that the SDK cannot read.
+/// Returns the failure for a frame that carries a service error or that the SDK cannot decode.
 fn classify_stream_error<R>(error: SdkError<SubscribeToShardEventStreamError, R>) -> ServiceFailure
 where
     R: fmt::Debug + Send + Sync + 'static,
@@ -202,11 +210,12 @@ where
     let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
     let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
     let failure = ServiceFailure::new(Action::SubscribeToShard, kind, detail).with_included_source(error);
-    // The service routinely ends healthy subscriptions with an internal failure.
+    // The service routinely ends healthy subscriptions with an internal failure, so treat that as a lost connection.
     if kind == FailureKind::Unavailable { failure.with_lost_connection() } else { failure }
 }
 
-/// The code of an error in the event stream. There it is in a header, from which the SDK makes the variant alone.
+/// Returns the error code of an event stream error. The code arrives in a frame header, which the SDK uses only to
+/// select the enum variant, so it is reconstructed from the variant.
 fn error_code(error: &SubscribeToShardEventStreamError) -> &str {
     use SubscribeToShardEventStreamError as Sent;
     match error {

@@ -1,12 +1,13 @@
-//! The calls of enhanced fan-out, made with the AWS SDK.
+//! Implements the enhanced fan-out calls with the AWS SDK.
 //!
-//! **A connection for each subscription.** All HTTP/2 requests of one client share a connection and its receive window.
-//! A few subscriptions that nobody reads for a while would fill that window, and then stall all others, GetRecords and
-//! PutRecords. So each subscription gets an HTTP client, and with it a connection, of its own. A client that the user
-//! brought is used as it is.
+//! **One connection per subscription.** All HTTP/2 requests of one client share a connection and its receive window. A
+//! few subscriptions that are not read for a while would fill that window, and stall all other subscriptions as well as
+//! GetRecords and PutRecords. So each subscription gets its own HTTP client, and therefore its own connection. A
+//! user-supplied HTTP client is used unchanged.
 //!
-//! **Timeouts.** Those of the SDK end with the head of the response, and its stalled-stream protection does not watch
-//! this call. The wait for the first frame has a timeout here; [`feed`](crate::reading::feed) watches the rest.
+//! **Timeouts.** The SDK's timeouts end with the response head, and its stalled-stream protection does not cover this
+//! call. This module adds a timeout for the first frame, and [`feed`](crate::reading::feed) monitors the rest of the
+//! stream.
 
 use std::time::Duration;
 
@@ -30,11 +31,12 @@ use crate::{
     types::id::ShardId,
 };
 
-/// How long a subscription may take until its first frame, after the attempt's own timeout.
+/// The timeout from sending SubscribeToShard until its first frame starts to arrive. The SDK's attempt timeout also
+/// applies, but only until the response head.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl SdkService {
-    /// What a subscription overrides: the HTTP client.
+    /// Returns the configuration override that gives one subscription its own HTTP client.
     fn subscription_overrides(&self) -> Builder {
         let mut overrides = Builder::new();
         overrides.set_http_client(self.http_clients.new_pool(EVENT_SILENCE_THRESHOLD));
@@ -118,7 +120,7 @@ impl FanOutService for SdkService {
             let call = call.starting_position(starting_position(&Origin::Latest)?).dry_run(true).customize();
             match call.config_override(self.subscription_overrides()).send().await {
                 Ok(_) => Ok(()),
-                // The request would have succeeded, or only another subscription is in its way.
+                // The request would have succeeded, or is blocked only by another subscription.
                 Err(error) if matches!(error.code(), Some("DryRunOperationException" | "ResourceInUseException")) => {
                     Ok(())
                 }

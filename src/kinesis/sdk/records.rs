@@ -1,7 +1,7 @@
-//! GetRecords, PutRecord and PutRecords: in CBOR, or in JSON if the user or the server wants it.
+//! Implements GetRecords, PutRecord and PutRecords, in CBOR unless the user or the server requires JSON.
 //!
-//! A call in CBOR is the call of the SDK with an [`Exchange`]: the SDK's own input names only the stream or the
-//! iterator, and its own output is empty. A server that does not understand CBOR gets the call again in JSON.
+//! A CBOR call is a normal SDK call with an [`Exchange`] interceptor. The SDK's input carries no records, and the SDK's
+//! output is an empty placeholder. If the server does not support CBOR, the call is retried in JSON.
 
 use std::{
     borrow::Cow,
@@ -36,16 +36,18 @@ use crate::{
     util::mutex::lock,
 };
 
-/// What came of a call in CBOR.
+/// The outcome of a call that was sent in CBOR.
 enum ExchangeOutcome<C, J> {
     Cbor(C),
-    /// The server read the request and answered in JSON.
+    /// The server accepted the request, but responded in JSON.
     Json(J),
-    /// The server seems not to understand CBOR.
+    /// The server does not seem to support CBOR, so the call must be retried in JSON.
     Refused(CborRefusal),
 }
 
 impl SdkService {
+    /// Reads one page with GetRecords. Fails if the response has no fields at all, so that it is not mistaken for the
+    /// end of the shard.
     pub(super) async fn get_records(
         &self,
         stream: &str,
@@ -53,7 +55,8 @@ impl SdkService {
         limit: u32,
     ) -> Result<FetchedPage, ServiceFailure> {
         let fetched = self.fetch(stream, iterator, limit).await?;
-        // The end of a shard has a lag. A response without any field is no end: a closed shard may still hold records.
+        // A real end of shard still reports `MillisBehindLatest`. A response without any field must not count as the
+        // end, because a closed shard may still hold unread records.
         let FetchedPage { records, next_iterator, millis_behind, children } = &fetched;
         if records.is_empty() && next_iterator.is_none() && millis_behind.is_none() && children.is_empty() {
             return Err(self.incomplete_response(Action::GetRecords, "next iterator"));
@@ -61,9 +64,11 @@ impl SdkService {
         Ok(fetched)
     }
 
+    /// Sends GetRecords in the negotiated format, and retries it in JSON if the server refuses CBOR.
     async fn fetch(&self, stream: &str, iterator: &str, limit: u32) -> Result<FetchedPage, ServiceFailure> {
         self.wait_for_credentials(Action::GetRecords).await?;
-        // This call takes no name. For the stream of another account, the ARN is what leads it to that account.
+        // GetRecords has no stream name parameter. For a stream in another account, the ARN routes the call to that
+        // account.
         let arn = StreamParams::new(stream).arn;
         let call = self
             .no_retry_client
@@ -103,7 +108,11 @@ impl SdkService {
         reader.take_page().map_or_else(|| convert_page(output), Ok)
     }
 
-    /// The response in JSON that the SDK refused, if nothing but fields of its records is wrong with it.
+    /// Recovers the page from a successful JSON response that the SDK failed to parse, if only record fields are
+    /// malformed (R1). Returns `None` for any other result.
+    ///
+    /// On recovery, logs a warning and reports the JSON response to the format negotiator, with `refusal` as the
+    /// outcome of trying CBOR.
     fn recover_malformed(
         &self,
         result: &Result<GetRecordsOutput, SdkError<GetRecordsError, HttpResponse>>,
@@ -116,6 +125,8 @@ impl SdkService {
         Some(fetched)
     }
 
+    /// Sends PutRecord in the negotiated format, and retries it in JSON if the server refuses CBOR. `previous` is sent
+    /// as `SequenceNumberForOrdering`.
     pub(super) async fn put_record(
         &self,
         stream: &str,
@@ -145,7 +156,8 @@ impl SdkService {
         self.convert_put_output(output)
     }
 
-    /// The response of PutRecord in JSON. The SDK reads a missing field as an empty one.
+    /// Converts a JSON PutRecord response to a receipt. Fails if the sequence number is empty, which is how the SDK
+    /// reports a missing field.
     fn convert_put_output(&self, output: PutRecordOutput) -> Result<PutReceipt, ServiceFailure> {
         if output.sequence_number.is_empty() {
             return Err(self.incomplete_response(Action::PutRecord, "sequence number"));
@@ -153,6 +165,7 @@ impl SdkService {
         Ok(PutReceipt { shard: output.shard_id.into(), sequence_number: output.sequence_number.into() })
     }
 
+    /// Sends PutRecords, and checks that the response has exactly one result per entry.
     pub(super) async fn put_records(&self, stream: &str, batch: PutBatch) -> Result<PutResults, ServiceFailure> {
         self.wait_for_credentials(Action::PutRecords).await?;
         let (entries, results) = (batch.len(), self.put_entries(stream, batch).await?);
@@ -162,6 +175,8 @@ impl SdkService {
         Ok(results.with_target(&self.target))
     }
 
+    /// Sends PutRecords in the negotiated format, and retries it in JSON if the server refuses CBOR. After a CBOR
+    /// response, the results carry the request's buffer for reuse.
     async fn put_entries(&self, stream: &str, batch: PutBatch) -> Result<PutResults, ServiceFailure> {
         let StreamParams { name, arn } = StreamParams::new(stream);
         let call = self.no_retry_client.put_records().set_stream_name(name).set_stream_arn(arn);
@@ -180,7 +195,7 @@ impl SdkService {
             }
         }
         let entries = batch.entries().into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
-        // So the buffer is freed as soon as the SDK has written its JSON.
+        // Drop the batch here, so that its buffer is freed as soon as the SDK has serialized the entries to JSON.
         drop(batch);
         let entries = entries.map_err(|error| to_service_failure(Action::PutRecords, invalid_request(error)))?;
         let call = call.set_records(Some(entries));
@@ -189,7 +204,8 @@ impl SdkService {
         Ok(convert_put_results(output))
     }
 
-    /// Judges what came of a call in CBOR, and remembers what it says about the server.
+    /// Classifies the result of a call sent in CBOR, and reports a successful response's format to the negotiator.
+    /// Errors other than a refusal of CBOR are returned as failures.
     fn classify_exchange<O: CborOperation, J, E>(
         &self,
         action: Action,
@@ -216,14 +232,15 @@ impl SdkService {
     }
 }
 
-/// Adds an interceptor to one call. `interceptor` would search the configuration for a switch at each of 19 hooks.
+/// Returns a configuration override that adds a permanent interceptor to one call. With the SDK's `interceptor` method,
+/// each of the 19 hooks would search the configuration to see whether the interceptor is disabled.
 fn interceptor_override(interceptor: impl Intercept + 'static) -> Builder {
     let mut overrides = Builder::new();
     overrides.push_interceptor(SharedInterceptor::permanent(interceptor));
     overrides
 }
 
-/// The response in JSON.
+/// Converts a GetRecords response that the SDK parsed from JSON.
 pub(super) fn convert_page(output: GetRecordsOutput) -> Result<FetchedPage, ServiceFailure> {
     Ok(FetchedPage {
         records: convert_records(Action::GetRecords, output.records)?,
@@ -233,7 +250,7 @@ pub(super) fn convert_page(output: GetRecordsOutput) -> Result<FetchedPage, Serv
     })
 }
 
-/// The records of a response in JSON, or of an event.
+/// Copies the records that the SDK parsed from a JSON response or event into one buffer.
 pub(super) fn convert_records(action: Action, records: Vec<types::Record>) -> Result<PageRecords, ServiceFailure> {
     let records: Vec<_> = records.into_iter().map(convert_record).collect();
     PageRecords::copy_from(&records)
@@ -261,7 +278,7 @@ fn invalid_request(error: BuildError) -> SdkError<PutRecordsError, HttpResponse>
     SdkError::construction_failure(error)
 }
 
-/// The response in JSON.
+/// Converts a PutRecords response that the SDK parsed from JSON.
 fn convert_put_results(output: PutRecordsOutput) -> PutResults {
     let result = |entry: types::PutRecordsResultEntry| PutResult {
         shard: entry.shard_id.map(Cow::Owned),

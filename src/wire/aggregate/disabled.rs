@@ -1,5 +1,5 @@
-//! Takes the place of the encoder if the feature `kpl` is off. It reports a size beyond every limit, so no aggregate is
-//! built.
+//! A stub that replaces the encoder if the `kpl` feature is disabled. It reports a size above every limit, so no
+//! aggregate is ever built.
 
 use std::marker::PhantomData;
 

@@ -1,6 +1,6 @@
 //! Builds an aggregated record from user records.
 //!
-//! The fields are written one by one, so that each key and each payload is copied once and nothing else is allocated.
+//! The protobuf fields are written directly, so that each key and payload is copied once and nothing else is allocated.
 
 use bytes::Bytes;
 use md5::{Digest, Md5};
@@ -10,7 +10,8 @@ use prost::{encode_length_delimiter, length_delimiter_len};
 
 use super::{MAGIC, TRAILER_LEN};
 
-/// The tags of the fields of the message, and of a user record: their numbers and wire types.
+/// Protobuf tags, each a field number and a wire type. The first three belong to the aggregate message, and the rest to
+/// a user record.
 const PARTITION_KEY_TAG: u8 = 1 << 3 | 2;
 const EXPLICIT_HASH_KEY_TAG: u8 = 2 << 3 | 2;
 const RECORD_TAG: u8 = 3 << 3 | 2;
@@ -18,7 +19,7 @@ const PARTITION_KEY_INDEX_TAG: u8 = 1 << 3;
 const EXPLICIT_HASH_KEY_INDEX_TAG: u8 = 2 << 3;
 const DATA_TAG: u8 = 3 << 3 | 2;
 
-/// No table of keys has a larger index: an aggregate has at most 1 MiB.
+/// An upper bound on the indices into a key table, since an aggregate has at most 1 MiB.
 const MAX_KEY_INDEX: usize = 1 << 20;
 
 #[cfg(test)]
@@ -43,7 +44,8 @@ struct EncodedUserRecord {
     data: Bytes,
 }
 
-/// The key and hash that some user records share.
+/// The partition key and explicit hash key shared by a group of user records. Computes their encoded sizes, and encodes
+/// aggregates.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AggregateFormat<'a> {
     partition_key: &'a [u8],
@@ -55,23 +57,26 @@ impl<'a> AggregateFormat<'a> {
         Self { partition_key: partition_key.as_ref(), explicit_hash_key }
     }
 
-    /// The size of an aggregate without records.
+    /// Returns the encoded size of an aggregate with these keys and no user records.
     pub(crate) fn empty_size(self) -> usize {
         MAGIC.len() + self.keys_size() + TRAILER_LEN
     }
 
-    /// How much a user record with `data` bytes adds to it.
+    /// Returns the bytes that a user record with `data_len` bytes of data adds to an aggregate that has only these
+    /// keys.
     pub(crate) fn record_size(self, data_len: usize) -> usize {
         field_size(self.record_body_size(0, 0, data_len))
     }
 
-    /// The most that these keys, with user records of these sizes, add to an aggregate that has other keys.
+    /// Returns an upper bound on the bytes that these keys and their user records add to an aggregate that already has
+    /// other keys. `data` yields the data length of each user record.
     pub(crate) fn max_added_size(self, data: impl Iterator<Item = usize>) -> usize {
         self.keys_size()
             + data.map(|data| field_size(self.record_body_size(MAX_KEY_INDEX, MAX_KEY_INDEX, data))).sum::<usize>()
     }
 
-    /// The aggregate of these keys, each with the data of its user records. `size` is the memory to reserve.
+    /// Encodes an aggregated record. Each item of `keys` pairs a group's keys with the data of its user records. `size`
+    /// is the capacity to preallocate, in bytes.
     pub(crate) fn encode_all<'d>(
         keys: impl Iterator<Item = (Self, impl Iterator<Item = &'d [u8]>)> + Clone,
         size: usize,
@@ -101,26 +106,28 @@ impl<'a> AggregateFormat<'a> {
         blob.into()
     }
 
-    /// The aggregate of one key, for tests.
+    /// Encodes an aggregate in which all user records have these keys, for tests.
     #[cfg(test)]
     pub(crate) fn encode(self, records: impl Iterator<Item = Bytes>) -> Bytes {
         let records: Vec<_> = records.collect();
         Self::encode_all(std::iter::once((self, records.iter().map(|data| &data[..]))), 0)
     }
 
-    /// The size of its entries in the tables of keys.
+    /// Returns the encoded size of these keys in the aggregate's key tables.
     fn keys_size(self) -> usize {
         field_size(self.partition_key.len()) + self.explicit_hash_key.map_or(0, |hash| field_size(decimal_digits(hash)))
     }
 
-    /// The size of the fields of a user record.
+    /// Returns the encoded size of a user record's fields, without the record's own tag and length prefix. The indices
+    /// refer to the key tables.
     fn record_body_size(self, key_index: usize, hash_index: usize, data_len: usize) -> usize {
         let hash = self.explicit_hash_key.map_or(0, |_| 1 + length_delimiter_len(hash_index));
         1 + length_delimiter_len(key_index) + hash + field_size(data_len)
     }
 }
 
-/// An aggregate of user records with different keys, as other producers build it. For tests.
+/// Encodes an aggregate of user records with different keys, as other producers do, for tests. Each item is a partition
+/// key, an optional explicit hash key, and the data.
 #[cfg(test)]
 pub(crate) fn encode_with_keys<'a>(records: impl IntoIterator<Item = (&'a str, Option<&'a str>, Bytes)>) -> Bytes {
     fn index(table: &mut Vec<String>, key: &str) -> u64 {
@@ -139,19 +146,20 @@ pub(crate) fn encode_with_keys<'a>(records: impl IntoIterator<Item = (&'a str, O
     super::seal(&message.encode_to_vec())
 }
 
-/// The data of the user records, for tests; none if the blob is no aggregate.
+/// Returns the data of each user record, or `None` if `blob` is not an aggregate. For tests.
 #[cfg(test)]
 pub(crate) fn decode(blob: &Bytes) -> Option<Vec<Bytes>> {
     let message = super::contents(blob).map(|_| &blob[MAGIC.len()..blob.len() - TRAILER_LEN])?;
     Some(AggregatedRecord::decode(message).ok()?.records.into_iter().map(|record| record.data).collect())
 }
 
-/// The size of a field with a one-byte tag and `content` bytes.
+/// Returns the encoded size of a length-delimited field with a one-byte tag and `content_len` bytes of content.
 fn field_size(content_len: usize) -> usize {
     1 + length_delimiter_len(content_len) + content_len
 }
 
-/// Writes a tag with a number, or with the length of the content that follows.
+/// Writes `tag` followed by `number` as a varint. The number is either the field's value or the length of the content
+/// that follows.
 fn put_tag_and_varint(blob: &mut Vec<u8>, tag: u8, number: usize) {
     blob.push(tag);
     encode_length_delimiter(number, blob).expect("a vector grows");

@@ -1,4 +1,4 @@
-//! The protobuf message of an aggregated record: a parser that copies nothing.
+//! A zero-copy parser for the protobuf message of an aggregated record.
 //!
 //! ```text
 //! message AggregatedRecord { repeated string partition_key_table = 1; repeated string explicit_hash_key_table = 2;
@@ -8,13 +8,13 @@
 //! message Tag { required string key = 1; optional string value = 2; }
 //! ```
 //!
-//! Like the parser of the KCL, it passes over unknown fields, and over known ones of another type. A message without a
-//! required field does not parse. Of a field that occurs twice, the last one counts.
+//! Like the KCL's parser, it skips unknown fields and known fields with an unexpected wire type. A message that is
+//! missing a required field does not parse. If a field occurs twice, the last occurrence wins.
 //!
-//! **It needs no crate for protobuf.** Every program reads these records, also without the feature `kpl`, and the three
-//! messages have eight fields in all.
+//! **Why no protobuf crate.** Every program must be able to read aggregated records, even without the `kpl` feature,
+//! and the three messages have only eight fields in total.
 
-/// The value of a field.
+/// The value of a protobuf field, by wire type.
 #[derive(Clone, Copy)]
 pub(super) enum ProtobufValue<'a> {
     Varint(u64),
@@ -22,7 +22,7 @@ pub(super) enum ProtobufValue<'a> {
     Fixed,
 }
 
-/// A user record. Its keys are indices into the tables of the message.
+/// The fields of a user record. Its keys are indices into the message's key tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UserRecordFields<'a> {
     pub(super) partition_key: u64,
@@ -30,15 +30,17 @@ pub(super) struct UserRecordFields<'a> {
     pub(super) data: &'a [u8],
 }
 
-/// What a message holds.
+/// The result of validating an aggregated record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AggregateSummary {
     pub(crate) user_records: u64,
-    /// Every user record has its keys in the tables. Otherwise the producer wrote nonsense, and some keys are unknown.
+    /// Whether every user record's key indices are within the key tables. If not, the producer wrote an invalid
+    /// aggregate, and some keys are unknown.
     pub(crate) has_all_keys: bool,
 }
 
-/// What the message holds; none if the bytes do not parse as an aggregated record.
+/// Counts the user records in `message` and checks their key indices. Returns `None` if the bytes do not parse as an
+/// `AggregatedRecord` message.
 pub(super) fn summarize(message: &[u8]) -> Option<AggregateSummary> {
     let (mut partition_keys, mut hash_keys, mut user_records) = (0_u64, 0_u64, 0);
     let mut needed = (0_u64, 0_u64);
@@ -60,7 +62,7 @@ pub(super) fn summarize(message: &[u8]) -> Option<AggregateSummary> {
     is_valid.then_some(AggregateSummary { user_records, has_all_keys })
 }
 
-/// Parses a user record.
+/// Parses a `Record` message. Returns `None` if it is malformed or a required field is missing.
 pub(super) fn parse_user_record(record: &[u8]) -> Option<UserRecordFields<'_>> {
     let (mut partition_key, mut explicit_hash_key, mut data) = (None, None, None);
     let is_valid = visit_fields(record, |number, value| {
@@ -77,6 +79,7 @@ pub(super) fn parse_user_record(record: &[u8]) -> Option<UserRecordFields<'_>> {
     Some(UserRecordFields { partition_key, explicit_hash_key, data })
 }
 
+/// Returns whether `tag` is a well-formed `Tag` message with its required `key` field.
 fn is_valid_tag(tag: &[u8]) -> bool {
     let mut has_key = false;
     let is_valid = visit_fields(tag, |number, value| {
@@ -86,7 +89,8 @@ fn is_valid_tag(tag: &[u8]) -> bool {
     is_valid && has_key
 }
 
-/// Whether the message consists of whole fields, each of which is as it should be.
+/// Calls `visit` with the number and value of each field in a protobuf message. Returns `false` as soon as a field is
+/// malformed or `visit` returns `false`, and `true` otherwise.
 pub(super) fn visit_fields<'a>(mut message: &'a [u8], mut visit: impl FnMut(u64, ProtobufValue<'a>) -> bool) -> bool {
     while !message.is_empty() {
         match read_field(&mut message) {
@@ -97,7 +101,8 @@ pub(super) fn visit_fields<'a>(mut message: &'a [u8], mut visit: impl FnMut(u64,
     true
 }
 
-/// Takes a field from the front. Groups, which protobuf has given up, do not parse.
+/// Consumes one protobuf field from `input`, and returns its number and value. Returns `None` if the field is malformed
+/// or uses the deprecated group encoding.
 pub(super) fn read_field<'a>(input: &mut &'a [u8]) -> Option<(u64, ProtobufValue<'a>)> {
     let tag = read_varint(input)?;
     let (number, wire_type) = (tag >> 3, tag & 7);
@@ -117,7 +122,7 @@ pub(super) fn read_field<'a>(input: &mut &'a [u8]) -> Option<(u64, ProtobufValue
     Some((number, value))
 }
 
-/// Takes a number of up to ten bytes, seven bits in each.
+/// Consumes a protobuf varint of up to ten bytes. Returns `None` if it is truncated or longer.
 fn read_varint(input: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for index in 0..10 {

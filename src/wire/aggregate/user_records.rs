@@ -1,4 +1,4 @@
-//! The user records of an aggregated record, one after the other.
+//! Iterates over the user records of an aggregated record.
 
 use std::ops::Range;
 
@@ -17,18 +17,20 @@ pub(crate) struct UserRecord {
     pub(crate) data: Bytes,
 }
 
-/// See the module. It reads each user record when it is asked for, so it holds little more than the tables of keys.
+/// An iterator over the user records of an aggregated record. It parses each user record on demand, so it stores little
+/// more than the key tables.
 #[derive(Debug)]
 pub(crate) struct UserRecords {
     message: Bytes,
-    /// Where the next field of the message begins.
+    /// The offset of the next field in `message`.
     offset: usize,
     partition_keys: Vec<Range<usize>>,
     explicit_hash_keys: Vec<Range<usize>>,
 }
 
 impl UserRecords {
-    /// The user records of a blob for which [`contents`](super::contents) says that it has all keys.
+    /// Creates the iterator. `blob` must be an aggregated record for which [`contents`](super::contents) reports
+    /// `has_all_keys`.
     pub(crate) fn new(blob: &Bytes) -> Self {
         let message = blob.slice(MAGIC.len()..blob.len() - TRAILER_LEN);
         let (mut partition_keys, mut explicit_hash_keys) = (Vec::new(), Vec::new());
@@ -43,7 +45,8 @@ impl UserRecords {
         Self { message, offset: 0, partition_keys, explicit_hash_keys }
     }
 
-    /// The key at this index of a table. A key that is not UTF-8 gets replacement characters, as in the KCL.
+    /// Returns the key at `index` in `table`, or `None` if the index is out of range. Invalid UTF-8 becomes replacement
+    /// characters, as in the KCL.
     fn key(&self, table: &[Range<usize>], index: u64) -> Option<Box<str>> {
         let range = table.get(usize::try_from(index).ok()?)?;
         Some(String::from_utf8_lossy(&self.message[range.clone()]).into())
@@ -72,7 +75,7 @@ impl Iterator for UserRecords {
     }
 }
 
-/// Where these bytes of the message are.
+/// Returns the byte range of `part` within `message`. `part` must be a subslice of `message`.
 fn subslice_range(message: &[u8], part: &[u8]) -> Range<usize> {
     let start = part.as_ptr().addr() - message.as_ptr().addr();
     start..start + part.len()
