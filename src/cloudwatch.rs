@@ -1,7 +1,8 @@
-//! Metrics as log lines in CloudWatch's embedded metric format (L11): feature `cloudwatch-metrics`.
+//! Writes metrics as log lines in CloudWatch's embedded metric format (L11). Requires the `cloudwatch-metrics` feature.
 //!
 //! The [`reporter`] starts a [`collector`] on each runtime. The collector passes snapshots to a [`subscription_tally`]
-//! and a [`publish_tally`], which make a [`line`](mod@line) when the [`schedule`] says so. [`output`] writes the lines.
+//! and a [`publish_tally`], which build a [`metric_line`] whenever a line is due according to the [`schedule`].
+//! [`output`] writes the lines.
 
 use std::{
     io,
@@ -22,19 +23,21 @@ mod writer_thread;
 
 pub(crate) use self::{collector::WatchedSender, publish_tally::SenderStats, reporter::Reporter};
 
-/// An output, or the reason why its threads could not be started.
+/// A running [`Output`], or the kind of error that prevented its threads from starting.
 type StartedOutput = Result<Arc<Output>, io::ErrorKind>;
 
-/// All brokers share standard output, so that the exit waits only once if it is blocked.
+/// The output for stdout. All brokers share it, so that a blocked stdout delays the exit only once.
 static STDOUT: LazyLock<StartedOutput> = LazyLock::new(|| start_output(io::stdout()));
 
 fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
     Output::start(writer).map(Arc::new).map_err(|error| error.kind())
 }
 
-/// Metrics for Amazon CloudWatch, as log lines in its embedded metric format. Pass this to
-/// [`KinesisBroker::cloudwatch_metrics`](crate::KinesisBroker::cloudwatch_metrics). Needs the feature
-/// `cloudwatch-metrics`. The library does not call CloudWatch: your platform must send the lines to CloudWatch Logs.
+/// Configures metrics for Amazon CloudWatch, which are written as log lines in its embedded metric format.
+///
+/// Pass this to [`KinesisBroker::cloudwatch_metrics`](crate::KinesisBroker::cloudwatch_metrics). Requires the
+/// `cloudwatch-metrics` feature. The library does not call CloudWatch: your platform must send the lines to CloudWatch
+/// Logs.
 ///
 /// ```
 /// use kinesis_stream::{CloudWatchMetrics, KinesisBroker};
@@ -42,33 +45,35 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 /// let broker = KinesisBroker::new().consumer("pager").cloudwatch_metrics(CloudWatchMetrics::new("Quakes"));
 /// ```
 ///
-/// A subscription writes a line at its start, another within 5 s, then one a minute, and one at its end. Its dimensions
-/// are `stream` and `consumer`, as the program names them. CloudWatch accepts only printable ASCII in a dimension, so
-/// `subscribe` warns of any other name. The members `health` and `owner` are text for log queries, and make no metric.
+/// A subscription writes a line when it starts, another within 5 s, then one line per minute, and a last line when it
+/// ends. The dimensions are `stream` and `consumer`, with the names that your program uses. CloudWatch accepts only
+/// printable ASCII in a dimension, so `subscribe` logs a warning for any other name. The JSON members `health` and
+/// `owner` are text for log queries, and do not create metrics.
 ///
 /// | metric | value |
 /// |---|---|
-/// | `Lag` | The largest [`behind`](crate::ShardStats::behind) of the held shards in seconds, if one is known. |
-/// | `WorkLag` | The largest [`work_lag`](crate::ShardStats::work_lag) in seconds, if one is known. |
+/// | `Lag` | The largest [`behind`](crate::ShardStats::behind) of the held shards in seconds, if any is known. |
+/// | `WorkLag` | The largest [`work_lag`](crate::ShardStats::work_lag) in seconds, if any is known. |
 /// | `Stalled` | 1 if the [health](Self::health_limits) is stalled or denied, or a lease was given up because reads failed. |
-/// | `Leases` | The shards that this instance holds. |
+/// | `Leases` | The number of shards that this instance holds. |
 /// | `Losses` | Errors of the class [`Loss`](crate::ErrorClass::Loss) since the previous line. |
-/// | `GivenUp` | Records [spent](crate::ShardStats::spent) since the previous line. |
+/// | `GivenUp` | Records that were [set aside](crate::ShardStats::spent) since the previous line. |
 /// | `Acked` | Deliveries acknowledged since the previous line. |
-/// | `PlannerStart` | 1 in the first line of a subscription, and 0 in its later lines. |
+/// | `Starts` | 1 in the first line of a subscription, and 0 in its later lines. |
 ///
-/// The lags include paused shards. The last line has the lags and the stall of the second before the close.
+/// The lags include paused shards. The last line reports the lags and the stall state from the second before the close.
 ///
-/// A stream gets a line with the dimension `stream` for each minute in which it has a sink or is published to:
+/// For publishing, a line with the dimension `stream` is written for each minute in which a stream has a sink or is
+/// published to:
 ///
 /// | metric | value |
 /// |---|---|
 /// | `PublishFailed` | Accepted records that [failed](crate::PublishStats::failed) or were cancelled since the previous line. |
 /// | `PublishAge` | The age of the oldest record in flight in seconds, or 0. |
 ///
-/// [`shutdown`](crate::ConnectedKinesisBroker::shutdown) and the end of the runtime wait for the last lines, together
-/// for at most a second. `std::process::exit` does not wait, so await `shutdown` before it. Only the end of the
-/// runtime counts the records that are still unpublished then.
+/// [`shutdown`](crate::ConnectedKinesisBroker::shutdown) and the shutdown of the runtime wait for the last lines to be
+/// written, for at most a second in total. `std::process::exit` does not wait, so await `shutdown` before you call it.
+/// Records that are still unpublished at that point are counted only by the shutdown of the runtime.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct CloudWatchMetrics {
@@ -78,7 +83,8 @@ pub struct CloudWatchMetrics {
 }
 
 impl CloudWatchMetrics {
-    /// Metrics in this namespace, written to standard output. Give each environment in an account its own namespace.
+    /// Creates a configuration that writes metrics in `namespace` to standard output. Give each environment in an
+    /// account its own namespace.
     ///
     /// A namespace has 1 to 255 ASCII letters, digits, spaces and `.-_/#:`. If it is blank, begins with `:` or `AWS/`,
     /// or has other characters, [`connect`](crate::KinesisBroker::connect) returns [`KinesisError::Invalid`].
@@ -86,10 +92,11 @@ impl CloudWatchMetrics {
         Self { namespace: namespace.into(), output: STDOUT.clone(), health_limits: HealthLimits::default() }
     }
 
-    /// The limits by which the metric `Stalled` and the member `health` judge each subscription, as
-    /// [`health_within`](crate::SubscriptionStats::health_within) does. The default is [`HealthLimits::default`].
+    /// Sets the limits that are used to evaluate each subscription for the `Stalled` metric and the `health` member, as
+    /// in [`health_within`](crate::SubscriptionStats::health_within). The default is [`HealthLimits::default`].
     ///
-    /// For a handler whose calls take up to 15 minutes, also raise `MaxWorkLagSeconds` in the alarms:
+    /// This example is for a handler whose calls take up to 15 minutes. In that case, also raise `MaxWorkLagSeconds` in
+    /// the alarms.
     ///
     /// ```
     /// use std::time::Duration;
@@ -103,13 +110,14 @@ impl CloudWatchMetrics {
         Self { health_limits: limits, ..self }
     }
 
-    /// Writes to `writer` instead of standard output. Each line is one `write_all` and a `flush`, on a thread outside
-    /// of the runtime.
+    /// Writes the lines to `writer` instead of standard output. Each line is written with one `write_all` and a
+    /// `flush`, on a thread outside the runtime.
     ///
-    /// While the writer blocks or fails, up to 4,096 lines are kept. The problem is logged once, until a write succeeds
-    /// in time again. A line whose `write_all` has failed is repeated with its original timestamp: before the next
-    /// line, at least once a minute, and at the exit. The write after a failure begins with a line feed, which ends any
-    /// torn line. A torn line that lacked only its line feed is then counted twice.
+    /// While the writer blocks or fails, up to 4,096 lines are buffered. The problem is logged once, and not again
+    /// until a write has succeeded in time. If `write_all` fails, the line is retried with its original timestamp:
+    /// before the next line, at least once a minute, and on exit. The first write after a failure starts with a line
+    /// feed, which terminates any partially written line. If only the line feed was missing from that partial line, the
+    /// line is counted twice.
     ///
     /// ```
     /// let metrics = kinesis_stream::CloudWatchMetrics::new("Quakes").writer(std::io::stderr());
@@ -118,7 +126,8 @@ impl CloudWatchMetrics {
         Self { output: start_output(writer), ..self }
     }
 
-    /// Checks the settings, and returns the output.
+    /// Returns the output, or [`KinesisError::Invalid`] if the namespace is invalid or the output's threads could not
+    /// be started.
     fn checked_output(&self) -> Result<Arc<Output>, KinesisError> {
         let rule = "a namespace has 1 to 255 ASCII letters, digits, spaces and .-_/#: and begins with no : or AWS/";
         let problem = match &self.output {

@@ -1,8 +1,8 @@
-//! [`KinesisError`]: one variant for each error that a caller handles differently.
+//! Defines [`KinesisError`], which has one variant for each error that a caller handles differently.
 //!
-//! - [`service`]: failures of single calls on Kinesis and on the lease store, which errors carry as their source.
-//! - [`chain`]: an error and its causes in one line, for logs.
-//! - [`work`]: which work of a subscription an error interrupts, and whether waiting can end it.
+//! - [`service`]: failures of single calls to Kinesis or the lease store, which errors carry as their source.
+//! - [`chain`]: formats an error and its causes on one line, for logs.
+//! - [`work`]: classifies errors by the work that they interrupt, and by whether they can clear without an operator.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -24,15 +24,16 @@ pub(crate) mod chain;
 pub(crate) mod service;
 pub(crate) mod work;
 
-/// The error of every call and of every stream of this crate.
+/// The error type of every call and every stream in this crate.
 ///
-/// An error in a subscription's stream does not end the stream, except after class [`Fatal`](ErrorClass::Fatal):
-/// [`class`](Self::class) says whether the library already handles it. The error of a call is final for that call.
+/// An error that a subscription yields does not end its stream, unless the class is [`Fatal`](ErrorClass::Fatal). Use
+/// [`class`](Self::class) to find out whether the library already handles the error. An error that a call returns is
+/// final for that call.
 ///
-/// The error is cheap to clone. Its text says what failed. Its [`source`](std::error::Error::source) is the cause and
-/// leads to the SDK's own error. Print the sources as well when somebody must learn the reason.
+/// The error is cheap to clone. Its message says what failed. Its [`source`](std::error::Error::source) is the cause,
+/// and the chain of sources leads to the SDK's own error. To show why something failed, print the sources as well.
 ///
-/// `Debug` shows the text of the error and of its causes, and no data of a record. So a `main` that returns this error
+/// `Debug` shows the messages of the error and its causes, and no record data, so a `main` that returns this error
 /// prints a readable line.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
@@ -41,9 +42,9 @@ pub enum KinesisError {
     #[error("invalid {what}: {problem}")]
     #[non_exhaustive]
     Invalid {
-        /// The setting or argument, by its name in the API.
+        /// The name of the setting or argument in the API.
         what: &'static str,
-        /// The limit and the given value.
+        /// A description of the limit and the value that was given.
         problem: String,
     },
 
@@ -71,7 +72,7 @@ pub enum KinesisError {
     Stream {
         /// The stream.
         stream: Arc<str>,
-        /// The response of the service.
+        /// The service's response.
         source: ServiceFailure,
     },
 
@@ -83,27 +84,27 @@ pub enum KinesisError {
         action: Action,
         /// The stream.
         stream: Arc<str>,
-        /// The response of the service.
+        /// The service's response.
         source: ServiceFailure,
     },
 
     /// The [`dead_letter`](crate::KinesisStream::dead_letter) stream does not exist, is being deleted, or did not
-    /// become active in time. From `subscribe`.
+    /// become active in time. Returned by `subscribe`.
     #[error(
         "stream {stream}: its dead-letter stream {dead_letter} cannot be used; correct the name, create the stream, or \
          set dead_letter_if_missing"
     )]
     #[non_exhaustive]
     DeadLetterStream {
-        /// The stream that is read.
+        /// The stream that the subscription reads.
         stream: Arc<str>,
         /// The dead-letter stream.
         dead_letter: Arc<str>,
-        /// The response of the service.
+        /// The service's response.
         source: ServiceFailure,
     },
 
-    /// The registered consumer of [`fan_out`](crate::KinesisStream::fan_out) cannot be used. From `subscribe`.
+    /// The registered consumer for [`fan_out`](crate::KinesisStream::fan_out) cannot be used. Returned by `subscribe`.
     #[error("stream {stream}: the consumer {consumer} of enhanced fan-out cannot be used; {}", fan_out_remedy(source))]
     #[non_exhaustive]
     FanOut {
@@ -111,17 +112,18 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The name or the ARN of the consumer.
         consumer: Arc<str>,
-        /// The response of the service.
+        /// The service's response.
         source: ServiceFailure,
     },
 
-    /// A call that is not part of reading a shard failed for another reason, for example an unreachable endpoint.
+    /// A Kinesis call that is not part of reading a shard failed for a reason that no other variant covers, such as an
+    /// unreachable endpoint.
     #[error("stream {stream}: a call on Kinesis failed")]
     #[non_exhaustive]
     Service {
         /// The stream.
         stream: Arc<str>,
-        /// What failed and why.
+        /// The failed call and its cause.
         source: ServiceFailure,
     },
 
@@ -132,15 +134,17 @@ pub enum KinesisError {
     List {
         /// The stream.
         stream: Arc<str>,
-        /// What failed and why.
+        /// The failed call and its cause.
         source: ServiceFailure,
     },
 
-    /// A read of one shard failed. The reader retries after one second. After eleven failures in a row, or a minute of
-    /// them, it gives the shard up if another instance can take it. Otherwise it continues with growing pauses. No
-    /// record is lost.
+    /// A read from one shard failed. No record is lost.
     ///
-    /// This error also reports a server that keeps ending a shard which is listed as open. The reader keeps that shard.
+    /// The reader retries after one second. After eleven consecutive failures, or a minute of failures, it gives up the
+    /// shard if another instance can take it. Otherwise it keeps retrying with increasing backoff.
+    ///
+    /// This error is also reported if the server keeps signaling the end of a shard that is listed as open. In that
+    /// case the reader keeps the shard.
     #[error(
         "stream {stream}, shard {shard}: a read failed ({failures} in a row; {})",
         if *.gave_up { "the reader gave up; a new one starts at the next listing" } else { "the reader retries" }
@@ -151,33 +155,37 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// Failed reads in a row, this one included.
+        /// The number of consecutive failed reads, including this read.
         failures: u32,
         /// Whether the reader gave up after this failure.
         gave_up: bool,
-        /// What failed and why.
+        /// The failed call and its cause.
         source: ServiceFailure,
     },
 
-    /// The lease store failed. The library retries, and the class is [`Transient`](ErrorClass::Transient). From
-    /// `subscribe` the error is final, and the class is [`Fatal`](ErrorClass::Fatal). If a lease cannot be renewed for
-    /// its whole time to live, its shard delivers no records until a renewal succeeds.
+    /// A call to the lease store failed.
+    ///
+    /// The library retries, and the class is [`Transient`](ErrorClass::Transient). When `subscribe` returns this error,
+    /// it is final, and the class is [`Fatal`](ErrorClass::Fatal). If a lease cannot be renewed for its whole time to
+    /// live, its shard delivers no records until a renewal succeeds.
     #[error("stream {stream}{}: the lease store failed while {action}", shard.as_ref().map(|s| format!(", shard {s}")).unwrap_or_default())]
     #[non_exhaustive]
     Store {
         /// The stream.
         stream: Arc<str>,
-        /// The shard of the lease. None if the call read all leases of the stream.
+        /// The shard whose lease the call was for. `None` if the call read all leases of the stream.
         shard: Option<ShardId>,
-        /// What the library was doing.
+        /// A description of the operation that failed.
         action: &'static str,
         /// The store's own error.
         source: StoreError,
     },
 
-    /// The function of [`resume_from`](crate::KinesisStream::resume_from) failed, so it is unknown where the shard
-    /// resumes. The library asks again after a pause that doubles from 1 s to 30 s, and reads nothing of the shard
-    /// until then. At the end of a shard, its children wait for the sink in the same way.
+    /// The function passed to [`resume_from`](crate::KinesisStream::resume_from) failed, so the shard's resume position
+    /// is unknown.
+    ///
+    /// The library calls the function again after a backoff that doubles from 1 s to 30 s, and reads nothing from the
+    /// shard in the meantime. At the end of a shard, its children wait for the sink in the same way.
     #[error(
         "stream {stream}, shard {shard}: the sink did not say where to resume under epoch {epoch}; the library asks again"
     )]
@@ -189,14 +197,14 @@ pub enum KinesisError {
         shard: ShardId,
         /// The epoch of the lease under which the shard is opened.
         epoch: u64,
-        /// Failures in a row, this one included.
+        /// The number of consecutive failures, including this failure.
         failures: u32,
-        /// The error of the function.
+        /// The error from the function.
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// Another instance holds the shard now, or its lease row was deleted. Records in flight are redelivered there, and
-    /// their commits return [`Commit::Superseded`](crate::Commit::Superseded).
+    /// Another instance has taken the shard, or its lease row was deleted. The next owner redelivers the records in
+    /// flight, and committing them on this instance returns [`Commit::Superseded`](crate::Commit::Superseded).
     #[error("stream {stream}, shard {shard}: the lease of epoch {epoch} is lost, {}", match owner {
         Some(owner) => format!("{owner} holds the shard now"),
         None => "no instance holds the shard now".to_owned(),
@@ -207,14 +215,14 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// The epoch that ended.
+        /// The epoch of the lost lease.
         epoch: u64,
-        /// The instance that holds the shard now.
+        /// The shard's current owner, if it has one.
         owner: Option<Arc<str>>,
     },
 
-    /// A [`seek`](crate::Seeker::seek) could not reposition some shards. They continue at their old position; all
-    /// others were repositioned.
+    /// A [`seek`](crate::Seeker::seek) could not reposition some shards. These shards continue at their old position,
+    /// and all other shards were repositioned.
     #[error(
         "stream {stream}: {} could not be moved; reading continues at their old position",
         shards.iter().map(|shard| format!("shard {shard}")).collect::<Vec<_>>().join(", ")
@@ -225,12 +233,12 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shards that stayed at their old position.
         shards: Vec<ShardId>,
-        /// Why the first of the shards could not be repositioned.
+        /// The reason why the first of these shards could not be repositioned.
         source: ServiceFailure,
     },
 
-    /// A [`seek`](crate::Seeker::seek) could not store its position in the lease rows of some shards. They may continue
-    /// at their old position or at the new one; all others were repositioned. Repeat the seek.
+    /// A [`seek`](crate::Seeker::seek) could not store its position in the lease rows of some shards. These shards may
+    /// continue at either the old or the new position, and all other shards were repositioned. Retry the seek.
     #[error(
         "stream {stream}: the position of {} may not be stored; repeat the seek",
         shards.iter().map(|shard| format!("shard {shard}")).collect::<Vec<_>>().join(", ")
@@ -241,11 +249,11 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shards that may not have been repositioned.
         shards: Vec<ShardId>,
-        /// Why the position of one of the shards could not be stored.
+        /// The reason why the position could not be stored for one of these shards.
         source: StoreError,
     },
 
-    /// This subscription does not read the shard that a [`seek`](crate::Seeker::seek) names: another instance holds it,
+    /// A [`seek`](crate::Seeker::seek) named a shard that this subscription is not reading: another instance holds it,
     /// it was read to its end, or it does not exist.
     #[error("stream {stream}: shard {shard} is not being read by this subscription")]
     #[non_exhaustive]
@@ -256,7 +264,8 @@ pub enum KinesisError {
         shard: ShardId,
     },
 
-    /// Two live subscriptions use one `owner_id`. This one was fenced by the other one and stops.
+    /// Two live subscriptions use the same `owner_id`. The other subscription has fenced this subscription, which
+    /// stops.
     #[error(
         "stream {stream}, shard {shard}: another live process uses the owner id {owner} (it took epoch {epoch}); \
          give every process its own owner id"
@@ -265,21 +274,23 @@ pub enum KinesisError {
     DuplicateOwner {
         /// The stream.
         stream: Arc<str>,
-        /// The shard that both wanted.
+        /// The shard that both subscriptions tried to hold.
         shard: ShardId,
-        /// The id that both use.
+        /// The owner id that both subscriptions use.
         owner: Arc<str>,
         /// The epoch of the other process.
         epoch: u64,
     },
 
-    /// A record in which the Kinesis Producer Library aggregated several user records. The library does not deliver it
-    /// as data. This error takes its place in the order of the shard, and the rules of
-    /// [`AttemptsSpent`](Self::AttemptsSpent) say whether it settles the record.
+    /// The shard contains a record in which the Kinesis Producer Library aggregated several user records.
     ///
-    /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate) delivers the user records instead. With it,
-    /// this error means that a user record refers to a key that the aggregated record lacks: its producer is faulty.
-    /// Such a record becomes a [dead letter](crate::KinesisStream::dead_letter) instead if the subscription has them.
+    /// The library does not deliver the record as data. It yields this error at the record's position in the shard.
+    /// Whether the error settles the record follows the same rules as for [`AttemptsSpent`](Self::AttemptsSpent).
+    ///
+    /// Set [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate) to receive the user records instead. With
+    /// that setting, this error means that the producer is faulty: a user record refers to a key that is missing from
+    /// the aggregated record. If [dead letters](crate::KinesisStream::dead_letter) are configured, such a record
+    /// becomes a dead letter instead.
     #[error(
         "stream {stream}, shard {shard}, sequence number {sequence_number}: a record aggregated by the Kinesis Producer \
          Library ({} bytes) {}. {}",
@@ -294,31 +305,35 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// The record.
+        /// The record's sequence number.
         sequence_number: SequenceNumber,
         /// The partition key of the aggregate. Each user record inside has its own key.
         partition_key: Option<Arc<str>>,
-        /// The bytes of the record, magic and trailer included.
+        /// The record's bytes, including the magic number and the trailer.
         data: Bytes,
-        /// A user record refers to a key that the record lacks, so the record cannot be split.
+        /// Whether a user record refers to a key that is missing from the aggregate, so that the aggregate cannot be
+        /// split.
         lacks_keys: bool,
-        /// Only for the text of the error.
+        /// Whether yielding this error settles the record. Used only for the error message.
         #[doc(hidden)]
         is_skipped: bool,
     },
 
-    /// A record used up its [`max_attempts`](crate::KinesisStream::max_attempts) or was
-    /// [rejected](crate::Delivery::reject), and it cannot become a dead letter.
-    /// The library does not redeliver it. This error takes its place and carries the record.
+    /// A record exhausted its [`max_attempts`](crate::KinesisStream::max_attempts) or was
+    /// [rejected](crate::Delivery::reject), and it cannot become a dead letter. The library does not redeliver the
+    /// record, and instead yields this error, which carries it.
     ///
     /// Under [`reliable`](crate::KinesisStream::reliable), the error never settles the record. The next start delivers
     /// the record again, and if your program ignores the error, the shard stalls.
     ///
-    /// With [`new`](crate::KinesisStream::new), that depends on the pipeline. Before
-    /// [`handle`](crate::DeliveryStreamExt::handle) or a sink that stores positions, the record is settled only once
-    /// your program has handled the error and polls the stream again. If the error ends the program instead, the next
-    /// start delivers the record again. In any other pipeline, yielding the error settles the record, so a restart does
-    /// not deliver it again once the checkpoint has passed it. The text of the error says which is the case.
+    /// With [`new`](crate::KinesisStream::new), whether the error settles the record depends on the pipeline. The error
+    /// message says which case applies:
+    ///
+    /// - If the pipeline leads to [`handle`](crate::DeliveryStreamExt::handle) or to a sink that stores positions, the
+    ///   record is settled only once your program has handled the error and polls the stream again. If the error ends
+    ///   the program instead, the next start delivers the record again.
+    /// - In any other pipeline, yielding the error settles the record, so a restart does not deliver it again once the
+    ///   checkpoint has passed it.
     #[error(
         "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. {}",
         record.stream(), record.shard(), record.sequence_number(),
@@ -334,25 +349,25 @@ pub enum KinesisError {
         record: Arc<Record>,
         /// How many times this process delivered the record.
         attempts: u32,
-        /// Whether the record was [rejected](crate::Delivery::reject). False if it used up its attempts, or was [too
-        /// old](crate::KinesisStream::max_age) for a dead letter that could not be written.
+        /// Whether the record was [rejected](crate::Delivery::reject). `false` if it exhausted its attempts, or if it
+        /// was [too old](crate::KinesisStream::max_age) and its dead letter could not be written.
         rejected: bool,
-        /// The reason of the last attempt: the text given to [`nack_because`](crate::Delivery::nack_because) or
-        /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`,
-        /// `panicked: ..` or `older than ..`. Unlike the text of the error, it keeps the values that serde and
-        /// PostgreSQL quote.
+        /// The reason why the last attempt failed: the text passed to [`nack_because`](crate::Delivery::nack_because)
+        /// or [`reject`](crate::Delivery::reject), or one of `given back`, `dropped`, `dropped by a panic`,
+        /// `panicked: ..` and `older than ..`. The error message redacts the values that serde and PostgreSQL quote,
+        /// but this field keeps them.
         reason: Arc<str>,
-        /// Why the record could not become a dead letter: the service refused it. None if no
-        /// [`dead_letter`](crate::KinesisStream::dead_letter) stream is set.
+        /// The service's refusal of the dead letter. `None` if no [`dead_letter`](crate::KinesisStream::dead_letter)
+        /// stream is set.
         source: Option<ServiceFailure>,
-        /// Only for the text of the error.
+        /// Whether yielding this error settles the record. Used only for the error message.
         #[doc(hidden)]
         is_skipped: bool,
     },
 
-    /// A record that used up its attempts could not be written to the dead-letter stream. The library retries. Until
-    /// the write succeeds, the record stays unsettled and the checkpoint stays before it. The rest of the shard
-    /// continues.
+    /// A record that exhausted its attempts could not be written to the dead-letter stream. The library retries. Until
+    /// the write succeeds, the record stays unsettled and the checkpoint stays before it. Delivery of the shard's other
+    /// records continues.
     #[error(
         "stream {stream}, shard {shard}, sequence number {sequence_number}: the record could not be written to the \
          dead-letter stream {dead_letter}; the library retries"
@@ -363,16 +378,17 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// The record.
+        /// The record's sequence number.
         sequence_number: SequenceNumber,
-        /// The stream for dead letters.
+        /// The dead-letter stream.
         dead_letter: Arc<str>,
-        /// What failed and why.
+        /// The failed call and its cause.
         source: ServiceFailure,
     },
 
-    /// The service no longer accepts the position of a checkpoint: the record is older than the retention period, or
-    /// belongs to another shard. Reading restarts at the oldest available record. The records in between are gone.
+    /// The service no longer accepts a checkpoint's position, because the record is older than the retention period or
+    /// belongs to another shard. Reading restarts at the oldest available record, and the records in between are lost.
+    ///
     /// A [bounded read](crate::KinesisStream::stop_at) without `start_at` yields this error last, and only if all its
     /// records are settled.
     #[error(
@@ -385,17 +401,17 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// The record that the checkpoint names. If the consumer has had no record of the shard, this is the time of
-        /// its checkpoint instead, as in `since 1767225600000 ms`.
+        /// The sequence number in the checkpoint. If the consumer has not received any record from the shard, this is
+        /// the checkpoint's timestamp instead, as in `since 1767225600000 ms`.
         checkpoint: SequenceNumber,
-        /// The response of the service. None if it accepted the checkpoint, and then continued at its oldest record, or
-        /// returned nothing for a minute while it reported the lag of the whole retention period.
+        /// The service's response. `None` if the service accepted the checkpoint, but then either continued at its
+        /// oldest record, or returned nothing for a minute while it reported a lag of the whole retention period.
         source: Option<ServiceFailure>,
     },
 
-    /// A shard left the stream before it was read to its end: its records are older than the retention period. The
-    /// library releases its lease and reads its children. A bounded read yields this error last, as it does
-    /// [`CheckpointLost`](Self::CheckpointLost).
+    /// A shard was removed from the stream before it was read to its end, because its records are older than the
+    /// retention period. The library releases its lease and reads its children. A bounded read yields this error last,
+    /// as with [`CheckpointLost`](Self::CheckpointLost).
     #[error("stream {stream}, shard {shard} is gone before it was read to its end; its children start without it")]
     #[non_exhaustive]
     ShardGone {
@@ -405,8 +421,8 @@ pub enum KinesisError {
         shard: ShardId,
     },
 
-    /// The stream was deleted and created again under its name. The library ignores the checkpoints of the old stream
-    /// and reads the new one from its oldest record.
+    /// The stream was deleted and recreated under the same name. The library ignores the old stream's checkpoints, and
+    /// reads the new stream from its oldest record.
     #[error("stream {stream} was deleted and created again; the new one is read from its start")]
     #[non_exhaustive]
     StreamRecreated {
@@ -414,12 +430,20 @@ pub enum KinesisError {
         stream: Arc<str>,
     },
 
-    /// A failure that only a person can end has lasted for the [`patience`](crate::KinesisStream::patience) of the
-    /// subscription: a missing permission, credentials that do not load, a missing lease table, dead-letter stream or
-    /// consumer of enhanced fan-out, a table with another key, a KMS key that cannot be used, a wrong schema for a
-    /// `PostgresSink`, or a shard whose `AckSet`s fail while others commit. The library keeps trying, and yields this
-    /// error once per patience. [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure
-    /// from its beginning.
+    /// A failure that needs an operator has persisted for the subscription's
+    /// [`patience`](crate::KinesisStream::patience).
+    ///
+    /// The possible causes are:
+    ///
+    /// - a missing permission, or credentials that do not load
+    /// - a missing lease table, dead-letter stream or enhanced fan-out consumer
+    /// - a table with a different key
+    /// - a KMS key that cannot be used
+    /// - a wrong schema for a `PostgresSink`
+    /// - a shard whose `AckSet`s fail while other shards commit
+    ///
+    /// The library keeps retrying, and yields this error once per `patience` interval.
+    /// [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure as soon as it starts.
     #[error("stream {stream}: a failure has lasted for {} s, and only a person can end it", lasted.as_secs())]
     #[non_exhaustive]
     Lasting {
@@ -439,13 +463,14 @@ pub enum KinesisError {
     Refused {
         /// The stream.
         stream: Arc<str>,
-        /// The response of the service.
+        /// The service's response.
         source: ServiceFailure,
     },
 
-    /// The sink retried a record until its time or its attempts were used up. If a response was lost
-    /// or could not be read, the record may be in the stream. After three responses that could not be read, the sink
-    /// gives up earlier, because each of these requests may have stored it.
+    /// The sink retried a record until it ran out of time or attempts.
+    ///
+    /// If a response was lost or unreadable, the record may be in the stream anyway. The sink gives up early after
+    /// three unreadable responses, because each of these requests may have stored the record.
     #[error("stream {stream}: a record could not be published in {attempts} attempts and {waited:?}")]
     #[non_exhaustive]
     GaveUp {
@@ -455,13 +480,15 @@ pub enum KinesisError {
         attempts: u32,
         /// The time since the sink accepted the record.
         waited: Duration,
-        /// The last failure. None if the record was never sent.
+        /// The last failure. `None` if the record was never sent.
         source: Option<ServiceFailure>,
     },
 
-    /// The tasks of a subscription ended before it was closed: their runtime was shut down, or the lease store or the
-    /// dead-letter function panicked. The subscription ends after this error, and its leases expire. For a record of a
-    /// sink: the runtime ended before the service confirmed the record.
+    /// A subscription's tasks ended before it was closed, because their runtime was shut down, or the lease store or
+    /// the dead-letter function panicked. The subscription ends after this error, and its leases expire.
+    ///
+    /// For a record sent to a sink, this error means that the runtime shut down before the service confirmed the
+    /// record.
     #[error(
         "stream {stream}: the tasks that worked on it ended: their runtime was shut down, or the lease store or the \
          dead-letter function panicked"
@@ -478,12 +505,13 @@ pub enum KinesisError {
     StreamGone {
         /// The stream.
         stream: Arc<str>,
-        /// The response of the service.
+        /// The service's response.
         source: ServiceFailure,
     },
 
-    /// The function of [`dead_letter_with`](crate::KinesisStream::dead_letter_with) failed or timed out. The library
-    /// retries, and the record holds its checkpoint meanwhile, as after [`DeadLetter`](Self::DeadLetter).
+    /// The function passed to [`dead_letter_with`](crate::KinesisStream::dead_letter_with) failed or timed out. The
+    /// library retries, and the checkpoint stays before the record in the meantime, as with
+    /// [`DeadLetter`](Self::DeadLetter).
     #[error(
         "stream {stream}, shard {shard}, sequence number {sequence_number}: the function of dead_letter_with did not \
          store the record; the library retries"
@@ -494,15 +522,15 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// The record.
+        /// The record's sequence number.
         sequence_number: SequenceNumber,
-        /// The error of the function, or the timeout.
+        /// The error that the function returned, or a timeout error.
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// The [`AckSet`s](crate::AckSet) or folds of a shard are nacked again and again while other shards commit, or a
-    /// `PostgresSink` cannot write it until a person acts. The library keeps trying. The stream yields this only as the
-    /// source of [`Lasting`](Self::Lasting).
+    /// A shard's [`AckSet`s](crate::AckSet) or folds are nacked repeatedly while other shards commit, or a
+    /// `PostgresSink` cannot write the shard's records until an operator acts. The library keeps retrying. A
+    /// subscription yields this error only as the source of [`Lasting`](Self::Lasting).
     #[error("stream {stream}, shard {shard}: its records were given back {failures} times in a row: {reason}")]
     #[non_exhaustive]
     Sink {
@@ -510,23 +538,24 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// Failures in a row.
+        /// The number of consecutive failures.
         failures: u32,
-        /// The reason of the last one, as given to [`AckSet::nack_because`](crate::AckSet::nack_because).
+        /// The reason for the last failure, as passed to [`AckSet::nack_because`](crate::AckSet::nack_because).
         reason: Arc<str>,
     },
 
-    /// A [bounded read](crate::KinesisStream::stop_at) into a sink of the library, or into
-    /// [`handle`](crate::DeliveryStreamExt::handle), has ended with work left. Nothing is lost: run it again.
+    /// A [bounded read](crate::KinesisStream::stop_at) into a built-in sink or into
+    /// [`handle`](crate::DeliveryStreamExt::handle) ended with unfinished work. Nothing is lost: run it again.
     #[error("the bounded read is incomplete; run it again ({report})")]
     #[non_exhaustive]
     Incomplete {
-        /// What was left.
+        /// The close report, which lists the unfinished work.
         report: Arc<CloseReport>,
     },
 }
 
-/// The text of [`KinesisError::Denied`]. Missing credentials must not read like a missing permission.
+/// Returns the message for [`KinesisError::Denied`]. Missing credentials get their own message, so that they are not
+/// mistaken for a missing permission.
 fn denied_message(action: Action, stream: &str, source: &ServiceFailure) -> String {
     if source.lacks_credentials() {
         format!(
@@ -538,7 +567,7 @@ fn denied_message(action: Action, stream: &str, source: &ServiceFailure) -> Stri
     }
 }
 
-/// What a person can do about a consumer of enhanced fan-out that cannot be used.
+/// Returns the advice in the message of [`KinesisError::FanOut`]: how an operator can fix the failure `source`.
 fn fan_out_remedy(source: &ServiceFailure) -> String {
     match (source.kind(), source.action()) {
         (FailureKind::Denied, action) => format!("allow {action}, or name a registered consumer by FanOut::arn"),
@@ -553,18 +582,19 @@ fn fan_out_remedy(source: &ServiceFailure) -> String {
     }
 }
 
-/// How much an error matters to the consumer of a subscription.
+/// The severity of an error, from the point of view of the code that consumes a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorClass {
     /// The library handles the error, and no record is lost. The error is logged when it happens, and
     /// [`Subscription::tolerant`](crate::Subscription::tolerant) drops it.
     Transient,
-    /// The library skipped records that the service no longer keeps, and reads on. It is logged at ERROR, and
-    /// [`SubscriptionStats::errors`](crate::SubscriptionStats::errors) counts it. `tolerant` drops these errors, too.
+    /// The library skipped records that the service no longer retains, and continues reading. The error is logged at
+    /// ERROR, and counted in [`SubscriptionStats::errors`](crate::SubscriptionStats::errors). `tolerant` drops these
+    /// errors too.
     Loss,
-    /// The library keeps trying, but only a person can end the failure, and it has lasted for the
-    /// [`patience`](crate::KinesisStream::patience) of the subscription.
+    /// The failure needs an operator, and has persisted for the subscription's
+    /// [`patience`](crate::KinesisStream::patience). The library keeps retrying.
     Lasting,
     /// The library will not deliver this record, or did not publish it.
     Record,
@@ -578,7 +608,8 @@ impl fmt::Debug for KinesisError {
     }
 }
 
-/// What becomes of a record that an error carries (A7, Z7).
+/// Returns the sentence for an error message that says whether a restart redelivers the record in the error (A7, Z7).
+/// `is_skipped` means that yielding the error settles the record.
 fn restart_hint(is_skipped: bool) -> &'static str {
     if is_skipped {
         "The record is skipped: a restart delivers it again only if the checkpoint has not passed it"
@@ -588,7 +619,7 @@ fn restart_hint(is_skipped: bool) -> &'static str {
 }
 
 impl KinesisError {
-    /// The class of the error, which tells what to do.
+    /// Returns the error's class, which indicates whether you need to act.
     ///
     /// ```
     /// use kinesis_stream::{ErrorClass, KinesisError};
@@ -630,17 +661,18 @@ impl KinesisError {
         }
     }
 
-    /// Whether the library deals with it, so that a pipeline can pass over it.
+    /// Returns whether the library handles this error itself, so that a pipeline can ignore it and continue.
     pub(crate) fn is_handled(&self) -> bool {
         matches!(self.class(), ErrorClass::Transient | ErrorClass::Loss)
     }
 
-    /// Fails if this report of a bounded read shows work left (B6).
+    /// Returns [`Self::Incomplete`] if the close report of a bounded read shows that the read did not reach its stop
+    /// position, or left shards unfinished (B6).
     pub(crate) fn check_complete(report: Arc<CloseReport>) -> Result<(), Self> {
         if report.reached_stop && report.unfinished.is_empty() { Ok(()) } else { Err(Self::Incomplete { report }) }
     }
 
-    /// The error for a failed call that concerns the whole stream.
+    /// Converts the failure of a stream-level call, as opposed to a shard read, into the variant that matches its kind.
     pub(crate) fn from_stream_call(stream: &str, source: ServiceFailure) -> Self {
         let stream = Arc::from(stream);
         match source.kind() {
@@ -650,7 +682,8 @@ impl KinesisError {
         }
     }
 
-    /// The error for a sink that did not say where a shard resumes.
+    /// Creates a [`Self::Resume`] error for a sink that failed to return a shard's resume position. Truncates `source`
+    /// if its message is very long.
     pub(crate) fn resume(
         stream: Arc<str>,
         shard: ShardId,

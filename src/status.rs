@@ -1,12 +1,12 @@
-//! What a subscription reports about itself. `state` fills these values in.
+//! The statistics, health and warnings that a subscription reports. The `state` module supplies the values.
 //!
-//! - [`stats`] and [`health`]: the public snapshot, and one word on it.
-//! - [`failures`]: what fails and since when, and what was lost.
-//! - [`stall`]: what the wait of an unsettled record means.
-//! - [`warnings`]: one log line for a cause that many shards have.
-//! - [`metering`]: the times of calls.
-//! - `growth`: what the shards have counted between two snapshots.
-//! - `recorders`: the two versions of the crate `metrics`.
+//! - [`stats`] and [`health`]: the public snapshot, and the health status derived from it.
+//! - [`failure_tracker`]: tracks ongoing failures and lost records.
+//! - [`stall`]: decides whether an unsettled record has stalled its shard.
+//! - [`warnings`]: collapses the warnings that many shards log for the same cause.
+//! - [`metering`]: records call latencies.
+//! - `counter_deltas`: computes the increase in the shard counters between two snapshots.
+//! - `recorders`: forwards metrics to both supported versions of the `metrics` crate.
 
 #[cfg(any(feature = "cloudwatch-metrics", feature = "metrics"))]
 pub(crate) mod counter_deltas;

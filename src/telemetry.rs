@@ -1,13 +1,14 @@
-//! Exports the statistics of a subscription through the [`metrics`] facade: feature `metrics`.
+//! Exports a subscription's statistics through the [`metrics`] facade. Requires the `metrics` feature.
 //!
-//! **A task takes a snapshot once a second** and sets counters and gauges from it, so that delivering and settling a
-//! record costs the same with and without the feature. Only times of calls are recorded where they are taken
+//! **A task takes a snapshot once a second** and updates the counters and gauges from it, so delivering and settling a
+//! record costs the same with and without the feature. Only call latencies are recorded where they are measured
 //! (`metering.rs`).
 //!
-//! **The recorder is looked up when the subscription starts.** Install it before.
+//! **The recorder is looked up when the subscription starts,** so it must be installed before then.
 //!
-//! **Gauges of a shard that this instance lets go become 0** and are not set again: the facade cannot remove them. An
-//! exporter with an idle timeout drops them then. Counters have no shard, so their number does not grow with reshards.
+//! **When this instance stops holding a shard, the shard's gauges are set to 0** and are not updated again, because the
+//! facade cannot remove a gauge. An exporter with an idle timeout then drops them. Counters have no shard label, so
+//! their number does not grow with resharding.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ use crate::{
 /// How often the statistics are exported.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A name, and how to read its value from a part of the statistics.
+/// A metric name or label value, and a function that reads the metric's value from the statistics `S`.
 type MetricGetter<S, V> = (&'static str, fn(&S) -> V);
 
 /// The counters that are sums over all shards.
@@ -53,7 +54,7 @@ const SHARD_TOTALS: [MetricGetter<ShardStats, u64>; 16] = [
 const BUSY_SECONDS: &str = "kinesis_consumer_busy_seconds_total";
 const SATURATED_SECONDS: &str = "kinesis_consumer_saturated_seconds_total";
 
-/// The counters of time. They count whole seconds, because the counters of the facade are integers.
+/// The counters that measure time. They count whole seconds, because the facade's counters are integers.
 const TIME_COUNTERS: [MetricGetter<SubscriptionStats, u64>; 2] =
     [(BUSY_SECONDS, |stats| stats.busy_time.as_secs()), (SATURATED_SECONDS, |stats| stats.saturated_time.as_secs())];
 
@@ -87,7 +88,7 @@ const SHARD_GAUGES: [MetricGetter<ShardStats, Option<f64>>; 5] = [
 
 const REJECTION_RUN: &str = "kinesis_consumer_rejection_run";
 
-/// The gauges of the subscription.
+/// The gauges for the subscription as a whole.
 const GAUGES: [MetricGetter<SubscriptionStats, f64>; 7] = [
     ("kinesis_consumer_sink_failing_seconds", |stats| {
         stats.sink_failure.as_ref().map_or(0.0, |failure| failure.lasted.as_secs_f64())
@@ -169,7 +170,8 @@ const METRICS: &[(&str, Kind, Unit, &str)] = &[
     (READ_SECONDS, Kind::Histogram, Unit::Seconds, "Time of one GetRecords call."),
 ];
 
-/// Starts the task that exports the statistics. It ends with the subscription.
+/// Spawns the task that exports the statistics every `EXPORT_INTERVAL`. When the subscription ends, the task exports a
+/// final snapshot and exits.
 pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let (context, shards) = (Arc::clone(context), Arc::clone(shards));
     let mut exporter = Exporter::new(&context.stream, &context.consumer);
@@ -197,7 +199,7 @@ struct Exporter {
     lease_changes: [Counter; 4],
     gauges: [Gauge; GAUGES.len()],
     health: [Gauge; HEALTH_LABELS.len()],
-    /// The gauges of the shards that are held.
+    /// The gauges of each shard that this instance holds.
     held_gauges: BTreeMap<ShardId, [Gauge; SHARD_GAUGES.len()]>,
     deltas: ShardCounterDeltas<{ SHARD_TOTALS.len() }>,
     exported_times: [u64; TIME_COUNTERS.len()],
@@ -206,7 +208,7 @@ struct Exporter {
 }
 
 impl Exporter {
-    /// Takes the handles, and describes the metrics to the recorder.
+    /// Describes the metrics to the recorder, and registers the subscription's counters and gauges.
     fn new(stream: &Arc<str>, consumer: &Arc<str>) -> Self {
         describe(METRICS);
         let labels = [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))];
@@ -227,6 +229,7 @@ impl Exporter {
         }
     }
 
+    /// Exports one snapshot: increments each counter by its increase since the previous snapshot, and sets the gauges.
     fn export(&mut self, stats: &SubscriptionStats) {
         self.deltas.add(stats, |shard| SHARD_TOTALS.map(|(_, read)| read(shard)));
         for (counter, delta) in self.totals.iter().zip(self.deltas.take()) {
@@ -253,7 +256,8 @@ impl Exporter {
         self.export_shard_gauges(stats);
     }
 
-    /// Sets the gauges of the shards that are held, and clears those of shards that were let go.
+    /// Sets the gauges of the shards that this instance holds, and zeroes the gauges of the shards that it has stopped
+    /// holding.
     fn export_shard_gauges(&mut self, stats: &SubscriptionStats) {
         let is_over = stats.state == SubscriptionState::Ended;
         let mut before = mem::take(&mut self.held_gauges);
@@ -262,7 +266,8 @@ impl Exporter {
             for ((_, read), gauge) in SHARD_GAUGES.iter().zip(&gauges) {
                 match read(shard) {
                     Some(value) => gauge.set(value),
-                    // An exporter may forget a gauge that is not touched for long.
+                    // The value is unknown, but touch the gauge anyway: an exporter may drop a gauge that stays idle
+                    // for too long.
                     None => gauge.increment(0.0),
                 }
             }
@@ -273,6 +278,7 @@ impl Exporter {
         }
     }
 
+    /// Registers the `SHARD_GAUGES` for `shard`, labeled with the stream, the consumer and the shard.
     fn shard_gauges(&self, shard: &ShardId) -> [Gauge; SHARD_GAUGES.len()] {
         let [stream, consumer] = self.labels.clone();
         let labels = [stream, consumer, ("shard", shard.as_str().into())];

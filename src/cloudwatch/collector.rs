@@ -1,4 +1,4 @@
-//! The subscriptions and senders whose lines one task writes.
+//! Collects the metrics of the subscriptions and senders on one runtime.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +16,7 @@ use crate::{
     util::{clock::wall_millis, mutex::lock},
 };
 
-/// Takes a snapshot of a subscription.
+/// A function that takes a snapshot of a subscription's statistics.
 pub(super) type SubscriptionSnapshot = Box<dyn Fn() -> SubscriptionStats + Send>;
 
 struct WatchedSubscription {
@@ -24,7 +24,7 @@ struct WatchedSubscription {
     tally: SubscriptionTally,
 }
 
-/// Takes snapshots of subscriptions and senders, and sends their lines to the output.
+/// Takes snapshots of subscriptions and senders, and sends their metric lines to the output.
 pub(super) struct Collector {
     namespace: Arc<str>,
     output: Arc<Output>,
@@ -37,7 +37,7 @@ impl Collector {
         Self { namespace, output, subscriptions: Mutex::default(), publishing: Mutex::default() }
     }
 
-    /// Reports a subscription from now until it ends.
+    /// Writes the first line for a subscription, and registers the subscription for periodic reports until it ends.
     pub(super) fn watch_subscription(&self, snapshot: SubscriptionSnapshot, limits: HealthLimits) {
         let mut tally = SubscriptionTally::new(limits);
         if let Some(line) = tally.record(snapshot(), ReportTrigger::Start) {
@@ -52,13 +52,14 @@ impl Collector {
         !lock(&self.subscriptions).is_empty()
     }
 
-    /// Reports a sender until the returned guard is dropped.
+    /// Includes a sender in the publishing metrics of `stream` until the returned guard is dropped.
     pub(super) fn watch_sender(self: Arc<Self>, stream: Arc<str>, snapshot: SenderSnapshot) -> WatchedSender {
         let key = lock(&self.publishing).add_sender(stream, snapshot);
         WatchedSender { collector: self, key, stored: 0 }
     }
 
-    /// Takes the snapshots, and queues the lines that are due.
+    /// Takes a snapshot of each subscription, and queues the subscription and publishing lines that are due for
+    /// `trigger`. Unregisters the subscriptions that have ended.
     pub(super) fn report(&self, trigger: ReportTrigger) {
         lock(&self.subscriptions).retain_mut(|subscription| {
             let stats = (subscription.snapshot)();
@@ -72,11 +73,12 @@ impl Collector {
         }
     }
 
+    /// Encodes `line` with the namespace and the current wall-clock time, and queues it for writing.
     fn send(&self, line: MetricLine) {
         self.output.send(line.encode(&self.namespace, wall_millis(Instant::now())));
     }
 
-    /// Makes the output repeat the lines whose writes have failed.
+    /// Queues a retry of the lines whose writes have failed.
     pub(super) fn retry_failed_lines(&self) {
         self.output.retry_failed_lines();
     }
@@ -87,11 +89,13 @@ impl Collector {
     }
 }
 
-/// Keeps a sender in the lines until it is dropped.
+/// A guard that keeps a sender in the publishing metrics. Dropping it counts the sender's in-flight records as failed,
+/// except for `stored` records.
 pub(crate) struct WatchedSender {
     collector: Arc<Collector>,
     key: SenderKey,
-    /// The records that were stored although the sender's snapshot still has them in flight.
+    /// The number of records that were published successfully, although the sender's snapshot still counts them as in
+    /// flight.
     pub(crate) stored: u64,
 }
 

@@ -1,4 +1,4 @@
-//! One log event in the [embedded metric format][format].
+//! Builds one log event in CloudWatch's [embedded metric format][format].
 //!
 //! [format]: https://docs.aws.amazon.com/AmazonCloudWatch/latest/monitoring/CloudWatch_Embedded_Metric_Format_Specification.html
 
@@ -8,10 +8,11 @@ use serde_json::{Map, Value, json};
 
 use crate::util::truncate::truncate_to;
 
-/// A dimension has at most 1,024 characters, and a pipe keeps a write whole only up to 4 KiB.
+/// The length at which text members are truncated. A dimension value has at most 1,024 characters, and a write to a
+/// pipe is atomic only up to 4 KiB.
 const MAX_TEXT_BYTES: usize = 1_000;
 
-/// A builder for a line.
+/// A builder for one metric line, which is a JSON object.
 #[derive(Default)]
 pub(super) struct MetricLine {
     members: Map<String, Value>,
@@ -22,6 +23,7 @@ pub(super) struct MetricLine {
 }
 
 impl MetricLine {
+    /// Adds a text member, and declares it as a dimension of the line's metrics.
     pub(super) fn dimension(mut self, name: &'static str, value: &str) -> Self {
         self.dimensions.push(name);
         self.text(name, value)
@@ -31,7 +33,7 @@ impl MetricLine {
         self.metric(name, "Count", count.into())
     }
 
-    /// Adds a metric in seconds, unless the time is unknown.
+    /// Adds a metric in seconds. Omits the metric if `time` is `None`.
     pub(super) fn seconds(self, name: &str, time: Option<Duration>) -> Self {
         match time {
             Some(time) => self.metric(name, "Seconds", time.as_secs_f64().into()),
@@ -39,19 +41,21 @@ impl MetricLine {
         }
     }
 
-    /// Adds a member that log queries can read, and that makes no metric.
+    /// Adds a text member, truncated to `MAX_TEXT_BYTES`. Log queries can read the member, but it does not create a
+    /// metric.
     pub(super) fn text(mut self, name: &str, text: &str) -> Self {
         self.members.insert(name.to_owned(), truncate_to(text, MAX_TEXT_BYTES).into());
         self
     }
 
+    /// Adds `value` as a member, and declares it as a metric with the CloudWatch unit `unit`.
     fn metric(mut self, name: &str, unit: &str, value: Value) -> Self {
         self.metrics.push(json!({ "Name": name, "Unit": unit }));
         self.members.insert(name.to_owned(), value);
         self
     }
 
-    /// The JSON object and its line feed.
+    /// Returns the line as a JSON object with the `_aws` metadata, followed by a line feed.
     pub(super) fn encode(self, namespace: &str, unix_millis: i64) -> String {
         let directive = json!({ "Namespace": namespace, "Dimensions": [self.dimensions], "Metrics": self.metrics });
         let mut event = Value::Object(self.members);
@@ -60,13 +64,13 @@ impl MetricLine {
     }
 }
 
-/// Whether CloudWatch accepts this value for a dimension.
+/// Returns whether CloudWatch accepts `value` as a dimension value.
 pub(super) fn is_dimension_value(value: &str) -> bool {
     let is_printable = |ch: char| ch.is_ascii_graphic() || ch == ' ';
     value.chars().all(is_printable) && !value.trim().is_empty()
 }
 
-/// Whether CloudWatch accepts this namespace for custom metrics.
+/// Returns whether CloudWatch accepts `name` as a namespace for custom metrics.
 pub(super) fn is_namespace(name: &str) -> bool {
     let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || " .-_/#:".contains(ch);
     let is_reserved = name.starts_with(':') || name.starts_with("AWS/");

@@ -1,9 +1,9 @@
-//! Writes lines on dedicated threads. The runtime's blocking pool would not do, because the exit waits for that pool
-//! without a limit.
+//! Writes metric lines on dedicated threads. The runtime's blocking pool is unsuitable, because the runtime's shutdown
+//! waits for that pool without a timeout, so a blocked write would hang the exit.
 //!
-//! [`Output`] queues jobs for an [`OutputWorker`] thread, which passes each write on to the [`WriterThread`]. The
-//! worker stays free to report a blocked write. No task may do that: the log often goes to the same output, and would
-//! block the runtime.
+//! [`Output`] queues jobs for an [`OutputWorker`] thread, which passes each write to the [`WriterThread`]. This leaves
+//! the worker free to log a warning about a blocked write. An async task must not log that warning: the log often goes
+//! to the same output, so logging would block the runtime.
 
 use std::{
     collections::VecDeque,
@@ -18,23 +18,24 @@ use tracing::{Dispatch, dispatcher};
 use super::writer_thread::{WriterOutcome, WriterThread};
 use crate::util::mutex::lock;
 
-/// How long a flush waits for the queued lines.
+/// How long a flush waits for the queued lines to be written.
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// A write that takes this long is reported. The time is below `FLUSH_TIMEOUT`, so that the report precedes the exit.
+/// A write that takes this long is logged as blocked. This is shorter than `FLUSH_TIMEOUT`, so that the warning is
+/// logged before the process exits.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 
-/// How many lines may wait for a blocked writer, and how many failed lines are kept for a retry.
+/// The maximum number of jobs queued for a blocked writer, and also of failed lines kept for a retry.
 const MAX_QUEUED: usize = 4_096;
 
-/// The queue of a writer. Its threads end once it is dropped and they have finished the queued jobs.
+/// A handle that queues lines for a writer. After it is dropped, its threads finish the queued jobs and exit.
 #[derive(Debug)]
 pub(super) struct Output {
     jobs: mpsc::SyncSender<Job>,
     progress: Arc<SharedProgress>,
 }
 
-/// Makes the worker retry the failed lines, and then write the new line if there is any.
+/// A request for the worker to retry the failed lines, and then to write `line` if it is set.
 struct Job {
     line: Option<String>,
     /// The caller's `tracing` subscriber, which may not be the global subscriber.
@@ -51,13 +52,16 @@ struct SharedProgress {
 struct OutputProgress {
     queued_jobs: u64,
     finished_jobs: u64,
-    /// The worker holds lines, or the writer holds buffered lines, that a retry could write.
+    /// Whether a retry has anything to write: failed lines in the worker, or unflushed lines in the writer's buffer.
     needs_retry: bool,
     last_flush: Option<FlushWait>,
 }
 
 impl OutputProgress {
-    /// The flushes of one exit share a deadline if the writer blocks or fails. Otherwise each would add to the delay.
+    /// Returns the deadline for a flush that starts at `now`.
+    ///
+    /// An exit can flush several times. If the writer is blocked or failing, these flushes reuse the first deadline,
+    /// because each would otherwise delay the exit by another `FLUSH_TIMEOUT`.
     fn flush_deadline(&self, now: Instant) -> Instant {
         match self.last_flush {
             Some(earlier) if self.finished_jobs < earlier.jobs => earlier.deadline,
@@ -67,7 +71,7 @@ impl OutputProgress {
     }
 }
 
-/// A wait until the worker has finished a number of jobs.
+/// The target of a flush: it waits until the worker has finished `jobs` jobs in total, or until `deadline`.
 #[derive(Clone, Copy, Debug)]
 struct FlushWait {
     jobs: u64,
@@ -75,7 +79,7 @@ struct FlushWait {
 }
 
 impl Output {
-    /// Starts the threads for `writer`.
+    /// Starts the worker thread and the writer thread for `writer`.
     pub(super) fn start(writer: impl io::Write + Send + 'static) -> io::Result<Self> {
         let (jobs, queue) = mpsc::sync_channel(MAX_QUEUED);
         let progress = Arc::default();
@@ -118,6 +122,8 @@ impl Output {
         drop(self.progress.job_finished.wait_timeout_while(progress, timeout, is_pending));
     }
 
+    /// Queues a job for the worker without blocking, or drops the job if the queue is full. With `line` set to `None`,
+    /// the job only retries earlier failures.
     fn queue(&self, progress: &mut OutputProgress, line: Option<String>) {
         let job = Job { line, log: dispatcher::get_default(Dispatch::clone) };
         if self.jobs.try_send(job).is_ok() {
@@ -126,20 +132,23 @@ impl Output {
     }
 }
 
-/// Runs the jobs, keeps the lines whose writes have failed, and warns of a failing output.
+/// The worker thread's state. The worker runs the jobs, keeps failed lines for a retry, and logs a warning when the
+/// output fails.
 struct OutputWorker {
     writer: WriterThread,
     progress: Arc<SharedProgress>,
     failed_lines: VecDeque<String>,
-    /// The last write has failed, and may have left a part of its line in the output.
+    /// Whether the last write failed, and so may have left a partial line in the output.
     may_end_in_fragment: bool,
-    /// The last flush of the writer has failed, so its buffer may still hold lines.
+    /// Whether the writer's last flush failed, so that its buffer may still hold lines.
     needs_flush: bool,
-    /// A warning was logged, and no write has succeeded in time since.
+    /// Whether a warning was logged, and no write has succeeded within `BLOCKED_AFTER` since.
     has_warned: bool,
 }
 
 impl OutputWorker {
+    /// Runs jobs until the [`Output`] is dropped. After each job, updates the shared progress and wakes any waiting
+    /// flush.
     fn run(mut self, queue: mpsc::Receiver<Job>) {
         for job in queue {
             dispatcher::with_default(&job.log, || self.run_job(job.line));
@@ -150,9 +159,10 @@ impl OutputWorker {
         }
     }
 
+    /// Retries the failed lines, and then writes `line`. Without a new line, retries a failed flush instead.
     fn run_job(&mut self, line: Option<String>) {
-        // The retries stop at the first failure. That line goes to the back, so that a line which the writer always
-        // refuses does not hold up the other lines.
+        // Stop retrying at the first failure. The failed line moves to the back of the queue, so that a line that the
+        // writer always refuses does not block the other lines.
         while let Some(failed_line) = self.failed_lines.pop_front() {
             if !self.write_or_keep(failed_line) {
                 break;
@@ -165,9 +175,11 @@ impl OutputWorker {
         }
     }
 
-    /// Writes a line, or keeps it for a retry. Returns whether the writer has accepted the line.
+    /// Writes `line`, and returns whether the writer accepted it. Otherwise keeps the line for a retry, and evicts the
+    /// first failed line if the retry queue is full.
     fn write_or_keep(&mut self, line: String) -> bool {
-        // The line feed ends the fragment, which would otherwise corrupt this line too.
+        // A leading line feed terminates the partial line from a failed write, which would otherwise corrupt this line
+        // too.
         let is_accepted = if self.may_end_in_fragment { self.write(&format!("\n{line}")) } else { self.write(&line) };
         if !is_accepted {
             if self.failed_lines.len() == MAX_QUEUED {
@@ -178,7 +190,10 @@ impl OutputWorker {
         is_accepted
     }
 
-    /// Writes and flushes `text`, however long that takes. Returns whether the writer has accepted the text.
+    /// Writes and flushes `text`, and waits for the result without a timeout. Logs a warning if the write fails or
+    /// blocks.
+    ///
+    /// Returns whether the writer accepted the text, even if the flush then failed.
     fn write(&mut self, text: &str) -> bool {
         self.writer.start_write(text);
         let early_outcome = self.writer.outcome_within(BLOCKED_AFTER);
@@ -196,6 +211,7 @@ impl OutputWorker {
         is_accepted
     }
 
+    /// Logs that the output is failing, at most once until a write succeeds in time again.
     fn warn(&mut self, error: &io::Error) {
         if !self.has_warned {
             self.has_warned = true;

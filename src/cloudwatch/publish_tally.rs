@@ -1,5 +1,5 @@
-//! Adds up the senders of each stream, and turns the sums into lines. A sender is a sink, a `publish_all` or a
-//! `publish`.
+//! Sums the statistics of each stream's senders, and turns the totals into metric lines. A sender is a sink, or a call
+//! to `publish_all` or `publish`.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use super::{
     schedule::{LineSchedule, ReportTrigger},
 };
 
-/// A snapshot of a sender's records.
+/// A snapshot of a sender's statistics.
 pub(crate) struct SenderStats {
     pub(crate) failed: u64,
     pub(crate) in_flight: u64,
@@ -18,7 +18,7 @@ pub(crate) struct SenderStats {
     pub(crate) oldest: Option<Duration>,
 }
 
-/// Takes a snapshot of a sender.
+/// A function that takes a snapshot of a sender's statistics.
 pub(super) type SenderSnapshot = Box<dyn Fn() -> SenderStats + Send>;
 
 /// Identifies a sender in its [`PublishTally`].
@@ -28,18 +28,18 @@ pub(super) struct SenderKey(usize);
 struct TalliedSender {
     stream: Arc<str>,
     snapshot: SenderSnapshot,
-    /// The failed records that earlier lines have counted.
+    /// The number of failed records that earlier lines have already counted.
     reported_failures: u64,
 }
 
-/// The values for the next line of a stream.
+/// The values for a stream's next line.
 #[derive(Default)]
 struct StreamTotals {
     failed: u64,
     oldest: Duration,
 }
 
-/// The running senders, and the counts of the senders that have ended since the previous lines.
+/// Tracks the active senders, and the totals of the senders that have ended since the last lines were written.
 #[derive(Default)]
 pub(super) struct PublishTally {
     schedule: LineSchedule,
@@ -52,7 +52,8 @@ impl PublishTally {
         SenderKey(self.senders.insert(TalliedSender { stream, snapshot, reported_failures: 0 }))
     }
 
-    /// Removes a sender. Its records in flight count as failed, except the `stored` records, which succeeded.
+    /// Removes a sender, and adds its unreported failures to the stream's totals. Its in-flight records count as
+    /// failed, except for `stored` records, which succeeded.
     pub(super) fn remove_sender(&mut self, key: SenderKey, stored: u64) {
         let sender = self.senders.remove(key.0);
         let stats = (sender.snapshot)();
@@ -61,7 +62,9 @@ impl PublishTally {
         totals.failed += failed.saturating_sub(sender.reported_failures);
     }
 
-    /// Returns a line for each stream if the lines are due, and then begins to count for the next lines.
+    /// Returns one line for each stream, and resets the totals. Returns no lines for a tick at which none are due.
+    ///
+    /// On [`ReportTrigger::Exit`], records that are still in flight count as failed.
     pub(super) fn take_lines(&mut self, trigger: ReportTrigger) -> Vec<MetricLine> {
         if trigger == ReportTrigger::Tick && !self.schedule.tick() {
             return Vec::new();

@@ -1,7 +1,10 @@
-//! The metrics of a broker and its clones. Each runtime that uses them gets a [`Collector`], and a task that runs the
-//! collector once a second. So the end of a runtime ends only the lines of that runtime.
+//! Reports the metrics of a broker and its clones.
 //!
-//! A delivery or a record of a sink costs nothing more. Each call of `publish` or `publish_all` registers as a sender.
+//! Each runtime that uses the broker gets a [`Collector`], and a task that runs the collector once a second. Shutting
+//! down a runtime therefore stops only that runtime's lines.
+//!
+//! Reporting adds no cost per delivery, or per record sent to a sink. Each call to `publish` or `publish_all` registers
+//! as a sender.
 
 use std::{
     collections::HashMap,
@@ -34,7 +37,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// Starts a collector on each runtime, and assigns subscriptions and senders to the collectors.
 pub(crate) struct Reporter {
     metrics: CloudWatchMetrics,
-    /// The collectors whose tasks are alive.
+    /// The collector of each runtime whose collector task is still alive.
     collectors: Mutex<HashMap<runtime::Id, Arc<Collector>>>,
 }
 
@@ -43,12 +46,13 @@ impl Reporter {
         Arc::new(Self { metrics, collectors: Mutex::default() })
     }
 
-    /// Checks the settings, and starts the task of the current runtime unless it runs already.
+    /// Validates the settings, and starts the collector task on the current runtime unless it is already running.
     pub(crate) fn start(self: &Arc<Self>) -> Result<(), KinesisError> {
         self.local_collector().map(drop)
     }
 
-    /// Reports a subscription of the current runtime until it ends.
+    /// Registers a subscription with the current runtime's collector, which reports it until it ends. Warns if the
+    /// consumer's name is not a valid CloudWatch dimension value.
     pub(crate) fn watch_subscription(self: &Arc<Self>, snapshot: SubscriptionSnapshot) {
         let stats = snapshot();
         if !metric_line::is_dimension_value(&stats.consumer) {
@@ -58,33 +62,35 @@ impl Reporter {
                  and not blank. A renamed consumer has no checkpoints, so give it a start position"
             );
         }
-        // `connect` has checked the settings.
+        // `connect` has already validated the settings, so an error can be ignored here.
         if let Ok(collector) = self.local_collector() {
             collector.watch_subscription(snapshot, self.metrics.health_limits);
         }
     }
 
-    /// Reports a sender of the current runtime until the returned guard is dropped. None outside of a runtime, or if
-    /// the settings are invalid, which `connect` reports.
+    /// Registers a sender with the current runtime's collector until the returned guard is dropped. Returns `None`
+    /// outside a runtime, or if the settings are invalid, which `connect` reports.
     pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
         Handle::try_current().ok()?;
         let collector = self.local_collector().ok()?;
         Some(collector.watch_sender(Arc::clone(stream), snapshot))
     }
 
-    /// Writes the lines of publishing and of the subscriptions that have ended, and waits for them.
+    /// Queues the publishing lines and the last lines of ended subscriptions, and waits up to `FLUSH_TIMEOUT` for them
+    /// to be written.
     pub(crate) async fn shutdown(self: Arc<Self>) {
         let collectors: Vec<_> = lock(&self.collectors).values().cloned().collect();
         for collector in collectors {
             collector.report(ReportTrigger::Shutdown);
         }
         if let Ok(output) = self.metrics.output.clone() {
-            // The timeout applies if the blocking pool is full.
+            // `flush` has its own timeout, but it may not start in time if the blocking pool is full.
             _ = timeout(FLUSH_TIMEOUT, spawn_blocking(move || output.flush())).await;
         }
     }
 
-    /// The collector of the current runtime. The first call on a runtime starts its task.
+    /// Returns the current runtime's collector. The first call on a runtime creates the collector and spawns its task.
+    /// Fails if the settings are invalid.
     fn local_collector(self: &Arc<Self>) -> Result<Arc<Collector>, KinesisError> {
         let output = self.metrics.checked_output()?;
         let runtime = Handle::current().id();
@@ -94,7 +100,8 @@ impl Reporter {
         }
         let collector = Arc::new(Collector::new(Arc::clone(&self.metrics.namespace), output));
         collectors.insert(runtime, Arc::clone(&collector));
-        // A runtime that is shutting down drops the task at once, and the task's destructor takes the lock.
+        // Unlock before spawning: a runtime that is shutting down drops the task immediately, and the task's destructor
+        // takes this lock.
         drop(collectors);
         let task = CollectorTask { collector: Arc::clone(&collector), reporter: Arc::downgrade(self), runtime };
         tokio::spawn(task.run());
@@ -108,7 +115,8 @@ impl fmt::Debug for Reporter {
     }
 }
 
-/// When `main` returns, the runtime drops its tasks and polls none again. So the destructor writes the last lines.
+/// The task that drives a [`Collector`]. Its destructor writes the last lines, because when `main` returns, the runtime
+/// drops its tasks without polling them again.
 struct CollectorTask {
     collector: Arc<Collector>,
     reporter: Weak<Reporter>,
@@ -116,10 +124,11 @@ struct CollectorTask {
 }
 
 impl CollectorTask {
+    /// Runs the collector once a second for as long as it is needed.
     async fn run(self) {
-        // Missed ticks are made up for, so a busy runtime does not stretch the minutes.
+        // The interval catches up on missed ticks, so a busy runtime does not stretch the one-minute period.
         let mut ticks = interval_at(Instant::now() + TICK, TICK);
-        // Failed lines need their own schedule, because a program that seldom publishes may write no line for hours.
+        // Retries need their own schedule, because a program that rarely publishes may write no new line for hours.
         let mut retries = LineSchedule::default();
         while self.is_needed() {
             ticks.tick().await;
@@ -128,11 +137,12 @@ impl CollectorTask {
             }
             self.collector.report(ReportTrigger::Tick);
         }
-        // The destructor blocks until the last lines are written.
+        // The destructor blocks until the last lines are written, so run it on the blocking pool.
         spawn_blocking(move || drop(self));
     }
 
-    /// Whether the reporter or a sender still holds the collector, or a subscription has outlived its broker.
+    /// Returns whether the task must keep running: the reporter or a sender still holds the collector, or a
+    /// subscription has outlived its broker.
     fn is_needed(&self) -> bool {
         Arc::strong_count(&self.collector) > 1 || self.collector.has_subscriptions()
     }

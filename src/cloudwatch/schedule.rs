@@ -1,24 +1,26 @@
-//! When a line is due.
+//! Decides when a metric line is due.
 
 const TICKS_PER_LINE: u64 = 60;
 
-/// The first periodic line waits for the first reads, without which the lag is unknown.
+/// The tick at which the first periodic line is due. The delay leaves time for the first reads, before which the lag is
+/// unknown.
 const FIRST_LINE_TICK: u64 = 5;
 
-/// Why the statistics are read.
+/// The event that causes the statistics to be read.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ReportTrigger {
-    /// A subscription starts. Its first record may kill the process before the next tick.
+    /// A subscription is starting. A line is due immediately, because the first record may crash the process before the
+    /// next tick.
     Start,
     /// A second has passed.
     Tick,
-    /// A broker shuts down.
+    /// A broker is shutting down.
     Shutdown,
-    /// The runtime ends, and with it every subscription and every record in flight.
+    /// The runtime is shutting down, which ends every subscription and cancels every record in flight.
     Exit,
 }
 
-/// Counts ticks, and makes a line due once a minute.
+/// Counts one-second ticks, and makes a line due once a minute.
 #[derive(Default)]
 pub(super) struct LineSchedule {
     ticks: u64,

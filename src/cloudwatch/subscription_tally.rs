@@ -1,4 +1,4 @@
-//! Turns the snapshots of a subscription into lines.
+//! Turns a subscription's snapshots into metric lines.
 
 use super::{
     metric_line::MetricLine,
@@ -10,15 +10,16 @@ use crate::status::{
     stats::{SubscriptionState, SubscriptionStats},
 };
 
-/// The counts of a subscription since its previous line.
+/// Accumulates a subscription's counts between two metric lines.
 pub(super) struct SubscriptionTally {
     health_limits: HealthLimits,
     schedule: LineSchedule,
-    /// The acks and the spent records since the previous line.
+    /// The increase in the `acked` and `spent` counters since the previous line.
     deltas: ShardCounterDeltas<2>,
-    /// The subscription's totals at the previous line. None before the first line.
+    /// The subscription's totals at the previous line. `None` before the first line.
     reported: Option<EventTotals>,
-    /// The last snapshot before the close. A close clears the lags and the stall, which would hide a restart loop.
+    /// The last snapshot taken while the subscription was running. Later lines use it, because closing clears the lags
+    /// and the stall, which would hide a restart loop.
     last_running: Option<SubscriptionStats>,
     has_ended: bool,
 }
@@ -41,12 +42,12 @@ impl SubscriptionTally {
         }
     }
 
-    /// Whether the last line has been returned.
+    /// Returns whether the subscription's final line has been produced.
     pub(super) fn has_ended(&self) -> bool {
         self.has_ended
     }
 
-    /// Counts a snapshot, and returns a line if one is due.
+    /// Adds a snapshot to the counts. Returns a line if one is due for `trigger`, or if the subscription has ended.
     pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<MetricLine> {
         self.deltas.add(&stats, |shard| [shard.acked, shard.spent]);
         self.has_ended = trigger == ReportTrigger::Exit || stats.state == SubscriptionState::Ended;
@@ -62,7 +63,9 @@ impl SubscriptionTally {
         line
     }
 
-    /// Makes a line, and begins to count for the next line.
+    /// Builds a line from `stats` and the counts since the previous line, and resets those counts.
+    ///
+    /// Once the subscription is closing, the lags and the health come from the last snapshot in which it was running.
     fn take_line(&mut self, stats: &SubscriptionStats) -> MetricLine {
         let totals = EventTotals { losses: stats.errors.loss, leases_given_up: stats.leases.given_up };
         let is_first = self.reported.is_none();
@@ -78,7 +81,8 @@ impl SubscriptionTally {
         if self.has_ended && !is_stalled {
             health = Health::Ended;
         }
-        // A shard that nobody can read moves between the instances, and may stall none of them at the time of a line.
+        // An unreadable shard moves from instance to instance, so it may be stalled on none of them when they write
+        // their lines. Count a lease that was given up as a stall too.
         let cannot_read = totals.leases_given_up > previous.leases_given_up;
         let held: Vec<_> = running.shards.iter().filter(|shard| is_held(shard, &stats.owner)).collect();
         let leases = if self.has_ended { 0 } else { held.len() as u64 };

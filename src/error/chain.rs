@@ -1,11 +1,11 @@
-//! [`ErrorChain`]: an error with its causes, for logs.
+//! Formats an error together with its causes, for logs.
 
 use std::{error::Error, fmt, iter};
 
 use crate::error::service::{ServiceFailure, StoreError};
 
-/// Displays an error and then each of its causes, with `: ` in between. An error prints only its own text, so a log
-/// that is to show the cause needs the chain.
+/// Displays an error followed by each of its causes, separated by `: `. An error's `Display` prints only its own
+/// message, so a log line needs this wrapper to show the cause.
 pub(crate) struct ErrorChain<'a>(pub(crate) &'a (dyn Error + 'static));
 
 impl fmt::Display for ErrorChain<'_> {
@@ -13,22 +13,26 @@ impl fmt::Display for ErrorChain<'_> {
         if cause(self.0).is_none() {
             return fmt::Display::fmt(self.0, f);
         }
-        // With the caller's flag `#`, an error may print its causes itself.
+        // Do not forward the caller's `#` flag: with it, some errors print their own causes, which would then appear
+        // twice.
         write!(f, "{}", self.0)?;
         causes(self.0).try_for_each(|cause| write!(f, ": {cause}"))
     }
 }
 
-/// The text of the innermost cause, which names no shard or attempt.
+/// Returns the message of the innermost cause, or of `error` if it has no cause. That message names no shard or
+/// attempt, so it can be used to group repeated warnings.
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     causes(error).last().unwrap_or(error).to_string()
 }
 
-/// The causes, outermost first. They end at a failure whose text says what its source says: the service's answer.
+/// Returns the causes of `error`, outermost first. Stops at a failure whose message already includes its source's
+/// message, which is the service's response.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(cause(error), |error| cause(*error))
 }
 
+/// Returns the source of `error`, or `None` if the error's own message already includes the source's message.
 fn cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
     let includes_source = error.downcast_ref().is_some_and(ServiceFailure::includes_source)
         || error.downcast_ref().is_some_and(StoreError::includes_source);

@@ -1,4 +1,5 @@
-//! A failed call on Kinesis or on a lease store: the layer between the errors of the SDK and [`KinesisError`].
+//! Failures of single calls to Kinesis or a lease store. These types are the layer between the SDK's errors and
+//! [`KinesisError`].
 //!
 //! [`KinesisError`]: crate::KinesisError
 
@@ -6,7 +7,7 @@ use std::{error::Error, fmt, iter, num::NonZeroU16, sync::Arc};
 
 use crate::util::truncate::{MAX_EXTERNAL_TEXT_BYTES, truncate, truncate_to};
 
-/// A call on Kinesis. Displays as the permission that the call needs, as in `kinesis:GetRecords`.
+/// A Kinesis API operation. Displays as the permission that the call needs, as in `kinesis:GetRecords`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Action {
@@ -40,51 +41,51 @@ impl fmt::Display for Action {
     }
 }
 
-/// Why a call failed, grouped by how a caller reacts.
+/// The reason why a call failed, grouped by how a caller should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FailureKind {
-    /// Too many calls or bytes. The same call succeeds a little later.
+    /// The rate limit on calls or bytes was exceeded. The same call succeeds a little later.
     Throttled,
-    /// The shard iterator outlived its five minutes.
+    /// The shard iterator has expired. An iterator is valid for five minutes.
     IteratorExpired,
     /// The stream or the shard does not exist.
     NotFound,
-    /// The registered consumer of enhanced fan-out does not exist.
+    /// The registered consumer for enhanced fan-out does not exist.
     ConsumerNotFound,
-    /// The stream, or its consumer of enhanced fan-out, is being created, changed or deleted. For `SubscribeToShard`
-    /// also: another subscription of the same consumer reads the shard.
+    /// The stream, or its enhanced fan-out consumer, is being created, updated or deleted. For `SubscribeToShard`, this
+    /// can also mean that another subscription of the same consumer is reading the shard.
     NotReady,
-    /// The credentials may not make this call, or the service does not know them.
+    /// The credentials do not permit this call, or the service does not recognize them.
     Denied,
-    /// The credentials could not be loaded, or they or their signature have expired. The library repeats the call, and
-    /// credentials that load fix it.
+    /// The credentials could not be loaded, or the credentials or their signature have expired. The library retries the
+    /// call, and the failure ends once valid credentials load.
     Credentials,
     /// The service rejects the request. The same request would fail again.
     Rejected,
-    /// The service does not accept the place at which an iterator should start: it no longer keeps the record of that
-    /// sequence number, the number belongs to another shard or stream, or the time is in the future.
+    /// The service does not accept an iterator's starting position: it no longer retains the record with that sequence
+    /// number, the number belongs to another shard or stream, or the timestamp is in the future.
     InvalidPosition,
-    /// The KMS key of the stream is disabled, missing or not usable in its state.
+    /// The stream's KMS key is disabled, missing, or in a state in which it cannot be used.
     KeyUnusable,
     /// No response: the endpoint could not be reached, or the call timed out.
     Unreachable,
-    /// The response reports success, but it cannot be read, or what was asked for is missing in it. A record that the
-    /// call wrote may be stored.
+    /// The response reports success, but it cannot be parsed, or the requested data is missing from it. A record that
+    /// the call wrote may have been stored.
     Unreadable,
     /// A fault inside the service: HTTP 500 and above. The same call may succeed later.
     Unavailable,
-    /// Anything else.
+    /// Any other failure.
     Other,
 }
 
-/// The detail of a call that was not sent for lack of credentials.
+/// The `detail` text of a call that was not sent because no credentials were found.
 pub(crate) const NO_CREDENTIALS: &str = "no credentials";
 
-/// One failed call on Kinesis. [`source`](Error::source) is the SDK's own error.
+/// A failed call to Kinesis. Its [`source`](Error::source) is the SDK's own error.
 ///
-/// The text of the failure names the call, the region and the response of the service, or says that no response came.
-/// The sources tell why.
+/// The message names the call and the region, and either gives the service's response or says that no response arrived.
+/// The chain of sources gives the cause.
 #[derive(Clone)]
 pub struct ServiceFailure {
     action: Action,
@@ -94,16 +95,17 @@ pub struct ServiceFailure {
     includes_source: bool,
     lost_connection: bool,
     unknown_credentials: bool,
-    /// The HTTP status, if a response came.
+    /// The HTTP status, if a response was received.
     status: Option<NonZeroU16>,
     target: Option<Arc<CallTarget>>,
 }
 
-/// Where a call went. Displays as in ` in eu-central-1`, or ` at http://127.0.0.1:4567 (us-east-1)`.
+/// The region and endpoint that a call was sent to. Displays as in ` in eu-central-1`, or
+/// ` at http://127.0.0.1:4567 (us-east-1)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CallTarget {
     pub(crate) region: String,
-    /// Without a user, a password and a query. None for the region's own endpoint.
+    /// The endpoint URL, without the user name, password and query. `None` for the region's default endpoint.
     pub(crate) endpoint: Option<String>,
 }
 
@@ -137,32 +139,33 @@ impl ServiceFailure {
         self
     }
 
-    /// Names the region and the endpoint.
+    /// Attaches the region and endpoint that were called, so that the message names them.
     pub(crate) fn with_target(self, target: &Arc<CallTarget>) -> Self {
         Self { target: Some(Arc::clone(target)), ..self }
     }
 
-    /// Names the proxy on the way.
+    /// Appends the proxy that the call was routed through to the message.
     pub(crate) fn with_proxy(self, proxy: &str) -> Self {
         Self { detail: format!("{} through the proxy {proxy}", self.detail).into(), ..self }
     }
 
-    /// Keeps a source whose text is already part of the detail.
+    /// Sets a source whose message is already part of `detail`, so that `ErrorChain` does not print it twice.
     pub(crate) fn with_included_source(self, source: impl Error + Send + Sync + 'static) -> Self {
         Self { includes_source: true, ..self.caused_by(source) }
     }
 
-    /// Whether the text says what the source says, so that a log need not show both.
+    /// Returns whether the message already includes the source's message, so that a log does not need to show both.
     pub(crate) fn includes_source(&self) -> bool {
         self.includes_source
     }
 
-    /// Notes that the connection broke before a response began.
+    /// Marks the failure as a connection that was lost before the response started.
     pub(crate) fn with_lost_connection(self) -> Self {
         Self { lost_connection: true, ..self }
     }
 
-    /// Whether the connection broke before a response began. Connections may do so at any time.
+    /// Returns whether the connection was lost before the response started. This can happen to any connection at any
+    /// time.
     pub(crate) fn is_lost_connection(&self) -> bool {
         self.lost_connection
     }
@@ -171,32 +174,35 @@ impl ServiceFailure {
         Self { status: NonZeroU16::new(status), ..self }
     }
 
-    /// Whether a gateway has ended the call because it took too long.
+    /// Returns whether a gateway timed out the call (HTTP 408 or 504).
     pub(crate) fn is_gateway_timeout(&self) -> bool {
         matches!(self.status.map(NonZeroU16::get), Some(408 | 504))
     }
 
-    /// Notes that the service does not accept the credentials, whatever the call.
+    /// Marks the failure as a rejection of the credentials themselves, as opposed to a missing permission for this
+    /// call.
     pub(crate) fn with_unknown_credentials(self) -> Self {
         Self { unknown_credentials: true, ..self }
     }
 
-    /// Whether the service does not accept the credentials, whatever the call. It may know them a little later.
+    /// Returns whether the service rejected the credentials themselves, as opposed to denying this particular call. The
+    /// service may recognize the credentials a little later.
     pub(crate) fn has_unknown_credentials(&self) -> bool {
         self.unknown_credentials
     }
 
-    /// Whether the call was not sent for lack of credentials.
+    /// Returns whether the call was not sent because no credentials were found.
     pub(crate) fn lacks_credentials(&self) -> bool {
         self.kind == FailureKind::Credentials && *self.detail == *NO_CREDENTIALS
     }
 
-    /// Whether Kinesis has throttled the call, rather than KMS.
+    /// Returns whether the call was throttled by Kinesis itself, and not by KMS.
     pub(crate) fn is_kinesis_throttle(&self) -> bool {
         self.kind == FailureKind::Throttled && !self.detail.contains("KMSThrottling")
     }
 
-    /// The shard that the message names, as in "Rate exceeded for shard shardId-000000000001 in stream orders".
+    /// Returns the shard that the error message names, if any, as in "Rate exceeded for shard shardId-000000000001 in
+    /// stream orders".
     pub(crate) fn named_shard(&self) -> Option<crate::types::id::ShardId> {
         const PREFIX: &str = "shardId-";
         let name = &self.detail[self.detail.find(PREFIX)?..];
@@ -204,26 +210,26 @@ impl ServiceFailure {
         (digits > 0).then(|| name[..PREFIX.len() + digits].into())
     }
 
-    /// The call that failed.
+    /// Returns the operation that failed.
     #[must_use]
     pub fn action(&self) -> Action {
         self.action
     }
 
-    /// Why the call failed.
+    /// Returns the reason why the call failed.
     #[must_use]
     pub fn kind(&self) -> FailureKind {
         self.kind
     }
 
-    /// The region that was called. None if nothing was sent.
+    /// Returns the region that was called, or `None` if nothing was sent.
     #[must_use]
     pub fn region(&self) -> Option<&str> {
         self.target.as_deref().map(|target| target.region.as_str())
     }
 
-    /// The endpoint that was called, without a user and a password. None if it was the region's own endpoint, or if
-    /// nothing was sent.
+    /// Returns the endpoint that was called, without the user name and password. Returns `None` if it was the region's
+    /// default endpoint, or if nothing was sent.
     #[must_use]
     pub fn endpoint(&self) -> Option<&str> {
         self.target.as_deref()?.endpoint.as_deref()
@@ -264,18 +270,19 @@ impl Error for ServiceFailure {
     }
 }
 
-/// The texts of all causes, outermost first.
+/// Returns the messages of all causes of `error`, outermost first.
 fn causes(error: &(dyn Error + 'static)) -> impl Iterator<Item = String> {
     iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string)
 }
 
-/// The error as a source. One whose text is very long, because a server sent a long message, is replaced by the
-/// beginning of its text.
+/// Wraps an error for use as a source. If its message is very long, because a server sent a long message, the error is
+/// replaced by the start of that message.
 fn into_source(source: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
     truncate_source(Arc::new(source))
 }
 
-/// Like [`kept`], for an error whose type is not known.
+/// Returns `source` unchanged, unless its message or the message of a cause exceeds `MAX_MESSAGE_BYTES`. In that case,
+/// returns a [`TruncatedError`] with the start of the first such message.
 pub(crate) fn truncate_source(source: Arc<dyn Error + Send + Sync>) -> Arc<dyn Error + Send + Sync> {
     let long = iter::once(source.to_string()).chain(causes(&*source)).find(|text| text.len() > MAX_MESSAGE_BYTES);
     match long {
@@ -284,34 +291,37 @@ pub(crate) fn truncate_source(source: Arc<dyn Error + Send + Sync>) -> Arc<dyn E
     }
 }
 
-/// The beginning of the text of an error.
+/// A replacement for an error whose message is too long. Holds the start of the message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct TruncatedError(Box<str>);
 
-/// The longest text of an error that holds texts from outside, each already cut, and words of this library.
+/// The maximum length of an error message. It is large enough for a message that combines this library's own words with
+/// external texts that are already truncated.
 const MAX_MESSAGE_BYTES: usize = 3 * MAX_EXTERNAL_TEXT_BYTES;
 
-/// Why a call on a lease store failed, grouped by how the library reacts.
+/// The reason why a call to a lease store failed, grouped by how the library reacts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StoreErrorKind {
-    /// The call may succeed later, so the library repeats it. The default.
+    /// The call may succeed later, so the library retries it. This is the default.
     #[default]
     Temporary,
-    /// The row is malformed, for example because a person edited it. It holds back its own shard alone, and the
-    /// library repeats its writes ever more rarely.
+    /// The lease row is malformed, for example because it was edited manually. Only that row's shard is blocked, and
+    /// the library retries its writes with increasing backoff.
     UnreadableRow,
-    /// There are no credentials for the store, or it does not accept them. They may load later, so the library repeats
-    /// the call; after the [`patience`](crate::KinesisStream::patience) of the subscription the stream yields a
+    /// There are no credentials for the store, or the store does not accept them. Credentials may load later, so the
+    /// library retries the call. Once the failure has persisted for the subscription's
+    /// [`patience`](crate::KinesisStream::patience), the stream yields a
     /// [`KinesisError::Lasting`](crate::KinesisError::Lasting).
     Credentials,
-    /// The store cannot work as it is set up: the table is missing or has another key, or the permission is missing.
+    /// The store cannot work with its current setup: the table is missing or has a different key, or a permission is
+    /// missing.
     Unusable,
 }
 
-/// A failed call on a lease store. Made by implementations of
-/// [`LeaseStore`](crate::LeaseStore), with the database's own error inside.
+/// A failed call to a lease store. Implementations of [`LeaseStore`](crate::LeaseStore) create this error, with the
+/// database's own error as its source.
 #[derive(Clone, thiserror::Error)]
 #[error("{message}")]
 pub struct StoreError {
@@ -324,8 +334,8 @@ pub struct StoreError {
 }
 
 impl StoreError {
-    /// A failure in words, as in `"the table refused the write"`. Its kind is [`StoreErrorKind::Temporary`]. A very
-    /// long text is cut.
+    /// Creates an error with the given message, such as `"the table refused the write"`. Its kind is
+    /// [`StoreErrorKind::Temporary`]. A very long message is truncated.
     pub fn new(message: impl Into<Arc<str>>) -> Self {
         let message = message.into();
         let message =
@@ -346,41 +356,41 @@ impl StoreError {
         Self { kind, ..self }
     }
 
-    /// Why the call on the store failed.
+    /// Returns the reason why the call to the store failed.
     #[must_use]
     pub fn kind(&self) -> StoreErrorKind {
         self.kind
     }
 
-    /// Keeps the database's error as [`source`](Error::source).
+    /// Sets the database's error as the [`source`](Error::source).
     #[must_use]
     pub fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(into_source(source));
         self
     }
 
-    /// Keeps a source whose text the message holds already.
+    /// Sets a source whose text is already part of the message, so that `ErrorChain` does not print it twice.
     #[cfg(any(test, feature = "dynamodb"))]
     pub(crate) fn with_included_source(self, source: impl Error + Send + Sync + 'static) -> Self {
         Self { includes_source: true, ..self.caused_by(source) }
     }
 
-    /// Marks the failure with which `subscribe` gives up.
+    /// Marks this error as the reason why `subscribe` fails, which makes its class `Fatal` instead of `Transient`.
     pub(crate) fn into_start_failure(self) -> Self {
         Self { is_start_failure: true, ..self }
     }
 
-    /// Whether `subscribe` gave up with this failure.
+    /// Returns whether this error made `subscribe` fail.
     pub(crate) fn is_start_failure(&self) -> bool {
         self.is_start_failure
     }
 
-    /// Whether the text says what the source says, so that a log need not show both.
+    /// Returns whether the message already includes the source's message, so that a log does not need to show both.
     pub(crate) fn includes_source(&self) -> bool {
         self.includes_source
     }
 
-    /// Marks a transient failure that an operator has to end if it stays, such as a full disk (X2).
+    /// Sets whether this transient failure needs an operator if it persists, as a full disk does (X2).
     #[cfg(feature = "postgres")]
     pub(crate) fn with_may_persist(self, may_persist: bool) -> Self {
         Self { may_persist, ..self }

@@ -1,11 +1,12 @@
-//! Which work of a subscription an error interrupts, and whether waiting can end it: pure.
+//! Classifies an error by the subscription work that it interrupts, and by whether it can clear without an operator.
+//! The logic is pure.
 
 use crate::error::{
     KinesisError,
     service::{FailureKind, StoreError, StoreErrorKind},
 };
 
-/// Work of a subscription that continues while it runs, and that can fail as a whole.
+/// A kind of work that a subscription does for as long as it runs, and that can fail as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SubscriptionWork {
     ReadLeases,
@@ -17,22 +18,23 @@ pub(crate) enum SubscriptionWork {
     ReadRows,
 }
 
-/// Whether waiting can end a failure.
+/// Whether a failure can clear without an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
     /// The failure is transient.
     Automatic,
-    /// The failure may be transient or need an operator: there are no credentials, or they are not accepted.
+    /// The failure may be transient, or may need an operator. For example, credentials are missing or are not accepted.
     Uncertain,
-    /// An operator has to change something: a permission, a table, a key.
+    /// An operator has to change something, such as a permission, a table or a key.
     NeedsOperator,
 }
 
 impl KinesisError {
-    /// The work that this error interrupts, and what can end it. None for errors that are no failed call.
+    /// Returns the work that this error interrupts, and whether recovery needs an operator. Returns `None` if the error
+    /// is not a failed call for any [`SubscriptionWork`], or concerns only one malformed lease row.
     pub(crate) fn interrupted_work(&self) -> Option<(SubscriptionWork, Recovery)> {
         match self {
-            // It holds back one shard, and the others continue.
+            // A malformed row blocks only its own shard, and the other shards continue.
             Self::Store { source, .. } if source.kind() == StoreErrorKind::UnreadableRow => None,
             Self::Store { shard: None, source, .. } => Some((SubscriptionWork::ReadLeases, source.recovery())),
             Self::Store { shard: Some(_), source, .. } => Some((SubscriptionWork::WriteLeases, source.recovery())),
@@ -49,12 +51,12 @@ impl KinesisError {
 }
 
 impl StoreError {
-    /// Whether a person may have to end it.
+    /// Returns whether an operator may have to fix this failure.
     pub(crate) fn may_need_operator(&self) -> bool {
         self.recovery() != Recovery::Automatic
     }
 
-    /// What can end it.
+    /// Classifies this failure by whether it can clear without an operator.
     pub(crate) fn recovery(&self) -> Recovery {
         match self.kind() {
             StoreErrorKind::Unusable => Recovery::NeedsOperator,
@@ -66,8 +68,9 @@ impl StoreError {
 }
 
 impl FailureKind {
-    /// What can end a failure of this kind. A stream or a shard that does not exist is no lasting failure of reading: a
-    /// listing tells what became of it.
+    /// Classifies this kind of failure by whether it can clear without an operator.
+    ///
+    /// `NotFound` counts as transient: if a read finds no stream or shard, a shard listing shows what happened to it.
     pub(crate) fn recovery(self) -> Recovery {
         match self {
             Self::Denied | Self::KeyUnusable | Self::ConsumerNotFound => Recovery::NeedsOperator,

@@ -1,12 +1,15 @@
-//! What both exporters of metrics take from snapshots: the growth of the shards' counters, and the held shards.
+//! Helpers for both metrics exporters, which compute the increase in the shard counters and find the held shards in a
+//! snapshot.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use super::stats::{ShardStats, SubscriptionStats};
 use crate::types::id::ShardId;
 
-/// The growth of `N` counters over all shards. A shard that leaves the stream is forgotten with its counters, so an
-/// exporter adds a snapshot each second.
+/// Accumulates the increase in `N` per-shard counters, summed over all shards.
+///
+/// A shard that leaves the stream disappears from the snapshots together with its counters, so an exporter adds a
+/// snapshot every second.
 #[derive(Default)]
 pub(crate) struct ShardCounterDeltas<const N: usize> {
     previous: BTreeMap<ShardId, [u64; N]>,
@@ -14,26 +17,27 @@ pub(crate) struct ShardCounterDeltas<const N: usize> {
 }
 
 impl<const N: usize> ShardCounterDeltas<N> {
-    /// Adds what the shards have counted since the previous snapshot.
+    /// Adds the increase in each shard's counters since the previous snapshot. `read` extracts the `N` counters from a
+    /// shard's statistics.
     pub(crate) fn add(&mut self, stats: &SubscriptionStats, read: impl Fn(&ShardStats) -> [u64; N]) {
         let current = stats.shards.iter().map(|shard| (shard.shard.clone(), read(shard))).collect();
         let previous = mem::replace(&mut self.previous, current);
         for (shard, now) in &self.previous {
             let before = previous.get(shard).unwrap_or(&[0; N]);
             for (sum, (now, before)) in self.sums.get_or_insert([0; N]).iter_mut().zip(now.iter().zip(before)) {
-                // A shard that was forgotten and came back counts from 0.
+                // A counter only decreases if its shard was removed and added again, which restarts the count at 0.
                 *sum += now.checked_sub(*before).unwrap_or(*now);
             }
         }
     }
 
-    /// Returns the sums, and begins new ones.
+    /// Returns the accumulated sums, and resets them to zero.
     pub(crate) fn take(&mut self) -> [u64; N] {
         self.sums.take().unwrap_or([0; N])
     }
 }
 
-/// Whether this instance holds the shard.
+/// Returns whether the instance `owner` holds the shard's lease.
 pub(crate) fn is_held(shard: &ShardStats, owner: &Arc<str>) -> bool {
     shard.epoch.is_some() && shard.owner.as_ref() == Some(owner)
 }

@@ -1,10 +1,12 @@
-//! Which work of a subscription fails and since when, and which records were lost: pure, with the time passed in.
+//! Tracks which work of a subscription is failing and since when, and the last loss of records. The logic is pure:
+//! callers pass the time in.
 //!
-//! **A failure that only a person can end is said again and again, but rarely.** Each failed call is an error of class
-//! `Transient`, which a tolerant pipeline does not see. Once such failures have lasted for the patience of the
-//! subscription, one error of class `Lasting` per patience takes the place of a transient one.
+//! **A failure that needs an operator is escalated periodically.** Each failed call is an error of class `Transient`,
+//! which a tolerant pipeline does not see. Once such failures have persisted for the subscription's `patience`, one
+//! transient error per `patience` interval is replaced by an error of class `Lasting`.
 //!
-//! **Only a success ends a failure.** A throttle or a timeout in between tells nothing about a missing permission.
+//! **Only a success clears a failure.** A throttle or a timeout in between does not show that a missing permission has
+//! been granted.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,21 +20,23 @@ use crate::{
     status::stats::{ErrorCounts, OngoingFailure},
 };
 
-/// See the module.
+/// Tracks a subscription's ongoing failures and error counts, and escalates persistent failures to `Lasting` errors.
 #[derive(Debug)]
 pub(crate) struct FailureTracker {
+    /// The subscription's `patience`: the time until the first `Lasting` error, and between later `Lasting` errors.
     escalation_interval: Duration,
     ongoing: BTreeMap<SubscriptionWork, FailingWork>,
     error_counts: ErrorCounts,
     last_loss: Option<(KinesisError, Instant)>,
 }
 
+/// The failure state of one kind of work that has not succeeded since `since`.
 #[derive(Debug)]
 struct FailingWork {
     since: Instant,
-    /// The first failure of these that only a person can end.
+    /// The time of the first failure in this streak that may need an operator.
     needs_operator_since: Option<Instant>,
-    /// When the stream was told last that it lasts.
+    /// The time at which the failure was last escalated to a `Lasting` error.
     escalated_at: Option<Instant>,
     last_error: KinesisError,
 }
@@ -42,13 +46,15 @@ impl FailureTracker {
         Self { escalation_interval, ongoing: BTreeMap::new(), error_counts: ErrorCounts::default(), last_loss: None }
     }
 
-    /// Notes an error. Returns the error to yield: a lasting one if it is time to say that.
+    /// Records an error, and returns the error that the subscription should yield: either `error` itself, or a
+    /// `Lasting` error that wraps it if an escalation is due.
     pub(crate) fn on_failure(&mut self, error: KinesisError, now: Instant) -> KinesisError {
         if error.class() == ErrorClass::Loss {
             self.last_loss = Some((error.clone(), now));
         }
         let error = match error.interrupted_work() {
-            // Single reads fail while others succeed, so only a cause that concerns all of them counts.
+            // Individual reads can fail while other reads succeed, so a transient read error does not mark reading as
+            // failing. Only a cause that affects all reads does.
             None | Some((SubscriptionWork::ReadShards, Recovery::Automatic)) => error,
             Some((work, recovery)) => self.on_work_failure(work, recovery, error, now),
         };
@@ -68,6 +74,10 @@ impl FailureTracker {
         *count += 1;
     }
 
+    /// Records `error` as the latest failure of `work`, and returns the error to yield.
+    ///
+    /// If the failure may need an operator, the error is wrapped in a `Lasting` error once `escalation_interval` has
+    /// passed since the first such failure or the last escalation.
     fn on_work_failure(
         &mut self,
         work: SubscriptionWork,
@@ -91,7 +101,8 @@ impl FailureTracker {
         error.into_lasting(now - since)
     }
 
-    /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
+    /// Sets the error for a shard that cannot be read because of its lease row, as a failure that needs an operator.
+    /// `None` means that there is no such shard, and clears the failure.
     pub(crate) fn set_row_error(&mut self, error: Option<KinesisError>, now: Instant) {
         let Some(last_error) = error else { return self.on_success(SubscriptionWork::ReadRows) };
         let since = self.ongoing.get(&SubscriptionWork::ReadRows).map_or(now, |ongoing| ongoing.since);
@@ -99,17 +110,17 @@ impl FailureTracker {
         self.ongoing.insert(SubscriptionWork::ReadRows, ongoing);
     }
 
-    /// Notes that a call of this work succeeded.
+    /// Clears the ongoing failure of `work` after a successful call.
     pub(crate) fn on_success(&mut self, work: SubscriptionWork) {
         self.ongoing.remove(&work);
     }
 
-    /// The last error of this work, unless a call has succeeded since.
+    /// Returns the last error of `work`, or `None` if a call has succeeded since.
     pub(crate) fn last_error(&self, work: SubscriptionWork) -> Option<&KinesisError> {
         self.ongoing.get(&work).map(|ongoing| &ongoing.last_error)
     }
 
-    /// What fails now.
+    /// Returns one entry for each kind of work that is currently failing.
     pub(crate) fn ongoing(&self, now: Instant) -> Vec<OngoingFailure> {
         let ongoing = self.ongoing.values();
         let failing = |ongoing: &FailingWork| OngoingFailure {
@@ -120,18 +131,20 @@ impl FailureTracker {
         ongoing.map(failing).collect()
     }
 
-    /// How many errors of each class there were.
+    /// Returns the number of errors so far, by class.
     pub(crate) fn error_counts(&self) -> ErrorCounts {
         self.error_counts
     }
 
-    /// The last loss, with its age.
+    /// Returns the last error of class `Loss`, and the time since it occurred.
     pub(crate) fn last_loss(&self, now: Instant) -> Option<(KinesisError, Duration)> {
         self.last_loss.as_ref().map(|(error, at)| (error.clone(), now - *at))
     }
 }
 
 impl KinesisError {
+    /// Wraps a `Store`, `List`, `Read` or `DeadLetter` error in a `Lasting` error, for a failure that has persisted for
+    /// `duration`. Returns any other error unchanged.
     fn into_lasting(self, duration: Duration) -> Self {
         let (Self::Store { stream, .. }
         | Self::List { stream, .. }

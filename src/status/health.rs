@@ -1,4 +1,4 @@
-//! One word on a subscription, for health checks: pure, from a snapshot.
+//! Derives a subscription's health status from a snapshot, for health checks. The logic is pure.
 
 use std::{fmt, time::Duration};
 
@@ -12,7 +12,8 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// From when on a subscription is no longer healthy. [`SubscriptionStats::health_within`] takes it.
+/// The thresholds beyond which a subscription is considered unhealthy. Pass them to
+/// [`SubscriptionStats::health_within`].
 ///
 /// ```
 /// use std::time::Duration;
@@ -46,150 +47,161 @@ impl Default for HealthLimits {
 }
 
 impl HealthLimits {
-    /// How far a shard may be behind its tip: 5 minutes by default. Raise it for a consumer that starts far back.
+    /// Sets how far a shard may be behind its tip. The default is 5 minutes. Raise it for a consumer that starts far
+    /// back in the stream.
     pub const fn behind(mut self, limit: Duration) -> Self {
         self.behind = limit;
         self
     }
 
-    /// How large the [lag of the work](crate::ShardStats::work_lag) of a shard may be: by default the larger one of
+    /// Sets the limit on a shard's [work lag](crate::ShardStats::work_lag). The default is the larger of
     /// [`behind`](Self::behind) and [`unsettled`](Self::unsettled).
     ///
-    /// A smaller lag counts as [`Behind`](Health::Behind) too, once it has kept growing for three minutes while the
-    /// sink was [overloaded](crate::HandlerError::overloaded). That does not apply if this limit or `behind` is above
-    /// 5 minutes.
+    /// A smaller lag also counts as [`Behind`](Health::Behind) once it has kept growing for three minutes while the
+    /// sink was [overloaded](crate::HandlerError::overloaded). This rule does not apply if this limit or `behind` is
+    /// above 5 minutes.
     pub const fn work_lag(mut self, limit: Duration) -> Self {
         self.work_lag = Some(limit);
         self
     }
 
-    /// How long your sink may be unavailable, or fail every record: 5 s by default.
+    /// Sets how long your sink may be unavailable, or fail for every record. The default is 5 s.
     pub const fn sink(mut self, limit: Duration) -> Self {
         self.sink = limit;
         self
     }
 
-    /// How long the reads of a shard may stay without an answer: 30 s by default, the longest time of one call.
+    /// Sets how long a shard's reads may go without a response. The default is 30 s, which is the maximum duration of
+    /// one call.
     pub const fn unanswered(mut self, limit: Duration) -> Self {
         self.unanswered = limit;
         self
     }
 
-    /// How long work on the lease table, listings or dead letters may fail: 1 minute by default.
+    /// Sets how long lease table calls, shard listings or dead-letter writes may keep failing. The default is 1 minute.
     pub const fn failing(mut self, limit: Duration) -> Self {
         self.failing = limit;
         self
     }
 
-    /// How old the oldest unsettled delivery of a shard may be: 5 minutes by default. Choose it above the longest time
-    /// of your handler and its retries. The `max_wait` of a batch or a fold may exceed it. The time starts again
-    /// whenever an older record is settled, so a backlog that advances is no stall.
+    /// Sets how old a shard's oldest unsettled delivery may be. The default is 5 minutes.
     ///
-    /// A twelfth of it, 25 s by default, applies to a record that keeps failing, that waits for its dead letter, that
-    /// holds up an exactly-once sink, or for which a [resequencer](crate::DeliveryStreamExt::resequence) waits at a
-    /// bound. A record may keep failing for at least as long as the [`sink`](Self::sink) may. A record that is
-    /// refused as [overloaded](crate::HandlerError::overloaded) gets 95 s on top of that twelfth.
+    /// Choose a limit above the longest time that your handler takes, including its retries. The `max_wait` of a batch
+    /// or a fold may exceed the limit. The timer restarts whenever an older record is settled, so a backlog that makes
+    /// progress is not a stall.
+    ///
+    /// A twelfth of this limit, 25 s by default, applies to a record that:
+    ///
+    /// - keeps failing,
+    /// - waits for its dead letter to be written,
+    /// - holds up an exactly-once sink, or
+    /// - keeps a [resequencer](crate::DeliveryStreamExt::resequence) waiting while the shard is at a bound.
+    ///
+    /// A record may keep failing for at least as long as the [`sink`](Self::sink) limit. A record that is refused as
+    /// [overloaded](crate::HandlerError::overloaded) gets 95 s in addition to the twelfth.
     pub const fn unsettled(mut self, limit: Duration) -> Self {
         self.unsettled = limit;
         self
     }
 
-    /// Whether the user accepts a larger lag than the defaults do.
+    /// Returns whether these limits allow a larger lag than the default limits do.
     fn allows_extra_lag(&self) -> bool {
         self.behind.max(self.work_lag.unwrap_or(self.unsettled)) > Self::default().behind
     }
 }
 
-/// How a subscription is. [`SubscriptionStats::health`] tells. `Display` is one line that says what is wrong.
+/// The health status of a subscription, as returned by [`SubscriptionStats::health`]. `Display` prints one line that
+/// describes the problem.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Health {
-    /// All is well.
+    /// The subscription is healthy.
     Ok,
-    /// The subscription reads, but the reading or the work of a shard is far behind its tip. Or the work has kept
-    /// [falling behind](HealthLimits::work_lag) an overloaded sink for minutes.
+    /// The subscription is reading, but a shard's reading or processing is far behind its tip. Also reported if
+    /// processing has kept [falling behind](HealthLimits::work_lag) for minutes while the sink is overloaded.
     #[non_exhaustive]
     Behind {
         /// The shard that is furthest behind.
         shard: ShardId,
-        /// How far.
+        /// The shard's lag.
         behind: Duration,
     },
-    /// Something does not go on.
+    /// Part of the subscription is not making progress.
     Stalled(Stall),
-    /// Something fails that only a person can end: a permission, a table, a stream or a key is missing, or a lease row
-    /// is malformed or is held for another stream of the same name.
+    /// A failure needs an operator: a permission, a table, a stream or a key is missing, or a lease row is malformed or
+    /// is held for another stream of the same name.
     #[non_exhaustive]
     Denied {
         /// The last failure.
         error: KinesisError,
-        /// The time since the first one.
+        /// The time since the first failure.
         lasted: Duration,
     },
-    /// The subscription closes or has ended.
+    /// The subscription is closing or has ended.
     Ended,
-    /// A [`Pauser`](crate::Pauser) has paused shards, and all else is well.
+    /// A [`Pauser`](crate::Pauser) has paused shards, and the subscription is otherwise healthy.
     #[non_exhaustive]
     Paused {
-        /// How many.
+        /// The number of paused shards.
         shards: usize,
     },
 }
 
-/// What does not go on.
+/// The reason why a subscription is [stalled](Health::Stalled).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Stall {
-    /// Work of the whole subscription fails: the lease table, listings, dead letters.
+    /// Work for the whole subscription keeps failing: lease table calls, shard listings or dead-letter writes.
     #[non_exhaustive]
     Failing {
         /// The last failure.
         error: KinesisError,
-        /// The time since the first one.
+        /// The time since the first failure.
         lasted: Duration,
     },
-    /// The reads of a shard have no answer: they are throttled, hang or fail, or the sink of
-    /// [`resume_from`](crate::KinesisStream::resume_from) does not say where to resume.
+    /// A shard's reads get no response: they are throttled, hang or fail, or the sink passed to
+    /// [`resume_from`](crate::KinesisStream::resume_from) does not return a resume position.
     #[non_exhaustive]
     Unanswered {
-        /// The shard for which this lasts longest.
+        /// The shard that has gone without a response for the longest time.
         shard: ShardId,
-        /// The time since the first call without an answer.
+        /// The time since the first call that got no response.
         lasted: Duration,
-        /// The last error that was reported for the shard. A throttle is none.
+        /// The last error that was reported for the shard. Throttling does not count as an error.
         error: Option<KinesisError>,
     },
-    /// A delivery has been unsettled for long: it keeps failing, a handler is stuck, or a step keeps it.
+    /// A delivery has been unsettled for too long: it keeps failing, a handler is stuck, or a step is holding it.
     #[non_exhaustive]
     Unsettled {
         /// The shard of the delivery.
         shard: ShardId,
         /// The sequence number of the delivery's record.
         sequence_number: SequenceNumber,
-        /// The time since the record was delivered first.
+        /// The time since the record was first delivered.
         age: Duration,
-        /// Why the delivery waits, as far as the library can tell, with its last failure. The wording may change.
+        /// The reason why the delivery is waiting, as far as the library can determine, with its last failure. The
+        /// wording may change.
         cause: Option<String>,
     },
-    /// Shards that no instance reads, because of [`max_leases`](crate::KinesisStream::max_leases).
+    /// Some shards are not read by any instance, because of [`max_leases`](crate::KinesisStream::max_leases).
     #[non_exhaustive]
     Unowned {
-        /// How many.
+        /// The number of unowned shards.
         shards: usize,
     },
-    /// Your sink is unavailable, every record fails, the `AckSet`s of a shard keep being nacked, or nearly all its
-    /// records are given up.
+    /// Your sink is unavailable, every record fails, a shard's `AckSet`s keep being nacked, or nearly all of a shard's
+    /// records are set aside.
     Sink(SinkFailure),
 }
 
 impl Health {
-    /// Whether all is well.
+    /// Returns `true` if the status is [`Ok`](Self::Ok).
     #[must_use]
     pub fn is_ok(&self) -> bool {
         matches!(self, Self::Ok)
     }
 
-    /// One word: `ok`, `behind`, `stalled`, `denied`, `ended` or `paused`.
+    /// Returns the status as one word: `ok`, `behind`, `stalled`, `denied`, `ended` or `paused`.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
         match self {
@@ -204,8 +216,10 @@ impl Health {
 }
 
 impl SubscriptionStats {
-    /// How the subscription is, by the default [`HealthLimits`]. If several things are wrong, it names the one that
-    /// most needs a person, in this order: ended, denied, stalled, behind, paused. A paused shard is never behind.
+    /// Returns the subscription's health, evaluated against the default [`HealthLimits`].
+    ///
+    /// If there are several problems, returns the problem that most needs an operator, in this order: ended, denied,
+    /// stalled, behind, paused. A paused shard is never reported as behind.
     ///
     /// Use the health for alerts and status pages. As a readiness probe, it would take a service out of its load
     /// balancer whenever the consumer lags. As a liveness probe, it would cause restarts, which fix neither a missing
@@ -223,7 +237,7 @@ impl SubscriptionStats {
         self.health_within(&HealthLimits::default())
     }
 
-    /// Like [`health`](Self::health), by these limits.
+    /// Like [`health`](Self::health), but evaluates the subscription against `limits`.
     #[must_use]
     pub fn health_within(&self, limits: &HealthLimits) -> Health {
         if self.state != SubscriptionState::Running {
@@ -255,6 +269,8 @@ impl SubscriptionStats {
         self.shards.iter().filter(|shard| !shard.paused)
     }
 
+    /// Returns the stall to report under `limits`, if any. Checks in order of priority for failing work, a failing
+    /// sink, reads without a response, unsettled records and unowned shards.
     fn find_stall(&self, limits: &HealthLimits) -> Option<Stall> {
         let failing = self.failing.iter().max_by_key(|failure| failure.lasted);
         if let Some(failure) = failing.filter(|failure| failure.lasted > limits.failing) {
@@ -277,7 +293,12 @@ impl SubscriptionStats {
         (self.unowned > 0).then_some(Stall::Unowned { shards: self.unowned })
     }
 
-    /// The record that stalls a shard, with its age.
+    /// Returns the age of the unsettled record that stalls `shard`, and the [`Stall::Unsettled`] for it. Returns `None`
+    /// if no record exceeds `limits`.
+    ///
+    /// The record that the watchdog assessed is checked first, against the short limit
+    /// (`limits.unsettled / STALL_DIVISOR`). Otherwise the oldest record is checked against the full limit, not
+    /// counting its time in a queue that made progress.
     fn unsettled_stall(&self, shard: &ShardStats, limits: &HealthLimits) -> Option<(Duration, Stall)> {
         let stalled = shard.judgement.as_ref().filter(|assessment| {
             let tolerated = if assessment.keeps_failing() { limits.sink } else { Duration::ZERO };
@@ -298,7 +319,8 @@ impl SubscriptionStats {
         Some((age, Stall::Unsettled { shard: shard.shard.clone(), sequence_number, age, cause }))
     }
 
-    /// A batch or a fold within its `max_wait` is no stall, however long that is.
+    /// Returns the age at which an unsettled record counts as a stall. This is `limits.unsettled`, raised if necessary
+    /// so that waiting for the `max_wait` of a batch or a fold is never a stall.
     fn unsettled_limit(&self, limits: &HealthLimits) -> Duration {
         limits.unsettled.max(self.intended_wait + limits.unsettled / STALL_DIVISOR)
     }

@@ -1,6 +1,6 @@
-//! The times of calls, for the feature `metrics`. Without the feature a [`CallMeter`] measures nothing.
+//! Records call latencies for the `metrics` feature. Without the feature, a [`CallMeter`] does nothing.
 //!
-//! Everything else that the feature exports comes from the statistics: see `telemetry.rs`.
+//! The subscription's other metrics are derived from its statistics: see `telemetry.rs`.
 
 #[cfg(feature = "metrics")]
 use std::{collections::HashMap, sync::Mutex};
@@ -9,18 +9,18 @@ use std::{sync::Arc, time::Duration};
 #[cfg(feature = "metrics")]
 use {super::recorders::Series, crate::util::mutex::lock, foldhash::fast::RandomState};
 
-/// Histogram of the time of calls on the lease store.
+/// The name of the histogram of lease store call latencies.
 #[cfg(feature = "metrics")]
 pub(crate) const STORE_CALL_SECONDS: &str = "kinesis_consumer_store_call_seconds";
-/// Histogram of the time of reads.
+/// The name of the histogram of read latencies.
 #[cfg(feature = "metrics")]
 pub(crate) const READ_SECONDS: &str = "kinesis_consumer_read_seconds";
 
-/// The name of a call on the lease store, or none for a read, and whether it succeeded.
+/// Identifies a histogram series: the name of the lease store call (`None` for a read), and whether the call succeeded.
 #[cfg(feature = "metrics")]
 type CallSeriesKey = (Option<&'static str>, bool);
 
-/// Records the times of calls under the names of a stream and a consumer.
+/// Records call latencies, labeled with a stream and a consumer.
 #[derive(Debug)]
 pub(crate) struct CallMeter {
     #[cfg(feature = "metrics")]
@@ -35,17 +35,20 @@ impl CallMeter {
         Self { labels: [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))], series: Mutex::default() }
     }
 
-    /// Records a call on the lease store.
+    /// Records the latency of a lease store call.
     pub(crate) fn record_store_call(&self, call: &'static str, elapsed: Duration, succeeded: bool) {
         self.record(Some(call), elapsed, succeeded);
     }
 
-    /// Records a GetRecords call.
+    /// Records the latency of a `GetRecords` call.
     pub(crate) fn record_read(&self, elapsed: Duration, succeeded: bool) {
         self.record(None, elapsed, succeeded);
     }
 
-    /// The meter keeps no handles of histograms, since the recorder may be installed later, or drop idle ones.
+    /// Records `elapsed` in the histogram for the lease store call `call`, or for reads if `call` is `None`.
+    ///
+    /// Only the series keys are cached, not the histogram handles, because the recorder may be installed later or may
+    /// drop idle histograms.
     fn record(&self, call: Option<&'static str>, elapsed: Duration, succeeded: bool) {
         let series = Arc::clone(lock(&self.series).entry((call, succeeded)).or_insert_with(|| {
             let outcome = ("outcome", if succeeded { "ok" } else { "error" });

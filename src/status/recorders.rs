@@ -1,7 +1,7 @@
-//! Passes each metric to the recorders of `metrics` 0.24 and 0.25.
+//! Forwards each metric to the recorders of both `metrics` 0.24 and 0.25.
 //!
-//! **Each version of that crate has its own recorder,** and an exporter installs only one of them. The other version
-//! returns handles that do nothing.
+//! **Each version of that crate has its own recorder,** and an exporter installs a recorder for only one version. The
+//! other version returns no-op handles.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ pub(crate) enum MetricKind {
     Histogram,
 }
 
-/// Gives the recorders the name, kind, unit and description of each metric.
+/// Registers the name, kind, unit and description of each metric with both recorders.
 pub(crate) fn describe(descriptions: &[(&'static str, MetricKind, Unit, &'static str)]) {
     for &(name, kind, unit, text) in descriptions {
         metrics::with_recorder(|recorder| match kind {
@@ -36,12 +36,14 @@ pub(crate) fn describe(descriptions: &[(&'static str, MetricKind, Unit, &'static
     }
 }
 
-/// A metric with its labels. Each use looks up the recorders, and builds no key.
+/// A metric name with its labels, as a prebuilt key for each `metrics` version. Each use looks up the current
+/// recorders, but does not have to build the keys again.
 #[derive(Debug)]
 pub(crate) struct Series(metrics::Key, metrics_0_25::Key);
 
 impl Series {
-    /// The labels are the `names`, such as the stream's, and then the `fixed` ones.
+    /// Creates the series for `metric`. Its labels are `shared_labels`, such as the stream name, followed by
+    /// `static_labels`.
     pub(crate) fn new(
         metric: &'static str,
         shared_labels: &[(&'static str, Arc<str>)],
@@ -74,13 +76,14 @@ impl Series {
         )
     }
 
-    /// Adds a time to the histogram.
+    /// Records `elapsed` in this series' histogram.
     pub(crate) fn record(&self, elapsed: Duration) {
         metrics::with_recorder(|recorder| recorder.register_histogram(&self.0, &METADATA_0_24)).record(elapsed);
         metrics_0_25::with_recorder(|recorder| recorder.register_histogram(&self.1, &METADATA_0_25)).record(elapsed);
     }
 }
 
+/// A counter that updates the recorders of both `metrics` versions.
 pub(crate) struct Counter(metrics::Counter, metrics_0_25::Counter);
 
 impl Counter {
@@ -90,6 +93,7 @@ impl Counter {
     }
 }
 
+/// A gauge that updates the recorders of both `metrics` versions.
 pub(crate) struct Gauge(metrics::Gauge, metrics_0_25::Gauge);
 
 impl Gauge {

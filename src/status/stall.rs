@@ -1,5 +1,7 @@
-//! What the wait of one unsettled record means (L10): pure. [`judge`] decides what is logged, what health says, and
-//! when an error ends the wait. `state/watchdog.rs` collects the facts.
+//! Decides whether an unsettled record has stalled its shard (L10). The logic is pure.
+//!
+//! [`assess`] determines what is logged, what the health status reports, and when the subscription ends with an error.
+//! `state/watchdog.rs` collects the inputs.
 
 use std::{fmt, time::Duration};
 
@@ -14,48 +16,50 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// The causes and remedies of an [`OutageKind::Inferred`].
+/// Advice on the possible causes of an [`OutageKind::Inferred`] outage, and how to fix each.
 pub(crate) const INFERRED_OUTAGE_ADVICE: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
-/// Keeps an operator from skipping a record that only shares its batch with a bad record.
+/// Advice for a record that fails with its whole batch. It keeps an operator from skipping a good record that only
+/// shares a batch with a bad record.
 const BATCH_FAILURE_ADVICE: &str = "The record fails with its whole batch, so the sink or any record of that batch may be \
                               the cause. `process` and `process_chunks` halve a batch until a bad record fails alone";
 
-/// Why the circuit breaker is open.
+/// The reason why the circuit breaker is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OutageKind {
-    /// A handler has said that the sink is unavailable (B2).
+    /// A handler has reported that the sink is unavailable (B2).
     Declared,
-    /// Many records have failed in a row (B3), as they also do if they are all bad.
+    /// Many records have failed in a row (B3). This suggests an outage, but also happens if all of the records are bad.
     Inferred,
 }
 
-/// Who has an unsettled record, as far as the library can tell. `Display` says so, with the remedy.
+/// The component that holds an unsettled record, as far as the library can determine. `Display` describes the holder
+/// and suggests a fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeldBy {
-    /// A step or a handler, of a pipeline that shows no stages.
+    /// A step or a handler, in a pipeline whose resequencing stages do not locate the record more precisely.
     UserCode,
-    /// As `UserCode`, while calls without a timeout run for the shard, none ends, and some shard cannot deliver. Or a
-    /// call for a chunk does not end.
+    /// Like `UserCode`, but the calls appear to hang. Either calls without a timeout are running for the shard, none of
+    /// them finishes, and some shard cannot deliver, or a call for a chunk does not finish.
     HungCall,
-    /// A step above a resequencer, a fold or an exactly-once sink.
+    /// A step upstream of a resequencer, a fold or an exactly-once sink.
     Step,
     /// An exactly-once sink.
     Sink,
-    /// The library, until the next attempt.
+    /// The library, until the record's next attempt.
     Retry,
     /// A step, while an overloaded sink refuses the record.
     Overload,
-    /// The library, until the dead letter is written.
+    /// The library, until the record's dead letter is written.
     DeadLetter,
-    /// Nobody: a reliable subscription has yielded the record in an error, which does not settle it (L12).
+    /// No holder: a reliable subscription has yielded the record in an error, which does not settle it (L12).
     Error,
     /// A fold whose position the sink stores.
     Fold,
-    /// Any other set.
+    /// An `AckSet`, other than a fold whose position the sink stores.
     AckSet,
-    /// Nobody: its lease has ended, and the shard is read again.
+    /// No holder: the lease under which the record was delivered has ended, and the shard is being read again.
     NextLease,
 }
 
@@ -90,58 +94,63 @@ impl fmt::Display for HeldBy {
     }
 }
 
-/// What the watchdog knows of an unsettled record.
+/// The watchdog's observations of an unsettled record.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchedRecord {
     pub(crate) sequence_number: SequenceNumber,
     pub(crate) holder: HeldBy,
-    /// The time since its first delivery under this lease.
+    /// The time since the record was first delivered under this lease.
     pub(crate) age: Duration,
-    /// How long it has been first in its shard, without a pause and while no older record has advanced.
+    /// How long the record has been first in its shard without progress. The timer restarts after a pause, and whenever
+    /// an older record advances. Records that are refused as overloaded, or that failed under an earlier lease, use
+    /// separate timers.
     pub(crate) idle_for: Duration,
-    /// How long an adapter has waited for it while the shard could deliver nothing more.
+    /// How long an adapter has waited for the record while the shard could deliver nothing more.
     pub(crate) awaited_for: Duration,
-    /// None if it has never failed.
+    /// The record's last failure. `None` if the record has never failed.
     pub(crate) failure: Option<LastFailure>,
 }
 
-/// The failures of a record.
+/// A record's last failure, and whether the record keeps failing.
 #[derive(Clone, Debug)]
 pub(crate) struct LastFailure {
     pub(crate) reason: NackReason,
-    /// How long the record has kept failing. None if it has failed only once.
+    /// How long the record has kept failing. `None` if it has failed only once.
     pub(crate) repeated_for: Option<Duration>,
-    /// The record has failed together with its whole batch.
+    /// Whether the record failed together with its whole batch.
     pub(crate) is_in_batch: bool,
 }
 
 impl LastFailure {
-    /// A failure of one record that has not repeated.
+    /// Creates a failure that has not repeated, and that did not affect a whole batch.
     pub(crate) fn single(reason: NackReason) -> Self {
         Self { reason, repeated_for: None, is_in_batch: false }
     }
 }
 
-/// What applies to all records of a shard.
+/// The inputs to [`assess`] that are the same for all records of a shard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StallContext {
-    /// The sink stores positions, so nothing behind an unsettled record is written.
+    /// Whether the sink stores positions, so that no record after an unsettled record can be written.
     pub(crate) is_exactly_once: bool,
-    /// The shard has delivered nothing for [`SILENCE_LIMIT`], because it is at a bound or at its end.
+    /// Whether the shard has delivered nothing for [`SILENCE_LIMIT`], because it is at a bound or at its end.
     pub(crate) is_delivery_stopped: bool,
-    /// Set while the circuit breaker is open, so that a failure says nothing about its record.
+    /// Set while the circuit breaker is open. During an outage, a failure does not indicate a bad record.
     pub(crate) outage: Option<OutageKind>,
-    /// Who has a record that is with the program: [`HeldBy::UserCode`], or [`HeldBy::HungCall`] if the calls seem to hang.
+    /// The holder to report for a record that is in the user's code: [`HeldBy::UserCode`], or [`HeldBy::HungCall`] if
+    /// the calls appear to hang.
     pub(crate) user_code_holder: HeldBy,
-    /// Who has a record that gets no more attempts: [`HeldBy::DeadLetter`] or [`HeldBy::Error`].
+    /// The holder to report for a record that gets no more attempts: [`HeldBy::DeadLetter`] or [`HeldBy::Error`].
     pub(crate) exhausted_holder: HeldBy,
-    /// How long batches and chunks, and folds, hold a record on purpose.
+    /// How long batches and chunks intentionally hold a record.
     pub(crate) batch_wait: Duration,
+    /// How long folds intentionally hold a record.
     pub(crate) fold_wait: Duration,
+    /// How long an adapter may wait for a record before the subscription ends: the `patience` setting.
     pub(crate) await_timeout: Duration,
 }
 
-/// What the watchdog does about a record, from the mildest to the gravest.
+/// The action that the watchdog takes for a record, in order of increasing severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StallAction {
     None,
@@ -150,20 +159,22 @@ pub(crate) enum StallAction {
     EndSubscription,
 }
 
-/// The judgement of one record. `Display` says why the record waits, and what to do.
+/// The result of [`assess`] for one record. `Display` explains why the record is waiting, and how to fix that.
 #[derive(Clone, Debug)]
 pub(crate) struct StallAssessment {
     pub(crate) record: WatchedRecord,
-    /// The time that health compares with its limit for a stall.
+    /// The duration that the health check compares with its stall limit.
     pub(crate) stalled_for: Duration,
     pub(crate) action: StallAction,
     pub(crate) outage: Option<OutageKind>,
 }
 
-/// Judges a record.
+/// Computes how long `record` has stalled its shard, and whether the watchdog should log a warning or end the
+/// subscription. Time that batches and folds hold the record intentionally does not count as a stall.
 pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAssessment {
     if record.holder == HeldBy::Overload {
-        // Health compares the time with its limit for any stall.
+        // The health check uses the same limit for every kind of stall. Shift the time, so that `stalled_for` reaches
+        // `STALL_LIMIT` when the record has been refused for `OVERLOAD_STALL_LIMIT`.
         let stalled_for = (record.idle_for + STALL_LIMIT).saturating_sub(OVERLOAD_STALL_LIMIT);
         let action = if stalled_for >= STALL_LIMIT { StallAction::WarnStalled } else { StallAction::None };
         return StallAssessment { record, stalled_for, action, outage: None };
@@ -173,14 +184,15 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
     let overdue = record.idle_for.saturating_sub(intended_wait);
     let blocked_for = match record.holder {
         HeldBy::DeadLetter | HeldBy::Error => record.idle_for,
-        // Only the user knows how long such a set stays open.
+        // The user decides how long an `AckSet` stays open, so there is no expected wait to compare with.
         HeldBy::AckSet => Duration::ZERO,
         _ if context.is_exactly_once => overdue,
         _ => Duration::ZERO,
     };
     let failing_for = record.failure.as_ref().and_then(|failure| failure.repeated_for).unwrap_or_default();
     let stalled_for = blocked_for.max(failing_for).max(record.awaited_for.saturating_sub(intended_wait));
-    // A set gets no more records until `in_order` has moved, so it is not awaited for as long.
+    // Use a shorter timeout for an `AckSet`: the set receives no more records until `in_order` advances, so waiting
+    // longer does not help.
     let await_timeout = if record.holder == HeldBy::AckSet {
         ACK_SET_WAIT_LIMIT
     } else {
@@ -200,28 +212,30 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
 }
 
 impl StallAssessment {
-    /// Orders the judgements of a shard. Among equal alarms, a failure explains more than a wait does.
+    /// Returns a key that orders a shard's assessments by severity. Among stalled records with the same action, a
+    /// record that keeps failing ranks higher, because a failure explains the stall better than a wait.
     pub(crate) fn severity_key(&self) -> impl Ord + use<> {
         let is_stalled = self.stalled_for >= STALL_LIMIT;
         (self.action, is_stalled, is_stalled && self.keeps_failing(), self.stalled_for)
     }
 
-    /// Whether the attempts of the record fail again and again.
+    /// Returns whether the record has failed repeatedly.
     pub(crate) fn keeps_failing(&self) -> bool {
         self.record.failure.as_ref().is_some_and(|failure| failure.repeated_for.is_some())
     }
 
-    /// The last failure, for a log or a status page.
+    /// Returns the redacted reason for the record's last failure, for a log or a status page.
     pub(crate) fn failure_reason(&self) -> Option<String> {
         self.record.failure.as_ref().map(|failure| failure.reason.redacted())
     }
 
-    /// Why the record waits, with its last failure.
+    /// Returns a description of why the record is waiting, followed by its last failure, if any.
     pub(crate) fn cause(&self) -> String {
         format!("{self}{}", self.last_failure_suffix())
     }
 
-    /// The error of [`StallAction::EndSubscription`]. An error that left the stream open could get stuck in the same step.
+    /// Returns the error with which [`StallAction::EndSubscription`] ends the subscription. The error has to be fatal,
+    /// because an error that left the stream open could get stuck in the same step as the record.
     pub(crate) fn error(&self, shard: &ShardId) -> KinesisError {
         let problem = match self.record.holder {
             HeldBy::AckSet => format!(
@@ -238,6 +252,8 @@ impl StallAssessment {
         KinesisError::invalid("pipeline", problem + &self.last_failure_suffix())
     }
 
+    /// Returns a sentence with the record's last failure to append to a message, or an empty string if the record has
+    /// not failed.
     fn last_failure_suffix(&self) -> String {
         self.failure_reason().map(|reason| format!(". The last failure: {reason:?}")).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! A snapshot of a subscription for dashboards and health checks.
+//! Snapshots of a subscription's statistics, for dashboards and health checks.
 
 use std::{
     fmt,
@@ -18,10 +18,11 @@ pub(crate) mod samples;
 #[cfg(feature = "serde")]
 mod serialized;
 
-/// A snapshot of one subscription.
+/// A snapshot of one subscription's statistics.
 ///
-/// With the feature `serde` it can be serialized, for example as JSON for a status page. The fields keep their names.
-/// Times are seconds, errors are text with their causes, and a value with its age is an object of `value` and `age`.
+/// With the `serde` feature, the snapshot can be serialized, for example as JSON for a status page. The fields keep
+/// their names. Times are serialized as seconds, errors as text that includes their causes, and a value paired with its
+/// age as an object with the fields `value` and `age`.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -32,88 +33,96 @@ pub struct SubscriptionStats {
     /// The consumer.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub consumer: Arc<str>,
-    /// This instance: the owner in its lease rows.
+    /// The owner id of this instance, as it appears in its lease rows.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub owner: Arc<str>,
-    /// Whether the subscription runs.
+    /// Whether the subscription is running, closing or has ended.
     pub state: SubscriptionState,
-    /// The bytes of the pages that are read and not completely delivered, with 192 bytes for each record besides its
-    /// data and its partition key.
-    /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes) bounds these together with the reads under way.
+    /// The size in bytes of the pages that have been read but not completely delivered. Each record counts 192 bytes in
+    /// addition to its data and partition key. [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes) limits
+    /// the sum of these bytes and the reads in flight.
     pub bytes_held: usize,
-    /// The bytes of the pages that are completely delivered and still in memory, because your program keeps a record of
-    /// them. A payload is a slice of its page: one small record holds up to 10 MiB. Copy what you keep for long, for
-    /// example with `Bytes::copy_from_slice`.
+    /// The size in bytes of the pages that are completely delivered but still in memory, because your program keeps one
+    /// of their records.
+    ///
+    /// A payload is a slice of its page, so one small record can keep up to 10 MiB alive. Copy any data that you keep
+    /// for a long time, for example with `Bytes::copy_from_slice`.
     pub bytes_kept: usize,
-    /// The bytes of the files that an `Archive` has in memory for all shards: open, or being committed. Zero without
-    /// an archive.
+    /// The size in bytes of the files that an `Archive` has in memory for all shards, whether they are open or being
+    /// committed. Zero without an archive.
     pub archive_bytes: usize,
-    /// The bound of `archive_bytes`, which is `Files::max_total_bytes`. Zero until an archive writes.
+    /// The limit on `archive_bytes`, which is `Files::max_total_bytes`. Zero until an archive starts writing.
     pub max_archive_bytes: usize,
-    /// The total time that the pipeline's task has spent computing or blocked, in all its steps together. If this grows
-    /// by nearly a second each second, one core is the limit. Work that [`parallel`](crate::Handle::parallel) moves to
-    /// other threads does not count. Zero unless the pipeline ends in `handle`, `process`, a database sink or an
-    /// archive.
+    /// The total time that the pipeline's task has spent computing or blocked, summed over all its steps.
+    ///
+    /// If this grows by nearly one second per second, a single core is the bottleneck. Work that
+    /// [`parallel`](crate::Handle::parallel) moves to other threads does not count. Zero unless the pipeline ends in
+    /// `handle`, `process`, a database sink or an archive.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub busy_time: Duration,
-    /// The total time for which some step has run all the calls that its `n` allows: `handle`, `map_retrying`,
-    /// `process`, a database sink, or a `buffer_by` method. If this grows by nearly a second each second, those calls
-    /// are the limit.
+    /// The total time during which some step was running as many concurrent calls as its `n` allows.
+    ///
+    /// This covers `handle`, `map_retrying`, `process`, the database sinks and the `buffer_by` methods. If it grows by
+    /// nearly one second per second, those calls are the bottleneck.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub saturated_time: Duration,
-    /// Shards whose leases other instances held when the subscription started, and which may still become free.
+    /// The number of shards that other instances held when the subscription started, and that may still become free.
     pub awaited: usize,
-    /// Shards that are ready to be read and unowned, because this instance is at its
-    /// [`max_leases`](crate::KinesisStream::max_leases). No instance reads them until one takes them.
+    /// The number of shards that are ready to be read but have no owner, because this instance has reached its
+    /// [`max_leases`](crate::KinesisStream::max_leases). These shards are not read until some instance takes them.
     pub unowned: usize,
-    /// How often leases changed hands.
+    /// Counts of the changes in lease ownership.
     pub leases: LeaseCounts,
-    /// Work that fails, and for how long: reading or writing leases, listing shards, writing dead letters. Reading
-    /// shards and writing to a sink of the library are in it if only a person can end the failure, such as a missing
-    /// permission. Empty while all is well.
+    /// The work that is currently failing, and for how long. Empty if nothing is failing.
+    ///
+    /// This covers reading and writing leases, listing shards, and writing dead letters. Reading shards and writing to
+    /// a built-in sink are included only if the failure needs an operator, as a missing permission does.
     pub failing: Vec<OngoingFailure>,
-    /// The earliest [`ShardStats::delivered_until`] of this instance's shards. None while that of one is not known,
-    /// while a shard has no owner, and between the end of a shard and the start of its children. Records may still be
-    /// in your own combinators: close windows by [`acked_until`](Self::acked_until).
+    /// The earliest [`ShardStats::delivered_until`] among this instance's shards.
+    ///
+    /// `None` while the value is unknown for any of these shards, while a shard has no owner, and between the end of a
+    /// shard and the start of its children. Delivered records may still be in your own combinators, so use
+    /// [`acked_until`](Self::acked_until) to close time windows.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub delivered_until: Option<SystemTime>,
-    /// The watermark for windows: every record of this instance's shards that arrived before this time is settled or
-    /// in an [`AckSet`](crate::AckSet), whatever steps lie in between. None when `delivered_until` is.
+    /// The watermark for time windows: every record in this instance's shards that arrived before this time is settled
+    /// or in an [`AckSet`](crate::AckSet), regardless of the steps in between. `None` whenever `delivered_until` is
+    /// `None`.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub acked_until: Option<SystemTime>,
-    /// Set while your sink is unavailable, while every record fails, while the `AckSet`s of a shard keep being nacked,
-    /// or while nearly all records of a shard are given up. The oldest of these failures.
+    /// Set while your sink is unavailable, every record fails, a shard's `AckSet`s keep being nacked, or nearly all of
+    /// a shard's records are set aside. If several of these apply, this is the oldest failure.
     pub sink_failure: Option<SinkFailure>,
-    /// How long batches and folds hold a record on purpose.
+    /// How long batches and folds intentionally hold a record.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) intended_wait: Duration,
     /// Whether the lag has kept growing for minutes while the sink refused records as overloaded.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) is_falling_behind: bool,
-    /// How many errors of each class there were, also those that [`tolerant`](crate::Subscription::tolerant) hides and
-    /// those that nobody has taken from the stream. Watch [`loss`](ErrorCounts::loss).
+    /// The number of errors of each class so far. Includes the errors that [`tolerant`](crate::Subscription::tolerant)
+    /// hides, and errors that have not been taken from the stream. Monitor [`loss`](ErrorCounts::loss) in particular.
     pub errors: ErrorCounts,
-    /// The last error of class [`Loss`](crate::ErrorClass::Loss), and the time since then.
+    /// The last error of class [`Loss`](crate::ErrorClass::Loss), and the time since it occurred.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged_error"))]
     pub last_loss: Option<(KinesisError, Duration)>,
     /// The shards that this subscription holds, has held, or would take if they were free, ordered by id.
     pub shards: Vec<ShardStats>,
 }
 
-/// Whether a subscription runs.
+/// The lifecycle state of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum SubscriptionState {
     /// The subscription holds leases, and reads or waits for shards.
     Running,
-    /// The subscription no longer reads. Deliveries in flight may be settled.
+    /// The subscription has stopped reading. Deliveries in flight may still be settled.
     Closing,
-    /// The subscription is over: its leases are released.
+    /// The subscription has ended, and its leases are released.
     Ended,
 }
 
 impl SubscriptionState {
-    /// One word: `running`, `closing` or `ended`.
+    /// Returns the state as one word: `running`, `closing` or `ended`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -124,14 +133,14 @@ impl SubscriptionState {
     }
 }
 
-/// How often this subscription took, gave and lost leases.
+/// Counts of the leases that this subscription has taken, released and lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct LeaseCounts {
-    /// Takes.
+    /// Leases that this subscription has taken.
     pub taken: u64,
-    /// Leases handed over to instances that asked for them.
+    /// Leases handed over to instances that requested them.
     pub handed_over: u64,
     /// Leases that other instances took without a hand-over, because they had expired.
     pub lost: u64,
@@ -139,24 +148,26 @@ pub struct LeaseCounts {
     pub given_up: u64,
 }
 
-/// Errors by their [`class`](crate::KinesisError::class).
+/// Error counts by [`class`](crate::KinesisError::class).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ErrorCounts {
     /// Errors that the library handles.
     pub transient: u64,
-    /// Records were skipped, because the service no longer keeps them.
+    /// Errors for records that were skipped because the service no longer retains them.
     pub loss: u64,
-    /// Only a person can end a failure. Counted once per [`patience`](crate::KinesisStream::patience).
+    /// Errors for failures that need an operator. A failure is counted once per
+    /// [`patience`](crate::KinesisStream::patience) interval.
     pub lasting: u64,
-    /// A record is not delivered: aggregated, or its attempts are spent and no dead-letter stream is set.
+    /// Errors for records that are not delivered: the record is aggregated, or it exhausted its attempts and cannot
+    /// become a dead letter.
     pub record: u64,
-    /// The subscription ended. At most one.
+    /// Errors that ended the subscription. At most one.
     pub fatal: u64,
 }
 
-/// Work of a subscription that fails. The library keeps trying.
+/// An ongoing failure in some work of a subscription. The library keeps retrying.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -164,29 +175,31 @@ pub struct OngoingFailure {
     /// The last failure.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::error"))]
     pub error: KinesisError,
-    /// The time since the first one. No call of this kind has succeeded since.
+    /// The time since the first failure. No call of this kind has succeeded since.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub lasted: Duration,
-    /// Whether a failure since then was one that only a person can end: a missing permission, table or key.
+    /// Whether any failure during `lasted` needs an operator, such as a missing permission, table or key.
     pub needs_person: bool,
 }
 
+/// An ongoing failure of your sink. `Display` describes it in one line.
+///
 /// No record has succeeded since a handler declared its sink [unavailable](crate::Delivery::unavailable), or ten
-/// different records have failed in a row. With [`pause_on_outage`](crate::KinesisStream::pause_on_outage), one record
-/// that fails its last attempt is enough. `Display` is one line that says so.
+/// different records have failed in a row. With [`pause_on_outage`](crate::KinesisStream::pause_on_outage), a single
+/// record that fails its last attempt is enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct SinkFailure {
-    /// The reason of the last failure, as the handler gave it.
+    /// The reason that the handler gave for the last failure.
     pub reason: String,
     /// The time since the first failure.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub lasted: Duration,
-    /// Whether only probes are delivered. Otherwise records spend their attempts: see
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage).
+    /// Whether delivery is paused, so that only probes are delivered. Otherwise the failures use up the records'
+    /// attempts: see [`pause_on_outage`](crate::KinesisStream::pause_on_outage).
     pub is_paused: bool,
-    /// Why only probes are delivered.
+    /// The reason why delivery is paused, if it is.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) outage: Option<OutageKind>,
 }
@@ -223,7 +236,8 @@ pub enum ShardState {
 }
 
 impl ShardState {
-    /// One word, for labels and logs: `reading`, `at_tip`, `ending`, `draining`, `ended`, `elsewhere` or `released`.
+    /// Returns the state as one word, for labels and logs: `reading`, `at_tip`, `ending`, `draining`, `ended`,
+    /// `elsewhere` or `released`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -238,7 +252,7 @@ impl ShardState {
     }
 }
 
-/// A snapshot of one shard.
+/// A snapshot of one shard's statistics.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -247,53 +261,66 @@ pub struct ShardStats {
     pub shard: ShardId,
     /// The state of the shard.
     pub state: ShardState,
-    /// The instance that holds the shard: this one, or another one according to the last read of the leases, which is
-    /// at most one [`renew_interval`](crate::KinesisStream::renew_interval) old.
+    /// The instance that holds the shard. If that is another instance, the value comes from the last read of the
+    /// leases, which is at most one [`renew_interval`](crate::KinesisStream::renew_interval) old.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::optional_arc_str"))]
     pub owner: Option<Arc<str>>,
     /// The epoch of the owner's lease.
     pub epoch: Option<u64>,
-    /// How far reading is behind the tip of the shard: what the last response said
-    /// ([`MillisBehindLatest`](https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html)), and the
-    /// time since that response if it is older than two [`poll_interval`](crate::KinesisStream::poll_interval)s (at
-    /// least 2 s; 10 s with enhanced fan-out). So it
-    /// grows while reads fail, hang or are throttled, and while the consumer is too slow to read on. Zero once nothing
-    /// more is read of the shard and all its records were delivered. None if this
-    /// instance does not hold the shard, or the service did not say.
+    /// How far reading is behind the tip of the shard.
+    ///
+    /// This is the lag that the last response reported
+    /// ([`MillisBehindLatest`](https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html)). The age
+    /// of that response is added if it exceeds two [`poll_interval`](crate::KinesisStream::poll_interval)s (at least 2
+    /// s, or 10 s with enhanced fan-out). The value therefore grows while reads fail, hang or are throttled, and while
+    /// the consumer is too slow for reading to continue.
+    ///
+    /// Zero once reading of the shard has finished and all its records have been delivered. `None` if this instance
+    /// does not hold the shard, or the service did not report a lag.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
     pub behind: Option<Duration>,
-    /// The lag of the work: the time since the oldest unsettled record arrived in Kinesis, whether it is delivered or
-    /// not. It is at least [`behind`](Self::behind), and also grows while reading keeps up and the sink does not, so
-    /// autoscale on this one. Zero if the shard is read to its tip and settled. It may be up to a second too low. None
-    /// if this instance does not hold the shard, or has not read it yet.
+    /// The processing lag: the time since the oldest unsettled record arrived in Kinesis, whether or not it has been
+    /// delivered.
+    ///
+    /// This is at least [`behind`](Self::behind), and also grows while reading keeps up but the sink does not, so use
+    /// this value for autoscaling. It may be up to a second too low. Zero if the shard is read to its tip and settled.
+    /// `None` if this instance does not hold the shard, or has not read it yet.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
     pub work_lag: Option<Duration>,
-    /// The watermark of arrival times: the stream has yielded every record of the shard that arrived before this time,
-    /// and none of them waits for a redelivery. It advances while the shard is idle at its tip, and never while reads
-    /// are throttled or paused. It goes back if records are nacked or read again. None if this instance does not hold
-    /// the shard, or has not read it yet. It is serialized as Unix seconds.
+    /// The arrival-time watermark: the stream has yielded every record in the shard that arrived before this time, and
+    /// none of these records is waiting for a redelivery.
+    ///
+    /// The watermark advances while the shard is idle at its tip, but never while reads are throttled or paused. It
+    /// moves back if records are nacked or read again. `None` if this instance does not hold the shard, or has not read
+    /// it yet. Serialized as Unix seconds.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub delivered_until: Option<SystemTime>,
     /// Whether this instance holds the shard and a [`Pauser`](crate::Pauser) has paused it.
     pub paused: bool,
-    /// The time since the last response of a read, also one without records. None before the first one.
+    /// The time since the last response to a read, including a response without records. `None` before the first
+    /// response.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
     pub last_read: Option<Duration>,
-    /// The time since the first call of the reader that no response followed. None if the last call was answered. The
-    /// time of one call is normal. More than 30 s means that calls are throttled, hang or fail.
+    /// How long the reader has been waiting for a response, measured from the first call that got none. `None` if the
+    /// last call got a response.
+    ///
+    /// A value up to the duration of one call is normal. More than 30 s means that calls are throttled, hang or fail.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
     pub unanswered: Option<Duration>,
-    /// Bytes of this shard that are read and not delivered. A page counts in full until its last record is delivered.
+    /// The bytes of this shard that have been read but not delivered. A page counts in full until its last record is
+    /// delivered.
     pub bytes_held: usize,
-    /// Unsettled records: delivered, waiting for a redelivery, or waiting to be written to the dead-letter stream.
+    /// The number of unsettled records: delivered, waiting for a redelivery, or waiting to be written to the
+    /// dead-letter stream.
     pub in_flight: usize,
     /// The oldest unsettled record, and the time since its first delivery.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub oldest: Option<(SequenceNumber, Duration)>,
-    /// The part of that time in which the record was queued behind older ones that advanced. It is no stall (L10).
+    /// The part of the age in `oldest` that the record spent queued behind older records that made progress. This time
+    /// does not count as a stall (L10).
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) oldest_queued_for: Duration,
-    /// What the watchdog makes of the unsettled records.
+    /// The watchdog's most severe assessment of the shard's unsettled records.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) judgement: Option<StallAssessment>,
     /// The length of the current run of rejections, or zero.
@@ -303,9 +330,10 @@ pub struct ShardStats {
     /// The checkpoint in the lease row, and the time since it was stored or read.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub checkpoint: Option<(Checkpoint, Duration)>,
-    /// Records that were read; with [`deaggregate`](crate::KinesisStream::deaggregate), user records. Redeliveries do
-    /// not count again; what is read again after an expired lease, a seek or a
-    /// restart does.
+    /// The number of records read. With [`deaggregate`](crate::KinesisStream::deaggregate), this counts user records.
+    ///
+    /// Redeliveries are not counted again, but records that are read again after an expired lease, a seek or a restart
+    /// are.
     pub records: u64,
     /// The bytes of the records that were read: data and partition keys, as the service counts them.
     pub bytes: u64,
@@ -314,37 +342,39 @@ pub struct ShardStats {
     pub acked: u64,
     /// Deliveries that were nacked, by a call or by a drop.
     pub given_back: u64,
-    /// Successful reads. With enhanced fan-out: events, also the empty ones of an idle shard.
+    /// The number of successful reads. With enhanced fan-out, this counts events, including the empty events of an idle
+    /// shard.
     pub reads: u64,
     /// Calls that the service throttled.
     pub throttles: u64,
-    /// Reads whose shard iterator had expired. A few are normal after a pause of a slow consumer. Many mean that
-    /// responses come later than an iterator lives.
+    /// Reads whose shard iterator had expired. A few are normal after a slow consumer has paused reading. A large
+    /// number means that responses take longer to arrive than an iterator stays valid.
     pub expired_iterators: u64,
-    /// Redeliveries.
+    /// The number of redeliveries.
     pub redeliveries: u64,
-    /// Records that used up their attempts: see [`max_attempts`](crate::KinesisStream::max_attempts). Includes those
-    /// that are not written to the dead-letter stream yet, those that were rejected, and those that go to the
+    /// Records that exhausted their attempts: see [`max_attempts`](crate::KinesisStream::max_attempts). Includes
+    /// records that are not written to the dead-letter stream yet, rejected records, and records that go to the
     /// dead-letter stream because they are [too old](crate::KinesisStream::max_age).
     pub spent: u64,
-    /// How many spent records were [rejected](crate::Delivery::reject).
+    /// The number of records in `spent` that were [rejected](crate::Delivery::reject).
     pub rejected: u64,
-    /// How many spent records were written to the dead-letter stream.
+    /// The number of records in `spent` that were written to the dead-letter stream.
     pub dead_letters: u64,
-    /// Records that were older than [`max_age`](crate::KinesisStream::max_age) and were not delivered: passed over, or
-    /// given to the dead-letter stream. They count here and not in `acked`.
+    /// Records that were older than [`max_age`](crate::KinesisStream::max_age), and were skipped or sent to the
+    /// dead-letter stream instead of being delivered. They are not counted in `acked`.
     pub too_old: u64,
     /// User records that [`discard_foreign_hash_keys`](crate::KinesisStream::discard_foreign_hash_keys) discarded.
     pub foreign_hash_keys: u64,
-    /// Batches that [`process`](crate::Batches::process) gave to its handler; halves of a batch do not count again.
+    /// Batches that [`process`](crate::Batches::process) passed to its handler. The halves of a batch are not counted
+    /// again.
     pub batches: u64,
-    /// How often a batch of `process`, or a piece of one, was halved because the handler returned an error for all of
-    /// it.
+    /// The number of times that `process` halved a batch, or a piece of a batch, because the handler returned an error
+    /// for all of it.
     pub halvings: u64,
-    /// How often the sink has refused an item as [overloaded](crate::HandlerError::overloaded). Each item of a batch
-    /// counts.
+    /// The number of times that the sink refused an item as [overloaded](crate::HandlerError::overloaded). Each item in
+    /// a batch counts separately.
     pub overloaded: u64,
-    /// The last error that was reported for this shard, and the time since then.
+    /// The last error that was reported for this shard, and the time since it occurred.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged_error"))]
     pub last_error: Option<(KinesisError, Duration)>,
 }

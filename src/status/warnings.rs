@@ -1,8 +1,8 @@
-//! Failures that many shards may have at once: one line for the first of a cause, and then a count.
+//! Rate-limits the log lines for failures that can affect many shards at the same time.
 //!
-//! In an outage every shard fails once a second. A line for each would bury everything else, so only the first is a
-//! warning, or an error if only a person can end it. The others are logged at the level DEBUG, and each half minute one
-//! line says how many there were.
+//! During an outage, every shard fails once a second, and a line for each failure would flood the log. So only the
+//! first failure with a given cause is logged at WARN, or at ERROR if it needs an operator. Repeats are logged at
+//! DEBUG, and a summary line reports their number every 30 s.
 
 use std::{
     collections::HashMap,
@@ -21,15 +21,17 @@ use crate::{
     util::mutex::lock,
 };
 
-/// How long warnings of one cause are counted before their number is logged.
+/// How long repeats of a warning are counted before their number is logged.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How many reasons of one log line are logged in full while they keep coming, and how many of those may differ only in
-/// their numbers. A reason that names its record would otherwise be new each time.
+/// The maximum number of distinct reasons that are logged in full for one log message while they keep recurring.
+/// Without a limit, a reason that names its record would count as new every time.
 const MAX_REASONS_PER_LINE: usize = 16;
+/// The maximum number of variants of one reason that are logged in full. Variants differ only in words that contain
+/// digits, such as sequence numbers.
 const MAX_VARIANTS_PER_REASON: usize = 3;
 
-/// What a warning is about: two warnings with the same cause are one for whoever reads the log.
+/// The cause of a warning. Warnings with the same cause are treated as repeats of each other.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WarningCause<'a> {
     key: WarningKey,
@@ -37,18 +39,20 @@ pub(crate) struct WarningCause<'a> {
     reason: Option<&'a str>,
 }
 
+/// Identifies a kind of log line, regardless of the reason text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct WarningKey {
-    /// The key words of the log line.
+    /// The fixed text at the start of the log line.
     message: &'static str,
-    /// The rest of the log line.
+    /// The text that follows `message` in the log line. May be empty.
     action: &'static str,
     error: Option<Discriminant<KinesisError>>,
     kind: Option<FailureKind>,
 }
 
 impl<'a> WarningCause<'a> {
-    /// The consumer does not go on.
+    /// Creates a cause that is identified by `message` alone, for a general problem of the consumer. Its first
+    /// occurrence is logged at WARN.
     pub(crate) fn for_consumer(message: &'static str) -> Self {
         Self {
             key: WarningKey { message, action: "", error: None, kind: None },
@@ -57,18 +61,19 @@ impl<'a> WarningCause<'a> {
         }
     }
 
-    /// A failed call on the lease store. `what` and `action` are the log line.
+    /// Creates the cause for a failed lease store call. The log line consists of `message` followed by `action`.
     pub(crate) fn for_store_error(message: &'static str, action: &'static str, error: &StoreError) -> Self {
         Self { key: WarningKey { action, ..Self::for_consumer(message).key }, recovery: error.recovery(), reason: None }
     }
 
-    /// A failed call on Kinesis of this kind.
+    /// Creates the cause for a Kinesis call that failed with `kind`.
     pub(crate) fn for_failure_kind(message: &'static str, kind: FailureKind) -> Self {
         let key = WarningKey { kind: Some(kind), ..Self::for_consumer(message).key };
         Self { key, recovery: kind.recovery(), reason: None }
     }
 
-    /// An error of the stream. Failed calls differ by their kind, too.
+    /// Creates the cause for a subscription error. Each variant of [`KinesisError`] is a separate cause, and `Read` and
+    /// `List` errors are further distinguished by their [`FailureKind`].
     pub(crate) fn for_error(message: &'static str, error: &KinesisError) -> Self {
         let kind = match error {
             KinesisError::Read { source, .. } | KinesisError::List { source, .. } => Some(source.kind()),
@@ -82,33 +87,44 @@ impl<'a> WarningCause<'a> {
         }
     }
 
-    /// Makes each new reason a cause of its own.
+    /// Adds the failure's reason text, so that a warning with a new reason is logged in full instead of counted as a
+    /// repeat.
     pub(crate) fn with_reason(self, reason: &'a str) -> Self {
         Self { reason: Some(reason), ..self }
     }
 }
 
-/// How often a cause came after its first warning, and since when that is counted.
+/// The number of times that a cause has repeated since `since`, which is the time of its first warning or its last
+/// summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RepeatCount {
     since: Instant,
     count: u64,
-    /// The words of the reason that have no digit.
+    /// The words in the reason that contain no digit. Reasons with the same words share this count.
     reason_words: Vec<String>,
-    /// The reasons that were logged in full, and the last one that was counted.
+    /// The variants of the reason that were logged in full.
     logged_reasons: Vec<String>,
+    /// The reason of the most recent repeat, for the summary line.
     last_reason: Option<String>,
 }
 
+/// Returns the words in `reason` that contain no digit, so that reasons that differ only in ids or numbers compare
+/// equal.
 fn words_without_digits(reason: &str) -> impl Iterator<Item = &str> {
     reason.split_whitespace().filter(|word| !word.contains(|ch: char| ch.is_ascii_digit()))
 }
 
-/// The warnings of one subscription. Pure, with the time passed in.
+/// The repeat counts for one subscription's warnings. The logic is pure: callers pass the time in.
 #[derive(Debug, Default)]
 struct WarningCounts(HashMap<WarningKey, Vec<RepeatCount>>);
 
 impl WarningCounts {
+    /// Records an occurrence of `cause`. Returns `true` if it should be logged in full, or `false` if it was counted as
+    /// a repeat.
+    ///
+    /// A new reason is logged in full, as are its variants with different numbers, up to `MAX_VARIANTS_PER_REASON` in
+    /// total. Once a log line has `MAX_REASONS_PER_LINE` reasons, further new reasons count as repeats of the last
+    /// entry.
     fn should_log(&mut self, cause: WarningCause<'_>, now: Instant) -> bool {
         let (causes, reason) = (self.0.entry(cause.key).or_default(), cause.reason.unwrap_or_default());
         let known = causes.iter().position(|known| words_without_digits(reason).eq(&known.reason_words));
@@ -135,7 +151,8 @@ impl WarningCounts {
         false
     }
 
-    /// The causes that came again, once their interval is over. Forgets a cause that did not.
+    /// Returns the causes that repeated during a `SUMMARY_INTERVAL` that has elapsed, and restarts their counts.
+    /// Removes the causes that did not repeat, so that their next occurrence is logged in full again.
     fn take_due(&mut self, now: Instant) -> Vec<(WarningKey, RepeatCount)> {
         let mut due = Vec::new();
         self.0.retain(|key, causes| {
@@ -150,12 +167,13 @@ impl WarningCounts {
     }
 }
 
-/// See the module.
+/// Rate-limits warnings: the first occurrence of a cause is logged in full, and repeats are counted for a periodic
+/// summary.
 #[derive(Debug, Default)]
 pub(crate) struct WarningLimiter(Mutex<WarningCounts>);
 
 impl WarningLimiter {
-    /// How to log a failure of this cause.
+    /// Records an occurrence of `cause`, and returns the severity at which to log it.
     pub(crate) fn severity(&self, cause: WarningCause<'_>) -> Severity {
         match cause.recovery {
             _ if !lock(&self.0).should_log(cause, Instant::now()) => Severity::Repeated,
@@ -164,7 +182,8 @@ impl WarningLimiter {
         }
     }
 
-    /// Drops the counts of the lines that begin with these words, because a summary would no longer be true.
+    /// Resets the repeat counts of the messages that start with `prefix`. Call this when the problem is over, because a
+    /// later summary would wrongly suggest that it continues.
     pub(crate) fn reset_repeats(&self, prefix: &str) {
         for (_, causes) in lock(&self.0).0.iter_mut().filter(|(key, _)| key.message.starts_with(prefix)) {
             for repeats in causes {
@@ -173,7 +192,7 @@ impl WarningLimiter {
         }
     }
 
-    /// Logs how often each cause came after its first warning.
+    /// Logs a summary line with the repeat count for each cause whose summary is due.
     pub(crate) fn log_repeats(&self, stream: Option<&str>) {
         let stream = stream.map(tracing::field::display);
         let now = Instant::now();
@@ -186,14 +205,14 @@ impl WarningLimiter {
     }
 }
 
-/// How a failure is logged.
+/// The level at which a failure is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Severity {
-    /// At ERROR: waiting does not help.
+    /// Logged at ERROR: the failure needs an operator.
     Lasting,
-    /// At WARN: it may end by itself.
+    /// Logged at WARN: the failure may clear without intervention.
     Transient,
-    /// At DEBUG: another one said the same before.
+    /// Logged at DEBUG: a failure with the same cause has already been logged.
     Repeated,
 }
 

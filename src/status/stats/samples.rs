@@ -1,10 +1,10 @@
-//! Snapshots for tests.
+//! Sample snapshots for tests.
 
 use std::time::Duration;
 
 use crate::status::stats::{ErrorCounts, LeaseCounts, ShardState, ShardStats, SubscriptionState, SubscriptionStats};
 
-/// A shard that is read, with nothing to tell.
+/// Returns the statistics of a healthy shard that is being read, with all counters at zero.
 pub(crate) fn shard(name: &str) -> ShardStats {
     ShardStats {
         shard: name.into(),
@@ -44,7 +44,7 @@ pub(crate) fn shard(name: &str) -> ShardStats {
     }
 }
 
-/// A subscription that holds the shards `a` and `b`, and with which all is well.
+/// Returns the statistics of a healthy subscription that holds the shards `a` and `b`.
 pub(crate) fn stats() -> SubscriptionStats {
     SubscriptionStats {
         stream: "s".into(),

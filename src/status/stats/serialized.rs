@@ -1,4 +1,4 @@
-//! How statistics and health are serialized, with the feature `serde`.
+//! Serializers for the statistics and the health status, for the `serde` feature.
 
 #![expect(clippy::ref_option, reason = "serde passes each field by reference")]
 
@@ -22,6 +22,7 @@ pub(super) fn some_seconds<S: Serializer>(time: &Option<Duration>, serializer: S
     time.as_ref().map(Duration::as_secs_f64).serialize(serializer)
 }
 
+/// Serializes an optional timestamp as seconds since the Unix epoch.
 pub(super) fn some_time<S: Serializer>(time: &Option<std::time::SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
     some_seconds(&time.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok()), serializer)
 }
@@ -30,10 +31,13 @@ pub(super) fn error<S: Serializer>(error: &KinesisError, serializer: S) -> Resul
     serializer.collect_str(&ErrorChain(error))
 }
 
+/// Serializes an optional value and its age as an object with the fields `value` (text) and `age` (seconds).
 pub(super) fn aged<T: Display, S: Serializer>(value: &Option<(T, Duration)>, serializer: S) -> Result<S::Ok, S::Error> {
     value.as_ref().map(|(value, age)| Aged { value: value.to_string(), age: age.as_secs_f64() }).serialize(serializer)
 }
 
+/// Serializes an optional error and its age as an object with the fields `value` (the error and its causes) and `age`
+/// (seconds).
 pub(super) fn aged_error<S: Serializer>(
     error: &Option<(KinesisError, Duration)>,
     serializer: S,
@@ -61,7 +65,8 @@ impl Serialize for ShardState {
     }
 }
 
-/// An object of `health`, the word of [`as_str`](Self::as_str), and `detail`, the text.
+/// Serializes as an object with two fields: `health` is the result of [`as_str`](Self::as_str), and `detail` is the
+/// `Display` text.
 impl Serialize for Health {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut health = serializer.serialize_struct("Health", 2)?;

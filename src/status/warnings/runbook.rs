@@ -1,4 +1,5 @@
-//! Holds `docs/runbook.md` to the code: a row for each warning and error that the library logs.
+//! Tests that `docs/runbook.md` matches the code: it must have one row for each warning and error that the library
+//! logs.
 
 use std::{
     collections::BTreeSet,
@@ -6,23 +7,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A level, and the first words of a log line or of a row.
+/// A log level, and the first words of a log message or a runbook row.
 type Line = (&'static str, String);
 
-/// How the library logs. The last two log at WARN, and at ERROR if only a person can end the failure.
+/// The logging calls to search for, each with its level. The last two log at WARN, or at ERROR if the failure needs an
+/// operator.
 const CALLS: [(&str, &str); 4] =
     [("tracing::error!(", "ERROR"), ("tracing::warn!(", "WARN"), ("log_failure!(", "WARN"), (".log_error(", "WARN")];
 
-/// In `log_once!`, the line follows its level.
+/// The patterns to search for in `log_once!` calls, where the message follows its level.
 const ADVICE_CALLS: [(&str, &str); 2] = [("=> error,", "ERROR"), ("=> warn,", "WARN")];
 
+/// Returns the paths of all Rust files in `folder` and its subfolders.
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let files = entries.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
     files.filter(|file| file.extension().is_some_and(|ending| ending == "rs")).collect()
 }
 
-/// The text literals of some code.
+/// Returns the string literals in `code`, with line continuations joined.
 fn literals(code: &str) -> Vec<String> {
     let (mut found, mut rest) = (Vec::new(), code);
     while let Some((_, text)) = rest.split_once('"') {
@@ -33,7 +36,7 @@ fn literals(code: &str) -> Vec<String> {
     found
 }
 
-/// The arguments of a call that begins here.
+/// Returns the argument list of a call, given the `code` that follows its opening parenthesis.
 fn call(code: &str) -> &str {
     let (mut depth, mut is_text) = (1, false);
     for (at, letter) in code.char_indices() {
@@ -50,13 +53,14 @@ fn call(code: &str) -> &str {
     code
 }
 
-/// What comes before the first value or remark: that is always the same.
+/// Returns the constant start of a log message: the text before the first placeholder, colon, semicolon or parenthesis.
 fn words(message: &str) -> String {
     let first = message.split(['{', ':', ';', '(']).next().unwrap().trim_end();
     first.strip_suffix(" and").unwrap_or(first).to_owned()
 }
 
-/// The lines that a file can log. `{message}` stands for the texts of the last `let message` in the same function.
+/// Returns the lines that the source text `code` can log. A `{message}` placeholder is resolved to the string literals
+/// in the last `let message` of the same function.
 fn logged(code: &str) -> Vec<Line> {
     let mut lines = Vec::new();
     let once = ADVICE_CALLS.into_iter().filter(|_| code.contains("log_once!("));
