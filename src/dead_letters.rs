@@ -1,23 +1,25 @@
-//! The task that writes spent records, those that have used up their attempts, as dead letters. It runs only if a
-//! subscription has a destination for them. `subscription/` starts it; records reach it through
-//! `state/dead_letter_queue`.
+//! The task that writes dead letters for records that were rejected or have exhausted their attempts.
+//!
+//! The task runs only if the subscription has a dead-letter destination. `subscription/` starts it, and records reach
+//! it through `state/queues/dead_letter_queue.rs`.
 //!
 //! Read in this order:
 //!
 //! - `writer`: the task,
-//! - `circuit`: the circuit breaker, which limits the writes after failures,
-//! - `destination`: one write, to a stream or by a function,
-//! - `dead_letter`: the `DeadLetter` of a spent record,
-//! - `json_format` and `header_format`: its two formats,
-//! - `parse`: the data of either format as a dead letter,
-//! - `record`: the record that holds it, in one of them.
+//! - `circuit`: the circuit breaker, which limits writes after failures,
+//! - `destination`: a single write, to a stream or through the user's function,
+//! - `dead_letter`: builds the `DeadLetter` for a record,
+//! - `json_format` and `header_format`: the two dead-letter formats,
+//! - `parse`: reads a dead letter in either format,
+//! - `record`: encodes a dead letter as a Kinesis record.
 //!
-//! **Why a task writes dead letters.** A record may be given back on any thread, without a runtime, and writing its
-//! dead letter must not depend on the stream being polled. The record goes through the dead-letter queue and is settled
-//! after its write. So a checkpoint passes a spent record only after its dead letter is stored.
+//! **Why a task writes dead letters.** A record may be nacked on any thread, even outside a runtime, and writing its
+//! dead letter must not depend on the subscription being polled. The record goes through the dead-letter queue and is
+//! settled after the write. So the checkpoint passes the record only after its dead letter is stored.
 //!
-//! **A record that is being written counts as in flight,** so closing and hand-over wait for it. A record in the queue
-//! does not count: if the lease goes first, the record is dropped unsettled, and the next reader redelivers it.
+//! **A record that is being written counts as in flight,** so closing and hand-over wait for it. A queued record does
+//! not count. If the lease ends before the write starts, the record is dropped unsettled, and the shard's next owner
+//! redelivers it.
 
 mod circuit;
 pub(crate) mod dead_letter;
@@ -30,14 +32,14 @@ mod writer;
 
 pub(crate) use crate::dead_letters::writer::start;
 
-/// Reads data as a dead letter, writes it again in each format, and compares.
+/// Fuzz target: parses `data` as a dead letter, and checks that it survives a round trip through each format.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(data: &[u8]) {
     use crate::config::redelivery::DeadLetterFormat;
 
     let Ok(letter) = dead_letter::DeadLetter::parse("k", bytes::Bytes::copy_from_slice(data)) else { return };
     for format in [DeadLetterFormat::Json, DeadLetterFormat::Envelope] {
-        // Not every text is a possible key, and not every header fits into an envelope.
+        // Encoding may fail: not every string is a valid partition key, and not every header fits into an envelope.
         let Ok(record) = record::record(&letter, format) else { continue };
         let again = dead_letter::DeadLetter::parse(&record.partition_key, record.data).expect("it was written here");
         assert_eq!(again.original(), letter.original());

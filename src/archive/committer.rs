@@ -1,6 +1,7 @@
-//! The commits of one `write`: those of a shard in their order, and shards side by side.
+//! Runs the commits of one `Archive::write` call: in order within each shard, and concurrently across shards.
 //!
-//! **A shard that has a commit waiting is held back alone.** The others are stopped only by the bound of the memory.
+//! **A queued commit applies backpressure only to its own shard.** The other shards stop only when the archive reaches
+//! its memory limit.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -23,21 +24,24 @@ use crate::{
     error::{KinesisError, chain::ErrorChain, service::StoreError},
 };
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// The log target. Users filter logs by target, so it is fixed and does not follow the module path.
 const LOG_TARGET: &str = "kinesis_stream::archive::commits";
 
-/// The requests that all commits may make at once, which stay below the usual limit of open files. A commit counts for
-/// one request for each file, but for at least `MIN_REQUESTS_PER_COMMIT`: most of its time goes into small calls in a row.
+/// The maximum number of concurrent object store requests across all commits. It is below the usual limit on open
+/// files.
 const MAX_TOTAL_REQUESTS: usize = 512;
+/// The minimum number of request permits that a commit takes. A commit takes a permit for each file, but even with few
+/// files it spends most of its time in small sequential requests.
 const MIN_REQUESTS_PER_COMMIT: usize = 4;
 
+/// Encodes the sealed folds of one `Archive::write` call, commits them to the shard logs, and settles their records.
 pub(super) struct ArchiveCommitter<'a, T, C> {
     logs: &'a ArchiveLogs,
     files: &'a Files<T, C>,
-    /// One for each core, so that the runtime's threads keep getting their turns.
+    /// Limits concurrent encoding to one commit per core, so that the runtime's worker threads are not starved.
     encode_permits: Semaphore,
     request_permits: Semaphore,
-    /// The commits that wait or run.
+    /// The number of commits that are queued or running.
     unfinished_commits: AtomicUsize,
     warned_file_limit: AtomicBool,
     warned_memory_limit: AtomicBool,
@@ -64,6 +68,10 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         self.unfinished_commits.load(Relaxed) > 0
     }
 
+    /// Commits every fold from `folds`, in order within each shard and concurrently across shards.
+    ///
+    /// While a fold waits for the previous commit of its shard, it is counted in `queued` and applies backpressure to
+    /// that shard.
     pub(super) async fn commit_all(
         &self,
         folds: Pin<&mut (impl Stream<Item = Result<Folded<OpenFiles<C>>, KinesisError>> + Send)>,
@@ -96,7 +104,10 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         folds.try_for_each_concurrent(None, commit_in_order).await
     }
 
-    /// Commits a fold and settles its records.
+    /// Encodes and commits the files of a fold, and then acks its records.
+    ///
+    /// If the commit fails, the records are nacked and read again. A superseded fold is discarded. Returns an error
+    /// only if the archive cannot get a claim for the shard.
     async fn commit(&self, shard: &ShardHandle, fold: Folded<OpenFiles<C>>) -> Result<(), KinesisError> {
         let Folded { value: open, acks, position, .. } = fold;
         if acks.is_superseded() {
@@ -115,7 +126,7 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
             let requests =
                 u32::try_from(files.len().clamp(MIN_REQUESTS_PER_COMMIT, MAX_REQUESTS_PER_COMMIT)).unwrap_or(1);
             let _request_permits = self.request_permits.acquire_many(requests).await;
-            // The lease may have been released while the commit waited for its turn.
+            // The lease may have been released while the commit waited for its permits.
             if acks.is_superseded() {
                 return Ok(false);
             }
@@ -141,6 +152,8 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         Ok(())
     }
 
+    /// Logs a warning if `max_total_bytes` or `max_files` forced an early commit, which makes the files small. Each
+    /// warning is logged only once.
     fn warn_if_limit_reached(&self, shard: &ShardHandle, open: &OpenFiles<C>) {
         let files = open.len();
         if open.hit_memory_limit && !self.warned_memory_limit.swap(true, Relaxed) {
@@ -158,6 +171,8 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         }
     }
 
+    /// Logs a warning, once, if a partition or time folder is named like one of the item `fields` (given in lower
+    /// case). Query engines would show the folder's value instead of the field's value.
     fn warn_if_field_shadowed(&self, shard: &ShardHandle, fields: &BTreeSet<String>) {
         let mut folders =
             self.files.partition_names().chain(self.files.time_folders.names().iter().map(String::as_str));

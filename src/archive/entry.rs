@@ -6,24 +6,24 @@ use uuid::Uuid;
 use super::layout::FolderNaming;
 use crate::{position::sink::progress::SinkProgress, types::sink_position::SinkPosition};
 
-/// The version of the entries and of the layout around them.
+/// The format version, which covers both the entries and the object layout.
 const VERSION: u32 = 1;
 
-/// A claim, a note or a commit. The last entry of a shard holds its whole state.
+/// An entry in a shard's log: a claim, a position update or a commit. The last entry holds the shard's complete state.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Entry {
     version: u32,
-    /// Random, so that a writer recognizes its own entry after a lost response.
+    /// A random id, which lets a writer recognize its own entry after a lost response.
     pub(super) id: String,
     pub(super) stream: String,
     pub(super) epoch: u64,
     pub(super) position: Option<SinkPosition>,
-    /// The committed files, relative to `data/`. Only a commit has any.
+    /// The paths of the committed files, relative to `data/`. Empty unless the entry is a commit.
     pub(super) files: Vec<String>,
-    /// Set if the folders have [`FolderNaming::Hive`]. Release 0.1.2 ignores it.
+    /// Whether the folders use [`FolderNaming::Hive`]. Release 0.1.2 ignores this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     hive_names: bool,
-    /// See [`SinkProgress`]. Release 0.1.3 ignores and drops them.
+    /// The encoded marks of the [`SinkProgress`]. Release 0.1.3 ignores and drops this field.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     marks: String,
 }
@@ -44,6 +44,8 @@ impl Entry {
         if self.hive_names { FolderNaming::Hive } else { FolderNaming::Escaped }
     }
 
+    /// Parses a stored entry. The version is checked first, so that an entry from a newer release is not reported as
+    /// malformed. The error text includes the remedy.
     pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct EntryVersion {

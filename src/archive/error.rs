@@ -1,4 +1,4 @@
-//! Why a claim or a commit failed, and whether a person has to act.
+//! The errors of claims and commits, and their classification as temporary or as needing an operator.
 
 use std::{error::Error, io, iter};
 
@@ -10,13 +10,13 @@ use crate::error::service::{
     StoreErrorKind::{self, Credentials, Temporary, Unusable},
 };
 
-/// The name that the errors of the broker's credentials have as their store.
+/// The `store` name of an `object_store::Error::Generic` that wraps a failure to load the broker's credentials.
 pub(super) const CREDENTIALS_STORE_NAME: &str = "AWS credentials";
 
 const ACCESS_DENIED_MESSAGE: &str =
     "access is denied: check the permissions on the bucket or folder, and on its KMS key";
 
-/// Each message includes its cause, because it becomes the reason of a nack.
+/// A failure of a claim or a commit. Each message includes its cause, because the message becomes a nack reason.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ArchiveError {
     #[error(transparent)]
@@ -48,12 +48,13 @@ impl From<ArchiveError> for StoreError {
     }
 }
 
-/// The text of an error of `object_store`, which repeats those of its sources.
+/// The message of an `object_store` error without its source chain, because the message already includes the sources.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct FlattenedStoreError(String);
 
-/// The kind and the remedy, if waiting does not help.
+/// Returns the error kind and a message for the operator if `error` will not go away with retries. Returns `None` for a
+/// temporary error.
 fn classify_store_error(error: &object_store::Error) -> Option<(StoreErrorKind, &'static str)> {
     use io::ErrorKind as Io;
     use object_store::Error as Store;
@@ -75,7 +76,10 @@ fn classify_store_error(error: &object_store::Error) -> Option<(StoreErrorKind, 
     })
 }
 
-/// `object_store` shows the status and the code of most responses only in its text.
+/// Classifies an `object_store` error by its message, which for most responses is the only place that shows the HTTP
+/// status and the S3 error code.
+///
+/// Returns the error kind and a message for the operator, or `None` if the error is temporary or not recognized.
 fn classify_response_text(text: &str) -> Option<(StoreErrorKind, &'static str)> {
     let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
     Some(if contains_any(&["<Code>KMS.Throttling", "<Code>KMS.KMSInternal", "<Code>RequestTimeout<"]) {

@@ -1,4 +1,4 @@
-//! The settings of an archive's files.
+//! The settings for an archive's files.
 
 use std::{
     fmt,
@@ -15,7 +15,7 @@ const MAX_S3_PUT_BYTES: u64 = 5 << 30;
 
 type ItemExtractor<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
 
-/// How items of type `T` become files: their format, their folders, and when they roll.
+/// Settings for writing items of type `T` to files: the file format, the folders, and when files are committed.
 ///
 /// ```
 /// use std::time::Duration;
@@ -41,7 +41,7 @@ pub struct Files<T, C> {
 }
 
 impl<T, C: Encoder<T>> Files<T, C> {
-    /// Calls `encoder` for each new file.
+    /// Creates the default settings. The archive calls `encoder` to start each new file.
     pub fn new(encoder: impl Fn() -> C + Send + Sync + 'static) -> Self {
         Self {
             new_encoder: Box::new(encoder),
@@ -55,38 +55,46 @@ impl<T, C: Encoder<T>> Files<T, C> {
         }
     }
 
-    /// Commits the open files of a shard once they hold this many bytes together, before compression: 64 MiB by
-    /// default. The last record may exceed it. On Amazon S3, `write` refuses more than the 5 GiB of one put.
+    /// Commits a shard's open files once their combined size before compression reaches `max_bytes`. The default is 64
+    /// MiB.
+    ///
+    /// The last record may take the size over the limit. On Amazon S3, `write` refuses a limit above 5 GiB, the maximum
+    /// size of a single put.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
 
-    /// Commits the open files of a shard once there are this many: 10,000 by default. The last record may exceed it.
-    /// The archive logs a warning the first time, because the files are then small.
+    /// Commits a shard's open files once their number reaches `max_files`. The default is 10,000.
+    ///
+    /// The last record may take the number over the limit. The archive logs a warning the first time that the limit is
+    /// reached, because the resulting files are small.
     pub fn max_files(self, max_files: usize) -> Self {
         Self { max_open: max_files, ..self }
     }
 
-    /// Bounds the memory of the files of all shards, open or being committed: by default 192 MiB, or twice
-    /// [`max_bytes`](Self::max_bytes) if that is more. Each open file counts 1 to 17 KiB besides its items.
+    /// Limits the memory used by the files of all shards, both open and being committed.
     ///
-    /// Once the open files take half of what the commits leave, the larger shards commit early, with a warning the
-    /// first time. At the bound, the archive applies backpressure until a commit frees memory. See
-    /// [`archive_bytes`](crate::SubscriptionStats::archive_bytes).
+    /// The default is 192 MiB or twice [`max_bytes`](Self::max_bytes), whichever is larger. Each open file counts for 1
+    /// to 17 KiB in addition to its items.
+    ///
+    /// Once the open files take half of the memory that commits are not using, the shards with the most data commit
+    /// early. The archive logs a warning the first time. At the limit, the archive applies backpressure until a commit
+    /// frees memory. See [`archive_bytes`](crate::SubscriptionStats::archive_bytes).
     pub fn max_total_bytes(self, bytes: usize) -> Self {
         Self { max_total_bytes: Some(bytes), ..self }
     }
 
-    /// Commits the open files of a shard this long after their first item: 60 s by default.
+    /// Commits a shard's open files once `max_wait` has passed since their first item. The default is 60 s.
     pub fn max_wait(self, max_wait: Duration) -> Self {
         Self { max_wait, ..self }
     }
 
-    /// Adds a folder `name=value` above the time folders. Each call adds a level, with a name of its own.
+    /// Adds a partition folder `name=value` above the time folders. Each call adds a level, and each level needs a
+    /// different name.
     ///
     /// ASCII characters other than letters, digits, `-`, `_` and `.` are percent-encoded, and an empty value becomes
-    /// `__HIVE_DEFAULT_PARTITION__`; for older prefixes see [`hive_names`](super::Archive::hive_names). A record is
-    /// rejected if a level then exceeds 255 bytes, or all exceed 600.
+    /// `__HIVE_DEFAULT_PARTITION__`. For older prefixes, see [`hive_names`](super::Archive::hive_names). A record is
+    /// rejected if, after encoding, a level exceeds 255 bytes or all levels together exceed 600 bytes.
     pub fn partition_by(
         mut self,
         name: impl Into<String>,
@@ -96,29 +104,34 @@ impl<T, C: Encoder<T>> Files<T, C> {
         self
     }
 
-    /// The time that selects an item's time folders, in UTC. By default it is the
-    /// [arrival time](Delivery::arrived_at). A record is rejected if the time is outside the years 1 to 9999.
+    /// Sets the function whose time, in UTC, selects an item's time folders. The default is the [arrival
+    /// time](Delivery::arrived_at).
+    ///
+    /// A record is rejected if its time is outside the years 1 to 9999.
     pub fn time_by(self, time: impl Fn(&Delivery<T>) -> SystemTime + Send + Sync + 'static) -> Self {
         Self { time_extractor: Some(Box::new(time)), ..self }
     }
 
-    /// Makes a folder for each day and in it one for each hour, with these names of 1 to 64 bytes. The default is
-    /// `hourly("date", "hour")`, as in `date=2026-01-31/hour=23`. A query engine shows a folder in place of a field
-    /// that has its name.
+    /// Uses a folder for each day, with a subfolder for each hour. The names `date` and `hour` must have 1 to 64 bytes.
+    ///
+    /// The default is `hourly("date", "hour")`, which gives paths such as `date=2026-01-31/hour=23`. If a field has the
+    /// same name as a folder, query engines show the folder's value instead of the field's value.
     pub fn hourly(self, date: impl Into<String>, hour: impl Into<String>) -> Self {
         Self { time_folders: TimeFolders::Hourly([date.into(), hour.into()]), ..self }
     }
 
-    /// Makes a folder for each day, with this name of 1 to 64 bytes, and none for hours.
+    /// Uses a folder for each day, without subfolders for hours. The name `date` must have 1 to 64 bytes.
     pub fn daily(self, date: impl Into<String>) -> Self {
         Self { time_folders: TimeFolders::Daily([date.into()]), ..self }
     }
 
-    /// Makes no folders but those of [`partition_by`](Self::partition_by).
+    /// Disables the time folders, so that the only folders are the partitions from
+    /// [`partition_by`](Self::partition_by).
     pub fn no_time_folders(self) -> Self {
         Self { time_folders: TimeFolders::None, ..self }
     }
 
+    /// Returns the effective `max_total_bytes`: the configured value, or the default derived from `max_bytes`.
     pub(super) fn memory_limit(&self) -> usize {
         self.max_total_bytes.unwrap_or_else(|| self.max_bytes.saturating_mul(2).max(192 << 20))
     }
@@ -127,7 +140,8 @@ impl<T, C: Encoder<T>> Files<T, C> {
         self.partitions.iter().map(|(name, _)| name.as_str())
     }
 
-    /// `store` is how the object store displays itself.
+    /// Checks that the folder names are valid and, on S3, that a file fits into a single put. `store` is the `Display`
+    /// output of the object store, which is used to recognize S3.
     pub(super) fn validate(&self, store: &str) -> Result<(), KinesisError> {
         if store.contains("AmazonS3(") && self.max_bytes.min(self.memory_limit()) as u64 > MAX_S3_PUT_BYTES {
             return Err(KinesisError::invalid("max_bytes", "a file is one put, and S3 takes at most 5 GiB: lower it"));

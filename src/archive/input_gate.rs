@@ -1,4 +1,5 @@
-//! The input of a sink that has no queue of its own for what comes while it is full, or has stopped a shard (B10, B11).
+//! Input handling for a sink without its own queue. Buffers the items that arrive while the sink is full, or while it
+//! has stopped their shard (B10, B11).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,12 +14,13 @@ use crate::delivery::{
     step::{BufferedDelivery, DeliveryPoll, FlowControlHold, MAX_WAITING_ITEMS, StepInput, StepRole},
 };
 
-/// The items that have come although the archive could not take them. Drop it before its source.
+/// Polls the archive's source, and buffers the items that the archive cannot accept yet. Drop the gate before its
+/// source.
 pub(crate) struct SinkInputGate<T> {
-    /// By the serial number of the shard. No queue is empty. Each item applies backpressure to its shard, which also
-    /// works behind a channel.
+    /// The buffered items, by shard serial number. No queue is empty. Each item applies backpressure to its shard,
+    /// which works even if there is a channel upstream.
     waiting: BTreeMap<usize, VecDeque<(BufferedDelivery<T>, FlowControlHold)>>,
-    /// How many items have come since the sink last had room.
+    /// The number of items received since the sink last had capacity.
     received_while_full: usize,
     pub(crate) input: StepInput,
 }
@@ -28,8 +30,11 @@ impl<T> SinkInputGate<T> {
         Self { waiting: BTreeMap::new(), received_while_full: 0, input: StepInput::new(StepRole::Worker) }
     }
 
-    /// The next item of a shard that is not stopped. While the sink `is_full`, only errors pass. The sink has to poll
-    /// again once either of these ends.
+    /// Polls for the next item from a shard that is not stopped, and buffers the items of stopped shards. `is_stopped`
+    /// takes a shard's serial number.
+    ///
+    /// While `is_full` is set, all items are buffered and only errors are returned. The caller must poll again when the
+    /// sink regains capacity or a shard is no longer stopped, because the gate registers no waker for either event.
     #[inline]
     pub(crate) fn poll_next<E>(
         &mut self,
@@ -60,6 +65,7 @@ impl<T> SinkInputGate<T> {
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
     }
 
+    /// Buffers a delivery, and stops its shard for as long as the delivery stays buffered.
     fn enqueue(&mut self, delivery: Delivery<T>) {
         let shard = delivery.handle().clone();
         let buffered = BufferedDelivery::new(delivery);
@@ -68,6 +74,7 @@ impl<T> SinkInputGate<T> {
         self.waiting.entry(shard.key().shard).or_default().push_back((buffered, hold));
     }
 
+    /// Removes the oldest buffered delivery of the first shard that is not stopped, and releases its hold on the shard.
     fn dequeue(&mut self, is_stopped: impl Fn(usize) -> bool) -> Option<Delivery<T>> {
         let (&shard, queue) = self.waiting.iter_mut().find(|(shard, _)| !is_stopped(**shard))?;
         let first = queue.pop_front();

@@ -13,33 +13,36 @@ use serde_json::Value;
 use super::encoder::{EncodeError, Encoder};
 use crate::delivery::Delivery;
 
-/// The capacity of the buffer for new lines. Once three quarters are used, they move to a block of their exact size.
+/// The capacity of the buffer for new lines. Once the buffer is three quarters full, its lines are copied to a block of
+/// their exact size.
 const BUFFER_CAPACITY: usize = 16 << 10;
 
-/// Whole lines.
+/// Blocks of encoded JSON. Each block holds only complete lines.
 type LineBlocks = Vec<Box<[u8]>>;
 
 type CompressFn = fn(LineBlocks) -> io::Result<Vec<u8>>;
 
 /// Encodes each payload as one line of JSON. Pass a constructor to [`Files::new`](super::Files::new).
 ///
-/// To keep a payload's JSON as it is, decode it to `Box<serde_json::value::RawValue>`. Line breaks in it become spaces.
+/// To keep a payload's JSON unchanged, decode it to `Box<serde_json::value::RawValue>`. Any line breaks in that JSON
+/// are replaced with spaces.
 pub struct JsonLines {
     extension: &'static str,
     blocks: LineBlocks,
     buffer: Vec<u8>,
-    /// Only `finish` has a compressor: its tables outweigh most files, and its work would stall the runtime.
+    /// Compresses the lines in `finish`. They are not compressed as they are added, because a compressor's tables are
+    /// larger than most files, and compression would block the runtime.
     compress: Option<CompressFn>,
 }
 
 impl JsonLines {
-    /// An uncompressed `.jsonl` file.
+    /// Creates an encoder for an uncompressed `.jsonl` file.
     #[must_use]
     pub fn plain() -> Self {
         Self { extension: "jsonl", blocks: Vec::new(), buffer: Vec::new(), compress: None }
     }
 
-    /// A `.jsonl.gz` file, at level 6. Needs the feature `gzip`.
+    /// Creates an encoder for a `.jsonl.gz` file, with compression level 6. Needs the feature `gzip`.
     #[cfg(feature = "gzip")]
     #[must_use]
     pub fn gzip() -> Self {
@@ -49,18 +52,19 @@ impl JsonLines {
         })
     }
 
-    /// A `.jsonl.zst` file, at level 3. Needs the feature `zstd`.
+    /// Creates an encoder for a `.jsonl.zst` file, with compression level 3. Needs the feature `zstd`.
     #[cfg(feature = "zstd")]
     #[must_use]
     pub fn zstd() -> Self {
         Self::compressed("jsonl.zst", |blocks| {
             let mut encoder = zstd::Encoder::new(Vec::new(), 3)?;
-            // A small file then gets small tables.
+            // Passing the size up front lets zstd allocate small tables for a small file.
             encoder.set_pledged_src_size(Some(total_len(&blocks) as u64))?;
             write_blocks(encoder, blocks)?.finish()
         })
     }
 
+    /// Parses the file's first line as a JSON object. Returns an empty map if there is no line or it is not an object.
     fn parse_first_line<V: DeserializeOwned>(&self) -> BTreeMap<String, V> {
         let lines = serde_json::Deserializer::from_slice(self.blocks.first().map_or(&self.buffer[..], |block| block));
         lines.into_iter().next().and_then(Result::ok).unwrap_or_default()
@@ -71,10 +75,10 @@ impl JsonLines {
         Self { extension, compress: Some(compress), ..Self::plain() }
     }
 
-    /// The content of an uncompressed file, without a copy. None if the file is compressed.
+    /// Takes the content of an uncompressed file without copying it. Returns `None` if the file is compressed.
     ///
-    /// A copy would be made on the blocking pool, and glibc's allocator keeps freed memory for the thread that has
-    /// taken it. So the process would need `max_total_bytes` twice: for the lines, and for the files.
+    /// A copy would be allocated on the blocking pool, and glibc's allocator keeps freed memory for the thread that
+    /// allocated it. The process would then need `max_total_bytes` twice: once for the lines and once for the files.
     pub(super) fn take_uncompressed(&mut self) -> Option<PutPayload> {
         if self.compress.is_some() {
             return None;
@@ -82,6 +86,7 @@ impl JsonLines {
         Some(self.take_blocks().into_iter().map(Bytes::from).collect())
     }
 
+    /// Takes all lines of the file, including the lines that are still in the buffer.
     fn take_blocks(&mut self) -> LineBlocks {
         if !self.buffer.is_empty() {
             self.blocks.push(mem::take(&mut self.buffer).into());
@@ -111,7 +116,7 @@ impl<T: Serialize> Encoder<T> for JsonLines {
             self.buffer.shrink_to(BUFFER_CAPACITY);
             return Err(format!("cannot encode the item as JSON: {cause}").into());
         }
-        // Only a `RawValue` has line breaks, and only between tokens.
+        // Keep the item on one line. Only a `RawValue` can contain line breaks, and only between tokens.
         for byte in &mut self.buffer[start..] {
             *byte = if matches!(*byte, b'\n' | b'\r') { b' ' } else { *byte };
         }
@@ -125,7 +130,7 @@ impl<T: Serialize> Encoder<T> for JsonLines {
         Ok(added)
     }
 
-    /// The field names of the first line.
+    /// Returns the field names of the first line.
     fn fields(&self) -> Vec<String> {
         self.parse_first_line::<IgnoredAny>().into_keys().collect()
     }

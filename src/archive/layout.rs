@@ -1,4 +1,4 @@
-//! The names of the objects in an archive: pure.
+//! Builds and parses the object paths of an archive. This module does no I/O.
 
 use std::{collections::HashSet, fmt::Display, iter};
 
@@ -8,34 +8,39 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{types::id::ShardId, util::truncate::truncate_to};
 
-/// One page of an S3 listing. Two listings find the last of a million entries.
+/// The number of log entries per folder, which is one page of an S3 listing. Two listings are then enough to find the
+/// last of a million entries.
 const ENTRIES_PER_FOLDER: u64 = 1_000;
 
-/// In bytes. A file that is committed under a name that the store refuses would stall its shard; file systems allow 255
-/// bytes for a folder, and S3 allows 1,024 for a key.
+/// The maximum length of a partition folder's name. File systems allow 255 bytes.
+///
+/// Lengths are checked before the commit, because a committed file whose name the store refuses would stall its shard.
 const MAX_PARTITION_BYTES: usize = 255;
+/// The maximum combined length of the partition folders. S3 allows 1,024 bytes for the whole key.
 const MAX_PARTITION_PATH_BYTES: usize = 600;
 const MAX_TIME_NAME_BYTES: usize = 64;
 
 const ESCAPE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// What Hive and Spark call an empty value.
+/// The placeholder that Hive and Spark use for an empty partition value.
 const HIVE_DEFAULT_PARTITION: &str = "__HIVE_DEFAULT_PARTITION__";
 
 fn escape(text: &str) -> impl Display {
     utf8_percent_encode(text, ESCAPE_SET)
 }
 
-/// How a partition becomes the name of a folder.
+/// How a partition's name and value are encoded in a folder name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FolderNaming {
-    /// As release 0.1.2 does: all of UTF-8 is escaped, and an empty value stays empty.
+    /// The naming of release 0.1.2: non-ASCII characters are percent-encoded too, and an empty value stays empty.
     Escaped,
-    /// Only ASCII is escaped, because Hive and Spark unescape each byte as a character of its own.
+    /// Only ASCII characters are percent-encoded, because Hive and Spark decode each escaped byte as a separate
+    /// character.
     Hive,
 }
 
 impl FolderNaming {
+    /// Returns the folder name `name=value`, with both parts escaped according to this naming scheme.
     fn format_partition(self, name: &str, value: &str) -> String {
         match self {
             Self::Escaped => format!("{}={}", escape(name), escape(value)),
@@ -48,7 +53,7 @@ impl FolderNaming {
     }
 }
 
-/// The folders below the partitions, with their names.
+/// The time folders below the partition folders, with their configured names.
 #[derive(Clone, Debug)]
 pub(super) enum TimeFolders {
     Hourly([String; 2]),
@@ -65,7 +70,8 @@ impl TimeFolders {
         }
     }
 
-    /// The first hour of the folder that this time is in. Both count from the Unix epoch.
+    /// Returns the first hour of the time folder that contains the time `millis`, or 0 if there are no time folders.
+    /// Both the hour and `millis` count from the Unix epoch.
     #[inline]
     pub(super) fn start_hour(&self, millis: impl FnOnce() -> i64) -> i64 {
         match self {
@@ -76,7 +82,9 @@ impl TimeFolders {
     }
 }
 
-/// The folder of a file, relative to `data/`. It is empty, or ends with a slash.
+/// Returns a file's folder path, relative to `data/`. The path is either empty or ends with a slash.
+///
+/// Fails if the partition folders are too long, or if `start_hour` is outside the years 1 to 9999.
 pub(super) fn folder_path<'a>(
     naming: FolderNaming,
     partitions: impl Iterator<Item = (&'a str, &'a str)>,
@@ -103,7 +111,8 @@ pub(super) fn folder_path<'a>(
     Ok(folder)
 }
 
-/// What is wrong with the names of the folders, if anything. Most query engines ignore their case.
+/// Checks that each time folder has a name of valid length, and that no two folders have the same name. Names are
+/// compared case-insensitively, as in most query engines.
 pub(super) fn validate_folder_names<'a>(
     partitions: impl Iterator<Item = &'a str>,
     time: &'a TimeFolders,
@@ -124,18 +133,20 @@ pub(super) fn validate_folder_names<'a>(
     })
 }
 
-/// The number of the entry, or of the folder of entries, that a name in the log or in staging begins with.
+/// Parses the number at the start of the last path segment. This is the entry number for a log entry or a staged file,
+/// and the folder number for a folder of entries.
 pub(super) fn parse_entry_number(path: &Path) -> Option<u64> {
     path.filename()?.split(['-', '.']).next()?.parse().ok()
 }
 
-/// Where the objects of one shard are.
+/// The object paths of one shard.
 #[derive(Debug)]
 pub(super) struct ShardLayout {
     shard: ShardId,
     data_dir: Path,
-    /// The logs of all shards, and that of this one.
+    /// The parent folder of all shards' logs.
     pub(super) logs_root: Path,
+    /// The folder of this shard's log.
     pub(super) log_dir: Path,
     pub(super) staging_dir: Path,
 }
@@ -151,12 +162,13 @@ impl ShardLayout {
         self.log_dir.clone().join(format!("{:09}", number / ENTRIES_PER_FOLDER)).join(format!("{number:012}.json"))
     }
 
-    /// A staged file has no extension, so that no reader's pattern matches it.
+    /// Returns the staging path of file `index` of the entry with this `number` and `id`. The path has no extension, so
+    /// that no reader's file pattern matches it.
     pub(super) fn staged_path(&self, number: u64, id: &str, index: usize) -> Path {
         self.staging_dir.clone().join(format!("{number:012}-{id}-{index}"))
     }
 
-    /// The name under which a staged file is published, relative to `data/`.
+    /// Returns the path under which a staged file is published, relative to `data/`.
     pub(super) fn relative_data_path(&self, folder: &str, staged: &Path, extension: &str) -> String {
         let stem = staged.filename().unwrap_or_default();
         format!("{folder}{}-{stem}.{}", escape(self.shard.as_str()), escape(extension))

@@ -27,28 +27,29 @@ use crate::{
 pub(super) const NOT_CLAIMED_MESSAGE: &str =
     "the archive has not claimed their shard; subscribe to `archive.resume(..)`";
 
-/// Clones share their claims.
+/// The shard logs of an archive, and this instance's claims on them. Clones share the claims.
 #[derive(Clone)]
 pub(super) struct ArchiveLogs {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) prefix: Path,
-    /// The names for new claims, if they are not to be those of the prefix.
+    /// The folder naming for new claims. If `None`, the prefix keeps its existing naming.
     pub(super) naming_override: Option<FolderNaming>,
-    /// The first stream that was given to `resume`.
+    /// The name of the first stream that was passed to `Archive::resume`.
     pub(super) stream: Arc<OnceLock<Arc<str>>>,
     claims: Arc<Mutex<HashMap<ShardId, Arc<ShardLogClaim>>>>,
     listing_cache: Arc<LogListingCache>,
 }
 
-/// A claim that this instance has made.
+/// This instance's claim on a shard's log.
 pub(super) struct ShardLogClaim {
     epoch: u64,
     naming: FolderNaming,
-    /// The entry that the next one must follow. A commit or a note holds the lock while it writes.
+    /// The last entry written under this claim, which the next entry must follow. A commit or a position update holds
+    /// the lock while it writes.
     head: tokio::sync::Mutex<NumberedEntry>,
 }
 
-/// The logs, as the subscription to the stream with this name reaches them.
+/// The archive's `ProgressStore` for a subscription. The second field is the name of the subscription's stream.
 pub(super) struct ArchiveProgressStore(pub(super) ArchiveLogs, pub(super) Arc<str>);
 
 impl ArchiveLogs {
@@ -71,11 +72,15 @@ impl ArchiveLogs {
         lock(&self.claims).get(shard).cloned()
     }
 
-    /// How the folders of a shard are named.
+    /// Returns the folder naming of the shard's claim, or Hive naming if this instance holds no claim on the shard.
     pub(super) fn folder_naming(&self, shard: &ShardId) -> FolderNaming {
         self.held_claim(shard).map_or(FolderNaming::Hive, |claim| claim.naming)
     }
 
+    /// Claims the shard's log for `epoch`, and keeps the claim for later commits.
+    ///
+    /// Returns the epoch and the progress that the log holds afterwards. If that epoch is higher than `epoch`, a newer
+    /// owner has the shard, and no claim is kept.
     async fn claim(&self, stream: &str, shard: &ShardId, epoch: u64) -> Result<SinkClaim, ArchiveError> {
         if let Some(archived_stream) = self.stream.get().filter(|archived_stream| ***archived_stream != *stream) {
             return Err(ArchiveError::OtherStream(archived_stream.to_string()));
@@ -89,13 +94,14 @@ impl ArchiveLogs {
         Ok(result)
     }
 
-    /// The claim under which a commit of this epoch is made.
+    /// Returns this instance's claim on the shard, for a commit with `epoch`. Fails if there is no claim.
     pub(super) async fn claim_for_commit(
         &self,
         shard: &ShardHandle,
         epoch: u64,
     ) -> Result<Arc<ShardLogClaim>, KinesisError> {
-        // Records that do not outlive their subscription have nothing to resume from, so nobody has made the claim.
+        // An ephemeral subscription, as in a test, has no position to resume from and so has made no claim. Make the
+        // claim here.
         if let Some(stream) = self.stream.get().filter(|_| !shard.settings().resumes_from_sink())
             && self.held_claim(shard.id()).is_none_or(|claim| claim.epoch != epoch)
         {
@@ -105,6 +111,7 @@ impl ArchiveLogs {
         self.held_claim(shard.id()).ok_or_else(|| KinesisError::invalid("items", NOT_CLAIMED_MESSAGE))
     }
 
+    /// Commits `files` together with `position` to the shard's log, and advances the claim's head to the new entry.
     pub(super) async fn commit(
         &self,
         claim: &ShardLogClaim,
@@ -116,6 +123,10 @@ impl ArchiveLogs {
         Ok(())
     }
 
+    /// Appends a log entry without files that applies `update`, and returns the new progress.
+    ///
+    /// Returns `None` if this instance holds no claim with the update's epoch, if the log is behind the position that
+    /// it was known to hold, or if another writer has appended an entry.
     async fn write_position_update(
         &self,
         shard: &ShardId,
@@ -165,7 +176,7 @@ impl ProgressStore for ArchiveProgressStore {
     }
 }
 
-/// The error with its kind, which says whether a person has to act.
+/// Converts the error through `StoreError`, whose kind shows whether an operator has to act.
 fn to_sink_error(error: ArchiveError) -> SinkError {
     StoreError::from(error).into()
 }

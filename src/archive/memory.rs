@@ -1,8 +1,8 @@
-//! One bound for the files of all shards.
+//! Memory accounting for an archive, with one limit for the files of all shards.
 //!
-//! **Open files get half of what the commits under way leave.** Beyond that, a shard commits early once it has its
-//! share. So a shard whose commits hang never takes all. At the whole bound, the archive takes no item until a commit
-//! frees memory.
+//! **Open files may use half of the memory that commits in flight are not using.** Above that amount, a shard commits
+//! early once it has reached its equal share. A shard whose commits hang therefore never takes all of the memory. At
+//! the full limit, the archive accepts no more items until a commit frees memory.
 
 use std::{
     sync::{
@@ -16,16 +16,17 @@ use futures::task::AtomicWaker;
 
 use crate::config::position_sink::SinkMemory;
 
-/// The memory of one `write`. Only its task changes it.
+/// The memory usage of one `Archive::write` call. Only the task that runs the call modifies it.
 ///
-/// The fields are atomic only to make the future `Send`. With a single task, `Relaxed` suffices, a load and a store
-/// need not be one operation, and `poll_capacity` need not check again after it registers its waker.
+/// The fields are atomic only to make the future `Send`. With a single task, `Relaxed` ordering is enough, updates can
+/// use a separate load and store, and `poll_capacity` need not check again after registering its waker.
 #[derive(Debug)]
 pub(super) struct ArchiveMemory {
     limit: usize,
     total_bytes: AtomicUsize,
-    /// The bytes of the open folds, and their number.
+    /// The total size of the open folds.
     open_bytes: AtomicUsize,
+    /// The number of open folds.
     open_folds: AtomicUsize,
     commits_in_flight: AtomicUsize,
     capacity_waker: AtomicWaker,
@@ -39,7 +40,9 @@ impl ArchiveMemory {
         Arc::new(Self { limit, total_bytes, open_bytes, open_folds, commits_in_flight, capacity_waker, stats })
     }
 
-    /// Ready if another item may be taken. Without a commit, waiting would free nothing.
+    /// Returns `Ready` if the archive may accept another item.
+    ///
+    /// This is also the case above the limit if no commit is in flight, because waiting would then free no memory.
     #[inline]
     pub(super) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         if self.total_bytes.load(Relaxed) < self.limit || self.commits_in_flight.load(Relaxed) == 0 {
@@ -56,6 +59,7 @@ impl ArchiveMemory {
     }
 }
 
+/// The phase of a fold: still accepting items, waiting to be passed to the committer, or being committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FoldPhase {
     Open,
@@ -63,7 +67,7 @@ enum FoldPhase {
     Committing,
 }
 
-/// The memory of one fold, until it is dropped.
+/// The memory reservation of one fold, which is released on drop.
 #[derive(Debug)]
 pub(super) struct FoldMemory {
     memory: Arc<ArchiveMemory>,
@@ -77,11 +81,14 @@ impl FoldMemory {
         Self { memory: Arc::clone(memory), bytes: 0, phase: FoldPhase::Open }
     }
 
-    /// Counts more bytes. Returns whether the fold has to be sealed for it.
+    /// Adds `bytes` to the reservation. Returns `true` if the fold must be sealed and committed early to free memory.
+    ///
+    /// That is the case when the open folds together have reached half of the memory that other folds are not using,
+    /// and either this fold has its equal share of that half or the archive is at its limit.
     #[inline]
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
         let memory = &*self.memory;
-        // A weight of a custom encoder may be any number.
+        // A custom encoder may report any size, so cap it to keep the sums from overflowing.
         let bytes = bytes.min(u32::MAX as usize);
         let total = memory.total_bytes.load(Relaxed) + bytes;
         memory.set_total(total);
@@ -95,6 +102,7 @@ impl FoldMemory {
         open >= open_limit && (total >= memory.limit || self.bytes >= open_limit / memory.open_folds.load(Relaxed))
     }
 
+    /// Stops counting the fold as open. Its bytes still count towards the total.
     pub(super) fn seal(&mut self) {
         if self.phase == FoldPhase::Open {
             self.phase = FoldPhase::Sealed;
@@ -103,13 +111,15 @@ impl FoldMemory {
         }
     }
 
+    /// Seals the fold, and counts it as a commit in flight until the reservation is dropped.
     pub(super) fn start_commit(&mut self) {
         self.seal();
         self.phase = FoldPhase::Committing;
         self.memory.commits_in_flight.fetch_add(1, Relaxed);
     }
 
-    /// The files of a commit have this size now.
+    /// Sets the reservation of a sealed fold to `bytes`, such as the size of its encoded files, and wakes the task that
+    /// waits for capacity.
     pub(super) fn resize(&mut self, bytes: usize) {
         self.memory.set_total(self.memory.total_bytes.load(Relaxed) - self.bytes + bytes);
         self.bytes = bytes;

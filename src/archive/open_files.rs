@@ -20,10 +20,11 @@ use crate::{
     util::clock::{to_unix_millis, unix_millis},
 };
 
-/// What an open file takes besides its items: its names, its encoder and its place in the map.
+/// The estimated memory of an open file apart from its items: its names, its encoder and its map entry.
 const FILE_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// A buffer may have twice the size of its content. So this many of the first bytes of a file count twice.
+/// The maximum allowance for a file's unused buffer capacity. A buffer may be twice as large as its content, so a
+/// file's bytes count twice up to this amount.
 const MAX_SPARE_CAPACITY_BYTES: usize = 16 << 10;
 
 /// A file that is ready for upload.
@@ -39,17 +40,17 @@ struct OpenFile<C> {
     bytes: usize,
 }
 
-/// Encoders whose files are due.
+/// The encoders of a shard's files, keyed by the time folder's start hour and the partition values.
 pub(super) struct FileEncoders<C>(BTreeMap<(i64, Vec<String>), OpenFile<C>>);
 
-/// By period and partition values.
+/// The value of a shard's fold: an open file for each combination of time folder and partition values.
 pub(super) struct OpenFiles<C> {
     files: FileEncoders<C>,
     naming: FolderNaming,
     weight: usize,
-    /// The bound of the archive has sealed them.
+    /// Whether the archive's memory limit caused the files to be sealed.
     pub(super) hit_memory_limit: bool,
-    /// The key of the last item, for its allocation.
+    /// The key of the most recent item, kept to reuse its allocation.
     scratch_key: (i64, Vec<String>),
     pub(super) reservation: FoldMemory,
 }
@@ -70,8 +71,10 @@ impl<C> OpenFiles<C> {
         self.files.0.len()
     }
 
-    /// Appends an item to its file, and returns the added weight: all of `max_bytes` at any other limit. A rejected
-    /// item opens no file.
+    /// Appends an item to the file for its folder, and returns the weight to add to the fold.
+    ///
+    /// The weight is normally the item's encoded size. Once any limit is reached (size, file count or memory), it is
+    /// `max_bytes`, which makes `fold_by_shard` emit the fold. A rejected item does not open a file.
     pub(super) fn add<T>(&mut self, files: &Files<T, C>, item: &Delivery<T>) -> Result<usize, EncodeError>
     where
         C: Encoder<T>,
@@ -98,6 +101,8 @@ impl<C> OpenFiles<C> {
         Ok(added)
     }
 
+    /// Opens the file for `scratch_key` with `item` as its first item, and returns the item's encoded size. If the
+    /// folder path or the item is invalid, no file is added.
     fn open_file<T>(&mut self, files: &Files<T, C>, item: &Delivery<T>) -> Result<usize, EncodeError>
     where
         C: Encoder<T>,
@@ -117,8 +122,10 @@ impl<C> OpenFiles<C> {
 }
 
 impl<C> FileEncoders<C> {
-    /// Encodes the files on the blocking pool. Returns them, and the names of their fields in lower case, except those
-    /// that have the value of the partition of their name.
+    /// Finishes all files on the blocking pool. `partitions` holds the partition names.
+    ///
+    /// Returns the encoded files, and the lower-case names of the item fields that a folder could hide. A field is
+    /// omitted if it has the same value as the partition with its name, judging by the file's first item.
     pub(super) async fn finish<T>(
         self,
         partitions: Vec<String>,
@@ -126,7 +133,7 @@ impl<C> FileEncoders<C> {
     where
         C: Encoder<T>,
     {
-        // As a pointer, this does not need `T` to outlive the task.
+        // Coercing the closure to a function pointer avoids requiring `T` to outlive the blocking task.
         let finish: FinishFileFn<C> = |OpenFile { folder, encoder, .. }, partitions, fields| {
             let matches_partition = |field: &String| {
                 let partition = partitions.iter().find(|(name, _)| name.to_lowercase() == field.to_lowercase());
@@ -148,7 +155,8 @@ impl<C> FileEncoders<C> {
     }
 }
 
-/// Finishes a file.
+/// Finishes an encoder and returns the file's content. Uncompressed `JsonLines` hands over its blocks directly, which
+/// avoids a copy.
 fn finish_encoder<T>(mut encoder: impl Encoder<T>) -> Result<PutPayload, EncodeError> {
     let lines = (&mut encoder as &mut dyn Any).downcast_mut::<JsonLines>();
     if let Some(blocks) = lines.and_then(JsonLines::take_uncompressed) {
@@ -159,5 +167,6 @@ fn finish_encoder<T>(mut encoder: impl Encoder<T>) -> Result<PutPayload, EncodeE
     Ok(content.into())
 }
 
-/// Encodes a file with these names and values of partitions, and adds its fields to the set.
+/// A function that finishes a file, given its partitions as name and value pairs, and adds the file's field names to
+/// the set.
 type FinishFileFn<C> = fn(OpenFile<C>, &[(&String, String)], &mut BTreeSet<String>) -> Result<EncodedFile, EncodeError>;

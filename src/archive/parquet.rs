@@ -1,9 +1,9 @@
-//! Parquet files. The crate `parquet` reads the schema and writes the file.
+//! The Parquet encoder. The `parquet` crate parses the schema and writes the file.
 //!
-//! **An item goes into its columns at once,** so all that [`Encoder::add`] accepts can be written. A check in `finish`
-//! would fail the whole file, and stall its shard.
+//! **Each item is converted to column values when it is added,** so every item that [`Encoder::add`] accepts can be
+//! written. Validating in `finish` instead would fail the whole file and stall its shard.
 //!
-//! Read in this order: `schema` and its `text`, `leaf` (which values a column takes), `column`, `shredder`, and
+//! Read in this order: `schema` and `schema_text`, `leaf` (the values that a column accepts), `column`, `shredder`, and
 //! `names`.
 
 use std::{
@@ -43,8 +43,8 @@ use crate::{
 
 /// Encodes each payload as one row of a `.parquet` file, with zstd at level 3. Needs the feature `parquet`.
 ///
-/// The schema is a Parquet message type, and may have comments. Its fields are matched by name with those that the
-/// payload serializes. As in query engines, the case of a name does not matter.
+/// The schema is a Parquet message type, and may contain comments. Schema fields are matched by name with the fields
+/// that the payload serializes. As in query engines, names are case-insensitive.
 ///
 /// ```
 /// use kinesis_stream::{
@@ -83,31 +83,33 @@ use crate::{
 /// | `group (LIST) { repeated group list { .. element; } }` | a sequence |
 /// | `group (MAP) { repeated group key_value { required .. key; .. value; } }` | a map or a struct |
 ///
-/// Whole numbers and decimals are never rounded, so they take a float only up to 15 digits. For longer ones, decode the
-/// payload to `Box<RawValue>` and not to `Value`. Times must be in the years 1 to 9999.
+/// Whole numbers and decimals are never rounded, so their columns accept a float only if it has at most 15 digits. For
+/// longer numbers, decode the payload to `Box<RawValue>` instead of `Value`. Times must be in the years 1 to 9999.
 ///
-/// An `optional` field may be null or missing. An item that does not fit rejects its record, and the reason names the
-/// field.
+/// An `optional` field may be null or missing. If an item does not match the schema, its record is rejected with a
+/// reason that names the field.
 #[derive(Clone)]
 #[must_use = "pass a function that clones it to `Files::new`"]
 pub struct Parquet {
     schema: Arc<Schema>,
     matcher: FieldMatcher,
-    /// Clones share it.
+    /// Tracks which columns have had values, across all clones of this encoder.
     usage: Arc<Mutex<ColumnUsage>>,
-    /// The newest rows, their bytes, and the columns of earlier blocks of rows.
+    /// The columns of the current block, which holds the newest rows.
     columns: Vec<Column>,
+    /// The size of the rows in `columns`.
     current_block_bytes: usize,
+    /// The columns of each earlier block of rows, oldest first.
     blocks: Vec<Vec<Column>>,
 }
 
 impl Parquet {
-    /// An empty file with this schema. Clone it for each file.
+    /// Creates an encoder for an empty file with this schema. Clone it for each file.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed above.
-    /// The error names the line.
+    /// Returns [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed
+    /// above. The error includes the line number.
     pub fn new(schema: &str) -> Result<Self, KinesisError> {
         let schema =
             Schema::parse(schema).map_err(|problem| KinesisError::invalid("Parquet schema", truncate(&problem)))?;
@@ -121,23 +123,26 @@ impl Parquet {
         })
     }
 
-    /// Leaves out the fields that the schema lacks. By default such an item is rejected, so that no data is lost
-    /// unnoticed. If a column stays empty meanwhile, as a misspelt one does, one warning names it and those fields.
+    /// Ignores item fields that are not in the schema.
+    ///
+    /// By default, an item with such a field is rejected, so that no data is lost unnoticed. If fields are ignored
+    /// while a column stays empty, as happens when its name is misspelled, a single warning lists the column and the
+    /// ignored fields.
     pub fn ignore_unknown_fields(mut self) -> Self {
         self.matcher.ignores_unknown = true;
         self
     }
 
-    /// The blocks of rows, the oldest first.
+    /// Returns all blocks of rows, oldest first, including the current block.
     fn all_blocks(&self) -> impl Iterator<Item = &Vec<Column>> {
         self.blocks.iter().chain([&self.columns])
     }
 
-    /// Returns the bytes of the row.
+    /// Completes the current row, and returns its size in bytes. Starts a new block if the current block is full.
     fn end_row(&mut self) -> usize {
         let added = self.columns.iter_mut().map(Column::end_row).sum();
         self.current_block_bytes += added;
-        // The buffers of a column take room even if they are empty, so a wide schema has larger blocks.
+        // Each column of a block has a memory overhead even if it is empty, so a wide schema uses larger blocks.
         if self.current_block_bytes >= BLOCK_BYTES.max(self.columns.len() << 12) {
             self.current_block_bytes = 0;
             self.blocks.push(self.columns.iter_mut().map(Column::take_block).collect());
@@ -184,7 +189,7 @@ impl<T: Serialize> Encoder<T> for Parquet {
         for column in
             columns.columns().iter().filter(|it| matches!(it.physical_type(), Physical::FLOAT | Physical::DOUBLE))
         {
-            // Under the old order, a reader would trust bounds that leave out NaN.
+            // Statistics leave out NaN, but with the legacy column order a reader would trust them as bounds.
             properties = properties.set_column_statistics_enabled(column.path().clone(), EnabledStatistics::None);
         }
         let mut file =
@@ -203,8 +208,11 @@ impl<T: Serialize> Encoder<T> for Parquet {
     }
 }
 
-/// Replaces the order `IEEE_754_TOTAL_ORDER` of floats, for which older readers refuse the whole file. The crate has no
-/// setting for it. The orders end the footer, three bytes each; its stop byte, its length and `PAR1` follow.
+/// Patches the footer of a finished file, replacing the column order `IEEE_754_TOTAL_ORDER` with `TYPE_DEFINED_ORDER`.
+///
+/// The `parquet` crate writes `IEEE_754_TOTAL_ORDER` for float columns and has no setting to change that, but older
+/// readers refuse a file that contains it. The column orders are at the end of the footer, three bytes each. They are
+/// followed by 9 bytes: the footer's stop byte, its length and `PAR1`.
 fn use_legacy_column_order(file: &mut [u8], columns: usize) {
     const TYPE_DEFINED_ORDER: [u8; 3] = [0x1c, 0, 0];
     const IEEE_754_TOTAL_ORDER: [u8; 3] = [0x2c, 0, 0];

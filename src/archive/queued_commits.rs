@@ -1,5 +1,7 @@
-//! The shards that have a commit queued behind another one. The archive takes no item of such a shard, so that what the
-//! steps before it still hold cannot fill its memory while a commit hangs (B10).
+//! Tracks the shards that have a commit queued behind another commit.
+//!
+//! The archive accepts no items from such a shard. Otherwise, while a commit hangs, the items that upstream steps still
+//! hold could fill the archive's memory (B10).
 
 use std::{
     collections::BTreeMap,
@@ -14,25 +16,25 @@ use futures::task::AtomicWaker;
 
 use crate::util::mutex::lock;
 
-/// See the module. Only the task of its `write` uses it.
+/// The number of queued commits for each shard. Used only by the task that runs `Archive::write`.
 #[derive(Debug, Default)]
 pub(super) struct QueuedCommits {
-    /// How many are queued, by the serial number of the shard. No count is zero.
+    /// The counts, by shard serial number. No count is zero.
     counts_by_shard: Mutex<BTreeMap<usize, usize>>,
-    /// Every item asks, so this is outside of the lock.
+    /// Whether any commit is queued. This is checked for every item, so it is kept outside the lock.
     has_any: AtomicBool,
     start_waker: AtomicWaker,
 }
 
 impl QueuedCommits {
-    /// Notes a commit of this shard, until the result is dropped.
+    /// Counts a queued commit for the shard with this serial number, until the returned guard is dropped.
     pub(super) fn add(&self, shard: usize) -> QueuedCommitGuard<'_> {
         *lock(&self.counts_by_shard).entry(shard).or_default() += 1;
         self.has_any.store(true, Relaxed);
         QueuedCommitGuard { queue: self, shard }
     }
 
-    /// Wakes the task once a queued commit starts.
+    /// Registers the task to be woken when a queued commit starts.
     #[inline]
     pub(super) fn register(&self, cx: &Context<'_>) {
         if self.has_any.load(Relaxed) {
@@ -46,7 +48,7 @@ impl QueuedCommits {
     }
 }
 
-/// One of the [`QueuedCommits`].
+/// Keeps a commit counted in [`QueuedCommits`] until the guard is dropped.
 #[derive(Debug)]
 pub(super) struct QueuedCommitGuard<'a> {
     queue: &'a QueuedCommits,

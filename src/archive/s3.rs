@@ -1,4 +1,5 @@
-//! A client for Amazon S3 with the settings of a broker. That of `object_store` knows neither profiles nor SSO.
+//! Builds an Amazon S3 client from a broker's AWS configuration. The default configuration of `object_store` supports
+//! neither profiles nor SSO.
 
 use std::{io, sync::Arc};
 
@@ -19,8 +20,10 @@ use crate::{
     error::{KinesisError, chain::ErrorChain},
 };
 
-/// The configuration of a broker without an endpoint that was given for Kinesis alone, such as that of a VPC. A local
-/// server that takes test credentials may serve both.
+/// Returns the broker's SDK configuration without its endpoint override, which is meant only for Kinesis (a VPC
+/// endpoint, for example).
+///
+/// With test credentials the endpoint is kept, because a local server may provide both Kinesis and S3.
 pub(crate) fn config_for_s3(kinesis_config: &SdkConfig, access: &AwsOverrides) -> SdkConfig {
     let mut config = kinesis_config.to_builder();
     if access.endpoint.is_some() && !access.test_credentials {
@@ -29,7 +32,8 @@ pub(crate) fn config_for_s3(kinesis_config: &SdkConfig, access: &AwsOverrides) -
     config.build()
 }
 
-/// See [`ConnectedKinesisBroker::s3_store`](crate::ConnectedKinesisBroker::s3_store).
+/// Builds an S3 store for `bucket` with the region, credentials and endpoint of `sdk`. Implements
+/// [`ConnectedKinesisBroker::s3_store`](crate::ConnectedKinesisBroker::s3_store).
 pub(crate) fn build_store(
     sdk: &SdkConfig,
     bucket: &str,
@@ -54,12 +58,13 @@ pub(crate) fn build_store(
     {
         builder = builder.with_virtual_hosted_style_request(true).with_endpoint(format!("https://{bucket}.{host}"));
     }
-    // A bucket with a default retention of Object Lock refuses a put without a checksum.
+    // A bucket with a default Object Lock retention period refuses puts without a checksum.
     let builder = builder.with_region(region).with_checksum_algorithm(Checksum::SHA256);
     adjust(builder).build().map_err(|error| KinesisError::invalid("bucket", error.to_string()))
 }
 
-/// The host of S3, unless it is the one that `object_store` assumes.
+/// Returns the S3 host name for a FIPS or dual-stack endpoint, or for a region outside `amazonaws.com`. Returns `None`
+/// if the default host of `object_store` is correct.
 fn non_default_host(region: &str, is_fips: bool, is_dual_stack: bool) -> Option<String> {
     let mut words = region.split('-');
     let domain = match (words.next(), words.next()) {
@@ -102,7 +107,8 @@ impl HttpConnector for SdkCredentials {
     }
 }
 
-/// Has the credentials loaded again when S3 may have refused them. `object_store` does not tell its provider of that.
+/// An HTTP client wrapper that triggers a credentials reload when S3 may have refused the credentials. `object_store`
+/// does not report such responses to its credential provider.
 #[derive(Debug)]
 struct AuthFailureDetector {
     client: HttpClient,
@@ -113,7 +119,8 @@ struct AuthFailureDetector {
 impl HttpService for AuthFailureDetector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.client.execute(request).await?;
-        // An expired token has the status 400, and a response to HEAD has no body that could tell more.
+        // An expired token gives status 400. Only the status is checked, because a response to HEAD has no body with an
+        // error code.
         if matches!(response.status().as_u16(), 400 | 401 | 403) {
             self.credentials.on_auth_failure();
         }

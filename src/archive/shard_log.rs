@@ -1,12 +1,15 @@
-//! The commit protocol of one shard.
+//! The commit protocol for one shard.
 //!
-//! The log is a series of numbered entries, each written with `PutMode::Create`, so each number has one winner. An
-//! owner only ever tries the number after its own last entry. A claim takes that number, which fences the owner.
+//! The log is a series of numbered entries. Each entry is written with `PutMode::Create`, so only one writer can take
+//! each number. An owner only ever tries the number after its own last entry. A new owner's claim takes that number,
+//! which fences the previous owner.
 //!
-//! A commit stages its files, appends an entry that names them, and publishes them. No entry is appended before the
-//! files of the previous one are published, so recovery needs only the last entry.
+//! A commit uploads its files to the staging folder, appends an entry that lists them, and then publishes them by
+//! copying them to `data/`. No entry is appended until the previous entry's files are published, so recovery needs only
+//! the last entry.
 //!
-//! **A staged file is deleted only once its copy is seen whole.** S3 can answer a failed copy with status 200.
+//! **A staged file is deleted only after its copy is verified to be complete,** because S3 can return status 200 for a
+//! failed copy.
 
 use std::{
     cmp::Reverse,
@@ -31,21 +34,24 @@ use crate::{
     util::mutex::lock,
 };
 
-/// Concurrent requests for the files of one commit.
+/// The maximum number of concurrent requests for the files of one commit.
 pub(super) const MAX_REQUESTS_PER_COMMIT: usize = 16;
 
-/// How many logs are searched for the beginning of the archive. Each new shard asks, so this keeps a start linear.
+/// The maximum number of shard logs that are searched for the archive's start time. Every new shard runs this search,
+/// so the limit keeps the startup cost linear in the number of shards.
 const MAX_SEARCHED_LOGS: usize = 4;
 
-/// How long a listing of the logs serves the shards that have none yet.
+/// How long the cached listing of shard logs stays valid.
 const LISTING_TTL: Duration = Duration::from_mins(1);
 
-/// The shards that had a log at a recent time, the oldest first. Each new shard looks at a few of them, and a listing
-/// for each would make a first start quadratic. A listing of fewer than [`MAX_SEARCHED_LOGS`] is not kept.
+/// A cached listing of the shards that have a log, oldest first, with the time of the listing.
+///
+/// Every new shard reads a few other shards' logs, so a separate listing for each new shard would make the first start
+/// quadratic. A listing with fewer than [`MAX_SEARCHED_LOGS`] shards is not cached.
 #[derive(Debug, Default)]
 pub(super) struct LogListingCache(Mutex<Option<(Arc<[ShardId]>, Instant)>>);
 
-/// The sizes of staged files.
+/// The size of each staged file in bytes, by path.
 type StagedFileSizes = HashMap<Path, u64>;
 
 /// An entry and its number.
@@ -55,6 +61,7 @@ pub(super) struct NumberedEntry {
     pub(super) entry: Entry,
 }
 
+/// The operations on one shard's log and staged files in the object store.
 pub(super) struct ShardLog<'a> {
     store: &'a dyn ObjectStore,
     prefix: &'a Path,
@@ -72,8 +79,11 @@ impl<'a> ShardLog<'a> {
         Self { store, prefix, layout: ShardLayout::new(prefix, shard), listing_cache }
     }
 
-    /// Completes the last commit and appends a claim, unless the log has a higher epoch. Returns the last entry.
-    /// Without `names`, the prefix keeps those that it has.
+    /// Claims the shard for `epoch`: finishes publishing the last commit, appends a claim entry, and deletes orphaned
+    /// staged files.
+    ///
+    /// Returns the log's last entry. This is the new claim, unless the log already has a higher epoch. If `naming` is
+    /// `None`, the prefix keeps its existing folder naming.
     pub(super) async fn claim(
         &self,
         stream: &str,
@@ -95,7 +105,8 @@ impl<'a> ShardLog<'a> {
                 NumberedEntry { number, entry: Entry::new(stream, epoch, progress, naming.unwrap_or(current_naming)) };
             last = self.try_append(&claim).await?;
             if last.is_none() {
-                // Some S3-compatible servers ignore the condition, and would fence nobody.
+                // Write the entry again, which must fail. Some S3-compatible servers ignore the condition, and could
+                // not fence a previous owner.
                 if self.create_entry(&claim).await? {
                     return Err(ArchiveError::Unconditional);
                 }
@@ -108,8 +119,10 @@ impl<'a> ShardLog<'a> {
         }
     }
 
-    /// Commits the files and the position together, if `last` is still the last entry. After an error the outcome is
-    /// unknown until the next claim.
+    /// Atomically commits `files` and `position` as the entry after `last`, and returns the new entry.
+    ///
+    /// Fails with `Fenced` if `last` is not the log's last entry, or has a different epoch than `position`. After an
+    /// error, it is unknown until the next claim whether the commit took effect.
     pub(super) async fn commit(
         &self,
         last: &NumberedEntry,
@@ -138,7 +151,8 @@ impl<'a> ShardLog<'a> {
         Ok(commit)
     }
 
-    /// Appends an entry without files, if `last` is still the last one.
+    /// Appends an entry with `progress` and no files after `last`. Returns the new entry, or `None` if another writer
+    /// has already appended an entry.
     pub(super) async fn append_progress(
         &self,
         last: &NumberedEntry,
@@ -149,7 +163,7 @@ impl<'a> ShardLog<'a> {
         Ok(self.try_append(&update).await?.is_none().then_some(update))
     }
 
-    /// The shards that have a log, the oldest first.
+    /// Returns the shards that have a log, oldest first. The result may come from the cache.
     async fn list_shards(&self) -> Result<Arc<[ShardId]>, ArchiveError> {
         if let Some((shards, listed_at)) = &*lock(&self.listing_cache.0)
             && listed_at.elapsed() < LISTING_TTL
@@ -165,7 +179,8 @@ impl<'a> ShardLog<'a> {
         Ok(shards)
     }
 
-    /// The names of the newest other shard, so that the children of a split continue in the folders of their parent.
+    /// Returns the folder naming for a shard without a log. It is taken from the newest shard that has a log, so that
+    /// the children of a split keep writing to their parent's folders. A new archive uses Hive naming.
     async fn inherited_naming(&self) -> Result<FolderNaming, ArchiveError> {
         for shard in self.list_shards().await?.iter().rev() {
             if let Some(last) = Self::new(self.store, self.prefix, self.listing_cache, shard).last_entry().await? {
@@ -175,7 +190,8 @@ impl<'a> ShardLog<'a> {
         Ok(FolderNaming::Hive)
     }
 
-    /// The time at which the archive began, as far as its oldest shards say.
+    /// Returns the archive's start time in Unix milliseconds, as stored in the logs of its oldest shards. Returns
+    /// `None` if these logs have no start time, or if the archive started at the oldest record.
     pub(super) async fn archive_start_time(&self) -> Result<Option<i64>, ArchiveError> {
         for shard in self.list_shards().await?.iter().take(MAX_SEARCHED_LOGS) {
             let last = Self::new(self.store, self.prefix, self.listing_cache, shard).last_entry().await?;
@@ -186,11 +202,12 @@ impl<'a> ShardLog<'a> {
         Ok(None)
     }
 
-    /// Finds the last entry. Older ones may have expired, and listings need not be sorted.
+    /// Returns the log's last entry, or `None` if the log is empty. Does not assume that older entries still exist,
+    /// since they may have expired, or that listings are sorted.
     pub(super) async fn last_entry(&self) -> Result<Option<NumberedEntry>, ArchiveError> {
         let mut folders = self.store.list_with_delimiter(Some(&self.layout.log_dir)).await?.common_prefixes;
         folders.sort_by_key(|folder| Reverse(layout::parse_entry_number(folder)));
-        // On a file system, a crash can leave an empty folder.
+        // On a file system, a crash can leave an empty folder, so fall back to earlier folders.
         for folder in folders {
             let entries = self.store.list_with_delimiter(Some(&folder)).await?.objects;
             if let Some(number) = entries.iter().filter_map(|entry| layout::parse_entry_number(&entry.location)).max() {
@@ -209,29 +226,33 @@ impl<'a> ShardLog<'a> {
         })
     }
 
-    /// Appends an entry, or returns the one that took its number.
+    /// Tries to append an entry. Returns `None` on success, or the other writer's entry if the number is already taken.
     async fn try_append(&self, head: &NumberedEntry) -> Result<Option<NumberedEntry>, ArchiveError> {
         if self.create_entry(head).await? {
             return Ok(None);
         }
-        // The client retries after a lost response, and then conflicts with its own write.
+        // After a lost response, the client retries and conflicts with its own write. So check whose entry is stored.
         let winner = self.read_entry(head.number).await?;
         Ok((winner.entry != head.entry).then_some(winner))
     }
 
+    /// Writes an entry with a conditional put. Returns `false` if an entry with that number already exists.
     async fn create_entry(&self, head: &NumberedEntry) -> Result<bool, ArchiveError> {
         let json = serde_json::to_vec(&head.entry).map_err(|cause| ArchiveError::Encode(cause.into()))?;
         Ok(self.put_if_absent(&self.layout.entry_path(head.number), json.into()).await?)
     }
 
+    /// Uploads a file to its staging path.
     async fn upload(&self, path: Path, content: PutPayload) -> Result<(), Error> {
         if !self.put_if_absent(&path, content).await? {
-            // The name is unique, so a retry met the first attempt. S3 reports that even if the attempt then fails.
+            // The path is unique, so a retry conflicted with its own first attempt. S3 reports the conflict even if
+            // that attempt later fails, so check that the file exists.
             self.store.head(&path).await?;
         }
         Ok(())
     }
 
+    /// Creates the object at `path`. Returns `false` if it already exists.
     async fn put_if_absent(&self, path: &Path, content: PutPayload) -> Result<bool, Error> {
         match self.store.put_opts(path, content, PutMode::Create.into()).await {
             Ok(_) => Ok(true),
@@ -244,7 +265,8 @@ impl<'a> ShardLog<'a> {
         self.store.list(Some(&self.layout.staging_dir)).map_ok(|file| (file.location, file.size)).try_collect().await
     }
 
-    /// Publishes those files of an entry that are still staged.
+    /// Copies the entry's files that are still in `staged` to `data/`, and deletes each staged file whose copy is
+    /// verified.
     async fn publish(&self, head: &NumberedEntry, staged: &StagedFileSizes) -> Result<(), ArchiveError> {
         let mut copies = Vec::new();
         for (index, file) in head.entry.files.iter().enumerate() {
@@ -261,10 +283,13 @@ impl<'a> ShardLog<'a> {
         outcome.and(deleted.map_err(ArchiveError::from))
     }
 
-    /// Returns `from` once `to` is whole. The old and the new owner may both publish a file, and servers disagree on
-    /// the error for a missing source, so only the target counts.
+    /// Copies a staged file to `to`, and returns `from` once `to` exists with the expected `size`.
+    ///
+    /// The old and the new owner may both publish the same file, and servers return different errors for a missing
+    /// source. So only the state of the target decides whether the copy succeeded.
     async fn copy_and_verify(&self, from: &Path, to: Path, size: u64) -> Result<Path, ArchiveError> {
-        // On a file system, a copy that may overwrite makes a temporary file in `data/`, which readers would see.
+        // Prefer a conditional copy. On a file system, an overwriting copy creates a temporary file in `data/`, which
+        // readers would see.
         let copied = match self.store.copy_if_not_exists(from, &to).await {
             Err(Error::NotSupported { .. } | Error::NotImplemented { .. }) => self.store.copy(from, &to).await,
             Err(Error::AlreadyExists { .. }) if !self.exists_with_size(&to, size).await? => {
@@ -286,7 +311,7 @@ impl<'a> ShardLog<'a> {
         }
     }
 
-    /// Tries every file, and returns the first error.
+    /// Tries to delete every file, and returns the first error. A file that is already gone is not an error.
     async fn delete(&self, files: Vec<Path>) -> Result<(), Error> {
         let deletions = self.store.delete_stream(stream::iter(files).map(Ok).boxed());
         let keep_first_error = |outcome: Result<(), Error>, deletion| match deletion {
@@ -296,7 +321,8 @@ impl<'a> ShardLog<'a> {
         deletions.fold(Ok(()), keep_first_error).await
     }
 
-    /// Deletes staged files that can no longer be committed. The next claim deletes what remains.
+    /// Deletes staged files that can never be committed. A failure is only logged, because the next claim deletes any
+    /// remaining files.
     async fn discard(&self, files: StagedFileSizes) {
         if let Err(error) = self.delete(files.into_keys().collect()).await {
             tracing::debug!(%error, "cannot delete an uncommitted file of the archive");

@@ -1,4 +1,4 @@
-//! [`Archive`]: connects a subscription to the logs of its shards.
+//! [`Archive`], which connects a subscription to its shards' logs.
 
 use std::{
     fmt,
@@ -33,19 +33,20 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The archive of one stream, under a prefix of an object store. See the [module](super) for an example.
+/// An archive of one stream, stored under a prefix in an object store. See the [module](super) for an example.
 ///
-/// Each instance of the consumer makes its own, for one subscription at a time. Clones share their claims.
+/// Each consumer instance creates its own `Archive`, and uses it for one subscription at a time. Clones share their
+/// claims.
 #[derive(Clone)]
 pub struct Archive {
     logs: ArchiveLogs,
-    /// Another stream than the first that was given to `resume`.
+    /// Set if `resume` was also called with a second, different stream. `write` then fails.
     second_stream: Arc<OnceLock<Arc<str>>>,
     sink: BuiltInSink,
 }
 
 impl Archive {
-    /// An archive under `prefix`, which may be empty. The store must support [`object_store::PutMode::Create`].
+    /// Creates an archive under `prefix`, which may be empty. The store must support [`object_store::PutMode::Create`].
     pub fn new(store: Arc<dyn ObjectStore>, prefix: impl Into<Path>) -> Self {
         Self {
             logs: ArchiveLogs::new(store, prefix.into()),
@@ -54,26 +55,28 @@ impl Archive {
         }
     }
 
-    /// Gives the folders of an older prefix the names that a new one has. Call it before [`resume`](Self::resume).
+    /// Switches an older prefix to the Hive folder names that new prefixes use. Call it before
+    /// [`resume`](Self::resume).
     ///
-    /// A prefix that release 0.1.2 began keeps its names by default: all of UTF-8 is percent-encoded, and an empty
-    /// value stays empty. Spark misreads both. With this setting, each shard changes for good at its next claim.
-    /// Existing files stay where they are, so such a value then has two folders.
+    /// By default, a prefix that was created by release 0.1.2 keeps its naming: non-ASCII characters are
+    /// percent-encoded too, and an empty value stays empty. Spark misreads both. With this setting, each shard switches
+    /// permanently at its next claim. Existing files are not moved, so an affected partition value then has two
+    /// folders.
     #[must_use]
     pub fn hive_names(mut self) -> Self {
         self.logs.naming_override = Some(FolderNaming::Hive);
         self
     }
 
-    /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last commit and its
-    /// previous owner is fenced. Subscribe to the result.
+    /// Sets [`resume_from`](KinesisStream::resume_from) on `stream`, so that each shard resumes after its last commit
+    /// and its previous owner is fenced. Subscribe to the returned stream.
     ///
     /// The subscription yields [`KinesisError::Resume`] and retries while the store fails or ignores conditional puts,
-    /// or the prefix holds the archive of another stream or of a newer release. A failure of a claim or a commit that
-    /// only a person can end, such as a denial, also becomes [`KinesisError::Lasting`].
+    /// or while the prefix holds an archive of another stream or from a newer release. If a claim or a commit fails in
+    /// a way that only an operator can fix, such as denied access, the failure also becomes [`KinesisError::Lasting`].
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
         let (logs, stream) = (self.logs.clone(), stream.into());
-        // An ARN ends with the name.
+        // The stream may be given as an ARN, which ends with the stream name.
         let name: Arc<str> = stream.name().rsplit('/').next().unwrap_or_default().into();
         if *self.logs.stream.get_or_init(|| Arc::clone(&name)) != name {
             self.second_stream.get_or_init(|| Arc::clone(&name));
@@ -84,25 +87,29 @@ impl Archive {
     /// Writes and settles the items until their stream ends. You may filter, split or reorder records upstream,
     /// because the archive [resequences](crate::DeliveryStreamExt::resequence) them.
     ///
-    /// The open files of a shard are committed together: at a limit of `files`, and when the shard is handed over, ends
-    /// or closes. If a commit fails, the archive logs a warning and reads the shard again from its last commit. An item
-    /// that cannot be encoded rejects its record; the other items of that record may still be archived. A bounded read
-    /// waits for its last commits, and retries those that fail. Any other subscription may close while a commit fails:
-    /// the result is then `Ok`, and the next start writes those records. That also holds for commits that outlast the
-    /// [`drain_timeout`](KinesisStream::drain_timeout) of a close, which are cancelled.
+    /// A shard's open files are committed together when they reach a limit set in `files`, and when the shard is handed
+    /// over, ends or closes. If a commit fails, the archive logs a warning and reads the shard again from its last
+    /// commit. If an item cannot be encoded, its record is rejected, but the record's other items may still be
+    /// archived.
+    ///
+    /// A bounded read waits for its last commits, and retries them if they fail. Any other subscription may close while
+    /// a commit is failing. The result is then `Ok`, and the next start writes that commit's records. The same applies
+    /// to commits that exceed the [`drain_timeout`](KinesisStream::drain_timeout) of a close, which are cancelled.
     ///
     /// # Errors
     ///
-    /// - The first error of `items`, after the open files are committed. Without dead letters, a rejected record is
-    ///   one, and nothing behind it is committed.
-    /// - [`KinesisError::Invalid`] if an item's subscription was not made with [`resume`](Self::resume), or if the
-    ///   items come from two streams. Give each stream its own archive. Also if two folders of `files` have one name,
-    ///   or its files may be too large for S3.
+    /// - The first error from `items`, returned after the open files are committed. Without dead letters, a rejected
+    ///   record causes such an error, and nothing after that record is committed.
+    /// - [`KinesisError::Invalid`] if an item's subscription was not created with [`resume`](Self::resume), or if the
+    ///   items come from two streams. Give each stream its own archive.
+    /// - [`KinesisError::Invalid`] if two folders in `files` have the same name, or if the files could be too large for
+    ///   S3.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses and repeats nothing. The next owner of a shard completes or discards its commit.
+    /// Dropping the future neither loses nor duplicates items. A shard's next owner completes or discards an unfinished
+    /// commit.
     pub async fn write<T, C, E>(
         &self,
         items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
@@ -117,9 +124,10 @@ impl Archive {
         files.validate(&self.logs.store.to_string())?;
         let memory = ArchiveMemory::new(files.memory_limit(), Arc::clone(&self.sink.memory));
         let (mut error, mut source) = (None, None);
-        // A shard of a new subscription. The gate is polling when it comes, and may not get its item for a long time.
+        // Passes a shard of each new subscription from `admit` to the gate's `StepInput`. `admit` runs while the gate
+        // is locked for polling, and the resequencer may hold the item itself for a long time.
         let new_source = Mutex::new(None);
-        // An error ends the items. Their subscription lives on until the commits are done.
+        // End the input at the first error, but keep the subscription alive until the commits are done.
         let items = items.scan((), |(), item| {
             let item = item.and_then(|item| Ok(self.admit(item, &mut source, &new_source)?));
             ready(item.map_err(|failure| error = Some(failure)).ok().map(Ok))
@@ -154,7 +162,7 @@ impl Archive {
             });
             committed_or_overdue.await?;
         }
-        // The items are dropped by now, so a bounded read that the user has cut off has ended.
+        // The item stream has been dropped at this point, so a bounded read that the user cut short has ended.
         let read = source.and_then(|source| {
             let SinkKey { consumer, stream, .. } = source.sink_key();
             self.sink.take_bounded_read(&[consumer, stream])
@@ -164,13 +172,18 @@ impl Archive {
         Ok(completion.await?)
     }
 
+    /// Fails if `resume` was called with two different streams, because an archive holds only one stream.
     fn check_single_stream(&self) -> Result<(), KinesisError> {
         let Some((first, second)) = self.logs.stream.get().zip(self.second_stream.get()) else { return Ok(()) };
         let problem = format!("it holds one stream; given: {first} and {second}. Give each its own archive and prefix");
         Err(KinesisError::invalid("archive", problem))
     }
 
-    /// Refuses an item for whose shard the archive has no claim. `source` is a shard of the item before.
+    /// Checks that the archive can write `item`. Nacks the item and fails if its subscription was not resumed from this
+    /// archive, or if the previous item's subscription is a different one and both are still running.
+    ///
+    /// `source` is a shard of the previous item's subscription. The first item of a new subscription stores its shard
+    /// in both `source` and `new_source`.
     fn admit<T>(
         &self,
         item: Delivery<T>,
@@ -198,7 +211,7 @@ impl Archive {
 
 impl fmt::Debug for Archive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The `Debug` of a store may show its credentials or its content.
+        // Use `Display`, because a store's `Debug` output may show its credentials or its content.
         let store = self.logs.store.to_string();
         f.debug_struct("Archive").field("store", &store).field("prefix", &self.logs.prefix).finish_non_exhaustive()
     }

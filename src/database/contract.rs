@@ -1,4 +1,4 @@
-//! The promises of a [`SinkDatabase`], as a suite of tests that any implementation can run.
+//! A test suite that checks whether a [`SinkDatabase`] implementation meets the trait's requirements.
 
 use std::time::Duration;
 
@@ -16,23 +16,26 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, sink_position::SinkPosition},
 };
 
-/// How long a claim gets to overtake a transaction that should hold its row.
+/// How long a competing claim is given to get past a transaction that should have the row locked.
 const COMPETING_CLAIM_WAIT: Duration = Duration::from_millis(500);
 
-/// The timeout of a transaction that is left idle, and how long its row may stay locked.
+/// The timeout of the transaction that the suite leaves idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the idle transaction may keep its row locked before the check fails.
 const MAX_IDLE_LOCK_TIME: Duration = Duration::from_secs(10);
 
-/// Checks each promise of a database: several consumers and streams in one table, a stale epoch, two claims at once, a
-/// rollback, a commit whose response is lost, and the timeout of a transaction whose host has died. The suite cannot
-/// check [`fault`](SinkDatabase::fault), durability, or that your function writes its rows in the transaction.
+/// Checks that a database meets each requirement of [`SinkDatabase`].
 ///
-/// A database in which one transaction locks all rows need not keep the timeout. The suite takes it for one without a
-/// server, such as SQLite, whose locks end with their process.
+/// The suite covers several consumers and streams in one table, a stale epoch, two concurrent claims, a rollback, a
+/// commit whose response is lost, and the timeout of a transaction whose host has died. It cannot check
+/// [`fault`](SinkDatabase::fault), durability, or that your function writes its rows in the transaction.
 ///
-/// `first` and `second` lead to the same table, as in two processes: they should share no connection and no lock. The
-/// suite leaves rows of consumers whose names begin with `contract` or `CONTRACT`, and can run again on the same table.
-/// Call it on a tokio runtime with several threads.
+/// A database in which one transaction locks all rows need not enforce the timeout. The suite assumes that such a
+/// database has no server, like SQLite, so that its locks are released when the process ends.
+///
+/// `first` and `second` must access the same table, as two processes would: they should share no connection and no
+/// lock. The suite leaves rows behind for consumers whose names begin with `contract` or `CONTRACT`, and can run again
+/// on the same table. Call it on a multi-threaded tokio runtime.
 ///
 /// ```
 /// # use kinesis_stream::SinkDatabase;
@@ -43,7 +46,8 @@ const MAX_IDLE_LOCK_TIME: Duration = Duration::from_secs(10);
 ///
 /// # Panics
 ///
-/// Panics at the first broken promise, with its remedy, and if the database returns an unexpected error.
+/// Panics at the first requirement that is not met, with a message that includes the remedy. Also panics if the
+/// database returns an unexpected error.
 pub async fn run_database<D: SinkDatabase>(first: D, second: D) {
     let suite = DatabaseContractSuite { first: SinkStateTable::new(first), second: SinkStateTable::new(second) };
     suite.each_consumer_stream_and_shard_has_its_own_row().await;
@@ -61,18 +65,18 @@ struct DatabaseContractSuite<D> {
 }
 
 impl<D: SinkDatabase> DatabaseContractSuite<D> {
-    /// A key that no other check or run uses.
+    /// Returns a key whose consumer name is unique to this run. Each check passes a different `stream`.
     fn key(&self, stream: &str) -> SinkKey {
         let consumer = format!("contract-{}", self.first.writer).into();
         SinkKey { consumer, stream: stream.into(), arn: None, shard: "shardId-000000000000".into() }
     }
 
-    /// The epoch in a row, as the second process sees it.
+    /// Returns the row's epoch as read through `second`, or `None` if there is no row.
     async fn epoch(&self, key: &SinkKey) -> Option<u64> {
         expect_ok("reading a row", self.second.read(key).await).map(|state| state.epoch)
     }
 
-    /// A transaction of the first process that has stored this epoch, and has not ended.
+    /// Returns an open transaction on `first` that has stored `epoch` in the row, but has not committed.
     async fn store_uncommitted(&self, key: &SinkKey, epoch: u64) -> D::Transaction {
         let (mut transaction, _) = expect_ok("locking a row", self.first.begin_and_lock(key, STATE_TIMEOUT).await);
         let state = RowState { epoch, ..RowState::default() }.text();
@@ -106,7 +110,7 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
     }
 
     async fn a_stale_epoch_writes_nothing(&self) {
-        // This makes the state about as long as it can be.
+        // The long ARN brings the state close to its maximum length.
         let key = &SinkKey { arn: Some("a".repeat(3_500).into()), ..self.key("stale") };
         let position_update = |delivery| {
             let record = ExtendedSequenceNumber::new("9".repeat(129), 0);
@@ -149,7 +153,8 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         let early = timeout(COMPETING_CLAIM_WAIT, &mut competing_claim).await;
         let written =
             self.first.store_and_commit(transaction, &key, &RowState { epoch: 2, ..RowState::default() }).await;
-        // A database without locks refuses the write instead.
+        // If the claim had to wait, the row was locked, so the commit must succeed. A database without locks lets the
+        // claim through and refuses the commit instead.
         if early.is_err() {
             expect_ok("a commit while a claim waits", written);
             competing_claim.await;
@@ -198,7 +203,8 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
     }
 }
 
-/// Claims in a task of its own, since a call may block its thread. A claim that meets a conflict is repeated.
+/// Claims a row in a separate task, because a database call may block its thread. Retries once after a conflict or an
+/// outage. The returned future panics if the claim fails.
 fn claim_in_task<D: SinkDatabase>(
     table: &SinkStateTable<D>,
     key: &SinkKey,
@@ -219,7 +225,7 @@ fn claim_in_task<D: SinkDatabase>(
     })
 }
 
-/// Whether a row can be locked. This asks in a task of its own, since a call may block its thread.
+/// Returns whether the row can be locked. Tries in a separate task, because a database call may block its thread.
 async fn can_lock_row<D: SinkDatabase>(table: &SinkStateTable<D>, key: &SinkKey) -> bool {
     let (table, key) = (table.clone(), key.clone());
     tokio::spawn(async move { table.read(&key).await.is_ok() }).await.unwrap_or(false)

@@ -1,4 +1,4 @@
-//! What an error of a database means: pure.
+//! Classifies database errors. This module does no I/O.
 
 use std::error::Error;
 
@@ -9,12 +9,13 @@ use crate::{
     position::resume::SinkError,
 };
 
-/// What an error of a [`SinkDatabase`](crate::SinkDatabase) means, and so what becomes of the batch.
+/// The classification of a [`SinkDatabase`](crate::SinkDatabase) error, which determines what happens to the batch.
 ///
-/// Whatever its fault, a batch is halved if it fails twice in a row while `begin` and `lock` work.
+/// Regardless of the fault, a batch is halved if it fails twice in a row while `begin` and `lock` succeed.
 ///
-/// Return `UNKNOWN` for an error that is not of the driver, so that a [`HandlerError`](crate::HandlerError) in it
-/// decides. `unavailable` and `overloaded` also take precedence over `OUTAGE` and `SETUP`.
+/// Return `UNKNOWN` for an error that does not come from the driver, so that a [`HandlerError`](crate::HandlerError)
+/// inside it determines the handling. A `HandlerError` created with `unavailable` or `overloaded` also takes precedence
+/// over `OUTAGE` and `SETUP`.
 ///
 /// ```
 /// use std::io::{Error, ErrorKind};
@@ -37,37 +38,38 @@ pub struct DatabaseFault {
 }
 
 impl DatabaseFault {
-    /// The database refuses a row, and would do so again. The batch is halved until the record stands alone, which is
-    /// then [rejected](crate::Delivery::reject).
+    /// The database refuses a row, and would do so again. The batch is halved until the record is isolated, and the
+    /// record is then [rejected](crate::Delivery::reject).
     pub const BAD_ROW: Self = Self::from_kind(FaultKind::BadRow);
 
-    /// Another transaction was in the way, as in a deadlock. The batch is retried, and the sink writes less at once. No
-    /// attempt is spent.
+    /// The transaction conflicted with another transaction, as in a deadlock. The batch is retried, and the sink
+    /// reduces its concurrency and batch size. This does not count as an attempt.
     pub const CONFLICT: Self = Self::from_kind(FaultKind::Conflict);
 
-    /// The batch exceeds a limit of size or time, such as MySQL's `max_allowed_packet`. It is halved, and no attempt is
-    /// spent. If a single record keeps failing so, the write ends with [`Lasting`](crate::KinesisError::Lasting) after
-    /// the [`patience`](crate::KinesisStream::patience).
+    /// The batch exceeds a size or time limit, such as MySQL's `max_allowed_packet`. The batch is halved, and this does
+    /// not count as an attempt. If a single record keeps failing this way, the write ends with
+    /// [`Lasting`](crate::KinesisError::Lasting) once the [`patience`](crate::KinesisStream::patience) has elapsed.
     pub const TOO_LARGE: Self = Self::from_kind(FaultKind::TooLarge);
 
-    /// The database is unavailable. Delivery pauses, and the batch is retried. No attempt is spent.
+    /// The database is unavailable. Delivery pauses, and the batch is retried. This does not count as an attempt.
     pub const OUTAGE: Self = Self::from_kind(FaultKind::Outage);
 
-    /// The schema or a permission does not fit the statements. The write ends with
-    /// [`Invalid`](crate::KinesisError::Invalid). Once a transaction has succeeded, the batch is retried instead, and
-    /// the write ends with [`Lasting`](crate::KinesisError::Lasting) after the
-    /// [`patience`](crate::KinesisStream::patience).
+    /// The schema or the permissions do not allow the statements. The write ends with
+    /// [`Invalid`](crate::KinesisError::Invalid). If any transaction has already succeeded, the batch is retried
+    /// instead, and the write ends with [`Lasting`](crate::KinesisError::Lasting) once the
+    /// [`patience`](crate::KinesisStream::patience) has elapsed.
     pub const SETUP: Self = Self::from_kind(FaultKind::Setup);
 
-    /// A record may be to blame, as for an error of your own or a foreign key whose parent may still come. The batch is
-    /// halved, and a record that fails alone uses its [`max_attempts`](crate::KinesisStream::max_attempts).
+    /// A record may have caused the error, as with an error from your own code, or a foreign key whose parent row may
+    /// still arrive. The batch is halved, and the failures of a single record count towards its
+    /// [`max_attempts`](crate::KinesisStream::max_attempts).
     pub const UNKNOWN: Self = Self::from_kind(FaultKind::Unknown);
 
-    /// What an error of a PostgreSQL server means to `PostgresSink`, for use with another driver. This tells more cases
-    /// apart than the constants do, such as a missing partition or a foreign key.
+    /// Classifies a PostgreSQL server error as `PostgresSink` does, for use with another driver.
     ///
-    /// `sqlstate` and `routine` are fields of the error. The latter names the function of the server that has raised
-    /// it.
+    /// This distinguishes more cases than the constants do, such as a missing partition or a foreign key violation.
+    ///
+    /// `sqlstate` and `routine` are fields of the error. `routine` names the server function that raised it.
     #[must_use]
     pub fn of_postgres(sqlstate: &str, routine: Option<&str>) -> Self {
         Self {
@@ -80,10 +82,11 @@ impl DatabaseFault {
         Self { fault, sqlstate: None }
     }
 
-    /// The fault in a call that writes no rows of the user's, for which no record is to blame.
+    /// Adjusts the fault for a call that writes no user rows, such as `begin` or `lock`. No record can have caused such
+    /// a failure, so faults that point at the batch are mapped to `Outage`, `Denied` or `Setup`.
     pub(super) fn for_state_call(self) -> Self {
         let fault = match self.fault {
-            // With this SQLSTATE, a pooler says that its server is down.
+            // A connection pooler uses this SQLSTATE to report that its server is down.
             _ if self.sqlstate == Some(*b"08P01") => FaultKind::Outage,
             FaultKind::TooLarge => FaultKind::Outage,
             FaultKind::Unknown => FaultKind::Denied,
@@ -93,12 +96,18 @@ impl DatabaseFault {
         Self { fault, ..self }
     }
 
-    /// This fault, or the one that a `HandlerError` in the error states.
+    /// Returns the fault that a `HandlerError` inside `error` specifies, if it may override this fault. Otherwise
+    /// returns this fault.
+    ///
+    /// A rejection overrides only `Unknown`. `unavailable` and `overloaded` also override `OUTAGE` and `SETUP`, which
+    /// an implementation may return as its catch-all.
     pub(crate) fn refine_by_handler_error(self, error: &(dyn Error + 'static)) -> Self {
         let may_be_default = self.fault == FaultKind::Unknown || self == Self::OUTAGE || self == Self::SETUP;
-        // The write loop knows whether there are dead letters, and takes the rejection back if there are none.
+        // Assume that dead letters are configured. If they are not, the write loop turns `Rejected` back into
+        // `Unknown`.
         let fault = match classify_error(error, true).0 {
-            // A function may reject at every error of its driver, and a real outage must cost no record.
+            // Only `Unknown` can become a rejection. The user's function may reject on every driver error, and a real
+            // outage must not reject any record.
             FailureClass::Nack(Nack::Reject) if self.fault == FaultKind::Unknown => FaultKind::Rejected,
             FailureClass::Nack(Nack::Unavailable) if may_be_default => FaultKind::Outage,
             FailureClass::Overloaded(retry_after) if may_be_default => FaultKind::Overloaded(retry_after),
@@ -107,7 +116,8 @@ impl DatabaseFault {
         Self { fault, ..self }
     }
 
-    /// The failure with this error. Its text gets the SQLSTATE, by which the log knows what quotes a payload (X3).
+    /// Combines this fault with `error`. The SQLSTATE, if any, is appended to the message, because log redaction uses
+    /// it to recognize messages that quote a payload (X3).
     pub(super) fn into_failure(self, error: SinkError) -> DatabaseFailure {
         let failure = DatabaseFailure { fault: self.fault, error };
         let Some(code) = self.sqlstate else { return failure };
@@ -115,38 +125,43 @@ impl DatabaseFault {
     }
 }
 
-/// The fault of the user's function if the rollback has failed too. The function may have kept only the text of an
-/// error of the connection.
+/// Reclassifies a failure of the user's function after the rollback has failed too.
+///
+/// An ambiguous fault becomes `Outage`, because the function may have kept only the message of a connection error.
 pub(crate) fn fault_after_failed_rollback(fault: FaultKind) -> FaultKind {
     let is_ambiguous =
         matches!(fault, FaultKind::Unknown | FaultKind::Rejected | FaultKind::Panicked | FaultKind::Setup);
     if is_ambiguous { FaultKind::Outage } else { fault }
 }
 
-/// Unlike the message of an error, the name of its routine is the same in each language.
+/// Maps a PostgreSQL SQLSTATE to a fault. Where a code is ambiguous, the name of the `routine` that raised the error
+/// decides. Unlike the message, that name does not depend on the server's language.
 fn classify_sqlstate(code: &str, routine: &str) -> FaultKind {
     match (code, code.get(..2).unwrap_or_default()) {
-        // Cancelled, idle or in the transaction for too long, or out of disk, memory, locks or temporary files.
+        // A cancelled statement, an idle or transaction timeout, or no more disk, memory, locks or temporary file
+        // space.
         ("57014" | "25P03" | "25P04" | "53100" | "53200" | "53400", _) => FaultKind::TooLarge,
         ("40001" | "40P01" | "55P03", _) => FaultKind::Conflict,
         ("21000", _) => FaultKind::RepeatedKey,
         ("23505" | "23P01", _) => FaultKind::UniqueViolation,
         ("23503", _) => FaultKind::ForeignKeyViolation,
         ("23514", _) if routine == "ExecFindPartition" => FaultKind::NoPartition,
-        // A missing grant is no fault of a value, but row-level security and `RAISE` have this code, too.
+        // A missing grant does not depend on the row, but row-level security and `RAISE` use the same code.
         ("42501", _) if matches!(routine, "ExecWithCheckOptions" | "exec_stmt_raise" | "") => FaultKind::RowOrSetup,
-        // A malformed `tsquery` has the code of a malformed statement.
+        // A malformed `tsquery` value has the same code as a syntax error in the statement.
         ("42601", _) => FaultKind::RowOrSetup,
-        // The function went on after an error, whose code is lost. Extensions have one code for any error.
+        // 25P02: the user's function continued after an error, whose code is lost. XX000: extensions use this code for
+        // any error.
         ("25P02" | "XX000", _) => FaultKind::Unknown,
-        // Parameters or a binary `COPY` that do not fit, and a sequence at its end. A pooler also reports an outage as
-        // 08P01, but then the rollback fails.
+        // Mismatched parameters or binary `COPY` data, or an exhausted sequence. A pooler also reports an outage as
+        // 08P01, but in that case the rollback fails too.
         ("08P01" | "22P03" | "2200H", _) => FaultKind::Setup,
-        // A read-only server, a refused login.
+        // A read-only server or a refused login.
         ("25006", _) | (_, "28") => FaultKind::Denied,
-        // An object in use, a prepared statement on another connection of a pooler.
+        // The specific codes are an object in use, and a prepared statement that is on another connection of a pooler.
         ("55006" | "26000" | "42P05", _) | (_, "08" | "40" | "53" | "57" | "58" | "72" | "XX") => FaultKind::Outage,
-        // Cardinality, data, constraints, a view's check option, a value beyond a limit, `RAISE EXCEPTION`.
+        // A cardinality violation, invalid data, a constraint, a view's check option, an exceeded limit, or
+        // `RAISE EXCEPTION`.
         (_, "21" | "22" | "23" | "44" | "54") | ("P0001", _) => FaultKind::BadRow,
         (_, "0A" | "25" | "2D" | "3D" | "3F" | "42" | "55") => FaultKind::Setup,
         _ => FaultKind::Unknown,

@@ -1,15 +1,16 @@
-//! The mark that shows whether the user's function has ended its transaction (Z6).
+//! Detects whether the user's function has ended its transaction (Z6).
 //!
-//! MySQL commits a transaction at `CREATE TABLE`, and rolls it back at a deadlock. Later statements then succeed one by
-//! one. So a transaction stores a mark in its state before the function, and the new position replaces it.
+//! MySQL implicitly commits a transaction at `CREATE TABLE`, and rolls it back on a deadlock. Later statements then
+//! succeed individually. To detect this, each transaction stores a marker in the row's state before it calls the
+//! function. Storing the new position removes the marker.
 //!
-//! | the mark is | so the transaction was |
+//! | if the marker is | the transaction was |
 //! |---|---|
-//! | gone after the function | rolled back |
-//! | found by another transaction | committed |
+//! | gone after the function returns | rolled back |
+//! | visible to another transaction | committed |
 //!
-//! **Not every `lock` returns what its transaction has stored:** an implementation may send its writes with the commit.
-//! The first transactions of a sink find that out, and such a database gets no marks.
+//! **Not every `lock` returns the state that its own transaction has stored,** because an implementation may buffer its
+//! writes until the commit. A sink's first transactions test for this, and markers are disabled for such a database.
 
 use std::{pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -29,16 +30,19 @@ use crate::{
     position::resume::SinkKey,
 };
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// The log target. Users filter logs by target, so it is fixed and does not follow the module path.
 const LOG_TARGET: &str = "kinesis_stream::database::mark";
 
-/// How long a second `lock` may take besides ten times the first one. After that it may wait for its own transaction.
+/// The base timeout for the second `lock` in a transaction. Ten times the duration of `begin` and the first `lock` is
+/// added. A `lock` that takes longer may be blocked by its own transaction.
 const RELOCK_BASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A database in which the second `lock` has failed so often, one after another, cannot lock a row twice.
+/// The number of consecutive failures of the second `lock` after which the database is assumed to be unable to lock a
+/// row twice, and markers are disabled.
 const MAX_RELOCK_FAILURES: u32 = 3;
 
-/// How long the first transaction stays open after its function, so that another one can look for its mark.
+/// The maximum time that the first transaction stays open after the user's function returns, while another transaction
+/// checks whether the marker is visible.
 const COMMIT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 
 const ROLLED_BACK_MESSAGE: &str = "its function has gone on after the transaction was rolled back, as by a deadlock, so later \
@@ -47,24 +51,30 @@ const ROLLED_BACK_MESSAGE: &str = "its function has gone on after the transactio
 const COMMITTED_MESSAGE: &str = "its function has committed the transaction, so rows may be stored without their position; \
                          remove COMMIT from it, and each statement that commits, such as CREATE TABLE in MySQL";
 
-/// The mark of one transaction.
+/// The marker that one transaction has stored in its row.
 pub(super) struct TransactionMarker<'a, D> {
     table: &'a SinkStateTable<D>,
     key: &'a SinkKey,
-    /// The state with the mark, which is the name of the sink and a number.
+    /// The row state including the marker, which consists of the sink's writer id and a counter.
     state: RowState,
 }
 
-/// What has become of a transaction that was to get a mark.
+/// The result of [`TransactionMarker::store`].
 pub(super) enum MarkerOutcome<'a, D: SinkDatabase> {
     Marked(D::Transaction, Box<TransactionMarker<'a, D>>),
     Unmarked(D::Transaction),
-    /// The transaction has not returned its mark, and is rolled back. The next one knows more.
+    /// The marker could not be read back, so the transaction was rolled back. The caller should start a new
+    /// transaction, which uses the updated `MarkerState`.
     RolledBack,
 }
 
 impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
-    /// Stores a mark in a transaction that has locked this state. The lock was asked for at `began`.
+    /// Stores a marker in `transaction`, unless markers are disabled. `state` is the row state that the transaction has
+    /// locked, and `lock_started_at` is when `begin_and_lock` was called.
+    ///
+    /// Until it is known whether the database supports markers, this also reads the marker back to find out. Fails with
+    /// `NotAtomic` if `state` still has a marker from this sink, which means that the user's function committed an
+    /// earlier transaction.
     pub(super) async fn store(
         table: &'a SinkStateTable<D>,
         key: &'a SinkKey,
@@ -73,7 +83,7 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         lock_started_at: Instant,
     ) -> Result<MarkerOutcome<'a, D>, DatabaseFailure> {
         if state.marker.as_ref().is_some_and(|stale_marker| stale_marker.starts_with(&*table.writer)) {
-            // The mark is removed, so that a write with another function can follow.
+            // Remove the marker, so that a later `write` with a different function can succeed.
             table.store_and_commit(transaction, key, &RowState { marker: None, ..state.clone() }).await?;
             return Err(FaultKind::NotAtomic.with_reason(COMMITTED_MESSAGE));
         }
@@ -107,9 +117,9 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
             Ok(Ok(false)) => true,
             Ok(Err(_)) | Err(_) => failures + 1 >= MAX_RELOCK_FAILURES,
         };
-        // If the connection has stalled, the rollback fails, and nothing is concluded.
+        // If the connection has stalled, the rollback fails, and this attempt is not held against marker support.
         table.roll_back(transaction).await?;
-        // The transactions that fail at the same time count as one.
+        // Use `fetch_max`, so that concurrent failures count only once.
         table.markers.relock_failures.fetch_max(failures + 1, Relaxed);
         if should_disable && table.markers.is_enabled.set(false).is_ok() {
             tracing::info!( target: LOG_TARGET,
@@ -120,6 +130,8 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         Ok(MarkerOutcome::RolledBack)
     }
 
+    /// Locks the row again in `transaction`, and returns whether it still holds the state with this marker. Also
+    /// records whether `lock` yields, which shows that the driver does not block its thread.
     async fn is_visible_in(&self, transaction: &mut D::Transaction) -> Result<bool, DatabaseFailure> {
         let mut lock = pin!(self.table.database.lock(transaction, self.key));
         let text = if let Some(text) = poll_immediate(&mut lock).await {
@@ -132,7 +144,8 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         Ok(text.is_some_and(|text| RowState::parse(&text, self.key).as_ref() == Ok(&self.state)))
     }
 
-    /// Fails if the transaction was rolled back, or another one has changed the row.
+    /// Fails with `NotAtomic` if the marker is gone, because the transaction was rolled back or another transaction has
+    /// changed the row.
     pub(super) async fn check_still_open(&self, transaction: &mut D::Transaction) -> Result<(), DatabaseFailure> {
         if self.is_visible_in(transaction).await? {
             Ok(())
@@ -141,10 +154,14 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         }
     }
 
-    /// The failure of a transaction that was committed. Only the first call of a sink looks for that, and waits at most
-    /// `limit`: if the transaction is open, the other one waits for its lock.
+    /// Checks from a second transaction whether the user's function has committed, which would make the marker visible.
+    /// Returns the failure to report if it has, and `None` otherwise.
+    ///
+    /// The check runs only once per sink. It waits at most `limit`, because the second transaction blocks on the row
+    /// lock if the first transaction is still open.
     pub(super) async fn detect_early_commit(&self, limit: Duration) -> Option<DatabaseFailure> {
-        // A driver that blocks the only thread would wait for a transaction that cannot go on.
+        // Skip the check if the driver may block the only worker thread. It would wait for the lock of a transaction
+        // that then cannot continue.
         let may_block =
             !self.table.markers.has_lock_yielded.load(Relaxed) && Handle::current().metrics().num_workers() == 1;
         if may_block || self.table.markers.has_checked_commit.swap(true, Relaxed) {

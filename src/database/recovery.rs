@@ -1,7 +1,8 @@
-//! Who is to blame for a failed transaction, and what becomes of its batch (Z6): pure.
+//! Decides what caused a failed transaction, and what happens to its batch (Z6). This module does no I/O.
 //!
-//! The code of an error often leaves open whether a record, the schema or the moment is at fault. So a [`FaultKind`] says
-//! only what the code shows, and [`remedy`] also weighs what halving, retries and trials have shown.
+//! An error code often does not show whether the cause is a record, the schema or a temporary condition. So a
+//! [`FaultKind`] describes only the code, and [`choose_recovery`] also considers the results of halving, retries and
+//! trials.
 
 use std::{error::Error, fmt::Display, iter, time::Duration};
 
@@ -10,10 +11,12 @@ use crate::{
     position::resume::SinkError,
 };
 
-/// How often a failure that may be a race is tried at once, and how often a doubtful one before it is judged.
+/// How many times in a row a batch is tried without a delay if its failure may be a race. Also the number of failures
+/// that are tolerated before an ambiguous failure is attributed to a cause.
 const RETRY_THRESHOLD: u32 = 3;
 
-/// How often a record is tried that refers to a missing row, if `max_attempts` is not set. That takes 15 s.
+/// The number of attempts for a record that violates a foreign key, if `max_attempts` is not set. These attempts take
+/// 15 s.
 const MAX_FOREIGN_KEY_ATTEMPTS: u32 = 5;
 
 /// Why a transaction failed.
@@ -21,41 +24,42 @@ const MAX_FOREIGN_KEY_ATTEMPTS: u32 = 5;
 pub(crate) enum FaultKind {
     /// The database is unavailable. The transaction may have taken effect.
     Outage,
-    /// Another transaction was in the way: a deadlock, a lock that is held, a failure to serialize.
+    /// The transaction conflicted with another transaction: a deadlock, an unavailable lock, or a serialization
+    /// failure.
     Conflict,
-    /// The rows took too long, or too much memory or disk. The transaction may have taken effect.
+    /// Writing the rows took too much time, memory or disk space. The transaction may have taken effect.
     TooLarge,
     /// The database refuses a row, and would do so again.
     BadRow,
     /// One statement changes a row twice.
     RepeatedKey,
-    /// The key of a row exists, perhaps only since this transaction looked.
+    /// A row's key already exists. A concurrent transaction may have inserted it after this transaction checked.
     UniqueViolation,
-    /// A row refers to one that does not exist yet.
+    /// A row refers to another row that does not exist yet.
     ForeignKeyViolation,
-    /// The database has no place for a row: its partition is missing, or the row is a stray.
+    /// No table partition accepts a row. Either the partition is missing, or the row has an outlying value.
     NoPartition,
-    /// A policy or the syntax refuses either this row or all rows.
+    /// A policy violation or a syntax error, which may affect either only this row or all rows.
     RowOrSetup,
-    /// The user's function failed, for a reason that may lie in a row.
+    /// The user's function failed, possibly because of a row.
     Unknown,
-    /// The user's function has answered with `HandlerError::reject`.
+    /// The user's function returned `HandlerError::reject`.
     Rejected,
-    /// The user's function has answered with `HandlerError::overloaded`, and asked for this pause.
+    /// The user's function returned `HandlerError::overloaded`, with this retry delay.
     Overloaded(Duration),
-    /// The user's function has panicked (A15).
+    /// The user's function panicked (A15).
     Panicked,
     /// The server refuses the login, or all writes.
     Denied,
-    /// The schema or a permission does not fit the statements.
+    /// The schema or the permissions do not allow the statements.
     Setup,
-    /// The transaction was not atomic, so no other may follow.
+    /// The transaction was not atomic, so the sink must not start any more transactions.
     NotAtomic,
-    /// The position or the claim is not as this instance left it.
+    /// The stored position or claim differs from the value that this instance last wrote.
     Stale,
 }
 
-/// A fault, and the error that shows it.
+/// An error together with its classification.
 #[derive(Debug)]
 pub(crate) struct DatabaseFailure {
     pub(crate) fault: FaultKind,
@@ -63,7 +67,8 @@ pub(crate) struct DatabaseFailure {
 }
 
 impl DatabaseFailure {
-    /// For dead letters and the log. Some drivers repeat the text of a cause in the error around it.
+    /// Returns the messages of the error chain as a reason for dead letters and the log. Some drivers repeat a cause's
+    /// message in the outer error, so such duplicates are removed.
     pub(crate) fn reason(&self) -> NackReason {
         let chain = iter::successors(Some(&*self.error as &dyn Error), |error| (*error).source());
         let mut texts: Vec<_> = chain.map(ToString::to_string).collect();
@@ -83,7 +88,7 @@ impl FaultKind {
         DatabaseFailure { fault: self, error: reason.to_string().into() }
     }
 
-    /// Whether a record may have caused it.
+    /// Returns whether a record's data may have caused this fault.
     pub(crate) fn may_be_row_error(self) -> bool {
         use FaultKind::{
             BadRow, ForeignKeyViolation, NoPartition, Panicked, Rejected, RepeatedKey, RowOrSetup, UniqueViolation,
@@ -104,44 +109,49 @@ impl FaultKind {
     }
 }
 
-/// What becomes of a batch whose transaction failed.
+/// The action to take for a batch whose transaction failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecoveryAction {
-    /// Another transaction follows at once, and no attempt is spent.
+    /// Retry immediately. This does not count as an attempt.
     RetryNow,
-    /// Another transaction follows after these trials and a pause, and no attempt is spent.
+    /// Run the trials, if any, and retry after a delay. This does not count as an attempt.
     RetryLater(Option<TrialStrategy>),
-    /// Another transaction follows as with `RetryLater`, but only an operator can end the failure.
+    /// Retry as for `RetryLater`, and report that only an operator can fix the failure.
     Escalate(Option<TrialStrategy>),
-    /// The batch is halved. A single record spends an attempt.
+    /// Halve the batch. If the batch is a single record, the failure counts as an attempt.
     Halve,
     Reject,
-    /// The shard is claimed and read again.
+    /// Claim the shard again, and resume reading from the stored position.
     Rewind,
     Abort,
 }
 
-/// What has shown that the statements work for other records.
+/// Evidence that the statements work for other records, which suggests that the failing record is at fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SuccessEvidence {
     None,
-    /// A transaction with other records, after the batch had first failed.
+    /// A transaction with other records started after the batch first failed, and succeeded.
     OtherBatch,
-    /// A trial of a later record of the shard, after the last failure.
+    /// A trial with a later record from the same shard succeeded after the previous failure.
     LaterRecord,
 }
 
-/// What is known of a failure besides its fault.
+/// The inputs to [`choose_recovery`] other than the fault.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecoveryContext {
-    /// The batch is one record.
+    /// Whether the batch consists of a single record.
     pub(super) is_single_record: bool,
     pub(super) history: BatchFailureHistory,
-    /// Any transaction of the sink has succeeded.
+    /// Whether any transaction of the sink has succeeded.
     pub(super) has_written: bool,
     pub(super) has_max_attempts: bool,
 }
 
+/// Chooses how to recover from a failed transaction, based on the fault and the batch's failure history.
+///
+/// A batch of several records is halved if a record or the batch size may be the cause. A single record is rejected if
+/// the fault or other successful writes show that the record is the cause. Most other failures are retried, but a setup
+/// error before any successful write aborts the sink.
 pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> RecoveryAction {
     let RecoveryContext {
         is_single_record,
@@ -152,7 +162,8 @@ pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> Rec
     match fault {
         FaultKind::NotAtomic => RecoveryAction::Abort,
         FaultKind::Stale => RecoveryAction::Rewind,
-        // A batch beyond a limit of the server may look like anything. MySQL closes the connection.
+        // A batch that exceeds a server limit can fail with any error. MySQL, for example, closes the connection. So
+        // also halve a batch that keeps failing after the lock.
         _ if !is_single_record && (fault.may_be_row_error() || fault == FaultKind::TooLarge || repeats_after_lock) => {
             RecoveryAction::Halve
         }
@@ -167,7 +178,8 @@ pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> Rec
             RecoveryAction::Reject
         }
         FaultKind::ForeignKeyViolation | FaultKind::Unknown | FaultKind::Panicked => RecoveryAction::Halve,
-        // Earlier records and other shards may still fit the last partition, so they prove nothing.
+        // Only a later record counts as evidence. Earlier records and other shards may still fit into the last existing
+        // partition.
         FaultKind::NoPartition if evidence == SuccessEvidence::LaterRecord => RecoveryAction::Reject,
         FaultKind::NoPartition => {
             RecoveryAction::Escalate((consecutive_failures >= RETRY_THRESHOLD).then_some(TrialStrategy::Newest))
@@ -183,22 +195,22 @@ pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> Rec
     }
 }
 
-/// A transaction. A sink numbers them as they begin.
+/// Identifies a transaction and the range of records in it. The sink numbers transactions in the order that they start.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TransactionAttempt {
     pub(super) number: u64,
     pub(super) first: RecordKey,
     pub(super) last: RecordKey,
-    /// The highest number of a transaction that had succeeded when this one began.
+    /// The highest number of any successful transaction at the time that this transaction started.
     pub(super) last_success: u64,
 }
 
-/// What the earlier failures of a shard say about a new one.
+/// A summary of a shard's earlier failures, used to classify a new failure.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchFailureHistory {
-    /// How often in a row the batch has failed like this, with this time.
+    /// The number of consecutive times that the batch has failed with this fault, including this failure.
     pub(super) consecutive_failures: u32,
-    /// Its records have failed like this before, and the database has begun and locked both times.
+    /// Whether the batch's records have failed with this fault before, and `begin` and `lock` succeeded both times.
     pub(super) repeats_after_lock: bool,
     pub(super) evidence: SuccessEvidence,
 }
@@ -207,27 +219,31 @@ impl BatchFailureHistory {
     pub(super) const FIRST_FAILURE: Self =
         Self { consecutive_failures: 1, repeats_after_lock: false, evidence: SuccessEvidence::None };
 
-    /// Whether the batch has failed too often, with a database that responds, for an outage to explain that.
+    /// Returns whether the batch has failed too often, with `begin` and `lock` succeeding, for an outage to be the
+    /// cause.
     pub(super) fn rules_out_outage(self) -> bool {
         self.repeats_after_lock && self.consecutive_failures > RETRY_THRESHOLD
     }
 }
 
-/// The failures of one generation of a shard.
+/// Tracks the failed transactions in one generation of a shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardFailureTracker {
-    /// The last failure, and how often it came in a row.
+    /// The most recent failure (first record, last record and fault), and how many times in a row it occurred.
     last_failure: Option<((RecordKey, RecordKey, FaultKind), u32)>,
-    /// The last record of the batch that is being halved, its fault, and how many transactions had begun at its
-    /// failure.
+    /// The batch that is being halved: its last record, its fault, and the number of transactions that had started when
+    /// it first failed.
     halving: Option<(RecordKey, FaultKind, u64)>,
     has_trial_succeeded: bool,
-    /// The last failure was one of that search, and came after the lock.
+    /// Whether the most recent failure, which belongs to the search in `halving`, occurred after the row was locked.
     has_failed_after_lock: bool,
 }
 
 impl ShardFailureTracker {
-    /// Notes a failure at a time when this many transactions have begun.
+    /// Records a failed transaction, and returns the failure history of its batch.
+    ///
+    /// `is_after_lock` is whether `begin` and `lock` succeeded. `started_count` is the number of transactions that the
+    /// sink has started so far.
     pub(super) fn record_failure(
         &mut self,
         attempt: &TransactionAttempt,
@@ -235,7 +251,7 @@ impl ShardFailureTracker {
         is_after_lock: bool,
         started_count: u64,
     ) -> BatchFailureHistory {
-        // After a conflict, the batch is cut.
+        // The throttle shrinks the batch after a conflict, so identify a conflicting batch by its first record only.
         let signature = (attempt.first, if fault == FaultKind::Conflict { attempt.first } else { attempt.last }, fault);
         let consecutive_failures =
             self.last_failure.filter(|(last, _)| *last == signature).map_or(0, |(_, times)| times).saturating_add(1);

@@ -1,9 +1,10 @@
-//! The state of a row, and its text: pure.
+//! The state that a sink stores for each shard, and its text format. This module does no I/O.
 //!
-//! **A claim stores the epoch and a random name of the sink.** The name fences a second process with the same epoch,
-//! which a lease store gives out if it loses a write.
+//! **A claim stores the epoch and the sink's random writer id.** The id fences a second process with the same epoch,
+//! which a lease store can hand out if it loses a write.
 //!
-//! **The text is JSON,** so that a state which a column has cut off is refused, and not read as an earlier position.
+//! **The text is JSON,** so that a state truncated by its column fails to parse instead of being read as an earlier
+//! position.
 
 use serde_json::{Value, json};
 
@@ -17,20 +18,21 @@ use crate::{
 
 const FORMAT: &str = "kinesis-sink-state/1";
 
-/// What a database holds for a key. The default is the state of a new row.
+/// The state that the database stores for a key. The default value is the state of a new row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowState {
     pub(crate) epoch: u64,
-    /// The sink that has claimed the row.
+    /// The writer id of the sink that has claimed the row.
     pub(crate) writer: Option<String>,
     pub(crate) arn: Option<String>,
     pub(crate) progress: SinkProgress,
-    /// The [mark](super::mark) of a transaction. Release 0.1.4 ignores and drops it.
+    /// The [marker](super::marker) of an open transaction. Release 0.1.4 ignores and drops this field.
     pub(crate) marker: Option<String>,
 }
 
 impl RowState {
-    /// Reads the text of the row of this key. The error names cause and remedy.
+    /// Parses the text stored for `key`, and checks that it belongs to the key's shard and stream ARN. An empty text is
+    /// a new row. The error message gives the cause and the remedy.
     pub(crate) fn parse(text: &str, key: &SinkKey) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -63,6 +65,7 @@ impl RowState {
         })
     }
 
+    /// Serializes the state to the JSON text that is stored in the row.
     pub(crate) fn text(&self) -> String {
         let Self { epoch, writer, arn, progress, marker } = self;
         let (position, marks) = (progress.position.as_ref().map(ToString::to_string), progress.encode_marks());
@@ -75,7 +78,7 @@ impl RowState {
         fields.to_string()
     }
 
-    /// The state after a claim. None if the row holds a higher epoch.
+    /// Returns the state after `writer` claims the row with `epoch`, or `None` if the row holds a higher epoch.
     pub(super) fn after_claim(&self, key: &SinkKey, epoch: u64, writer: &str) -> Option<Self> {
         let (writer, arn) = (Some(writer.into()), key.arn.as_deref().map(Into::into));
         (self.epoch <= epoch).then(|| Self { epoch, writer, arn, ..self.clone() })
@@ -85,7 +88,8 @@ impl RowState {
         self.epoch == epoch && self.writer.as_deref() == Some(writer)
     }
 
-    /// The state after a note. None if the row is not as this sink left it.
+    /// Returns the state after applying `update`. Returns `None` if `writer` does not hold the claim with the update's
+    /// epoch, or if the row is behind the position that it was known to hold.
     pub(super) fn after_position_update(&self, update: &PositionUpdate, writer: &str) -> Option<Self> {
         let progress = update.apply(&self.progress).filter(|_| self.is_claimed_by(update.epoch, writer))?;
         Some(Self { progress, ..self.clone() })
@@ -98,7 +102,7 @@ impl From<RowState> for SinkClaim {
     }
 }
 
-/// A state of any content is refused, or survives being written and read again.
+/// Fuzz target: checks that any text either fails to parse, or gives a state that survives a round trip.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(text: &str) {
     let key = SinkKey { consumer: "c".into(), stream: "s".into(), arn: Some("a".into()), shard: "a".into() };

@@ -1,4 +1,4 @@
-//! The sink that users hold, and its settings.
+//! The public [`DatabaseSink`] and its settings.
 
 use std::{fmt, future::pending, time::Duration};
 
@@ -29,15 +29,16 @@ const DEFAULT_BATCH_SIZE: usize = 1_000;
 const DEFAULT_CONNECTIONS: usize = 8;
 const MAX_CONNECTIONS: usize = 1_000;
 
-/// As long as a lease lives by default, so a paused process has lost its locks when another one takes over.
+/// Equal to the default lease duration, so that a paused process has lost its locks by the time another process takes
+/// over.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Writes a stream to any [`SinkDatabase`], each item exactly once.
 ///
-/// You write the rows, in a transaction that the sink has begun. The sink stores the position of the shard in the same
-/// transaction, fences earlier owners, retries, and isolates rows that the database refuses.
+/// You write the rows in a transaction that the sink has started. The sink stores the shard's position in the same
+/// transaction, fences earlier owners, retries failures, and isolates the rows that the database refuses.
 ///
 /// ```
 /// use kinesis_stream::{DatabaseSink, SinkDatabase, prelude::*};
@@ -50,9 +51,8 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 /// }
 /// ```
 ///
-/// The database holds the whole progress, so a single instance needs no lease store. Each program that writes the same
-/// stream to the same database needs its own [consumer name](crate::KinesisBroker::consumer). Clones share the
-/// database.
+/// The database holds all progress, so a single instance needs no lease store. Each program that writes the same stream
+/// to the same database needs its own [consumer name](crate::KinesisBroker::consumer). Clones share the database.
 #[must_use = "a sink does nothing until it writes"]
 pub struct DatabaseSink<D> {
     table: SinkStateTable<D>,
@@ -63,7 +63,7 @@ pub struct DatabaseSink<D> {
 }
 
 impl<D: SinkDatabase> DatabaseSink<D> {
-    /// A sink in this database. This does no I/O.
+    /// Creates a sink that writes to `database`. This does no I/O.
     pub fn new(database: D) -> Self {
         let (rows, own) = (SinkStateTable::new(database), BuiltInSink::default());
         Self {
@@ -75,75 +75,85 @@ impl<D: SinkDatabase> DatabaseSink<D> {
         }
     }
 
-    /// The most batches that are written at once, each of another shard; 8 by default. Keep it below the size of your
-    /// pool, from which claims take connections too. After a conflict between transactions, the sink writes one shard
-    /// at a time, and widens slowly.
+    /// Sets the maximum number of batches that are written concurrently, each from a different shard. The default is 8.
+    ///
+    /// Keep it below the size of your connection pool, because claims take connections from the pool too. After a
+    /// conflict between transactions, the sink writes one shard at a time, and then slowly increases the concurrency
+    /// again.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
+    /// Returns [`KinesisError::Invalid`] if the number is not between 1 and 1,000.
     pub fn max_connections(self, most: usize) -> Result<Self, KinesisError> {
         check_range("max_connections", most, 1, MAX_CONNECTIONS)?;
         Ok(Self { connections: most, ..self })
     }
 
-    /// The most items of one transaction; 1,000 by default. A record with more [parts](Delivery::split) goes alone.
+    /// Sets the maximum number of items in a transaction. The default is 1,000.
+    ///
+    /// A record with more [parts](Delivery::split) than this limit is written alone, in a single transaction.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the number is not 1 to 10,000.
+    /// Returns [`KinesisError::Invalid`] if the number is not between 1 and 10,000.
     pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
         check_range("batch_size", most, 1, MAX_READ_RECORDS as usize)?;
         Ok(Self { batch_size: most, ..self })
     }
 
-    /// How long your function may take; 10 s by default. A batch that exceeds it is halved.
-    /// [`begin`](SinkDatabase::begin) and the commit may each take as long, and [`lock`](SinkDatabase::lock) half as
-    /// long.
+    /// Sets how long your function may take. The default is 10 s. A batch that exceeds the timeout is halved.
+    ///
+    /// The same timeout applies separately to [`begin`](SinkDatabase::begin) and to the commit, and half of it applies
+    /// to [`lock`](SinkDatabase::lock).
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the time is not 100 ms to an hour.
+    /// Returns [`KinesisError::Invalid`] if the timeout is not between 100 ms and one hour.
     pub fn timeout(self, timeout: Duration) -> Result<Self, KinesisError> {
         check_range("timeout", timeout, MIN_TIMEOUT, MAX_TIMEOUT)?;
         Ok(Self { timeout, ..self })
     }
 
-    /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last transaction and its
-    /// previous owner is fenced. Subscribe to the result. One sink may resume several streams.
+    /// Sets [`resume_from`](KinesisStream::resume_from) on `stream`, so that each shard resumes after its last
+    /// transaction and its previous owner is fenced. Subscribe to the returned stream. One sink may resume several
+    /// streams.
     ///
-    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can end
-    /// the failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
+    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can fix
+    /// the failure, it becomes [`Lasting`](KinesisError::Lasting) once the [`patience`](KinesisStream::patience) has
+    /// elapsed.
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
         stream.into().resume_from_built_in(self.table.clone(), self.sink_handle.clone())
     }
 
-    /// Writes and settles the items until their stream ends. Any steps may stand before it: it
-    /// [resequences](crate::DeliveryStreamExt::resequence) them.
+    /// Writes and settles the items until their stream ends. You may use any steps upstream, because the sink
+    /// [resequences](crate::DeliveryStreamExt::resequence) the items.
     ///
-    /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
-    /// it is called for each transaction, and again with the same items if that fails. It may also get a later record
-    /// in a transaction that is rolled back, to tell a poison record from an outage. So it should have no effect
-    /// outside of the transaction, and must not commit it. It must return each error of the database, which may have
-    /// ended the transaction. [`DatabaseFault`](crate::DatabaseFault) says what follows an error, and when a
-    /// [`HandlerError`](crate::HandlerError) decides instead.
+    /// `insert` receives a transaction and, in order, items from one shard that are not in the database yet. The sink
+    /// calls a clone of `insert` for each transaction, and calls it again with the same items if the transaction fails.
+    /// To distinguish a poison record from an outage, the sink may also pass a later record in a transaction that it
+    /// rolls back.
     ///
-    /// A transaction that outlasts the `drain_timeout` of a close is cancelled, with a warning. That is no error: the
-    /// next owner of the shard resumes after the last committed transaction.
+    /// So `insert` should have no effects outside the transaction, and must not commit it. It must return every
+    /// database error, because the error may have ended the transaction. [`DatabaseFault`](crate::DatabaseFault)
+    /// describes how each error is handled, and when a [`HandlerError`](crate::HandlerError) determines the handling
+    /// instead.
+    ///
+    /// A transaction that exceeds the `drain_timeout` of a close is cancelled, with a warning. This is not an error:
+    /// the shard's next owner resumes after the last committed transaction.
     ///
     /// # Errors
     ///
-    /// - The first error of `items`, after running transactions have ended. Without
-    ///   [dead letters](KinesisStream::dead_letter), a bad row is one.
+    /// - The first error from `items`, returned after the running transactions have ended. Without [dead
+    ///   letters](KinesisStream::dead_letter), a bad row causes such an error.
     /// - [`KinesisError::Invalid`] if the setup is wrong before any transaction has succeeded, if `insert` has ended
-    ///   its transaction, or if an item's subscription was not made with [`resume`](Self::resume).
-    /// - [`KinesisError::Lasting`] if the setup becomes wrong later, or a single record times out, and that lasts for
-    ///   the [`patience`](KinesisStream::patience).
+    ///   its transaction, or if an item's subscription was not created with [`resume`](Self::resume).
+    /// - [`KinesisError::Lasting`] if the setup becomes wrong later or a single record times out, and the failure
+    ///   persists for the [`patience`](KinesisStream::patience).
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses and repeats nothing, and spends no attempt.
+    /// Dropping the future neither loses nor duplicates items, and does not count as an attempt.
     pub async fn write<T, E>(
         &self,
         items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
@@ -158,7 +168,8 @@ impl<D: SinkDatabase> DatabaseSink<D> {
         self.write_with_setup_check(items, insert, Box::pin(self.table.read(&dummy_key)).map_ok(drop)).await
     }
 
-    /// Writes, and ends at once if `check` finds a wrong setup. No item would come then, because every claim fails.
+    /// Writes the items while running `check` concurrently, and fails immediately if `check` reports a setup error.
+    /// With a wrong setup every claim fails, so no item would arrive to reveal the error.
     pub(crate) async fn write_with_setup_check<T, E>(
         &self,
         items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
@@ -186,7 +197,8 @@ impl<D: SinkDatabase> DatabaseSink<D> {
 
 #[cfg(feature = "postgres")]
 impl<D: Clone> DatabaseSink<D> {
-    /// For a database that can list its rows, and that notices itself if the function has ended a transaction.
+    /// Configures the sink for a database that can list its state rows with `table_scan`, and that needs no markers
+    /// because it detects when the user's function has ended a transaction.
     pub(crate) fn with_table_scan_and_no_markers(mut self, table_scan: super::state_table::TableScanFn<D>) -> Self {
         self.table.table_scan = Some(table_scan);
         self.table.markers = super::state_table::MarkerState::disabled().into();
@@ -197,7 +209,8 @@ impl<D: Clone> DatabaseSink<D> {
         &self.table.database
     }
 
-    /// Clones of the sink keep the database as it was.
+    /// Returns the database for modification. If it is shared, it is cloned first, so clones of the sink are not
+    /// affected.
     pub(crate) fn database_mut(&mut self) -> &mut D {
         std::sync::Arc::make_mut(&mut self.table.database)
     }

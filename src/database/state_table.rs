@@ -1,7 +1,7 @@
-//! The rows of states in a database: the calls on it with their time limits, and the claims and notes of a sink.
+//! Access to a sink's state table: database calls with timeouts, claims, and position updates.
 //!
-//! **The row `*` of a stream keeps when its consumer first began.** A start that has ended before it came to a shard
-//! has left nothing in the row of that shard, and the trait has no way to list the others.
+//! **A stream's `*` row stores the time at which its consumer first started.** A run that ends before it reaches a
+//! shard leaves nothing in that shard's row, and [`SinkDatabase`] has no way to list the other shards' rows.
 
 use std::{
     sync::{
@@ -25,41 +25,41 @@ use crate::{
     util::pool_wait::timeout_with_pool_wait,
 };
 
-/// The timeout of a transaction without rows of the user's.
+/// The timeout for transactions that write only the state, and no user rows.
 pub(super) const STATE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// How often a transaction without rows of the user's is tried if it conflicts with another transaction.
+/// The maximum number of attempts for a state-only transaction that conflicts with other transactions.
 const MAX_CONFLICT_ATTEMPTS: u32 = 10;
 
-/// A query over all rows of a table, which makes the row `*` needless.
+/// A query over all rows of the state table. A database that provides it does not need the `*` row.
 pub(crate) type TableScanFn<D> = for<'a> fn(&'a D, &'a SinkKey) -> SinkFuture<'a, OtherSinkRows>;
 
-/// What a sink and its clones know about [marks](super::mark).
+/// The state for [transaction markers](super::marker), shared by a sink and its clones.
 #[derive(Debug, Default)]
 pub(super) struct MarkerState {
-    /// Whether transactions get marks. Not set before that is known.
+    /// Whether transactions store markers. Unset until the sink has determined whether the database supports them.
     pub(super) is_enabled: OnceLock<bool>,
-    /// How often a second `lock` has failed while that was not known.
+    /// The number of times that a transaction's second `lock` has failed while `is_enabled` was unset.
     pub(super) relock_failures: AtomicU32,
-    /// A `lock` has waited without blocking its thread.
+    /// Whether a `lock` call has returned `Pending`, which shows that the driver does not block its thread.
     pub(super) has_lock_yielded: AtomicBool,
-    /// Another transaction has looked for a mark.
+    /// Whether the one-time check in `TransactionMarker::detect_early_commit` has run.
     pub(super) has_checked_commit: AtomicBool,
     pub(super) next_id: AtomicU64,
 }
 
 impl MarkerState {
-    /// For a database that checks its transactions itself.
+    /// Returns a state with markers disabled, for a database that detects ended transactions itself.
     #[cfg(feature = "postgres")]
     pub(super) fn disabled() -> Self {
         Self { is_enabled: false.into(), ..Self::default() }
     }
 }
 
-/// A database, as one sink and its clones use it.
+/// A handle to the state table in a database, shared by a sink and its clones.
 pub(super) struct SinkStateTable<D> {
     pub(super) database: Arc<D>,
-    /// The random name of the sink.
+    /// The sink's random id, which is stored with each claim.
     pub(super) writer: Arc<str>,
     pub(super) table_scan: Option<TableScanFn<D>>,
     pub(super) markers: Arc<MarkerState>,
@@ -86,18 +86,21 @@ impl<D: SinkDatabase> SinkStateTable<D> {
         }
     }
 
+    /// Classifies an error from the user's function or from a batch's commit. A record may have caused such an error,
+    /// and a `HandlerError` inside it may override the classification.
     pub(super) fn classify_write_error(&self, error: D::Error) -> DatabaseFailure {
         let fault = self.database.fault(&error);
         let error = error.into();
         fault.refine_by_handler_error(&*error).into_failure(error)
     }
 
-    /// Judges the error of a call that writes no rows of the user's.
+    /// Classifies an error from a call that writes no user rows, so that no record can have caused it.
     pub(super) fn classify_state_error(&self, error: D::Error) -> DatabaseFailure {
         self.database.fault(&error).for_state_call().into_failure(error.into())
     }
 
-    /// Makes a call that writes no rows of the user's.
+    /// Awaits a database call that writes no user rows, and classifies its error. Exceeding `limit` counts as an
+    /// outage.
     pub(super) async fn call_with_timeout<T>(
         &self,
         limit: Duration,
@@ -111,14 +114,15 @@ impl<D: SinkDatabase> SinkStateTable<D> {
         result.map_err(|error| self.classify_state_error(error))
     }
 
-    /// Begins a transaction, and locks the row. The state is none if there is no row.
+    /// Begins a transaction and locks the row for `key`. Returns the transaction and the row's state, which is `None`
+    /// if there is no row.
     pub(super) async fn begin_and_lock(
         &self,
         key: &SinkKey,
         limit: Duration,
     ) -> Result<(D::Transaction, Option<RowState>), DatabaseFailure> {
         let mut transaction = self.call_with_timeout(limit, self.database.begin(limit)).await?;
-        // A shorter limit, because a host that has stalled mostly shows here.
+        // Use a shorter timeout, because a stalled host usually shows up at this call.
         let text = self.call_with_timeout(limit / 2, self.database.lock(&mut transaction, key)).await?;
         let state = text.map(|text| RowState::parse(&text, key)).transpose();
         Ok((transaction, state.map_err(|problem| unreadable_row_error(key, &problem))?))
@@ -128,7 +132,7 @@ impl<D: SinkDatabase> SinkStateTable<D> {
         self.call_with_timeout(STATE_TIMEOUT, self.database.rollback(transaction)).await
     }
 
-    /// Stores a state in the locked row, and commits.
+    /// Stores `state` in the locked row, and commits the transaction.
     pub(super) async fn store_and_commit(
         &self,
         mut transaction: D::Transaction,
@@ -139,7 +143,10 @@ impl<D: SinkDatabase> SinkStateTable<D> {
         self.call_with_timeout(STATE_TIMEOUT, self.database.commit(transaction)).await
     }
 
-    /// Stores what `change` makes of the state, if anything. Returns the state afterwards, and whether it is that.
+    /// Locks the row and stores the state that `change` returns, retrying on conflicts. Writes nothing if there is no
+    /// row, or if `change` returns `None` or an unchanged state.
+    ///
+    /// Returns the row's state afterwards (`None` if there is no row), and whether `change` returned a state.
     async fn update(
         &self,
         key: &SinkKey,
@@ -165,7 +172,8 @@ impl<D: SinkDatabase> SinkStateTable<D> {
         }
     }
 
-    /// As [`update`](Self::update), in a row that is created if it is missing.
+    /// Creates the row if it is missing, then applies `change` as [`update`](Self::update) does. Returns the row's
+    /// state afterwards.
     async fn upsert(
         &self,
         key: &SinkKey,
@@ -177,17 +185,21 @@ impl<D: SinkDatabase> SinkStateTable<D> {
         state.ok_or_else(|| unreadable_row_error(key, missing))
     }
 
-    /// None if there is no row.
+    /// Reads the row's state under its lock. Returns `None` if there is no row.
     pub(super) async fn read(&self, key: &SinkKey) -> Result<Option<RowState>, DatabaseFailure> {
         Ok(self.update(key, |_| None).await?.0)
     }
 
-    /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
+    /// Claims the row with `epoch`, unless it holds a higher epoch. Returns the row's state afterwards.
     pub(super) async fn claim_row(&self, key: &SinkKey, epoch: u64) -> Result<RowState, DatabaseFailure> {
         self.upsert(key, |state| state.after_claim(key, epoch, &self.writer)).await
     }
 
-    /// Returns what the row then holds, or none if it is not as this sink left it.
+    /// Applies `update` to the shard's row, and returns the new progress. Returns `None` if the row is missing, has
+    /// another claim, or is behind the position that it was known to hold.
+    ///
+    /// If the database has no table scan, this first stores the consumer's start time in the stream's `*` row, unless
+    /// that row already has a start time.
     pub(super) async fn write_position_update(
         &self,
         key: &SinkKey,
@@ -239,7 +251,8 @@ impl<D: SinkDatabase> ProgressStore for SinkStateTable<D> {
         Box::pin(async {
             match self.read(key).await {
                 Ok(state) => Ok(state.filter(|state| state.arn.is_some()).map(Into::into)),
-                // The row of a stream in another region or account cannot be read with this key.
+                // Parsing fails if the row belongs to a stream in another region or account. Such a row is not an
+                // alias.
                 Err(DatabaseFailure { fault: FaultKind::Setup, .. }) => Ok(None),
                 Err(failure) => Err(to_resume_error(failure)),
             }
@@ -247,7 +260,7 @@ impl<D: SinkDatabase> ProgressStore for SinkStateTable<D> {
     }
 }
 
-/// The key of the row that concerns the whole stream.
+/// Returns the key of the `*` row, which holds the state for the whole stream.
 pub(super) fn stream_row_key(key: &SinkKey) -> SinkKey {
     SinkKey { shard: "*".into(), ..key.clone() }
 }
@@ -259,7 +272,8 @@ pub(crate) fn unreadable_row_error(
     FaultKind::Setup.with_reason(format_args!("the sink's row {consumer}/{stream}/{shard} cannot be read: {problem}"))
 }
 
-/// The error of a claim or a note. Its kind says whether only an operator can end the failure.
+/// Converts the failure of a claim, a read or a position update to a `StoreError`, whose kind shows whether only an
+/// operator can fix it.
 fn to_resume_error(failure: DatabaseFailure) -> SinkError {
     let kind = match failure.fault {
         _ if failure.error.is::<StoreError>() => return failure.error,

@@ -1,36 +1,40 @@
-//! How many shards a sink writes at once, and how many items in one transaction (Z6): pure, with the time passed in.
+//! Limits how many shards a sink writes concurrently, and how many items a transaction has (Z6). The logic is pure:
+//! callers pass the time in.
 //!
-//! **After a conflict, one shard is written at a time.** The server takes a second to find each deadlock, so narrowing
-//! in steps would cost more than it saves. Batches shrink too, which is what helps against other instances.
+//! **After a conflict, the sink writes one shard at a time.** The server takes a second to detect each deadlock, so
+//! reducing the concurrency gradually would cost more than it saves. Batches shrink too, which reduces conflicts with
+//! other instances.
 //!
-//! **The sink stays narrow for longer each time that widening has ended in a conflict.**
+//! **This serial period gets longer each time that raising the concurrency leads to another conflict.**
 
 use tokio::time::{Duration, Instant};
 
 use crate::adapters::process::sub_batches::WriteLimits;
 
-/// The time between two doublings of a limit, and before the first.
+/// The time between two doublings of the limits, and between a conflict and the first doubling.
 const RAMP_UP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The longest time with one shard at a time.
+/// The maximum length of a serial period, in which the sink writes one shard at a time.
 const MAX_SERIAL_PERIOD: Duration = Duration::from_mins(1);
 
-/// A conflict within this time of the first widening shows that it came too early.
+/// A conflict within this time after a serial period ends shows that the period was too short.
 const REPEAT_CONFLICT_WINDOW: Duration = Duration::from_secs(30);
 
-/// Smaller batches would spend their time on round trips.
+/// The smallest batch size that a conflict can cause. With smaller batches, round trips would dominate.
 const MIN_BATCH_ITEMS: usize = 16;
 
-/// See the module.
+/// Lowers a sink's concurrency and batch size after a transaction conflict, and raises them again as transactions
+/// succeed.
 #[derive(Debug)]
 pub(super) struct ConflictThrottle {
     max_limits: WriteLimits,
     limits: WriteLimits,
-    /// When the last time with one shard ends, and its length.
+    /// The end and the length of the most recent serial period.
     serial_period: Option<(Instant, Duration)>,
-    /// When the limits double next.
+    /// The earliest time at which the limits double again. `None` while they are at their maximum.
     next_ramp_up_at: Option<Instant>,
-    /// How many transactions had begun at the last narrowing. Their conflicts say nothing new.
+    /// The number of transactions that had started when the limits were last lowered. Their conflicts are ignored,
+    /// because they started under the old limits.
     ignore_conflicts_through: u64,
 }
 
@@ -43,7 +47,11 @@ impl ConflictThrottle {
         self.limits
     }
 
-    /// Notes a conflict of the transaction with this number, at a time when this many have begun.
+    /// Handles a conflict in transaction `number`: switches to one shard at a time, and cuts the batch size to a
+    /// quarter. `started_count` is the number of transactions that the sink has started so far.
+    ///
+    /// The serial period is four times as long as the previous period if the conflict comes soon after that period
+    /// ended.
     pub(super) fn on_conflict(&mut self, number: u64, started_count: u64, now: Instant) {
         if number <= self.ignore_conflicts_through {
             return;
@@ -60,6 +68,8 @@ impl ConflictThrottle {
         (self.next_ramp_up_at, self.ignore_conflicts_through) = (Some(now + RAMP_UP_INTERVAL), started_count);
     }
 
+    /// Handles a successful transaction: doubles the limits, up to their maximum, if a ramp-up is due. The number of
+    /// shards stays at one until the serial period has ended.
     pub(super) fn on_success(&mut self, now: Instant) {
         if self.next_ramp_up_at.is_none_or(|at| now < at) {
             return;

@@ -1,10 +1,11 @@
-//! The transaction of one batch: lock the state, write the rows that its position does not cover, and advance it.
+//! The transaction for one batch: locks the shard's state, writes the rows after the stored position, and advances the
+//! position.
 //!
-//! **The state is stored last.** In PostgreSQL, a commit succeeds without effect after an error that the user's
-//! function has ignored, while that statement fails.
+//! **The state is stored last.** If the user's function ignores an error in PostgreSQL, the commit reports success but
+//! has no effect. The statement that stores the state does fail, which reveals the error.
 //!
-//! **A batch counts as written only after a commit has returned.** Rows that a retry finds may be of a commit that no
-//! standby has confirmed. So the retry commits too, although it has nothing to add.
+//! **A batch counts as written only after a commit has returned.** If a retry finds the rows already present, they may
+//! come from a commit that no standby has confirmed. So the retry commits too, although it has no rows to add.
 
 use std::{panic::AssertUnwindSafe, time::Duration};
 
@@ -34,11 +35,13 @@ struct LockedTransaction<'a, D: SinkDatabase, T> {
     write: &'a BatchWrite<T>,
     time_limit: Duration,
     transaction: D::Transaction,
-    /// The records of a test subscription have no state: they are new each time.
+    /// The locked row's state. `None` for a test subscription, whose records are new on every run.
     state: Option<RowState>,
     marker: Option<Box<TransactionMarker<'a, D>>>,
 }
 
+/// Runs the transaction for one batch: begins it, locks the shard's row, calls `insert`, and commits or, for a trial,
+/// rolls back. A failure includes the phase that the transaction had reached.
 pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
     table: &SinkStateTable<D>,
     time_limit: Duration,
@@ -53,6 +56,10 @@ pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
 }
 
 impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
+    /// Begins a transaction, locks the shard's row, and stores a marker if markers are enabled. Fails with `Stale` if
+    /// the row is missing or this sink does not hold its claim.
+    ///
+    /// An ephemeral (test) subscription has no row, so its transaction locks nothing.
     async fn open(
         table: &'a SinkStateTable<D>,
         key: &'a SinkKey,
@@ -81,6 +88,11 @@ impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
         }
     }
 
+    /// Calls `insert` with the items that the database does not have yet, and commits. Rolls back instead if `insert`
+    /// fails or the write is a trial.
+    ///
+    /// A timeout counts as `TooLarge`, so that the batch is halved. If the rollback fails too after a failed `insert`,
+    /// the connection is assumed to be lost.
     async fn execute(
         mut self,
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
@@ -110,8 +122,11 @@ impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
         early_commit.map_or(committed, Err).map_err(after_lock)
     }
 
-    /// Calls the user's function, and checks that it has not lost the transaction. If it has committed, the rows are
-    /// there, and the value is the failure to report once they have their position.
+    /// Calls the user's function with the `missing` items, if there are any, and checks that the function has not ended
+    /// the transaction.
+    ///
+    /// Returns `Ok(Some(failure))` if the function committed the transaction. Its rows are then stored, so the caller
+    /// must store their position before it reports the failure.
     async fn insert(
         &mut self,
         missing: &[Delivery<T>],
@@ -125,15 +140,17 @@ impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
             }
         }
         let Some(marker) = &self.marker else { return Ok(None) };
-        // This comes first, because the check would lock the row again.
+        // Do this before `check_still_open`, which would lock the row again and block the second transaction.
         let early_commit =
             if self.write.is_trial { None } else { marker.detect_early_commit(self.time_limit / 4).await };
-        // Also without rows: a database without locks may compare each `store` with the `lock` before it.
+        // Check even if there were no rows: a database without locks may compare each `store` with the preceding
+        // `lock`.
         marker.check_still_open(&mut self.transaction).await?;
         Ok(early_commit)
     }
 
-    /// Stores the state, with the position of the batch if the transaction has rows, and commits.
+    /// Stores the state without its marker, and commits. If `has_rows` is set, the stored position advances to the
+    /// batch's position.
     async fn commit(self, has_rows: bool) -> Result<(), DatabaseFailure> {
         let Self { table, key, write, time_limit, mut transaction, state, .. } = self;
         if let Some(mut state) = state {
@@ -150,7 +167,8 @@ impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
                 "the commit gave no response in {time_limit:?}: check the network, the load, and any synchronous standby"
             )),
         };
-        // A record must not become a dead letter beside its row, even if the fault is misjudged.
+        // Check whether the commit took effect after all. A record whose row is stored must not become a dead letter,
+        // even if the error is misclassified.
         if failure.fault.may_be_row_error() && !write.shard.is_ephemeral() {
             let stored = table.read(key).await?.and_then(|state| state.progress.position);
             if !has_rows || stored.is_some_and(|stored| stored.covers(&write.position)) {

@@ -1,7 +1,8 @@
-//! The loop of a [`DatabaseSink`](crate::DatabaseSink), without its database: each batch and its position are written
-//! in one transaction (Z6).
+//! The write loop of a [`DatabaseSink`](crate::DatabaseSink), independent of the database. Each batch and its position
+//! are written in one transaction (Z6).
 //!
-//! The loop is `in_order` with a handler that carries out what [`remedy`] decides, within the limits of a [`ConflictThrottle`].
+//! The loop is `in_order` with a handler that carries out the decisions of [`choose_recovery`], within the limits of a
+//! [`ConflictThrottle`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -42,26 +43,30 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The log target that users' filters name. A target stays when its module moves.
+/// The log target. Users filter logs by target, so it is fixed and does not follow the module path.
 const LOG_TARGET: &str = "kinesis_stream::adapters::transactions";
 
 const CONNECTION_LOST_MESSAGE: &str = "the connection is lost each time that one record is written, so that may exceed a \
                                 limit of the server, such as max_allowed_packet";
 
-/// The work of one transaction.
+/// A batch to write in one transaction, with its positions.
 pub(crate) struct BatchWrite<T> {
     batch: Arc<Batch<T>>,
     pub(crate) shard: ShardHandle,
     /// The position to store with the rows.
     pub(crate) position: SinkPosition,
-    /// The last position that was committed in this generation.
+    /// The last position that was committed in this generation of the shard.
     pub(crate) committed: Option<SinkPosition>,
-    /// Write the rows and roll them back: the transaction only shows whether the function works (B3).
+    /// Whether to roll back after writing the rows. A trial only tests whether the user's function works (B3).
     pub(crate) is_trial: bool,
 }
 
 impl<T> BatchWrite<T> {
-    /// The rows that a sink with this position lacks. There are none after a commit whose response was lost.
+    /// Returns the batch's items that come after the `stored` position. The result is empty on a retry after a commit
+    /// whose response was lost.
+    ///
+    /// Fails with `Stale` if `stored` is behind the last committed position, which means that the database has lost
+    /// transactions.
     pub(crate) fn missing_rows(&self, stored: Option<&SinkPosition>) -> Result<&[Delivery<T>], DatabaseFailure> {
         if self.committed.as_ref().is_some_and(|committed| stored.is_none_or(|stored| !stored.covers(committed))) {
             return Err(FaultKind::Stale.with_reason("the sink has lost committed transactions, as in a failover"));
@@ -71,19 +76,19 @@ impl<T> BatchWrite<T> {
     }
 }
 
-/// Why the work of a transaction is not done.
+/// A transaction's failure, and the phase in which it occurred.
 pub(crate) struct FailedWrite {
     failure: DatabaseFailure,
     phase: TransactionPhase,
 }
 
-/// How far a transaction has come that has failed.
+/// How far a transaction got before it failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransactionPhase {
     BeforeLock,
-    /// The database has begun it and locked the row.
+    /// The transaction had started and locked the row.
     AfterLock,
-    /// After that, the user's function has lost the connection.
+    /// The row was locked, and the connection was then lost during the user's function.
     Disconnected,
 }
 
@@ -93,7 +98,7 @@ impl TransactionPhase {
     }
 }
 
-/// What the sink knows of one generation of a shard.
+/// The sink's state for one generation of a shard.
 struct ShardWriteState {
     shard: ShardHandle,
     /// The last position that the sink has committed.
@@ -101,20 +106,23 @@ struct ShardWriteState {
     failures: ShardFailureTracker,
 }
 
+/// The state that all transactions of one `write` call share.
 struct WriteLoopState {
-    /// By the serial number of the shard.
+    /// The state of each shard, by shard serial number.
     shards: HashMap<usize, ShardWriteState>,
-    /// The subscriptions of the items.
+    /// An entry for each subscription that has delivered items. It holds the source of the final report if the
+    /// subscription is a bounded read.
     final_reports: BTreeMap<ReadKey, Option<FinalReportFn>>,
-    /// How many transactions have begun, and the number of the last one of those that have succeeded.
+    /// The number of transactions that have started.
     started_count: u64,
+    /// The highest number of any successful transaction, or 0 if none has succeeded.
     last_success: u64,
     throttle: ConflictThrottle,
-    /// A copy of the limits of the throttle, which `process` reads.
+    /// A shared copy of the throttle's limits, which the `process` adapter reads.
     limits: Arc<Mutex<WriteLimits>>,
-    /// The faults whose remedy was logged.
+    /// The faults for which advice has already been logged.
     logged_faults: Vec<FaultKind>,
-    /// The error that ended the writes, which is returned even if a step of the pipeline drops errors.
+    /// The error that aborted the writes. It is kept here so that it is returned even if a pipeline step drops errors.
     fatal_error: Option<KinesisError>,
 }
 
@@ -132,7 +140,11 @@ impl WriteLoopState {
         }
     }
 
-    /// The work for a batch, or the answer if it gets no transaction.
+    /// Prepares and numbers the transaction for `batch`, and creates the shard's state if this is the first batch of
+    /// its generation.
+    ///
+    /// Returns `Err` with the handler's result if no transaction should run: the batch is empty or has no position, or
+    /// the sink has aborted. A batch from a subscription that was not resumed from this sink aborts the sink.
     fn start_write<T>(
         &mut self,
         batch: Arc<Batch<T>>,
@@ -167,11 +179,13 @@ impl WriteLoopState {
         Ok((BatchWrite { batch, shard, position, committed, is_trial }, attempt))
     }
 
+    /// Returns the state for `shard`, or `None` if there is no state for the handle's generation.
     fn shard_state(&mut self, shard: &ShardHandle) -> Option<&mut ShardWriteState> {
         self.shards.get_mut(&shard.key().shard).filter(|state| state.shard.shares_generation(shard))
     }
 
-    /// Notes a success. A trial has stored no position.
+    /// Records a successful transaction. `stored` is the committed position, or `None` for a trial, which stores no
+    /// position.
     fn on_success(&mut self, shard: &ShardHandle, attempt: &TransactionAttempt, stored: Option<SinkPosition>) {
         self.last_success = self.last_success.max(attempt.number);
         self.throttle.on_success(Instant::now());
@@ -186,7 +200,10 @@ impl WriteLoopState {
         }
     }
 
-    /// The answer of the handler, for a batch of this many items.
+    /// Records a failed transaction with `items` items, and carries out the action that `choose_recovery` selects.
+    ///
+    /// Returns the handler's result for the batch. `Err` makes the adapter halve the batch, or count an attempt if the
+    /// batch is a single record.
     fn on_failure(
         &mut self,
         shard: &ShardHandle,
@@ -195,7 +212,7 @@ impl WriteLoopState {
         FailedWrite { failure, phase }: FailedWrite,
     ) -> Result<HandlerResponse, NackReason> {
         let (mut fault, mut reason, started_count) = (failure.fault, failure.reason(), self.started_count);
-        // A refusal shows nothing, so it must not restart the count of the batch's failures.
+        // An overload is no evidence about the records, so it must not reset the batch's failure count.
         if let FaultKind::Overloaded(retry_after) = fault {
             return Ok(HandlerResponse::Failed(FailureClass::Overloaded(retry_after), reason));
         }
@@ -261,7 +278,7 @@ impl WriteLoopState {
         Ok(HandlerResponse::Settle(BatchFailures::unavailable(&reason), trial))
     }
 
-    /// Logs the remedy, once, of a fault that slows the sink down and loses nothing.
+    /// Logs advice for a fault that slows the sink down but loses no data. Each kind of fault is logged only once.
     fn log_advice_once(&mut self, shard: &ShardHandle, fault: FaultKind, reason: &NackReason) {
         let message = match fault {
             FaultKind::Conflict => {
@@ -280,13 +297,16 @@ impl WriteLoopState {
         }
     }
 
+    /// Fails the shard's subscription with `error`, and prevents further transactions. `write_all` returns the first
+    /// such error.
     fn abort(&mut self, shard: &ShardHandle, error: KinesisError) {
         shard.fail(error.clone());
         self.fatal_error.get_or_insert(error);
     }
 }
 
-/// Writes the items in batches of at most `size`, up to `n` shards at a time, until their stream ends.
+/// Writes the items until their stream ends, calling `transact` for each batch. Batches are limited to `batch_size`
+/// items, and up to `max_shards` shards are written concurrently.
 pub(crate) async fn write_all<T, E, Fut>(
     items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
     sink_handle: &BuiltInSink,

@@ -1,9 +1,11 @@
-//! When dead letters may be written, after failed writes: pure, with the time passed in.
+//! Decides when dead letters may be written after failed writes. The logic is pure: callers pass the time in.
 //!
-//! **A dead letter that fails says more about its stream than about itself.** All of them wait; after the pause a
-//! single one goes first, and one that failed goes to the end of the queue, so that none blocks the others. A missing
-//! stream or a missing permission is retried once a minute. A record that the service rejects would be rejected every
-//! time, so the stream yields an error that carries it.
+//! **A failed write usually points to a problem with the destination, not with the dead letter.** So all dead letters
+//! wait for the backoff, and then a single write goes first. A dead letter whose write failed moves to the end of the
+//! queue, so that it cannot block the others. A missing stream or permission is retried once a minute.
+//!
+//! A record that the service rejects would be rejected every time. It is not retried, and the subscription yields an
+//! error that carries the record.
 
 use std::time::Duration;
 
@@ -17,36 +19,39 @@ use crate::{
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_mins(1);
 
-/// Writes under way at the same time: a shard takes a thousand records a second, and a write about ten milliseconds.
+/// The maximum number of writes in flight. A shard accepts a thousand records per second, and a write takes about ten
+/// milliseconds.
 const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// See the module.
+/// A circuit breaker for dead-letter writes, with exponential backoff.
 #[derive(Debug, Default)]
 pub(super) struct WriteCircuit(Circuit);
 
 impl WriteCircuit {
-    /// How many writes may be under way now.
+    /// Returns how many writes may be in flight at `now`: the maximum while the circuit is closed, none during a
+    /// backoff, and one after the backoff.
     pub(super) fn concurrency_limit(&self, now: Instant) -> usize {
         if self.0.is_closed() { MAX_CONCURRENT_WRITES } else { usize::from(self.0.open_until(now).is_none()) }
     }
 
-    /// When the next attempt may be sent. None if no failure holds it back.
+    /// Returns the time at which the backoff ends, or `None` if the circuit is closed.
     pub(super) fn retry_at(&self) -> Option<Instant> {
         self.0.retry_at()
     }
 
-    /// A write succeeded.
+    /// Records a successful write, which closes the circuit.
     pub(super) fn on_success(&mut self) {
         self.0.on_success();
     }
 
-    /// A write that was sent at `sent_at` failed. Several that were under way together count once.
+    /// Records the failure of a write that was sent at `sent_at`, and starts a backoff. Failures of writes that were in
+    /// flight together count only once.
     pub(super) fn on_failure(&mut self, kind: FailureKind, sent_at: Instant, now: Instant) {
         if self.0.failed_since(sent_at) {
             return;
         }
         self.0.on_failure(now, |failures| match kind {
-            // An operator has to create the stream or to grant the permission.
+            // An operator has to create the stream or grant the permission, so retrying sooner would not help.
             FailureKind::NotFound | FailureKind::Denied => MAX_BACKOFF,
             _ => exponential_backoff(INITIAL_BACKOFF, MAX_BACKOFF, failures),
         });

@@ -1,4 +1,4 @@
-//! Makes the dead letter of a spent record.
+//! Builds the dead letter for a record.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::{
     state::{context::SubscriptionContext, queues::events::NackedRecord},
 };
 
-/// The dead letter of a record whose attempts are spent.
+/// Builds the dead letter for a record that was rejected or has exhausted its attempts.
 pub(super) fn build_dead_letter(context: &SubscriptionContext, nacked: &NackedRecord) -> DeadLetter {
     DeadLetter {
         record: nacked.record.clone().into_record(Arc::clone(&context.stream), nacked.shard.clone()),
@@ -20,7 +20,7 @@ pub(super) fn build_dead_letter(context: &SubscriptionContext, nacked: &NackedRe
     }
 }
 
-/// The error for a record that is no dead letter.
+/// Returns the error for data that is not a valid dead letter.
 pub(super) fn invalid_dead_letter(problem: impl Into<String>) -> KinesisError {
     KinesisError::invalid("dead letter", problem)
 }

@@ -1,4 +1,4 @@
-//! One write of a dead letter, to a stream or by the function of a user.
+//! Writes a single dead letter, either to a stream or by calling the user's function.
 
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -20,10 +20,10 @@ use crate::{
     types::dead_letter::DeadLetter,
 };
 
-/// How long the function may take: as long as a call on Kinesis by default.
+/// The timeout for the user's function. It equals the default timeout of a Kinesis call.
 const FUNCTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Every stream accepts records of this size. A stream can be set to accept larger ones, up to 10 MiB.
+/// The record size that every stream accepts. A stream can be configured to accept larger records, up to 10 MiB.
 ///
 /// Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_UpdateMaxRecordSize.html>.
 const DEFAULT_MAX_RECORD_BYTES: usize = 1 << 20;
@@ -37,11 +37,11 @@ pub(super) enum DeadLetterDestination {
 
 /// Why a dead letter was not written.
 pub(super) enum WriteFailure {
-    /// The destination will never take it.
+    /// The destination will never accept this dead letter.
     Rejected(ServiceFailure),
-    /// A retry may succeed. The kind decides how soon.
+    /// A retry may succeed. The `FailureKind` determines the backoff.
     Transient(FailureKind, KinesisError),
-    /// The function of the user has panicked.
+    /// The user's function panicked.
     Panicked(PanicPayload),
 }
 
@@ -50,7 +50,7 @@ impl DeadLetterDestination {
         retries.dead_letter.clone().map(Self::Stream).or_else(|| retries.dead_letter_with.clone().map(Self::Function))
     }
 
-    /// For logs.
+    /// Returns the destination's name for log messages.
     pub(super) fn name(&self) -> &str {
         match self {
             Self::Stream(name) => name,
@@ -58,6 +58,8 @@ impl DeadLetterDestination {
         }
     }
 
+    /// Makes one attempt to write `letter`, and classifies any failure. An error or a timeout of the user's function
+    /// always counts as transient.
     pub(super) async fn write(&self, context: &SubscriptionContext, letter: DeadLetter) -> Result<(), WriteFailure> {
         let stream = Arc::clone(&context.stream);
         let (shard, sequence_number) = (letter.record.shard.clone(), letter.record.sequence_number.clone());
@@ -88,8 +90,10 @@ impl DeadLetterDestination {
     }
 }
 
-/// Writes one record, in the first of these forms that fits the stream: the chosen format, the smaller envelope, and a
-/// reference without the payload.
+/// Puts a dead letter into `target_stream`, falling back to a smaller form if the record is rejected and may be too
+/// large.
+///
+/// Tries the configured format, then the more compact envelope, and finally a reference without the payload.
 async fn put_with_fallback(
     context: &SubscriptionContext,
     target_stream: &str,
@@ -116,13 +120,16 @@ async fn put_with_fallback(
     Ok(())
 }
 
-/// A failed write.
+/// A failed attempt to put a dead letter in one format.
 struct PutFailure {
     source: ServiceFailure,
-    /// The record was larger than what every stream accepts, or than what its format can hold.
+    /// Whether a smaller form may succeed: the record exceeded the size that every stream accepts, or could not be
+    /// encoded in its format.
     may_be_too_large: bool,
 }
 
+/// Encodes `letter` in `format` and puts it into `target_stream`. An encoding failure is reported as a rejection, so
+/// that the caller tries a smaller form.
 async fn put_in_format(
     context: &SubscriptionContext,
     target_stream: &str,

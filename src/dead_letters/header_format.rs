@@ -1,10 +1,12 @@
-//! Dead letters as the original record with headers in front of its own: a pure codec.
+//! Encodes and parses the envelope format for dead letters: the original record, with metadata headers before its own
+//! headers. This module does no I/O.
 //!
-//! **Headers are added; none is replaced or left out.** The added ones come first, so a lookup by name finds them even
-//! if the producer used the same names. A record that dies twice shows both origins, the newest one first. The reason
-//! is the last of them, so the headers after it are those of the record.
+//! **Headers are only added, never replaced or removed.** The metadata headers come first, so a lookup by name finds
+//! them even if the producer used the same names. A record that becomes a dead letter twice has both sets, the newest
+//! first. `reason` is the last metadata header, so all headers after it belong to the original record.
 //!
-//! **Release 0.1.0 put the added headers last.** The format has no version, so that order is tried second.
+//! **Release 0.1.0 put the metadata headers last.** The format has no version field, so the parser tries that order as
+//! a fallback.
 
 use std::{iter::Peekable, str};
 
@@ -17,22 +19,25 @@ use crate::{
     wire::envelope,
 };
 
-/// The prefix of the names of the added headers.
+/// The name prefix of the metadata headers.
 const HEADER_PREFIX: &str = "kinesis-dead-letter-";
 
-/// The data of a dead letter in an envelope.
+/// Encodes a dead letter as an envelope with the metadata headers, the original headers and the payload.
 pub(super) fn encode(letter: &DeadLetter) -> Result<Bytes, KinesisError> {
     let original = letter.record.headers.iter().map(|(name, value)| (name.to_owned(), value.clone()));
     let headers: Vec<(String, Bytes)> = metadata_headers(letter).chain(original).collect();
     envelope::encode(&headers, letter.record.payload.clone())
 }
 
-/// The partition key of the dead letter of a record. One without a key gets its sequence number as its key: such keys
-/// spread evenly over the shards, and a repeated write goes to the same shard.
+/// Returns the partition key for a record's dead letter, which is the record's own key.
+///
+/// A record without a key uses its sequence number instead. Sequence numbers spread evenly over the shards, and a
+/// repeated write goes to the same shard.
 pub(super) fn partition_key(record: &Record) -> &str {
     record.partition_key().unwrap_or(record.sequence_number.as_str())
 }
 
+/// Returns the headers that describe the dead letter's origin and failure, in the order that `parse` expects.
 fn metadata_headers(letter: &DeadLetter) -> impl Iterator<Item = (String, Bytes)> {
     let record = &letter.record;
     let headers = [
@@ -50,12 +55,13 @@ fn metadata_headers(letter: &DeadLetter) -> impl Iterator<Item = (String, Bytes)
     headers.into_iter().filter_map(|(name, value)| Some((format!("{HEADER_PREFIX}{name}"), Bytes::from(value?))))
 }
 
-/// Whether a record with these headers is a dead letter in this format.
+/// Returns whether the headers start with the first metadata header, which identifies a dead letter in this format.
 pub(super) fn is_dead_letter(headers: &Headers) -> bool {
     headers.iter().next().and_then(|(name, _)| name.strip_prefix(HEADER_PREFIX)) == Some("stream")
 }
 
-/// Reads a dead letter from the headers, the payload and the partition key of its record.
+/// Parses a dead letter from a record's headers, payload and partition key. A key that equals the original sequence
+/// number means that the original record had no key.
 pub(super) fn parse(headers: &Headers, payload: Bytes, key: Option<&str>) -> Result<DeadLetter, KinesisError> {
     let mut metadata = MetadataHeaderReader(headers.iter().peekable());
     let mut record = Record {
@@ -77,7 +83,8 @@ pub(super) fn parse(headers: &Headers, payload: Bytes, key: Option<&str>) -> Res
     Ok(DeadLetter { record, consumer, attempts, rejected, reason, has_payload: true })
 }
 
-/// Reads a dead letter whose added headers follow those of the record. None if the headers do not end with them.
+/// Parses a dead letter in the header order of release 0.1.0, in which the metadata headers follow the original
+/// headers. Returns `None` if the headers do not end with valid metadata headers.
 pub(super) fn parse_legacy_order(headers: &Headers, payload: Bytes, key: Option<&str>) -> Option<DeadLetter> {
     let mut original: Vec<_> = headers.clone().into_iter().collect();
     let start = original.iter().rposition(|(name, _)| name.strip_prefix(HEADER_PREFIX) == Some("stream"))?;
@@ -91,17 +98,20 @@ fn parse_number<T: str::FromStr>(name: &str, text: &str) -> Result<T, KinesisErr
     text.parse().map_err(|_| invalid_dead_letter(format!("its header {HEADER_PREFIX}{name} is no number")))
 }
 
-/// The headers that are not read yet.
+/// Reads the metadata headers in order. The iterator holds the headers that have not been read yet.
 struct MetadataHeaderReader<I: Iterator>(Peekable<I>);
 
 impl<'a, I: Iterator<Item = (&'a str, &'a Bytes)>> MetadataHeaderReader<I> {
+    /// Consumes the next header and returns its text if it is the metadata header `name`. Otherwise returns `None` and
+    /// consumes nothing. Fails if the value is not UTF-8.
     fn optional_text(&mut self, name: &str) -> Result<Option<&'a str>, KinesisError> {
         let found = self.0.next_if(|(header, _)| header.strip_prefix(HEADER_PREFIX) == Some(name));
         let text = found.map(|(_, value)| str::from_utf8(value)).transpose();
         text.map_err(|_| invalid_dead_letter(format!("its header {HEADER_PREFIX}{name} is no text")))
     }
 
-    /// What a user record of an aggregated record has.
+    /// Reads the sub-sequence number and the explicit hash key of a record that was part of an aggregated record.
+    /// Returns `None` for any other record.
     fn aggregated(&mut self) -> Result<Option<Box<AggregateInfo>>, KinesisError> {
         let Some(sub_sequence_number) = self.optional_text("sub-sequence-number")? else { return Ok(None) };
         let sub_sequence_number = parse_number("sub-sequence-number", sub_sequence_number)?;

@@ -1,9 +1,10 @@
-//! Dead letters as one JSON object: a pure codec.
+//! Encodes and parses a dead letter as one JSON object. This module does no I/O.
 //!
-//! **Any bytes come back exactly.** A payload or the value of a header is text if it is UTF-8. Otherwise it is Base64,
-//! and the name of its field says so. Headers are an array, because their order counts and names may repeat.
+//! **Any bytes survive a round trip exactly.** A payload or a header value is written as text if it is valid UTF-8.
+//! Otherwise it is written as Base64, in a field whose name ends with `_base64`. Headers are an array, because their
+//! order matters and names may repeat.
 //!
-//! The object is written in this order of fields, since people read it. `serde_json` escapes the texts.
+//! The fields are written in a fixed order, because people read them. `serde_json` escapes the strings.
 
 use std::{
     io::{self, Write},
@@ -21,13 +22,14 @@ use crate::{
     types::record::{AggregateInfo, Headers, Record},
 };
 
-/// Names the format and its version. A field that is added later does not change the version.
+/// The format's name and version. Adding a field does not change the version.
 const FORMAT: &str = "kinesis-dead-letter/1";
 
-/// Marks a letter without payload and headers. A reader that knows only [`FORMAT`] refuses it.
+/// The format name of a dead letter without payload and headers. A reader that supports only [`FORMAT`] refuses such a
+/// letter.
 const REFERENCE_FORMAT: &str = "kinesis-dead-letter-reference/1";
 
-/// The JSON of a dead letter, with a line feed at its end. None if it has more bytes than `most`.
+/// Encodes a dead letter as JSON with a trailing line feed. Returns `None` if the result would exceed `max_bytes`.
 pub(super) fn encode(letter: &DeadLetter, max_bytes: usize) -> Option<Bytes> {
     let mut json = SizeLimitedWriter { buffer: Vec::new(), max_bytes };
     write_letter(&mut json, letter).ok()?;
@@ -50,7 +52,7 @@ fn write_letter(json: &mut SizeLimitedWriter, letter: &DeadLetter) -> io::Result
     if let Some(key) = record.explicit_hash_key() {
         write_field(json, "explicit_hash_key", key)?;
     }
-    // Years after 9999 cannot be written.
+    // Omit a time after the year 9999, which cannot be formatted.
     let arrived_at =
         record.arrived_at.and_then(|millis| DateTime::from_millis(millis).fmt(DateTimeFormat::DateTime).ok());
     if let Some(arrived_at) = arrived_at {
@@ -74,6 +76,8 @@ fn write_letter(json: &mut SizeLimitedWriter, letter: &DeadLetter) -> io::Result
     json.write_all(b"}\n")
 }
 
+/// Writes `bytes` as the string field `name` if they are valid UTF-8, and otherwise as Base64 in the field
+/// `{name}_base64`.
 fn write_bytes(json: &mut SizeLimitedWriter, name: &str, bytes: &[u8]) -> io::Result<()> {
     if let Ok(text) = str::from_utf8(bytes) {
         return write_field(json, name, text);
@@ -84,6 +88,7 @@ fn write_bytes(json: &mut SizeLimitedWriter, name: &str, bytes: &[u8]) -> io::Re
     write_field(json, &format!("{name}_base64"), &base64::encode(bytes))
 }
 
+/// Writes a string field with a leading comma, so it cannot be the first field of an object.
 fn write_field(json: &mut SizeLimitedWriter, name: &str, text: &str) -> io::Result<()> {
     write!(json, ",\"{name}\":")?;
     write_text(json, text)
@@ -93,7 +98,8 @@ fn write_text(json: &mut SizeLimitedWriter, text: &str) -> io::Result<()> {
     Ok(serde_json::to_writer(json, text)?)
 }
 
-/// Text up to a limit, so that control characters, which take six bytes each, do not make it grow without a bound.
+/// A buffer that fails a write once it would exceed `max_bytes`. Control characters take six bytes each when escaped,
+/// so the JSON could otherwise grow far beyond the record's size.
 struct SizeLimitedWriter {
     buffer: Vec<u8>,
     max_bytes: usize,
@@ -113,7 +119,7 @@ impl Write for SizeLimitedWriter {
     }
 }
 
-/// Reads the JSON of a dead letter.
+/// Parses a dead letter from JSON.
 pub(super) fn parse(json: &[u8]) -> Result<DeadLetter, KinesisError> {
     let Ok(Value::Object(object)) = serde_json::from_slice(json) else {
         return Err(invalid_dead_letter("neither a JSON object nor a record with the headers of a dead letter"));
@@ -145,13 +151,13 @@ pub(super) fn parse(json: &[u8]) -> Result<DeadLetter, KinesisError> {
     })
 }
 
-/// The milliseconds since 1970 (UTC) of a time as RFC 3339 has it.
+/// Parses the RFC 3339 time in `arrived_at` into Unix milliseconds.
 fn parse_rfc3339_millis(text: &str) -> Result<i64, KinesisError> {
     let time = DateTime::from_str(text, DateTimeFormat::DateTimeWithOffset).ok();
     time.and_then(|time| time.to_millis().ok()).ok_or_else(|| invalid_dead_letter("arrived_at is no time by RFC 3339"))
 }
 
-/// The fields of an object that are not read yet.
+/// Takes typed fields out of a JSON object. The map holds the fields that have not been read yet.
 struct JsonFieldReader(Map<String, Value>);
 
 impl JsonFieldReader {
@@ -167,7 +173,8 @@ impl JsonFieldReader {
         self.optional_text(name)?.ok_or_else(|| invalid_dead_letter(format!("its field {name} is missing")))
     }
 
-    /// Bytes as text or as Base64.
+    /// Reads bytes from either the text field `name` or the Base64 field `{name}_base64`. Exactly one of the two must
+    /// be present.
     fn bytes(&mut self, name: &str) -> Result<Bytes, KinesisError> {
         let encoded_name = format!("{name}_base64");
         match (self.optional_text(name)?, self.optional_text(&encoded_name)?) {
@@ -196,7 +203,8 @@ impl JsonFieldReader {
         list.into_iter().map(header).collect::<Result<_, _>>().map(Headers::new)
     }
 
-    /// What a user record of an aggregated record has.
+    /// Reads the sub-sequence number and the explicit hash key of a record that was part of an aggregated record.
+    /// Returns `None` for any other record.
     fn aggregated(&mut self) -> Result<Option<Box<AggregateInfo>>, KinesisError> {
         let explicit_hash_key = self.optional_text("explicit_hash_key")?.map(Into::into);
         let sub_sequence_number = match self.0.remove("sub_sequence_number") {

@@ -1,4 +1,4 @@
-//! Reading a dead letter: recognizes the format of data, and leaves the rest to that format.
+//! Parses a dead letter: detects the format, and delegates to that format's parser.
 
 use bytes::Bytes;
 
@@ -10,13 +10,15 @@ use crate::{
 };
 
 impl DeadLetter {
-    /// The dead letter in the data of a record of a dead-letter stream, for programs that read it by other means.
-    /// `data` is what the service returns, decoded from Base64. `partition_key` is the key of the dead letter, which
-    /// is the key of the original record.
+    /// Parses a dead letter from the data of a record in a dead-letter stream, for programs that read the stream
+    /// without this library.
+    ///
+    /// `data` is the record's data as the service returns it, decoded from Base64. `partition_key` is the dead letter's
+    /// partition key, which is also the key of the original record.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the data is no dead letter.
+    /// Returns [`KinesisError::Invalid`] if the data is not a dead letter.
     ///
     /// ```
     /// use kinesis_stream::DeadLetter;
@@ -41,16 +43,18 @@ impl DeadLetter {
 impl TryFrom<&Record> for DeadLetter {
     type Error = KinesisError;
 
-    /// The dead letter in a record of a dead-letter stream.
+    /// Parses the dead letter in a record from a dead-letter stream.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the record is no dead letter.
+    /// Returns [`KinesisError::Invalid`] if the record is not a dead letter.
     fn try_from(record: &Record) -> Result<Self, KinesisError> {
         parse_any_format(record.headers(), record.payload(), record.partition_key())
     }
 }
 
+/// Parses a dead letter in the header format if it starts with the metadata headers, and as JSON otherwise. If that
+/// fails, tries the header order of release 0.1.0, and returns the first error if that fails too.
 fn parse_any_format(headers: &Headers, payload: &Bytes, key: Option<&str>) -> Result<DeadLetter, KinesisError> {
     let current = if header_format::is_dead_letter(headers) {
         header_format::parse(headers, payload.clone(), key)

@@ -1,8 +1,9 @@
-//! The record that holds a dead letter: a pure encoding.
+//! Encodes a dead letter as a Kinesis record. This module does no I/O.
 //!
-//! **JSON that does not fit falls back to the envelope,** which adds a few hundred bytes only. JSON makes a record grow
-//! by a third if it is no text, and by its escapes otherwise. If not even the envelope fits, a
-//! [`reference()`] names the record. That is always JSON, so that no reader of envelopes takes it for an empty record.
+//! **JSON that is too large falls back to the envelope,** which adds only a few hundred bytes. JSON grows a binary
+//! payload by a third, and a text payload by its escapes. If the envelope is too large as well, the dead letter only
+//! references the record (see [`without_payload`]). A reference is always JSON, so that a reader of envelopes does not
+//! mistake it for an empty record.
 
 use bytes::Bytes;
 
@@ -23,7 +24,8 @@ pub(super) struct DeadLetterRecord {
     pub(super) data: Bytes,
 }
 
-/// The record for a dead letter, in this format if it fits.
+/// Encodes a dead letter as a record in `format`. JSON that is too large falls back to the envelope, and a letter
+/// without payload is always JSON. Fails if the result exceeds the Kinesis limits for a record.
 pub(super) fn record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<DeadLetterRecord, KinesisError> {
     let partition_key = header_format::partition_key(&letter.record);
     let json = || json_format::encode(letter, limits::max_data_bytes(partition_key));
@@ -36,7 +38,7 @@ pub(super) fn record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<De
     Ok(DeadLetterRecord { partition_key: partition_key.to_owned(), data })
 }
 
-/// The letter without the payload and the headers of its record.
+/// Returns a copy of `letter` that only references the original record, without its payload and headers.
 pub(super) fn without_payload(letter: &DeadLetter) -> DeadLetter {
     let mut reference = letter.clone();
     reference.record.payload = Bytes::new();

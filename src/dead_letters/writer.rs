@@ -1,5 +1,5 @@
 //! The task that writes dead letters, and settles each record once its dead letter is stored. It runs whether or not
-//! anyone polls the subscription.
+//! the subscription is being polled.
 
 use std::{collections::BTreeSet, error::Error, sync::Arc, time::Duration};
 
@@ -32,24 +32,25 @@ use crate::{
     util::timer::sleep_until_some,
 };
 
-/// How long to wait before looking again whether the lease of a queued record is valid.
+/// How long to wait before checking again whether the lease for a queued record's shard is valid.
 const LEASE_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// A finished write: the shard, the record, when it was sent, and its result.
+/// A finished write: the shard, the record, the time at which the write was sent, and its result.
 type WriteResult = (Arc<Shard>, NackedRecord, Instant, Result<(), WriteFailure>);
 
-/// See the module.
+/// The task that takes records from the dead-letter queue, writes their dead letters, and settles them.
 struct DeadLetterWriter {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     destination: DeadLetterDestination,
     in_flight: FuturesUnordered<BoxFuture<'static, WriteResult>>,
     circuit: WriteCircuit,
-    /// The records that have made the function panic since its last success, by the serial number of their shard.
+    /// The records for which the user's function has panicked since its last success, as pairs of shard serial number
+    /// and record id.
     panicked_records: BTreeSet<(usize, RecordId)>,
 }
 
-/// Starts the task, if the subscription has a destination for dead letters. It ends with the subscription.
+/// Spawns the writer task if the subscription has a dead-letter destination. The task ends when the subscription ends.
 pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let Some(destination) = DeadLetterDestination::from_settings(&context.settings.retries) else { return };
     let span = tracing::error_span!(
@@ -67,6 +68,8 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
 }
 
 impl DeadLetterWriter {
+    /// Starts writes and handles their results until the subscription is over. If the task ends earlier, as on a panic,
+    /// the guard fails the subscription.
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
         let _end_guard = FailSubscriptionOnDrop(Arc::clone(&context));
@@ -82,7 +85,11 @@ impl DeadLetterWriter {
         }
     }
 
-    /// Sends all writes that are allowed now. Returns when to try again, if nothing else happens before.
+    /// Starts writes for queued records, as far as the circuit breaker allows. Returns the time at which to call this
+    /// again, or `None` if the task only needs to wait for a new record or a finished write.
+    ///
+    /// A record whose dead letter was already written is settled without a write, and a record from an ended generation
+    /// is dropped. A record is requeued if its shard's lease has expired but may still be renewed.
     fn start_writes(&mut self) -> Option<Instant> {
         let now = Instant::now();
         let mut deferred = Vec::new();
@@ -113,7 +120,8 @@ impl DeadLetterWriter {
             self.context.on_dead_letter_done();
         }
         if self.context.dead_letter_queue.is_idle() {
-            // Those that failed are no longer due, for example because their shard moved.
+            // Nothing is left to write, so clear any reported failure. The failed records may have been dropped, for
+            // example because their shard moved.
             self.context.on_work_succeeded(SubscriptionWork::WriteDeadLetters);
         }
         let circuit_retry_at =
@@ -132,7 +140,8 @@ impl DeadLetterWriter {
         );
     }
 
-    /// Handles the result of a write.
+    /// Handles a finished write: updates the circuit breaker, and settles the record, requeues it or reports it as an
+    /// error.
     fn on_write_finished(&mut self, (shard, nacked, sent_at, result): WriteResult) {
         match result {
             Ok(()) => {
@@ -155,7 +164,10 @@ impl DeadLetterWriter {
         self.context.on_dead_letter_done();
     }
 
-    /// A panic that goes on ends this task, and so the subscription (A15).
+    /// Converts a panic in the user's dead-letter function to an error, so that the write is retried.
+    ///
+    /// Rethrows a fatal panic, as when the function has panicked for `MIN_OUTAGE_RECORDS` different records in a row.
+    /// That ends this task, and with it the subscription (A15).
     fn handle_panic(&mut self, shard: &Shard, nacked: &NackedRecord, panic: PanicPayload) -> KinesisError {
         self.panicked_records.insert((shard.serial, nacked.record_id));
         let call = PanickedCall {
@@ -173,6 +185,7 @@ impl DeadLetterWriter {
         }
     }
 
+    /// Logs that the record's dead letter is stored, and settles the record so that the checkpoint can pass it.
     fn on_written(shard: &Shard, nacked: NackedRecord) {
         tracing::info!(
             shard = %nacked.shard, sequence_number = %nacked.record.sequence_number, attempts = nacked.attempts,
@@ -183,13 +196,15 @@ impl DeadLetterWriter {
         shard.settle_given_up(nacked.record_id, nacked.settlement);
     }
 
-    /// The service will never accept this record, so the subscription's stream yields it as an error.
+    /// Handles a dead letter that the service will never accept. The record is nacked so that the subscription yields
+    /// it in an error.
     fn on_rejected(shard: &Shard, nacked: NackedRecord, failure: ServiceFailure) {
         let (sequence_number, error) = (nacked.record.extended_sequence_number(), failure.to_string());
         match shard.nack(NackedRecord { dead_letter_error: Some(Box::new(failure)), ..nacked }, Nack::DeadLetterRefused)
         {
             Disposition::Stale => shard.log_lost_records(1),
-            // Under `reliable`, `handle` or a sink that stores positions, the record stays unsettled (L12, Z7).
+            // Log a skip only if yielding the error settles the record. With `reliable`, `handle` or a sink that stores
+            // positions, the record stays unsettled (L12, Z7).
             Disposition::Error if !shard.context.keeps_error_records_unsettled() => tracing::error!(
                 shard = %shard.id, %sequence_number, %error,
                 "a record cannot become a dead letter and is skipped: only the error of the stream carries it"
@@ -198,7 +213,9 @@ impl DeadLetterWriter {
         }
     }
 
-    /// The record goes to the end of the queue, to be retried.
+    /// Moves the record to the end of the dead-letter queue for a retry, and reports `error`. If the record's
+    /// generation has ended, the record is dropped instead, and `log_lost_records` logs it if a custom sink may have
+    /// passed it.
     fn on_write_failed(&self, shard: &Shard, nacked: NackedRecord, error: KinesisError) {
         if shard.nack(nacked, Nack::DeadLetterFailed) == Disposition::Stale {
             shard.log_lost_records(1);

@@ -1,4 +1,4 @@
-//! The values of one column and their levels, until the file is written.
+//! Buffers the values and levels of one column until the file is written.
 
 use aws_smithy_types::DateTime;
 use bytes::Bytes;
@@ -11,20 +11,21 @@ use parquet::{
 
 use super::leaf::{ColumnValue, LeafType};
 
-/// Rows are moved to a block once they have this many bytes, so that no buffer grows beyond its first size.
+/// The size at which buffered rows are moved to a block, so that the buffers are reused instead of growing further.
 pub(super) const BLOCK_BYTES: usize = 16 << 10;
 
 /// The definition level and the repetition level of a value or a null.
 pub(super) type Levels = (i16, i16);
 
+/// The buffered values of one column, with their definition and repetition levels.
 #[derive(Clone, Default)]
 pub(super) struct Column {
     definition_levels: Vec<i16>,
     repetition_levels: Vec<i16>,
-    /// For each value that is not null: the number, or the end of its bytes.
+    /// One word for each non-null value: the number itself, or the value's end offset in `bytes`.
     words: Vec<u64>,
     bytes: Vec<u8>,
-    /// The lengths of levels, words and bytes after the last whole row.
+    /// The lengths of the level vectors, `words` and `bytes` after the last complete row.
     row_start_lengths: [usize; 3],
 }
 
@@ -35,9 +36,10 @@ impl Column {
         self.repetition_levels.push(repetition);
     }
 
+    /// Appends a non-null value with its levels.
     #[inline]
     pub(super) fn push(&mut self, levels: Levels, value: ColumnValue<'_>) {
-        // A value at level 0 is in a column that has no levels.
+        // Only a column without levels has values at definition level 0. Otherwise, `push_null` appends the levels.
         if levels.0 > 0 {
             self.push_null(levels);
         }
@@ -51,7 +53,7 @@ impl Column {
         self.words.push(self.bytes.len() as u64);
     }
 
-    /// Moves its rows to a column without spare capacity.
+    /// Moves the buffered rows into a new column without spare capacity. This column keeps its buffers for reuse.
     pub(super) fn take_block(&mut self) -> Self {
         let block = self.clone();
         self.row_start_lengths = [0; 3];
@@ -64,7 +66,10 @@ impl Column {
         !self.words.is_empty()
     }
 
-    /// The value in the first row of a top-level column, as a folder would spell it. None for other types.
+    /// Returns the first row's value of a top-level column, formatted like a partition value. A null becomes the empty
+    /// string.
+    ///
+    /// Returns `None` if the column is empty, or if its type is not text, integer, boolean or date.
     pub(super) fn first_value_text(&self, leaf: LeafType) -> Option<String> {
         if self.definition_levels.first() == Some(&0) {
             return Some(String::new());
@@ -80,11 +85,12 @@ impl Column {
         })
     }
 
-    /// Whether two of the last `count` values are equal.
+    /// Returns whether any two of the last `count` values are equal. Used to detect duplicate keys in a map.
     pub(super) fn has_duplicates_in_last(&self, count: usize) -> bool {
         let (mut words, mut texts) = (HashSet::default(), HashSet::default());
         let end_of = |index: Option<usize>| index.and_then(|index| self.words[index].try_into().ok()).unwrap_or(0);
-        // Without bytes, the words are numbers, or the equal ends of empty texts.
+        // If `bytes` is empty, the words are either numbers or the identical end offsets of empty strings, so they can
+        // be compared directly.
         let mut is_new = |index: usize| match &self.bytes[..] {
             [] => words.insert(self.words[index]),
             bytes => texts.insert(&bytes[end_of(index.checked_sub(1))..end_of(Some(index))]),
@@ -92,7 +98,7 @@ impl Column {
         count > 1 && !(self.words.len() - count..self.words.len()).all(&mut is_new)
     }
 
-    /// Returns the bytes that the row has added.
+    /// Marks the current row as complete, and returns the number of bytes that it added to this column.
     #[inline]
     pub(super) fn end_row(&mut self) -> usize {
         let size = |[levels, words, bytes]: [usize; 3]| levels * size_of::<Levels>() + words * size_of::<u64>() + bytes;
@@ -101,6 +107,7 @@ impl Column {
         size(self.row_start_lengths) - before
     }
 
+    /// Removes everything that was appended after the last complete row.
     pub(super) fn discard_row(&mut self) {
         let [levels, words, bytes] = self.row_start_lengths;
         self.definition_levels.truncate(levels);
@@ -109,6 +116,7 @@ impl Column {
         self.bytes.truncate(bytes);
     }
 
+    /// Writes the buffered rows to a Parquet column writer, converting each word to the writer's physical type.
     #[expect(clippy::cast_possible_truncation, reason = "each word was made of such a value")]
     pub(super) fn write(mut self, writer: &mut ColumnWriter<'_>) -> Result<()> {
         let (bytes, mut start) = (Bytes::from(std::mem::take(&mut self.bytes)), 0);
@@ -126,9 +134,11 @@ impl Column {
         }
     }
 
+    /// Converts each word with `value`, and writes the results as one batch together with the levels, if the column has
+    /// any.
     fn write_as<T: DataType>(self, writer: &mut ColumnWriterImpl<'_, T>, value: impl FnMut(u64) -> T::T) -> Result<()> {
         let values: Vec<_> = self.words.into_iter().map(value).collect();
-        // The newest block has no rows if the last row has filled the one before.
+        // The current block is empty if the last row filled the previous block.
         if values.is_empty() && self.definition_levels.is_empty() {
             return Ok(());
         }

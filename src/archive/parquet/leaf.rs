@@ -1,4 +1,5 @@
-//! Which values a column takes, and what it stores of them: pure. Whole numbers and decimals are never rounded.
+//! Defines which values each column type accepts, and converts them to their stored form. Whole numbers and decimals
+//! are never rounded. This module does no I/O.
 
 use std::ops::Range;
 
@@ -10,10 +11,12 @@ use parquet::{
 
 const NANOS_PER_DAY: i128 = 86_400_000_000_000;
 
-/// The years 1 to 9999, in nanoseconds since 1970. Readers fail on a whole file for one time far beyond them.
+/// The years 1 to 9999, in nanoseconds since 1970. A single time far outside this range makes readers fail on the whole
+/// file.
 const VALID_NANOS_RANGE: Range<i128> = -719_162 * NANOS_PER_DAY..2_932_897 * NANOS_PER_DAY;
 
-/// A `f64` keeps every decimal number with this many digits. One with more may have been rounded on its way here.
+/// The number of decimal digits that an `f64` always preserves. A number with more digits may already have been
+/// rounded.
 const MAX_EXACT_F64_DIGITS: usize = 15;
 
 /// The type of a column.
@@ -29,12 +32,13 @@ pub(super) enum LeafType {
     Text,
     Json,
     Binary,
-    /// With the nanoseconds of its unit.
+    /// A time in UTC. Holds the length of the column's unit in nanoseconds.
     Timestamp(i128),
-    /// A time without a zone, with the nanoseconds of its unit.
+    /// A time without a zone. Holds the length of the column's unit in nanoseconds.
     LocalTime(i128),
     Date,
-    /// With its width, if it is stored as bytes.
+    /// A decimal number. `bytes` is its width if it is stored as a fixed-length byte array, and `None` if it is stored
+    /// as an integer.
     Decimal {
         precision: u32,
         scale: usize,
@@ -42,32 +46,32 @@ pub(super) enum LeafType {
     },
 }
 
-/// A value as a payload serializes it.
+/// A scalar value as serialized by a payload, before conversion to the column's type.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Scalar<'a> {
     Boolean(bool),
     Integer(i128),
     Float(f64),
-    /// A number as JSON writes it.
+    /// The JSON text of a number.
     JsonNumber(&'a str),
     Text(&'a str),
     Bytes(&'a [u8]),
-    /// Nanoseconds since 1970.
+    /// A time in nanoseconds since 1970.
     Time(i128),
 }
 
-/// A value as a column keeps it.
+/// A value in the form that a column stores.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum ColumnValue<'a> {
-    /// A number, or the bits of a `f64`.
+    /// An integer, or the bits of an `f64`.
     Word(u64),
     Bytes(&'a [u8]),
-    /// So many of the last bytes of this number.
+    /// A number, and how many of its low-order bytes to store in big-endian order.
     BigEndian(i128, usize),
 }
 
 impl LeafType {
-    /// None if the type is not supported.
+    /// Returns the column type for a primitive schema field, or `None` if the type is not supported.
     pub(super) fn from_field(field: &Type) -> Option<Self> {
         use ConvertedType as C;
         let (info, physical) = (field.get_basic_info(), field.get_physical_type());
@@ -114,7 +118,7 @@ impl LeafType {
         })
     }
 
-    /// What it takes, in the words of an error.
+    /// Describes the values that this type accepts, for use in an error message.
     pub(super) fn describe_expected(self) -> String {
         match self {
             Self::Boolean => "a boolean".into(),
@@ -140,7 +144,7 @@ impl LeafType {
         }
     }
 
-    /// None if the value does not fit.
+    /// Converts `value` to this type's stored form. Returns `None` if the value has the wrong type or is out of range.
     #[inline]
     pub(super) fn convert(self, value: Scalar<'_>) -> Option<ColumnValue<'_>> {
         match (self, value) {
@@ -184,6 +188,8 @@ fn encode_integer(number: i128, bits: u32, is_signed: bool) -> Option<ColumnValu
     range.contains(&number).then_some(ColumnValue::Word(number.cast_unsigned() as u64))
 }
 
+/// Converts nanoseconds since 1970 to a count of units of `unit` nanoseconds, rounding down. Returns `None` if the time
+/// is outside the years 1 to 9999 or the count does not fit into 64 bits.
 fn encode_time(nanos: i128, unit: i128) -> Option<ColumnValue<'static>> {
     encode_integer(VALID_NANOS_RANGE.contains(&nanos).then(|| nanos.div_euclid(unit))?, 64, true)
 }
@@ -211,13 +217,14 @@ fn parse_rfc3339_nanos(time: &str) -> Option<i128> {
     DateTime::from_str(time, Format::DateTimeWithOffset).ok().map(|time| time.as_nanos())
 }
 
-/// None for a time without a zone.
+/// Parses a time with a zone into nanoseconds since 1970. Returns `None` if the time is malformed or has no zone.
 fn parse_zoned_nanos(time: &str) -> Option<i128> {
     parse_rfc3339_nanos(time)
         .or_else(|| split_zone(time).and_then(|(local, zone)| parse_rfc3339_nanos(&(local + &zone?))))
 }
 
-/// A time as databases and `strftime` write it, in the form of RFC 3339: its local part, and its zone if it has one.
+/// Splits a time as written by databases and `strftime` into its local part and its zone, if any, and normalizes both
+/// to RFC 3339. Returns `None` if the format is not recognized.
 fn split_zone(time: &str) -> Option<(String, Option<String>)> {
     let (day, rest) = (time.get(..10)?, time.get(10..)?.strip_prefix(['T', 't', ' '])?);
     let (clock, zone) = rest.split_at(rest.find(['Z', 'z', '+', '-', ' ']).unwrap_or(rest.len()));
@@ -235,7 +242,10 @@ fn split_zone(time: &str) -> Option<(String, Option<String>)> {
     Some((format!("{day}T{clock}"), zone))
 }
 
-/// The number with its point moved right by `scale` digits. None unless that is a whole number.
+/// Returns `number` multiplied by `10^scale`, computed exactly from its decimal digits.
+///
+/// Returns `None` if the result is not a whole number or overflows, or if `number` is a float with too many digits to
+/// be exact.
 fn to_scaled_integer(number: Scalar<'_>, scale: usize) -> Option<i128> {
     let (text, max_digits) = match number {
         Scalar::Integer(number) => (number.to_string(), usize::MAX),
@@ -254,7 +264,8 @@ fn to_scaled_integer(number: Scalar<'_>, scale: usize) -> Option<i128> {
         return Some(0);
     }
     let zeros = (integer.len() + scale).checked_add_signed(exponent.try_into().ok()?)?.checked_sub(digits.len())?;
-    // The shortest form of a large float ends with zeros that its source need not have had.
+    // Count the integer part's trailing zeros as digits too. A large float prints with zeros that the original number
+    // may not have had.
     let is_exact = digits.trim_start_matches('0').len().max(integer.len()) <= max_digits;
     let digits = digits.parse::<i128>().ok().filter(|_| is_exact)?;
     (sign * digits).checked_mul(10_i128.checked_pow(zeros.try_into().ok()?)?)

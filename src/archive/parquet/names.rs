@@ -1,23 +1,25 @@
-//! The fields whose names are not those of the schema, and the columns that stay empty for it.
+//! Tracks item fields whose names do not match the schema, and warns about columns that stay empty as a result.
 
 use std::collections::BTreeSet;
 
 use super::schema::SchemaNode;
 use crate::util::truncate::truncate_to;
 
-/// How many ignored fields, and how many empty columns, the warning names.
+/// The maximum number of ignored fields, and of empty columns, that the warning lists.
 const MAX_LOGGED_NAMES: usize = 100;
 
-/// How one file treats the names of fields.
+/// The settings and state for matching field names to the schema in one file.
 #[derive(Clone, Default)]
 pub(super) struct FieldMatcher {
     pub(super) ignores_unknown: bool,
-    /// The paths that the current item spells in two ways. Only the spelling of the schema fills their columns.
+    /// The schema paths that the current item spells in two ways. For these paths, only the schema's exact spelling
+    /// matches.
     pub(super) case_sensitive_paths: Vec<String>,
     ignored: BTreeSet<String>,
 }
 
 impl FieldMatcher {
+    /// Remembers the name of an ignored field for the warning about empty columns, up to `MAX_LOGGED_NAMES` names.
     pub(super) fn record_ignored(&mut self, name: &str) {
         if self.ignored.len() < MAX_LOGGED_NAMES && !self.ignored.contains(name) {
             self.ignored.insert(truncate_to(name, 60).to_string());
@@ -25,7 +27,7 @@ impl FieldMatcher {
     }
 }
 
-/// What all files of one schema have shown so far.
+/// Tracks which columns have had a value in any file of one schema.
 #[derive(Default)]
 pub(super) struct ColumnUsage {
     filled_columns: BTreeSet<usize>,
@@ -33,7 +35,10 @@ pub(super) struct ColumnUsage {
 }
 
 impl ColumnUsage {
-    /// Notes which columns of a file have values. Warns once if another one is probably misspelt.
+    /// Records the indexes of the columns that have values in a finished file.
+    ///
+    /// Logs a warning, once, if the file ignored some fields and a column has never had a value, because the column's
+    /// name is then probably misspelled.
     pub(super) fn record_file(
         &mut self,
         root: &SchemaNode,

@@ -1,4 +1,4 @@
-//! A message type as a tree, with the levels that Parquet gives to nulls and repetitions.
+//! Parses a Parquet message type into a tree, with the definition and repetition levels of each node.
 
 use std::{collections::HashSet, ops::Range, sync::Arc};
 
@@ -20,27 +20,27 @@ pub(super) struct Schema {
 
 pub(super) struct SchemaNode {
     pub(super) name: String,
-    /// The names from the root down, for errors. Empty for the root.
+    /// The dotted path from the root to this node, for error messages. Empty for the root.
     pub(super) path: String,
     pub(super) is_optional: bool,
-    /// The definition level if it is not null.
+    /// The definition level of this node when it is not null.
     pub(super) definition_level: i16,
-    /// The columns below it.
+    /// The indexes of the leaf columns under this node.
     pub(super) columns: Range<usize>,
     pub(super) kind: SchemaNodeKind,
 }
 
 pub(super) enum SchemaNodeKind {
     Leaf(LeafType),
-    /// With the index of each name, as it is written and in lower case.
+    /// The fields, and a map from name to field index. The map has each name both as written and in lower case.
     Group(Vec<SchemaNode>, HashMap<String, usize>),
-    /// With the repetition level of all elements but the first.
+    /// The element, and the repetition level of every element after the first.
     List(Box<SchemaNode>, i16),
-    /// The same, with key and value.
+    /// The key and the value, and the repetition level of every entry after the first.
     Map(Box<[SchemaNode; 2]>, i16),
 }
 
-/// What a node takes from those above it.
+/// The path and the levels that a node inherits from its ancestors.
 #[derive(Clone, Copy)]
 struct ParentContext<'a> {
     path: &'a str,
@@ -49,19 +49,21 @@ struct ParentContext<'a> {
 }
 
 impl Schema {
+    /// Parses a schema that may contain comments. The error text starts with the line number if the line can be found.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let text = strip_comments(text);
         Self::build(&text).map_err(|problem| {
-            // The parser accepts a text that ends before its closing braces.
+            // The parser accepts a text without its closing braces, so parsing prefixes can locate the error.
             let line = find_error_line(&text, |part| Self::build(part).is_err_and(|other| other == problem));
             line.map(|line| format!("line {line}: ")).unwrap_or_default() + &problem
         })
     }
 
+    /// Parses a schema without comments, and builds its node tree.
     fn build(text: &str) -> Result<Self, String> {
         let expected = "expected `message NAME { required int64 id; optional binary name (STRING); .. }`";
         let message = parse_message_type(text).map_err(|error| format!("{expected}: {error}"))?;
-        // The parser ignores what follows the message.
+        // The parser ignores any text after the message, so check for such text here.
         let depths =
             text.trim_end().trim_end_matches(';').chars().skip_while(|ch| *ch != '{').scan(0_i64, |depth, ch| {
                 *depth += i64::from(ch == '{') - i64::from(ch == '}');
@@ -79,7 +81,7 @@ impl Schema {
 }
 
 impl SchemaNode {
-    /// The leaves below it, in the order of their columns.
+    /// Returns the leaves under this node, in column order.
     pub(super) fn leaves(&self) -> Vec<&Self> {
         match &self.kind {
             SchemaNodeKind::Leaf(_) => vec![self],
@@ -90,6 +92,8 @@ impl SchemaNode {
     }
 }
 
+/// Builds the node for `field` and its descendants, or fails if the field's type or layout is not supported. `columns`
+/// is the index of the next leaf column, and is advanced for each leaf.
 fn build_node(field: &Type, parent: ParentContext<'_>, columns: &mut usize) -> Result<SchemaNode, String> {
     let (name, info, first) = (field.name().to_owned(), field.get_basic_info(), *columns);
     let path = if parent.path.is_empty() { name.clone() } else { format!("{}.{name}", parent.path) };
@@ -127,7 +131,8 @@ fn is_unannotated(field: &Type) -> bool {
     info.logical_type_ref().is_none() && info.converted_type() == ConvertedType::NONE
 }
 
-/// The fields of the one repeated group in a list or a map. Readers disagree on one with another name.
+/// Returns the fields of the single repeated group inside a list or a map, or an empty slice if there is no such group
+/// called `name`. Other names are refused because readers interpret them inconsistently.
 fn repeated_group_fields<'a>(field: &'a Type, name: &str) -> &'a [Arc<Type>] {
     let is_repeated = |inner: &Type| {
         inner.get_basic_info().has_repetition() && inner.get_basic_info().repetition() == Repetition::REPEATED
@@ -140,11 +145,13 @@ fn repeated_group_fields<'a>(field: &'a Type, name: &str) -> &'a [Arc<Type>] {
     }
 }
 
+/// Builds the nodes for a group's fields, and the map that finds them by name. Fails if the group is empty or repeats a
+/// name. `columns` is the index of the next leaf column.
 fn build_group(group: &Type, context: ParentContext<'_>, columns: &mut usize) -> Result<SchemaNodeKind, String> {
     let fields =
         group.get_fields().iter().map(|field| build_node(field, context, columns)).collect::<Result<Vec<_>, _>>()?;
     let mut names = HashSet::new();
-    // Most engines ignore the case of a name.
+    // Most query engines treat names as case-insensitive.
     if let Some(duplicate) = fields.iter().find(|field| !names.insert(field.name.to_lowercase())) {
         return Err(format!("the name `{}` appears twice", duplicate.path));
     }

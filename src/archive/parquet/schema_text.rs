@@ -1,12 +1,13 @@
-//! The text of a schema: its comments, and the line of a mistake. Pure.
+//! Text helpers for a schema: stripping comments, and finding the line of an error. This module does no I/O.
 
-/// The search for a mistake parses the schema again for each statement, so it ends after this many.
+/// The maximum number of statements that [`find_error_line`] tries. It parses the schema again for each statement.
 const MAX_SEARCHED_STATEMENTS: usize = 2_000;
 
 const STATEMENT_TERMINATORS: [char; 3] = [';', '{', '}'];
 
-/// The text without its comments, in the same lines. `#` and `--` begin one only between statements: a name may begin
-/// so.
+/// Returns `text` without its comments, preserving the line numbers.
+///
+/// `#` and `--` start a comment only between statements, because a name may start with these characters.
 pub(super) fn strip_comments(text: &str) -> String {
     let (mut stripped, mut rest) = (String::new(), text.trim_start_matches('\u{feff}'));
     let (mut is_between_words, mut is_between_statements) = (true, true);
@@ -30,7 +31,8 @@ pub(super) fn strip_comments(text: &str) -> String {
     stripped
 }
 
-/// The line of the first statement with which the text so far has a mistake.
+/// Returns the 1-based line of the first statement for which `has_error` is true of the text up to and including that
+/// statement. Returns `None` if none is found within `MAX_SEARCHED_STATEMENTS`.
 pub(super) fn find_error_line(text: &str, has_error: impl Fn(&str) -> bool) -> Option<usize> {
     let mut end = 0;
     let statement = text.split_inclusive(STATEMENT_TERMINATORS).take(MAX_SEARCHED_STATEMENTS).find(|statement| {

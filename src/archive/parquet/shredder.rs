@@ -1,4 +1,4 @@
-//! A serializer that follows the schema, and puts each value into its column.
+//! A serde serializer that walks the schema and appends each value to its column, which Parquet calls shredding.
 
 use std::{
     collections::BTreeMap,
@@ -23,18 +23,18 @@ use super::{
 use crate::util::surrogates::replace_lone_surrogates;
 use crate::util::truncate::truncate_to;
 
-/// Why a value was not written. No text shows a value (X3).
+/// The reason why a value could not be written. The messages never include a value, so they are safe to log (X3).
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConversionError {
     #[error("{0}")]
     Invalid(String),
-    /// An error of the value's `Serialize`, which lacks the name of the field.
+    /// An error from the value's `Serialize` implementation. It does not include the field name yet.
     #[error("{0}")]
     Custom(String),
-    /// The item spells the field with this path in two ways. It may fit if only the spelling of the schema counts.
+    /// The item spells the field at this path in two ways. A retry that matches only the schema's spelling may succeed.
     #[error("field `{0}` appears twice")]
     Ambiguous(String),
-    /// Nothing was written, and the value may fit in the form that it has in JSON.
+    /// The value cannot be written directly, but its JSON form may match the schema. Nothing has been written.
     #[error("it has a form that is not supported")]
     NeedsJsonFallback,
 }
@@ -47,7 +47,7 @@ impl ser::Error for ConversionError {
 
 type ShredResult = Result<(), ConversionError>;
 
-/// The place of one value in a row.
+/// Serializes one value into the columns of its schema node.
 pub(super) struct ValueShredder<'a> {
     node: &'a SchemaNode,
     columns: &'a mut [Column],
@@ -64,6 +64,8 @@ impl<'a> ValueShredder<'a> {
         ValueShredder { node, columns: self.columns, repetition, matcher: self.matcher }
     }
 
+    /// Writes `value` to this node's columns. A JSON column gets the value's JSON text. A value that cannot be
+    /// serialized directly, such as a `RawValue`, is converted to JSON and written from that form.
     #[inline]
     pub(super) fn write(mut self, value: &(impl Serialize + ?Sized)) -> ShredResult {
         if let SchemaNodeKind::Leaf(LeafType::Json) = self.node.kind {
@@ -73,7 +75,7 @@ impl<'a> ValueShredder<'a> {
         match value.serialize(self.for_node(self.node, self.repetition)) {
             Err(ConversionError::NeedsJsonFallback) => {
                 let json = serde_json::to_string(value).map_err(|error| self.field_error(error))?;
-                // A `RawValue` may hold half a surrogate pair, which `payload::json` tolerates.
+                // A `RawValue` may contain a lone surrogate, because `payload::json` tolerates lone surrogates.
                 let repaired =
                     replace_lone_surrogates(json.as_bytes()).and_then(|repaired| String::from_utf8(repaired).ok());
                 self.write_json(&repaired.unwrap_or(json))
@@ -83,7 +85,8 @@ impl<'a> ValueShredder<'a> {
         }
     }
 
-    /// Takes one level apart, so that a number and the value of a JSON column keep their text.
+    /// Writes a value that is given as JSON text. Parses only one level at a time, so that nested numbers and the
+    /// values of JSON columns keep their exact text.
     fn write_json(mut self, json: &str) -> ShredResult {
         let (shape, first) = (&self.node.kind, json.bytes().next().unwrap_or_default());
         match (shape, first) {
@@ -117,6 +120,7 @@ impl<'a> ValueShredder<'a> {
         Ok(())
     }
 
+    /// Writes a null for this node, or fails if the node is required.
     fn write_null(&mut self) -> ShredResult {
         if !self.node.is_optional {
             return Err(self.field_error("it is required, but null or missing"));
@@ -125,13 +129,15 @@ impl<'a> ValueShredder<'a> {
         Ok(())
     }
 
-    /// Notes in every column below that nothing is defined beyond this level.
+    /// Appends a null with this definition level to every column under this node.
     fn push_nulls(&mut self, definition: i16) {
         for column in &mut self.columns[self.node.columns.clone()] {
             column.push_null((definition, self.repetition));
         }
     }
 
+    /// Starts writing a sequence if `is_sequence` is set, and otherwise a struct or a map. Returns `NeedsJsonFallback`
+    /// if the schema node has a different shape.
     fn start_compound(self, is_sequence: bool) -> Result<CompoundShredder<'a>, ConversionError> {
         match (&self.node.kind, is_sequence) {
             (SchemaNodeKind::List(..), true) | (SchemaNodeKind::Group(..) | SchemaNodeKind::Map(..), false) => {
@@ -166,35 +172,42 @@ impl<'a> ValueShredder<'a> {
     }
 }
 
-/// A group, a list or a map that is being written.
+/// Serializes the entries of a group, a list or a map.
 pub(super) struct CompoundShredder<'a> {
     shredder: ValueShredder<'a>,
-    /// The entries so far. In a group: the fields that came in the order of the schema.
+    /// The number of entries written so far. For a group, the number of leading fields that arrived in schema order.
     count: usize,
-    /// The fields of a group that came, once one has come out of order.
+    /// For a group, whether each field has arrived. Empty as long as the fields arrive in schema order and spelling.
     seen: Vec<bool>,
-    /// The field whose key came last. None if it is ignored.
+    /// The schema field for the most recent key, or `None` if that key is ignored.
     current_field: Option<&'a SchemaNode>,
-    /// The key that came last, if the schema spells it in another way.
+    /// The most recent key, if its case differs from the schema's spelling.
     alternate_spelling: Option<String>,
-    /// Why the value of such a key does not fit. That counts only if the spelling of the schema does not follow.
+    /// The first error for a value whose key had an alternate spelling. It is reported at the end of the group, because
+    /// the schema's spelling may still follow and take precedence.
     deferred_error: Option<String>,
 }
 
 impl<'a> CompoundShredder<'a> {
-    /// The slot of a node in the current entry.
+    /// Returns a shredder for `node` in the current list or map entry. The first entry inherits the parent's repetition
+    /// level, and later entries use `entry_repetition`.
     fn entry_shredder<'b>(&'b mut self, node: &'b SchemaNode, entry_repetition: i16) -> ValueShredder<'b> {
         let repetition = if self.count == 0 { self.shredder.repetition } else { entry_repetition };
         self.shredder.for_node(node, repetition)
     }
 
+    /// Sets `current_field` to the group's field for the key `name`, so that the next value is written to it.
+    ///
+    /// Fields in schema order take a fast path. Other names are looked up as written, and then in lower case. Returns
+    /// `Ambiguous` if the field has already been set, so that the caller can retry the row with case-sensitive matching
+    /// for that field.
     #[inline]
     fn select_field(&mut self, name: &str, fields: &'a [SchemaNode], by_name: &HashMap<String, usize>) -> ShredResult {
         if let Some(next) = fields.get(self.count).filter(|next| self.seen.is_empty() && next.name == name) {
             (self.current_field, self.count) = (Some(next), self.count + 1);
             return Ok(());
         }
-        // Query engines ignore the case of a name, so schemas are often written in lower case.
+        // Query engines treat names as case-insensitive, so schemas are often written in lower case.
         let in_lower_case = || name.contains(char::is_uppercase).then(|| by_name.get(&name.to_lowercase()))?;
         let found = by_name.get(name).or_else(in_lower_case).map(|index| (index, &fields[*index]));
         let is_case_sensitive = |field: &SchemaNode| self.shredder.matcher.case_sensitive_paths.contains(&field.path);
@@ -214,7 +227,10 @@ impl<'a> CompoundShredder<'a> {
         }
     }
 
-    /// `alike` differs from the name in case alone, and the item has another spelling of it too.
+    /// Handles a key that matches no schema field: records it if unknown fields are ignored, and fails otherwise.
+    ///
+    /// `similar` is a field whose name differs from `name` only in case, but which did not match because the item also
+    /// has another spelling of it.
     fn on_unknown_field(&mut self, name: &str, similar: Option<&SchemaNode>) -> ShredResult {
         if self.shredder.matcher.ignores_unknown {
             self.shredder.matcher.record_ignored(name);
@@ -227,9 +243,10 @@ impl<'a> CompoundShredder<'a> {
         }))
     }
 
+    /// Writes the key of a map entry, or selects the field that the key names if this node is a group.
     fn write_key(&mut self, key: &(impl Serialize + ?Sized)) -> ShredResult {
         match &self.shredder.node.kind {
-            // JSON has a number as a string if it is a key.
+            // JSON writes a numeric key as a string, so retry a string key as a number if it does not fit.
             SchemaNodeKind::Map(entry, entry_repetition) => {
                 self.entry_shredder(&entry[0], *entry_repetition).write(key).or_else(|error| {
                     let Ok(Value::String(text)) = serde_json::to_value(key) else { return Err(error) };
@@ -244,6 +261,7 @@ impl<'a> CompoundShredder<'a> {
         }
     }
 
+    /// Writes the next list element, the value for the last map key, or the value of the selected group field.
     #[inline]
     fn write_value(&mut self, value: &(impl Serialize + ?Sized)) -> ShredResult {
         let (node, entry_repetition) = match &self.shredder.node.kind {
@@ -256,6 +274,8 @@ impl<'a> CompoundShredder<'a> {
         Ok(())
     }
 
+    /// Writes the value of the selected group field, or skips it if the field is ignored. If the key had an alternate
+    /// spelling, a conversion error is deferred until `finish`.
     #[inline]
     fn write_field_value(&mut self, value: &(impl Serialize + ?Sized)) -> ShredResult {
         let Some(field) = self.current_field else { return Ok(()) };
@@ -270,6 +290,10 @@ impl<'a> CompoundShredder<'a> {
         }
     }
 
+    /// Completes the group, list or map, and returns any deferred error.
+    ///
+    /// Writes nulls for a group's missing fields, marks a list or a map without entries as empty, and checks a map for
+    /// duplicate keys.
     fn finish(mut self) -> ShredResult {
         if let Some(problem) = self.deferred_error {
             return Err(ConversionError::Invalid(problem));
@@ -329,7 +353,7 @@ impl<'a> Serializer for ValueShredder<'a> {
 
     fn serialize_f32(mut self, value: f32) -> ShredResult {
         match self.node.kind {
-            // Widened, 19.99 would have many more digits.
+            // Format the `f32` directly. Converted to `f64`, a value such as 19.99 would have many more digits.
             SchemaNodeKind::Leaf(LeafType::Decimal { .. }) => self.write_scalar(Scalar::JsonNumber(&value.to_string())),
             _ => self.write_scalar(Scalar::Float(value.into())),
         }
@@ -387,7 +411,7 @@ impl<'a> Serializer for ValueShredder<'a> {
 
     #[inline]
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<CompoundShredder<'a>, ConversionError> {
-        // A `RawValue` has such a name, and only serde_json knows what it holds.
+        // A `RawValue` serializes as a struct whose name starts with `$`, and only `serde_json` can interpret it.
         if name.starts_with('$') { Err(ConversionError::NeedsJsonFallback) } else { self.start_compound(false) }
     }
 
