@@ -1,4 +1,4 @@
-//! Which stream and which consumer, and how to reach them.
+//! The global options that select a stream and a consumer, and the clients built from them.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use crate::{
     stream_client::StreamClient,
 };
 
-/// The region for servers on this host, if none is set.
+/// The region used for a local (plain HTTP) endpoint, unless `--region` or `--profile` yields a region.
 pub(crate) const LOCAL_REGION: &str = "us-east-1";
 
-/// How long one attempt of a call may take. A dead connection must not hang the program.
+/// The timeout for each attempt of an AWS call, so that a dead connection cannot hang the program.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Args)]
@@ -71,21 +71,22 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// The stream's name.
+    /// Returns the stream's name or ARN, or a usage error if none was given.
     pub(crate) fn stream_name(&self) -> Result<&str, CliError> {
         self.stream.as_deref().ok_or_else(|| missing_option_error("--stream NAME", "KINESIS_STREAM_NAME"))
     }
 
-    /// A client for calls on any stream.
+    /// Returns a Kinesis client that is not bound to a stream.
     pub(crate) async fn client(&self) -> Result<Client> {
         Ok(Client::new(&self.config(self.endpoint.as_deref()).await?))
     }
 
-    /// The stream, for calls on Kinesis.
+    /// Returns a client for the selected stream. Fails if the stream's ARN names another region than the configured
+    /// region.
     pub(crate) async fn stream(&self) -> Result<StreamClient> {
         let name = self.stream_name()?.to_owned();
         let config = self.config(self.endpoint.as_deref()).await?;
-        // The SDK would look for the stream in the region of the client.
+        // The SDK would ignore the ARN's region, and look for the stream in the client's region.
         if let (Some(wanted), Some(region)) = (region_of(&name), config.region())
             && wanted != region.as_ref()
         {
@@ -94,7 +95,7 @@ impl Access {
         Ok(StreamClient::new(Client::new(&config), name))
     }
 
-    /// The table of leases, if one is named.
+    /// Returns the lease table that `--table` names, in DynamoDB or PostgreSQL, or `None` without that option.
     pub(crate) async fn lease_table(&self) -> Result<Option<LeaseTable>> {
         let Some(name) = self.table.clone() else { return Ok(None) };
         let Some(connection) = &self.postgres else {
@@ -111,7 +112,7 @@ impl Access {
         Ok(Some(LeaseTable::Postgres { store: connection.store(&name)?, name }))
     }
 
-    /// The consumer, for its leases.
+    /// Returns the selected consumer, with a lease store configured for the table's key format.
     pub(crate) async fn consumer(&self) -> Result<Consumer> {
         let stream = self.stream_name()?;
         let table =
@@ -133,8 +134,9 @@ impl Access {
         Ok(Consumer::new(leases, (!self.is_for_kcl()).then_some(table), &self.consumer, stream))
     }
 
-    /// Selects the only consumer that the table has for the stream, unless one was named. This is for commands that
-    /// change nothing, and leaves all errors to them.
+    /// If no consumer was named and the lease table has exactly one for the stream, selects that consumer.
+    ///
+    /// Use this only for read-only commands. Errors are ignored here, and left for the command to report.
     pub(crate) async fn with_inferred_consumer(mut self) -> Self {
         if self.consumer_source.is_none()
             && !self.is_for_kcl()
@@ -159,21 +161,25 @@ impl Access {
         self
     }
 
-    /// The name to show for the consumer. An application of the KCL has the name of its table.
+    /// Returns the consumer name to display. A KCL application is named after its lease table.
     pub(crate) fn consumer_label(&self) -> &str {
         self.table.as_ref().filter(|_| self.is_for_kcl()).unwrap_or(&self.consumer)
     }
 
-    /// Whether the Kinesis Client Library must understand the checkpoints.
+    /// Returns whether the lease table belongs to the Kinesis Client Library (KCL), which must be able to read the
+    /// checkpoints.
     pub(crate) fn is_for_kcl(&self) -> bool {
         self.kcl || self.kcl_stream.is_some()
     }
 
-    /// A broker that reads or writes the stream for itself.
+    /// Returns a broker for the commands that read or publish records themselves. It is not connected to the consumer's
+    /// lease table.
     pub(crate) async fn broker(&self) -> Result<KinesisBroker> {
         Ok(KinesisBroker::from_config(self.config(self.endpoint.as_deref()).await?))
     }
 
+    /// Loads the SDK configuration for `endpoint`, or for AWS if it is `None`. A plain HTTP endpoint is treated as a
+    /// local emulator, which gets a default region and test credentials.
     async fn config(&self, endpoint: Option<&str>) -> Result<SdkConfig> {
         let timeouts = TimeoutConfig::builder().operation_attempt_timeout(ATTEMPT_TIMEOUT).build();
         let mut loader = aws_config::defaults(BehaviorVersion::latest()).timeout_config(timeouts);
@@ -198,7 +204,7 @@ impl Access {
         if region.is_some() || self.profile.is_some() {
             loader = loader.region(region);
         }
-        // The source of the credentials needs the region, so it takes the place of these keys below.
+        // `CredentialSource` needs the resolved region, so load with placeholder keys and replace them below.
         let config = loader.credentials_provider(credentials::test_keys()).load().await;
         config.region().context("no AWS region is known: use --region, or set AWS_REGION")?;
         let source = CredentialSource { profile: self.profile.clone(), region: config.region().cloned(), is_local };
@@ -206,7 +212,7 @@ impl Access {
     }
 }
 
-/// Fails if there is no such profile. The SDK would go on without it.
+/// Fails if the AWS profile does not exist. The SDK would continue without the profile.
 #[expect(clippy::default_trait_access, reason = "the types are of crates that are no dependencies")]
 async fn check_profile(name: &str) -> Result<()> {
     let profiles = aws_config::profile::load(&Default::default(), &Default::default(), &Default::default(), None).await;
@@ -220,7 +226,7 @@ async fn check_profile(name: &str) -> Result<()> {
     Err(CliError::Usage(format!("--profile: there is no AWS profile {name}; the AWS config files have {known}")).into())
 }
 
-/// The region in the ARN of a stream.
+/// Returns the region in a stream ARN, or `None` if `stream` is not an ARN.
 fn region_of(stream: &str) -> Option<&str> {
     stream.strip_prefix("arn:")?.split(':').nth(2)
 }

@@ -1,4 +1,4 @@
-//! The calls that list and create streams.
+//! The Kinesis calls that list, describe and create streams.
 
 use std::time::Duration;
 
@@ -13,18 +13,19 @@ use tokio::time::{Instant, sleep};
 
 use crate::output;
 
-/// How long a stream may take to become active.
+/// How long to wait for a stream to become active.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// The pauses between two questions whether it is. An emulator is ready at once, and the service after some seconds.
+/// The bounds of the interval for polling a stream's status, which doubles after each poll. An emulator is ready
+/// immediately, while Kinesis takes several seconds.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The streams of an account in one region.
+/// A client that manages the streams of one account in one region.
 #[derive(Debug)]
 pub(crate) struct Admin(Client);
 
-/// What the service says of a stream.
+/// A stream's properties, as `DescribeStreamSummary` returns them.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct StreamSummary {
     pub(crate) stream: String,
@@ -33,13 +34,13 @@ pub(crate) struct StreamSummary {
     pub(crate) status: String,
     /// `provisioned` or `on-demand`.
     pub(crate) mode: String,
-    /// The open ones.
+    /// The number of open shards.
     pub(crate) shards: i32,
     pub(crate) retention_hours: i32,
 }
 
 impl StreamSummary {
-    /// For people: `24h`, `36h`, `7d`.
+    /// Formats the retention period for display, such as `24h`, `36h` or `7d`.
     pub(crate) fn format_retention(&self) -> String {
         let hours = self.retention_hours;
         if hours > 24 && hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") }
@@ -65,11 +66,11 @@ impl Admin {
         Self(client)
     }
 
-    /// The names of all streams, in order.
+    /// Returns the names of all streams, in order.
     pub(crate) async fn list_streams(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         loop {
-            // Not by token: emulators have none.
+            // Paginate by stream name, because emulators return no pagination token.
             let call = self.0.list_streams().limit(100).set_exclusive_start_stream_name(names.last().cloned());
             let page = call.send().await.context("cannot list the streams")?;
             let is_last = !page.has_more_streams || page.stream_names.is_empty();
@@ -80,7 +81,7 @@ impl Admin {
         }
     }
 
-    /// The stream with this name or ARN.
+    /// Describes the stream with this name or ARN.
     pub(crate) async fn describe(&self, stream: &str) -> Result<StreamSummary> {
         let call = self.0.describe_stream_summary();
         let call = if stream.starts_with("arn:") { call.stream_arn(stream) } else { call.stream_name(stream) };
@@ -88,7 +89,8 @@ impl Admin {
         Ok(call.send().await.with_context(problem)?.stream_description_summary.with_context(problem)?.into())
     }
 
-    /// Begins to create a stream: on demand, unless it is given shards. False if it exists.
+    /// Starts creating a stream, in provisioned mode if `shards` is given and in on-demand mode otherwise. Returns
+    /// `false` if the stream already exists.
     pub(crate) async fn create(&self, name: &str, shards: Option<i32>) -> Result<bool> {
         let on_demand = StreamModeDetails::builder().stream_mode(StreamMode::OnDemand).build()?;
         let call = self.0.create_stream().stream_name(name).set_shard_count(shards);
@@ -98,7 +100,7 @@ impl Admin {
         }
     }
 
-    /// Waits until the stream is active.
+    /// Polls until the stream is active, and returns its summary. Fails after [`ACTIVATION_TIMEOUT`].
     pub(crate) async fn wait_until_active(&self, name: &str) -> Result<StreamSummary> {
         let (started_at, mut poll_interval) = (Instant::now(), MIN_POLL_INTERVAL);
         loop {
@@ -115,6 +117,7 @@ impl Admin {
         }
     }
 
+    /// Raises the retention period of a newly created stream from the default of 24 hours.
     pub(crate) async fn raise_retention(&self, name: &str, hours: i32) -> Result<()> {
         let call = self.0.increase_stream_retention_period().stream_name(name).retention_period_hours(hours);
         call.send().await.map(drop).with_context(|| format!("{name} was created, but keeps records for 24h only"))

@@ -1,4 +1,4 @@
-//! How the program ends: an exit code for scripts, and a text that says what to do.
+//! Error reporting: an exit code for scripts, and a message that tells the user what to do.
 
 use std::{io, process::ExitCode};
 
@@ -16,16 +16,16 @@ Exit codes:
   4  the lag is above --max
   5  put, redrive: some of the input is malformed or too large, and was not published";
 
-/// An end without success that is no failure of a call.
+/// An error with a dedicated exit code. Any other error, such as a failed call, exits with code 1.
 #[derive(Debug, Error)]
 pub(crate) enum CliError {
-    /// An option is missing or makes no sense.
+    /// An option is missing or invalid.
     #[error("{0}")]
     Usage(String),
-    /// Nothing was changed.
+    /// The command was refused, and changed nothing.
     #[error("{0}")]
     Refused(String),
-    /// The lag is above the limit.
+    /// The lag exceeds `--max`.
     #[error("{0}")]
     TooFarBehind(String),
     /// Some of the input cannot be published.
@@ -44,7 +44,8 @@ impl CliError {
     }
 }
 
-/// The error and its causes. The SDK says some things twice.
+/// Formats the error and its causes on one line, omitting the causes that the SDK repeats. Advice about library
+/// settings is rewritten to name the CLI's options.
 pub(crate) fn format_chain(failure: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in failure.chain().map(ToString::to_string) {
@@ -56,11 +57,11 @@ pub(crate) fn format_chain(failure: &anyhow::Error) -> String {
     hints::rewrite_for_cli(&text)
 }
 
-/// Says why the program ends, and returns the exit code.
+/// Prints the error that ends the program, and returns the exit code.
 pub(crate) fn report(failure: &anyhow::Error) -> ExitCode {
     let broken_pipe = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     if failure.downcast_ref().is_some_and(broken_pipe) {
-        // The reader of the output has enough, as in `tail | head`.
+        // The process that reads stdout has closed the pipe, as in `tail | head`. This is not a failure.
         return ExitCode::SUCCESS;
     }
     let text = format_chain(failure);
@@ -71,12 +72,12 @@ pub(crate) fn report(failure: &anyhow::Error) -> ExitCode {
     ExitCode::from(failure.downcast_ref().map_or(1, CliError::exit_code))
 }
 
-/// Prints the help or the version, or what is wrong with the command line, and returns the exit code.
+/// Prints clap's help, version or usage error, and returns the exit code.
 pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
     if !error.use_stderr() {
         return error.print().map_or_else(|error| report(&error.into()), |()| ExitCode::SUCCESS);
     }
-    // It quotes what was typed.
+    // The message quotes the user's input, so print it escaped.
     error.render().to_string().lines().for_each(output::print_stderr);
     ExitCode::from(2)
 }

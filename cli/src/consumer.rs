@@ -1,4 +1,4 @@
-//! The leases of one consumer of one stream.
+//! Access to the lease rows of one consumer of one stream.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -8,10 +8,10 @@ use kinesis_stream::{LeaseKey, LeaseStore, Leases, PostgresLeaseStore, ShardId};
 
 use crate::output;
 
-/// How many other consumers a note names.
+/// The maximum number of other consumers that [`Consumer::leases_or_hint`] lists.
 const MAX_LISTED_CONSUMERS: usize = 20;
 
-/// A table whose keys name consumer, stream and shard.
+/// A lease table whose keys consist of consumer, stream and shard.
 #[derive(Debug)]
 pub(crate) enum LeaseTable {
     DynamoDb { name: String, config: Box<SdkConfig> },
@@ -24,7 +24,7 @@ impl LeaseTable {
         name
     }
 
-    /// The groups of rows that it has.
+    /// Returns the distinct [`LeaseGroup`]s that have rows in the table.
     pub(crate) async fn groups(&self) -> Result<BTreeSet<LeaseGroup>> {
         let groups = match self {
             Self::DynamoDb { name, config } => scan_groups(name, config).await,
@@ -37,6 +37,7 @@ impl LeaseTable {
     }
 }
 
+/// Scans all keys of a DynamoDB lease table, and returns the groups that they belong to.
 async fn scan_groups(table: &str, config: &SdkConfig) -> Result<BTreeSet<LeaseGroup>> {
     let scan = aws_sdk_dynamodb::Client::new(config).scan().table_name(table);
     let mut rows = scan.projection_expression("leaseKey").into_paginator().items().send();
@@ -47,21 +48,22 @@ async fn scan_groups(table: &str, config: &SdkConfig) -> Result<BTreeSet<LeaseGr
     Ok(groups)
 }
 
-/// The rows of one consumer of one stream. It is displayed as the options that select them.
+/// Identifies the lease rows of one consumer of one stream. `Display` prints the options that select these rows.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LeaseGroup {
     Named {
         consumer: String,
         stream: String,
     },
-    /// An application of the KCL with one stream.
+    /// A single-stream KCL application.
     Kcl,
-    /// One with several, and the identifier of one of them.
+    /// One stream of a multi-stream KCL application, with the stream's identifier.
     KclStream(String),
 }
 
 impl LeaseGroup {
-    /// The group of the row with this key.
+    /// Parses a `leaseKey`, which is `consumer/stream/shard`, or `stream:shard` or a bare shard id in a KCL table.
+    /// Returns `None` for any other key.
     fn from_key(key: &str) -> Option<Self> {
         let Some((rest, _shard)) = key.rsplit_once('/') else {
             return match key.rsplit_once(':') {
@@ -84,10 +86,11 @@ impl fmt::Display for LeaseGroup {
     }
 }
 
+/// One consumer of one stream, with the store that holds its leases.
 #[derive(Debug)]
 pub(crate) struct Consumer {
     store: Box<dyn LeaseStore>,
-    /// None for a table of the KCL, which has one consumer.
+    /// Used to list the other consumers in a hint. `None` for a KCL table, which has only one consumer.
     table: Option<LeaseTable>,
     name: String,
     stream: String,
@@ -102,16 +105,17 @@ impl Consumer {
         &*self.store
     }
 
-    /// All its rows. An error of the store says what to do.
+    /// Reads all lease rows of the consumer. The store's errors already say what to do, so no context is added.
     pub(crate) async fn leases(&self) -> Result<Leases> {
         Ok(self.store.read_leases(&self.name, &self.stream).await?)
     }
 
-    /// Like [`leases`](Self::leases). If there is no row, it names the consumers that the table has, on stderr.
+    /// Like [`leases`](Self::leases), but if the consumer has no rows, also lists the table's other consumers on
+    /// stderr.
     pub(crate) async fn leases_or_hint(&self) -> Result<Leases> {
         let leases = self.leases().await?;
         if let Some(table) = self.table.as_ref().filter(|_| leases.rows.is_empty() && leases.unreadable.is_empty()) {
-            // The command does not depend on the hint.
+            // The hint is best effort, so a failure to list the consumers is ignored.
             let others = table.groups().await.unwrap_or_default();
             if !others.is_empty() {
                 let (table, Self { name, stream, .. }) = (table.name(), self);

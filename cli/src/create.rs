@@ -24,7 +24,7 @@ pub(crate) struct CreateOptions {
     if_missing: bool,
 }
 
-/// `NAME` or `NAME:SHARDS`.
+/// A stream to create, parsed from `NAME` or `NAME:SHARDS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NewStream {
     pub(crate) name: String,
@@ -53,7 +53,7 @@ fn parse_retention_hours(text: &str) -> Result<i32, &'static str> {
     hours.filter(|hours| (24..=8_760).contains(hours)).ok_or("expected whole hours from 24h to 365d, such as 48h or 7d")
 }
 
-/// Creates the stream, and waits until it takes records.
+/// Creates the stream, and waits until it is active.
 pub(crate) async fn run(options: &CreateOptions, access: &Access, json: bool) -> Result<()> {
     let given = access.stream_name()?;
     let NewStream { name, shards } =

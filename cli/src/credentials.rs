@@ -1,7 +1,7 @@
-//! Where the credentials come from.
+//! Loads AWS credentials.
 //!
-//! A provider of the SDK reads the profile files once, and another program may replace the keys in them. So each load
-//! has a new provider. The library and the SDK's clients cache what they have loaded.
+//! An SDK provider reads the profile files only once, but another program may replace the keys in them. So each load
+//! creates a new provider. The library and the SDK's clients cache the loaded credentials.
 
 use aws_config::{
     BehaviorVersion, Region, meta::credentials::CredentialsProviderChain, profile::ProfileFileCredentialsProvider,
@@ -12,19 +12,23 @@ use aws_credential_types::{
     provider::{self, ProvideCredentials, error::CredentialsError, future},
 };
 
+/// A credentials provider that rereads the profile files on every load.
 #[derive(Debug)]
 pub(crate) struct CredentialSource {
     pub(crate) profile: Option<String>,
-    /// The region of the services that some providers call.
+    /// The region for the AWS calls that some credential providers make.
     pub(crate) region: Option<Region>,
-    /// The endpoint is plain HTTP, and so gets test credentials unless the profile has any.
+    /// Whether the endpoint is plain HTTP. Such an endpoint gets test credentials, unless `profile` provides
+    /// credentials.
     pub(crate) is_local: bool,
 }
 
 impl CredentialSource {
+    /// Loads the credentials of `profile` if it is set, and otherwise uses the default provider chain. A local endpoint
+    /// gets test credentials instead of the default chain, or if the profile has no credentials.
     async fn load(&self) -> provider::Result {
         if let Some(profile) = &self.profile {
-            // The standard chain would prefer the keys of the environment, which may be of another account.
+            // The default chain would prefer the keys in the environment, which may belong to another account.
             let context = ProviderConfig::without_region().with_region(self.region.clone());
             let keys = ProfileFileCredentialsProvider::builder().configure(&context).profile_name(profile).build();
             let keys = CredentialsProviderChain::first_try("profile", keys);
@@ -48,6 +52,7 @@ impl ProvideCredentials for CredentialSource {
     }
 }
 
+/// Returns dummy credentials, which emulators accept.
 pub(crate) fn test_keys() -> Credentials {
     Credentials::builder().access_key_id("test").secret_access_key("test").provider_name("test").build()
 }

@@ -1,4 +1,4 @@
-//! A stream with a consumer in this process: emulators of Kinesis and DynamoDB, three instances, and traffic.
+//! An in-process demo: Kinesis and DynamoDB emulators, a producer, and a consumer with three instances.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,20 +17,21 @@ const CONSUMER: &str = "billing";
 const TABLE: &str = "kinesis-stream-leases";
 const SHARDS: u32 = 6;
 
-/// The instances, and how long each works on a record. The last one is too slow for its share.
+/// The name of each instance, and its processing time per record. The last instance is deliberately too slow for its
+/// shards.
 const INSTANCES: [(&str, Duration); 3] = [
     ("billing-1", Duration::from_millis(2)),
     ("billing-2", Duration::from_millis(5)),
     ("billing-3", Duration::from_millis(120)),
 ];
 
-/// How many records arrive at the same time, and how often.
+/// The number of records that the producer puts every [`TICK`].
 const RECORDS_PER_TICK: u32 = 12;
 const TICK: Duration = Duration::from_millis(200);
 
-/// How often a shard is split.
 const SPLIT_INTERVAL: Duration = Duration::from_secs(40);
 
+/// A running demo, which owns the emulators and the background tasks.
 pub(crate) struct Demo {
     access: Access,
     tasks: JoinSet<Result<()>>,
@@ -38,7 +39,7 @@ pub(crate) struct Demo {
 }
 
 impl Demo {
-    /// Starts everything, and returns once all instances read.
+    /// Starts the emulators, the producer and the instances, and returns once every instance is reading.
     pub(crate) async fn start() -> Result<Self> {
         let (kinesis, dynamodb) = (Emulator::start().into_harness(), DynamoDb::start());
         kinesis.create_stream(STREAM, SHARDS).await;
@@ -50,7 +51,7 @@ impl Demo {
             let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials();
             let broker = broker.consumer(CONSUMER).owner_id(owner).lease_store(leases).connect().await?;
             let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon());
-            // Shorter than by default, so that the instances find their shares soon.
+            // Shorter than the default, so that the instances balance the shards quickly.
             let stream = stream.renew_interval(Duration::from_secs(1));
             let records = broker.subscribe(stream).await?;
             tasks.spawn(async move {
@@ -77,7 +78,7 @@ impl Demo {
         Ok(Self { access, tasks, _dynamodb: dynamodb })
     }
 
-    /// How to reach it.
+    /// Returns the options that point a command at the demo's stream and consumer.
     pub(crate) fn access(&self) -> &Access {
         &self.access
     }
@@ -87,7 +88,7 @@ impl Demo {
     }
 }
 
-/// Returns once each instance has a share of the shards, and each shard a checkpoint.
+/// Waits until every instance holds a lease and every lease row has a checkpoint.
 async fn wait_until_assigned(access: &Access) -> Result<()> {
     output::print_stderr(&format!("starting a stream with {} consumers", INSTANCES.len()));
     let consumer = access.consumer().await?;
@@ -101,7 +102,7 @@ async fn wait_until_assigned(access: &Access) -> Result<()> {
     }
 }
 
-/// One instance: it works on one record at a time.
+/// Runs one instance, which processes one record at a time and takes `work_time` for each.
 async fn consume(records: Subscription, work_time: Duration) -> Result<()> {
     let handled = records.tolerant().try_for_each(async |delivery| {
         sleep(work_time).await;
@@ -111,7 +112,7 @@ async fn consume(records: Subscription, work_time: Duration) -> Result<()> {
     Ok(handled.await?)
 }
 
-/// Puts orders without an end.
+/// Publishes sample orders forever.
 async fn produce(kinesis: Harness) -> Result<()> {
     for number in 0_u32.. {
         let order = |item| {
@@ -123,7 +124,7 @@ async fn produce(kinesis: Harness) -> Result<()> {
     Ok(())
 }
 
-/// Splits one open shard after the other.
+/// Splits an open shard every [`SPLIT_INTERVAL`].
 async fn split_periodically(kinesis: Harness) -> Result<()> {
     loop {
         sleep(SPLIT_INTERVAL).await;

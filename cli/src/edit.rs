@@ -1,9 +1,9 @@
-//! Edits the rows of leases under the eyes of live consumers.
+//! Edits lease rows safely while consumers may be running.
 //!
-//! An edit is what any instance may do: it takes the lease, stores a checkpoint and releases the lease. A take raises
-//! epoch and counter, so the old holder, whether this library or the KCL, can no longer write and notices it. All
-//! leases are taken before the first checkpoint is stored, so no consumer sees half a reset. If this program dies in
-//! between, the leases expire.
+//! An edit uses only operations that any instance may perform: it takes the lease, stores a checkpoint and releases the
+//! lease. Taking a lease increments its epoch and counter, so the previous holder, whether this library or the KCL, can
+//! no longer write and detects the loss. All leases are taken before the first checkpoint is stored, so no consumer
+//! sees a partial reset. If this program dies in between, its leases expire.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,42 +19,46 @@ use crate::{
     liveness::{HolderLiveness, LivenessTracker},
 };
 
-/// How many rows are written at the same time.
+/// The maximum number of rows that are written concurrently.
 const MAX_CONCURRENT_WRITES: usize = 32;
 
-/// How long a lease of this program lives: for all edits of a large table.
+/// The time to live of the leases that this program takes. It must be long enough to edit all rows of a large table.
 const EDIT_LEASE_TTL: Duration = Duration::from_secs(30);
 
-/// How often a row that its holder writes to meanwhile is tried: often enough to win against steady commits.
+/// The maximum number of attempts to take a lease whose holder keeps writing to the row. It is high enough to win the
+/// race against a holder that commits continuously.
 const MAX_TAKE_ATTEMPTS: u32 = 50;
 
-/// How often the rows are read to see whether their holders live.
+/// How often the rows are read to check whether their holders are alive.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What becomes of one row.
+/// The planned change to one lease row.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaseEdit {
     pub(crate) key: LeaseKey,
-    /// The row as it was seen; none if there was no row.
+    /// The version of the row when it was read, or `None` if there was no row.
     pub(crate) seen: Option<Seen>,
     pub(crate) parents: Vec<ShardId>,
     /// When the stream was created, in Unix milliseconds.
     pub(crate) stream_created: Option<i64>,
-    /// The same as the row said it.
+    /// The stream's creation time as stored in the row, in Unix milliseconds.
     pub(crate) row_stream_created: Option<i64>,
-    /// The new checkpoint; none keeps the one that is there.
+    /// The new checkpoint. `None` keeps the stored checkpoint.
     pub(crate) checkpoint: Option<Checkpoint>,
 }
 
 impl LeaseEdit {
-    /// Whether the checkpoint of the row belongs to an older stream of the same name.
+    /// Returns whether the row's checkpoint belongs to an older stream of the same name.
     fn is_for_older_stream(&self) -> bool {
         let row = Lease::new(self.key.clone(), Seen::new(0, 0)).with_stream_created(self.row_stream_created);
         !row.is_of_stream(self.stream_created)
     }
 }
 
-/// Fails if a live instance holds one of these shards. Waits until it is clear who lives: for a time to live at most.
+/// Fails if a live instance holds any of `shards`.
+///
+/// Polls the rows until a holder renews its lease or all leases have expired, which takes at most one lease time to
+/// live.
 pub(crate) async fn ensure_no_live_holder(consumer: &Consumer, shards: &BTreeSet<&ShardId>) -> Result<()> {
     let mut holders = LivenessTracker::default();
     loop {
@@ -78,7 +82,10 @@ pub(crate) async fn ensure_no_live_holder(consumer: &Consumer, shards: &BTreeSet
     }
 }
 
-/// Applies the edits. With `force`, a holder that renews its lease meanwhile loses it all the same.
+/// Applies the edits: takes all leases, writes the checkpoints, and releases the leases. No checkpoint is written
+/// unless every lease was taken.
+///
+/// With `force`, a lease is taken even if its holder has renewed it since the row was read.
 pub(crate) async fn apply(store: &dyn LeaseStore, edits: &[LeaseEdit], force: bool) -> Result<()> {
     let owner = format!("kinesis-stream-cli-{}", Uuid::new_v4());
     let taking = stream::iter(edits).map(|edit| take_lease(store, edit, &owner, force));
@@ -94,7 +101,10 @@ pub(crate) async fn apply(store: &dyn LeaseStore, edits: &[LeaseEdit], force: bo
     release_results.into_iter().collect()
 }
 
-/// Releases a lease of this program, or deletes a row that it made in vain: without a row, a shard may count as read.
+/// Releases a lease that this program took, or deletes its row if `should_delete` is set.
+///
+/// A row that was created for an aborted edit must be deleted: a shard without a row may count as fully read, and the
+/// new row would change that.
 async fn release_or_delete(store: &dyn LeaseStore, lease: &Lease, should_delete: bool) -> Result<()> {
     if should_delete {
         store.delete(&lease.key, lease.seen()).await?;
@@ -104,24 +114,25 @@ async fn release_or_delete(store: &dyn LeaseStore, lease: &Lease, should_delete:
     Ok(())
 }
 
-/// The lease as its holder knows it.
+/// Converts a lease that this program took into the `Held` value that store writes require.
 fn as_held(lease: &Lease) -> Held {
     Held::new(lease.key.clone(), lease.owner.clone().unwrap_or_default(), lease.epoch)
 }
 
-/// Takes the lease of one row.
+/// Takes the lease of one row, provided that the row is unchanged since it was read. With `force`, retries if the row
+/// has changed within the same epoch.
 async fn take_lease(store: &dyn LeaseStore, edit: &LeaseEdit, owner: &str, force: bool) -> Result<Lease> {
     let mut seen = edit.seen;
     for _ in 0..MAX_TAKE_ATTEMPTS {
         let take = Take::new(edit.key.clone(), owner).with_ttl(Some(EDIT_LEASE_TTL)).with_seen(seen);
         let mut take = take.with_parents(edit.parents.clone()).with_stream_created(edit.stream_created);
         if edit.is_for_older_stream() {
-            // From now on the row says that it is of the new stream, which is read from its oldest record.
+            // The take assigns the row to the new stream, so drop the old checkpoint and start at the oldest record.
             take = take.with_forget_checkpoint(true).with_since(Some(0));
         }
         match store.take(&take).await? {
             Write::Applied(lease) => return Ok(lease),
-            // Its holder wrote to it meanwhile.
+            // The holder wrote to the row after it was read. Retry against the row's current version.
             Write::Refused(Some(row)) if force && seen.is_some_and(|seen| seen.epoch == row.epoch) => {
                 seen = Some(row.seen());
             }
@@ -136,7 +147,7 @@ async fn take_lease(store: &dyn LeaseStore, edit: &LeaseEdit, owner: &str, force
     .into())
 }
 
-/// Stores the checkpoints.
+/// Stores the new checkpoints in the taken rows. Attempts every write, and then returns the first error, if any.
 async fn write_checkpoints(store: &dyn LeaseStore, taken: &[(&Lease, &LeaseEdit)]) -> Result<()> {
     let writes = taken.iter().filter_map(|(lease, edit)| Some((*lease, edit.checkpoint.as_ref()?)));
     let writes = stream::iter(writes).map(|(lease, checkpoint)| async move {

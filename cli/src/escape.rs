@@ -1,15 +1,16 @@
-//! Keeps text from controlling a terminal. Pure.
+//! Escapes text so that it cannot control the terminal. Does no I/O.
 
 use std::fmt::Write;
 
-/// Whether a terminal would obey this character, reorder the line around it, or hide it. The joiners of scripts and
-/// emoji are text.
+/// Returns whether a terminal would interpret `ch` as a control character, reorder the line around it, or hide it. The
+/// zero-width joiners that scripts and emoji use count as ordinary text.
 fn needs_escape(ch: char) -> bool {
     let is_bidi = matches!(ch, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}');
     let is_hidden = matches!(ch, '\u{200b}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}');
     ch.is_control() || is_bidi || is_hidden || matches!(ch, '\u{2028}' | '\u{2029}')
 }
 
+/// Copies `text`, and calls `escape` to write a replacement for each character that [`needs_escape`] flags.
 fn escape_with(text: &str, escape: impl Fn(&mut String, char)) -> String {
     let mut escaped = String::with_capacity(text.len());
     for ch in text.chars() {
@@ -18,12 +19,12 @@ fn escape_with(text: &str, escape: impl Fn(&mut String, char)) -> String {
     escaped
 }
 
-/// The text on one line, with escapes such as `\n` and `\u{202e}`.
+/// Escapes `text` for output on a single line, with sequences such as `\n` and `\u{202e}`.
 pub(crate) fn line(text: &str) -> String {
     escape_with(text, |escaped, ch| escaped.extend(ch.escape_default()))
 }
 
-/// Like [`line`], but line feeds and tabs stay.
+/// Like [`line`], but keeps line feeds and tabs.
 pub(crate) fn lines(text: &str) -> String {
     escape_with(text, |escaped, ch| match ch {
         '\n' | '\t' => escaped.push(ch),
@@ -31,10 +32,10 @@ pub(crate) fn lines(text: &str) -> String {
     })
 }
 
-/// The same compact JSON, with escapes such as `\u202e`.
+/// Escapes compact JSON with sequences such as `\u202e`, without changing its value.
 pub(crate) fn json(json: &str) -> String {
     escape_with(json, |escaped, ch| {
-        // A string takes every write.
+        // Writing to a `String` cannot fail.
         let _ = write!(escaped, "\\u{:04x}", u32::from(ch));
     })
 }

@@ -1,14 +1,15 @@
-//! Which command uses which global option.
+//! Defines which global options each command uses.
 //!
-//! Released command lines pass any of them to any command. So one that a command does not use is still accepted, but is
-//! hidden in its help, and is named on stderr if it was typed. The same goes for one that another option makes void,
-//! unless ignoring it would change the wrong leases.
+//! Existing command lines may pass any global option to any command, because released versions allow it. So a command
+//! still accepts an option that it does not use, but hides it in the help, and prints a note on stderr if it is on the
+//! command line. An option that another option overrides is also accepted with a note, unless ignoring it would modify
+//! the wrong leases.
 
 use std::{env, iter};
 
 use clap::{Arg, ArgMatches, Command, error::ErrorKind, parser::ValueSource};
 
-/// Whether a command, such as `lag` or `demo lag`, uses the option with this id.
+/// Returns whether `command`, such as `lag` or `demo lag`, uses the global option with the clap id `option`.
 fn command_uses_option(command: &str, option: &str) -> bool {
     let has_leases = matches!(command, "leases" | "lag" | "top" | "reset" | "release");
     match (command, option) {
@@ -21,7 +22,7 @@ fn command_uses_option(command: &str, option: &str) -> bool {
     }
 }
 
-/// Hides in each command the global options that it does not use.
+/// Hides unused global options from the help of each subcommand.
 pub(crate) fn hide_unused(root: Command) -> Command {
     fn hide(command: Command, parent_path: &str, globals: &[Arg]) -> Command {
         let name = format!("{parent_path} {}", command.get_name()).trim_start().to_owned();
@@ -33,21 +34,23 @@ pub(crate) fn hide_unused(root: Command) -> Command {
     root.mut_subcommands(|command| hide(command, "", &globals))
 }
 
-/// Removes the variable of an option if it is empty, so that `NAME= command` unsets it. An empty endpoint stays, and is
-/// refused when it is used: without it, a command that was meant for an emulator would go to AWS.
+/// Ignores an option's environment variable if it is empty, so that `NAME= command` unsets the option.
+///
+/// An empty endpoint variable is kept, and is rejected when it is used. Ignoring it would send a command that was meant
+/// for an emulator to AWS.
 pub(crate) fn without_empty_variable(option: Arg) -> Arg {
     let is_empty = option.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
     if is_empty && !option.get_id().as_str().ends_with("endpoint") { option.env(None::<&str>) } else { option }
 }
 
-/// Why an option that a command uses has no effect beside the other options.
+/// The reason why an option that the command normally uses has no effect in combination with the other options.
 struct IneffectiveOption {
     reason: &'static str,
-    /// Whether the option names other leases than those that the command works on.
+    /// Whether the ignored option refers to different leases than the command will operate on.
     selects_other_leases: bool,
 }
 
-/// Finds out whether the other options make the one with this id void.
+/// Returns why the other options make the option with the clap id `option` ineffective, or `None` if it takes effect.
 fn check_ineffective(command: &str, option: &str, matches: &ArgMatches) -> Option<IneffectiveOption> {
     let source = |id: &str| matches.value_source(id).filter(|source| *source != ValueSource::DefaultValue);
     let has = |id: &str| source(id).is_some();
@@ -67,8 +70,8 @@ fn check_ineffective(command: &str, option: &str, matches: &ArgMatches) -> Optio
     Some(IneffectiveOption { reason, selects_other_leases })
 }
 
-/// Returns a line for each option that was typed and has no effect. Fails if the command would therefore change other
-/// leases than those that were meant.
+/// Returns a warning for each global option on the command line that has no effect. Fails if ignoring an option would
+/// make `reset` or `release` modify different leases than the user meant.
 pub(crate) fn ignored_option_warnings(root: &Command, matches: &ArgMatches) -> Result<Vec<String>, clap::Error> {
     let commands = iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
     let command = commands.map(|(name, _)| name).collect::<Vec<_>>().join(" ");

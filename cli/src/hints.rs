@@ -1,6 +1,7 @@
-//! The library advises its settings. The user of this program has options instead. Pure.
+//! Rewrites the library's messages, which recommend library settings, to recommend the CLI's options instead. Does no
+//! I/O.
 
-/// What the library says, and what this program says in its place.
+/// Pairs of a library message fragment and its replacement for the CLI.
 const REPLACEMENTS: [(&str, &str); 20] = [
     (
         "set `PublishTo::aggregate()` (feature `kpl`) or `PublishTo::order(PublishOrder::Relaxed)`",
@@ -34,7 +35,7 @@ const REPLACEMENTS: [(&str, &str); 20] = [
     ("; the library re", "; kinesis-stream re"),
 ];
 
-/// A message of the library, with the options of this program.
+/// Rewrites a library message so that its advice names CLI options instead of library settings.
 pub(crate) fn rewrite_for_cli(message: &str) -> String {
     let message = REPLACEMENTS
         .iter()

@@ -1,4 +1,4 @@
-//! A record as JSON: `tail --json` writes it, and `put` reads it back exactly.
+//! The JSON form of a record. `tail --json` writes it, and `put` reads it back without loss.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,10 @@ use serde_json::{Map, Value, json, value::RawValue};
 
 use crate::output;
 
-/// The record as it is stored. `headers` is for people and `jq`; `header_list` keeps order, repeats and binary values.
+/// Converts a record to JSON, with its payload as stored.
+///
+/// The `headers` object is convenient for people and `jq`. `header_list` is the lossless form, which keeps order,
+/// duplicate names and binary values.
 pub(crate) fn write(record: &Record) -> Value {
     let headers = record.headers().iter();
     let headers: Map<_, _> =
@@ -31,7 +34,8 @@ pub(crate) fn write(record: &Record) -> Value {
     with_bytes(object, "payload", record.payload())
 }
 
-/// Adds bytes to an object: as text, or else in Base64 under another name.
+/// Adds `bytes` to a JSON object: as the field `name` if they are valid UTF-8, and otherwise in Base64 as
+/// `{name}_base64`.
 pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
     match str::from_utf8(bytes) {
         Ok(text) => object[name] = text.into(),
@@ -40,7 +44,8 @@ pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
     object
 }
 
-/// Whether this has all fields that [`write`] always writes. A dead letter has them too, and a `format` besides.
+/// Returns whether `text` is a record from `tail --json`, which has all the fields that [`write`] always writes. A dead
+/// letter also has these fields, and is excluded by its additional `format` field.
 pub(crate) fn is_record(text: &str) -> bool {
     serde_json::from_str::<BTreeMap<String, &RawValue>>(text).is_ok_and(|fields| {
         let has = |name: &str| fields.contains_key(name);
@@ -50,6 +55,7 @@ pub(crate) fn is_record(text: &str) -> bool {
     })
 }
 
+/// The fields of a `tail --json` record that `put` reads.
 #[derive(Deserialize)]
 struct Written {
     partition_key: Option<String>,
@@ -68,7 +74,7 @@ struct Header {
     value_base64: Option<String>,
 }
 
-/// Reads a record. `key` supplies the partition key if it has none.
+/// Parses a record from the output of `tail --json`. `key` supplies the partition key if the record has none.
 pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing, String> {
     let parsed: Written = serde_json::from_str(text)
         .map_err(|error| format!("not a record of `tail --json`: {}", format_error(&error)))?;
@@ -81,7 +87,8 @@ pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing,
     if let Some(hash) = parsed.explicit_hash_key {
         match hash.parse() {
             Ok(hash) => record = record.explicit_hash_key(hash),
-            // `tail` prints what an aggregate holds, and some producers write `undefined` there for no hash key.
+            // `tail` prints an aggregate's hash keys verbatim, and some producers write `undefined` for a missing hash
+            // key.
             Err(_) if is_record(text) => {}
             Err(_) => return Err("explicit_hash_key is not a 128-bit number".to_owned()),
         }
@@ -89,6 +96,8 @@ pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing,
     Ok(record)
 }
 
+/// Returns the bytes of the field `name`, given either as `text` or `encoded` in Base64. Exactly one of the two must be
+/// present. This is the inverse of [`with_bytes`].
 fn decode_bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Vec<u8>, String> {
     match (text, encoded) {
         (Some(text), None) => Ok(text.into_bytes()),
@@ -97,7 +106,7 @@ fn decode_bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Re
     }
 }
 
-/// An error in one line of JSON, without its line number: that is always 1.
+/// Formats a parse error for a single line of JSON, omitting the line number, which is always 1.
 pub(crate) fn format_error(error: &serde_json::Error) -> String {
     error.to_string().replace(" at line 1 column ", " at column ")
 }

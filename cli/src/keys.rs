@@ -1,4 +1,4 @@
-//! `kinesis-stream keys`: which partition key makes a shard throttle.
+//! `kinesis-stream keys`: finds the partition keys that cause a shard to be throttled.
 
 use std::fmt;
 
@@ -71,7 +71,7 @@ fn parse_key(text: &str) -> Result<String, &'static str> {
     (1..=256).contains(&text.chars().count()).then(|| text.to_owned()).ok_or("a partition key has 1 to 256 characters")
 }
 
-/// Reads the time that is asked for, and prints what each shard took.
+/// Reads the records in the requested time range, and prints the load on each shard.
 pub(crate) async fn run(options: &KeysOptions, access: &Access, json: bool) -> Result<()> {
     let stream = access.stream().await?;
     let (description, mut shards) = try_join!(stream.describe(), stream.shards())?;
@@ -105,7 +105,7 @@ pub(crate) async fn run(options: &KeysOptions, access: &Access, json: bool) -> R
     Ok(view::print(&reports, (from, until), !options.shard.is_empty())?)
 }
 
-/// A spinner with the number of records read, on stderr if that is a terminal.
+/// Creates a spinner that shows the number of records read. It is drawn on stderr if that is a terminal.
 fn progress_bar() -> Result<ProgressBar> {
     let records = |state: &ProgressState, text: &mut dyn fmt::Write| {
         let _ = text.write_str(&view::format_with_unit(state.pos(), Measure::Records));
@@ -116,6 +116,7 @@ fn progress_bar() -> Result<ProgressBar> {
     Ok(bar)
 }
 
+/// Prints the hash key of each partition key and the open shard that it maps to, for `--of`.
 fn print_key_shards(keys: &[String], shards: &[Shard], json: bool) -> Result<()> {
     let mut table = output::table(&[Text("SHARD"), Text("HASH KEY"), Text("KEY")]);
     for key in keys {

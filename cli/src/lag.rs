@@ -25,13 +25,13 @@ pub(crate) struct LagOptions {
     reads: leases::ReadLimitOptions,
 }
 
-/// Prints the lag of each shard that is listed and not at its end.
+/// Prints the lag of each listed shard that has not been read to its end, and checks it against `--max`.
 pub(crate) async fn run(options: &LagOptions, access: &Access, json: bool) -> Result<()> {
     let mut rows = leases::collect_rows(access, Duration::ZERO, options.reads.reads).await?;
     rows.retain(|row| row.state != State::Ended && row.closed.is_some());
     rows.sort_by_key(|row| Reverse(row.lag));
     let printed = if json { rows.iter().try_for_each(output::print_json).map_err(Into::into) } else { print(&rows) };
-    // A reader that has seen enough, such as `head`, does not change the exit code.
+    // Check `--max` before returning a print error, so that a pipe closed by `head` does not change the exit code.
     options.max.map_or(Ok(()), |max| check_max_lag(&rows, max))?;
     printed
 }
@@ -49,7 +49,10 @@ fn print(rows: &[ShardRow]) -> Result<()> {
     Ok(output::print_table(table)?)
 }
 
-/// Checks the shard that is furthest behind. The lag of a shard that cannot be read may be above any limit.
+/// Fails if a shard's lag exceeds `max`. Also fails if a lag is unknown and might exceed `max`, as when the shard
+/// cannot be read.
+///
+/// `rows` must be sorted by descending lag, so that the error names the shard that is furthest behind.
 fn check_max_lag(rows: &[ShardRow], max: Duration) -> Result<()> {
     if !rows.is_empty() && rows.iter().all(|row| row.lag.is_none() && row.error.is_none()) {
         bail!("no shard has a checkpoint, so the lag is not known: check --consumer, --table and --stream");

@@ -1,83 +1,87 @@
-//! How far a checkpoint is behind the tip of its shard. Pure.
+//! Measures how far a checkpoint is behind the tip of its shard. Does no I/O.
 //!
-//! The lag is the age of the first record that is not settled. `MillisBehindLatest` at the checkpoint does not tell it:
-//! that is the distance to the present, and grows on a quiet shard, too. So a search reads on, through empty pages,
-//! until it finds a record or the tip. It jumps over a stretch that the lease row marks as empty.
+//! The lag is the age of the first unsettled record. `MillisBehindLatest` at the checkpoint is not that lag: it is the
+//! distance to the present, so it also grows on an idle shard. The search therefore reads through empty pages until it
+//! finds a record or the tip. It skips any time range that the lease row marks as empty.
 
 use std::time::Duration;
 
 use kinesis_stream::Checkpoint;
 
-/// What a read returned.
+/// The parts of a `GetRecords` response that the search needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     /// `MillisBehindLatest`: 0 at the tip.
     pub(crate) behind: Duration,
-    /// The sequence number of each record, and when it arrived in Unix milliseconds.
+    /// The sequence number of each record, and its arrival time in Unix milliseconds.
     pub(crate) records: Vec<(String, Option<i64>)>,
-    /// The next iterator. None at the end of a closed shard.
+    /// `None` at the end of a closed shard.
     pub(crate) next_iterator: Option<String>,
 }
 
-/// How far a consumer has come with a shard.
+/// A consumer's measured lag on one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardLag {
     /// How far the checkpoint is behind the tip; zero if all records are settled.
     pub(crate) lag: Duration,
-    /// The search has found neither a record nor the tip yet, so the lag may be lower, down to zero.
+    /// Whether the search has found neither a record nor the tip yet, so that the true lag may be lower, down to zero.
     pub(crate) is_upper_bound: bool,
-    /// When the record of the checkpoint arrived, in Unix milliseconds. None if the checkpoint names a time and no
-    /// record follows.
+    /// The arrival time of the record at the checkpoint, in Unix milliseconds. `None` if the checkpoint is a timestamp
+    /// and no record follows it.
     pub(crate) arrived_at: Option<i64>,
 }
 
-/// The search for the first record that a checkpoint does not cover.
+/// The search for the first record that a checkpoint does not cover. The caller performs the reads.
 #[derive(Clone, Debug)]
 pub(crate) struct LagSearch {
     pub(crate) checkpoint: Checkpoint,
     /// No record after the checkpoint arrived before this time, in Unix milliseconds.
     pub(crate) quiet_until: Option<i64>,
-    /// Where the next read begins.
+    /// The shard iterator for the next read.
     iterator: Option<String>,
-    /// When the first record that was read arrived.
+    /// The arrival time of the first record that was read, in Unix milliseconds.
     arrived_at: Option<i64>,
     state: LagSearchState,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum LagSearchState {
-    /// No record up to a place that is this far behind.
+    /// No unsettled record was found up to a position that is this far behind the tip.
     NoRecordYet(Duration),
     AtTip,
-    /// A record that arrived at this time or before, in Unix milliseconds.
+    /// The first unsettled record arrived at or before this time, in Unix milliseconds.
     FoundRecord(i64),
 }
 
 impl LagSearch {
-    /// A search from an iterator at the record of the checkpoint, or at its time.
+    /// Starts a search. `iterator` must point at the checkpoint's record or timestamp.
     pub(crate) fn new(checkpoint: Checkpoint, iterator: Option<String>) -> Self {
         Self { checkpoint, quiet_until: None, iterator, arrived_at: None, state: LagSearchState::AtTip }
     }
 
-    /// The iterator of the next read, and how many records to ask for. None if no read can change the result.
+    /// Returns the iterator and the record limit for the next read, or `None` if no further read can change the result.
+    ///
+    /// The limit is 2 while the read may start with the checkpoint's own record, which is already settled.
     pub(crate) fn next_read(&self) -> Option<(String, i32)> {
         let begins_with_settled = matches!(self.checkpoint, Checkpoint::After(_)) && self.arrived_at.is_none();
         Some((self.iterator.clone()?, 1 + i32::from(begins_with_settled)))
     }
 
-    /// The time from which to read on, if the reads so far found nothing and the quiet mark is ahead of them. The first
-    /// read is always at the checkpoint: it tells the age of that.
+    /// Returns the quiet mark's time if the search should skip ahead to it, because the reads so far found no record
+    /// and have not reached that time. Times are in Unix milliseconds.
+    ///
+    /// The first read is never skipped, because it yields the age of the checkpoint.
     pub(crate) fn skip_target(&self, now: i64) -> Option<i64> {
         let LagSearchState::NoRecordYet(behind) = self.state else { return None };
         self.quiet_until.filter(|until| elapsed_between(*until, now) < behind)
     }
 
-    /// Reads on from this iterator, which is at the quiet mark.
+    /// Continues the search from `place`, a shard iterator at the quiet mark.
     pub(crate) fn skip_to(&mut self, place: Option<String>) {
         (self.iterator, self.quiet_until) = (place, None);
     }
 
-    /// Notes the page of that read, at the time `now` in Unix milliseconds.
+    /// Advances the search with the page that [`next_read`](Self::next_read) requested. `now` is in Unix milliseconds.
     pub(crate) fn on_page(&mut self, page: Page, now: i64) {
         let Page { behind, records, next_iterator } = page;
         self.arrived_at = self.arrived_at.or_else(|| records.first()?.1);
@@ -85,7 +89,8 @@ impl LagSearch {
             Checkpoint::After(settled) => Some(settled.sequence_number().as_str()),
             _ => None,
         };
-        // `now` is up to a second early, because the service tells whole seconds. The lag of the page is exact.
+        // `now` can be up to a second behind, because the service reports whole seconds. The page's lag is exact, so
+        // use it to cap the record's arrival time.
         let latest = now.saturating_sub(i64::try_from(behind.as_millis()).unwrap_or(i64::MAX));
         (self.state, self.iterator) = match records.iter().find(|(number, _)| Some(number.as_str()) != settled) {
             Some((_, arrived_at)) => (LagSearchState::FoundRecord(arrived_at.unwrap_or(latest).min(latest)), None),
@@ -94,7 +99,7 @@ impl LagSearch {
         };
     }
 
-    /// What is known at the time `now` in Unix milliseconds.
+    /// Returns the lag according to the reads so far. `now` is in Unix milliseconds.
     pub(crate) fn lag(&self, now: i64) -> ShardLag {
         let (lag, is_upper_bound) = match self.state {
             LagSearchState::NoRecordYet(behind) => (behind, true),
@@ -105,7 +110,7 @@ impl LagSearch {
     }
 }
 
-/// The time from one moment to a later one, both in Unix milliseconds.
+/// Returns the time from `then` to `now`, both in Unix milliseconds, or zero if `then` is later.
 pub(crate) fn elapsed_between(then: i64, now: i64) -> Duration {
     Duration::from_millis(u64::try_from(now.saturating_sub(then)).unwrap_or(0))
 }

@@ -43,7 +43,7 @@ pub(crate) struct ReadLimitOptions {
     pub(crate) reads: u32,
 }
 
-/// Prints the leases.
+/// Prints the state, owner, lag and checkpoint of each shard.
 pub(crate) async fn run(options: &LeasesOptions, access: &Access, json: bool) -> Result<()> {
     let rows = collect_rows(access, options.watch, options.reads.reads).await?;
     if json {
@@ -64,7 +64,10 @@ pub(crate) async fn run(options: &LeasesOptions, access: &Access, json: bool) ->
     Ok(())
 }
 
-/// Looks at the leases twice, and then reads the lag. A `watch` of zero is one look.
+/// Builds a report row for each shard of the consumer.
+///
+/// Reads the leases twice, `watch` apart, to see which holders are alive, and then measures the lag with at most
+/// `reads` reads per shard. If `watch` is zero, the leases are read only once.
 pub(crate) async fn collect_rows(access: &Access, watch: Duration, reads: u32) -> Result<Vec<ShardRow>> {
     let (stream, consumer) = (access.stream().await?, access.consumer().await?);
     let (description, shards, mut leases) = try_join!(stream.describe(), stream.shards(), consumer.leases_or_hint())?;
@@ -89,7 +92,8 @@ pub(crate) async fn collect_rows(access: &Access, watch: Duration, reads: u32) -
     Ok(rows)
 }
 
-/// From where each shard is still to be read, and until when its row says that no record came.
+/// Returns the shards whose lag can be measured. Each item has the shard, the checkpoint where reading would resume,
+/// and the time until which the lease row marks the shard as empty, in Unix milliseconds.
 pub(crate) fn shard_checkpoints<'a>(
     shards: &'a [Shard],
     leases: &'a Leases,
@@ -99,8 +103,10 @@ pub(crate) fn shard_checkpoints<'a>(
     started.chain(unleased_ready_shards(shards, leases).map(|shard| (shard, Checkpoint::Since(0), None)))
 }
 
-/// The open shards that wait for nothing and have no lease, although others have one: nobody reads them. They are
-/// behind by the age of their oldest record.
+/// Returns the open shards that have no lease row and do not wait for an ancestor, provided that the consumer has any
+/// rows.
+///
+/// No instance reads these shards, so their lag is the age of their oldest record.
 fn unleased_ready_shards<'a>(shards: &'a [Shard], leases: &'a Leases) -> impl Iterator<Item = &'a ShardId> {
     let unended = leases.rows.iter().filter(|lease| !lease.is_ended()).map(|lease| &lease.key.shard);
     let unended = unended.chain(leases.unreadable.iter().map(|row| &row.key.shard));

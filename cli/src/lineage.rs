@@ -1,26 +1,26 @@
-//! The shards of a stream, as a tree of splits and merges. Pure.
+//! A stream's shards as a tree of splits and merges. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_kinesis::types;
 use kinesis_stream::ShardId;
 
-/// A shard as the stream lists it.
+/// A shard as `ListShards` returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shard {
     pub(crate) id: ShardId,
-    /// None, one after a split, or two after a merge.
+    /// Empty for an original shard, one parent after a split, or two after a merge.
     pub(crate) parents: Vec<ShardId>,
-    /// It takes no more records.
+    /// Whether the shard no longer accepts records.
     pub(crate) closed: bool,
-    /// The first and the last hash key.
+    /// The first and last hash key of the shard's range, inclusive.
     pub(crate) hash_keys: (u128, u128),
     /// No record of the shard has a lower sequence number.
     pub(crate) starting_sequence_number: Option<String>,
 }
 
 impl Shard {
-    /// The part of all hash keys that the shard has, in percent.
+    /// Returns the shard's share of the hash key space, in percent.
     pub(crate) fn hash_range_percent(&self) -> f64 {
         let (first, last) = self.hash_keys;
         let parts = last.saturating_sub(first) / (u128::MAX / 10_000);
@@ -46,15 +46,16 @@ impl From<types::Shard> for Shard {
     }
 }
 
-/// A line of the tree.
+/// One line of the printed shard tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TreeLine<'a> {
-    /// The lines that lead to the shard, as in `│  ├─ `.
+    /// The box-drawing characters before the shard id, such as `│  ├─ `.
     pub(crate) prefix: String,
     pub(crate) shard: &'a Shard,
 }
 
-/// The shards, each below its parent. A shard with two parents stands below the one that is listed first.
+/// Arranges the shards as a tree, each below its parent. A merged shard appears below the listed parent with the lower
+/// id.
 pub(crate) fn tree(shards: &[Shard]) -> Vec<TreeLine<'_>> {
     let listed: BTreeSet<_> = shards.iter().map(|shard| &shard.id).collect();
     let mut children: BTreeMap<Option<&ShardId>, Vec<&Shard>> = BTreeMap::new();
@@ -63,7 +64,8 @@ pub(crate) fn tree(shards: &[Shard]) -> Vec<TreeLine<'_>> {
         children.entry(parent).or_default().push(shard);
     }
     let mut branches = Vec::with_capacity(shards.len());
-    // A stack, because a lineage can be long. Each entry has the lines of its shard and those of its children.
+    // Use a stack instead of recursion, because a lineage can be long. Each entry has the prefix for the shard's own
+    // line, the prefix for its children, and the shard.
     let mut stack: Vec<_> = children.remove(&None).into_iter().flatten().rev().map(root).collect();
     while let Some((prefix, child_prefix, shard)) = stack.pop() {
         branches.push(TreeLine { prefix, shard });
@@ -77,11 +79,12 @@ pub(crate) fn tree(shards: &[Shard]) -> Vec<TreeLine<'_>> {
     branches
 }
 
+/// Returns the stack entry in [`tree`] for a top-level shard, whose prefixes are both empty.
 fn root(shard: &Shard) -> (String, String, &Shard) {
     (String::new(), String::new(), shard)
 }
 
-/// The shards that came from this one by splits and merges, and their children in turn.
+/// Returns all shards that descend from `ancestor` through any number of splits and merges.
 pub(crate) fn descendants<'a>(shards: &'a [Shard], ancestor: &ShardId) -> BTreeSet<&'a ShardId> {
     let mut found: BTreeSet<&ShardId> = BTreeSet::new();
     loop {

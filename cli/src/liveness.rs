@@ -1,31 +1,34 @@
-//! Which holders of leases are alive. A row keeps the name of a dead owner, so only a counter that moves shows a live
-//! one. Pure, with the time passed in.
+//! Determines which lease holders are alive.
+//!
+//! A row keeps the name of a dead owner, so only a changing lease counter shows that the holder is alive. The logic is
+//! pure: callers pass the time in.
 
 use std::collections::BTreeMap;
 
 use kinesis_stream::{Lease, Seen, ShardId};
 use tokio::time::{Duration, Instant};
 
-/// The time to live of a lease whose row does not name it: the default of this library and of the KCL.
+/// The time to live assumed for a lease whose row does not store it. This is the default of this library and of the
+/// KCL.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
-/// The same for a row of the KCL, which does not name its failover time: that is often raised.
+/// The time to live assumed for a KCL row. The KCL does not store its failover time, and users often raise it.
 const KCL_TTL: Duration = Duration::from_mins(1);
 
-/// The holder of a lease.
+/// Whether the holder of a lease is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HolderLiveness {
-    /// There is none.
+    /// The lease has no holder.
     None,
-    /// It renews its lease.
+    /// The holder was seen renewing its lease.
     Live,
-    /// It has not renewed its lease for this long, which is too short to tell.
+    /// No renewal was seen for this long, which is too short to conclude that the holder is dead.
     Silent(Duration),
-    /// It has not renewed its lease for a time to live, so any instance may take the shard.
+    /// No renewal was seen for a full time to live, so any instance may take the shard.
     Dead,
 }
 
-/// What was seen of the rows.
+/// Tracks when each lease row was last seen to change.
 #[derive(Debug, Default)]
 pub(crate) struct LivenessTracker(BTreeMap<ShardId, RowObservation>);
 
@@ -37,7 +40,7 @@ struct RowObservation {
 }
 
 impl LivenessTracker {
-    /// Enters the rows as they are now.
+    /// Records the rows as read at `now`, and restarts the timer of each row whose epoch or counter has changed.
     pub(crate) fn observe(&mut self, rows: &[Lease], now: Instant) {
         for lease in rows {
             let row = lease.seen();
@@ -49,7 +52,7 @@ impl LivenessTracker {
         }
     }
 
-    /// The holder of this lease.
+    /// Classifies the holder of `lease` by how long its row has been unchanged.
     pub(crate) fn liveness(&self, lease: &Lease, now: Instant) -> HolderLiveness {
         if lease.owner.is_none() {
             return HolderLiveness::None;

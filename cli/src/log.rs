@@ -1,4 +1,4 @@
-//! The log of the library and the SDK, as notes on stderr.
+//! Writes the log of the library and the SDK to stderr.
 
 use std::{
     io::{self, Write},
@@ -11,7 +11,7 @@ use crate::{hints, output};
 
 static IS_STOPPING_EARLY: AtomicBool = AtomicBool::new(false);
 
-/// Logs what `RUST_LOG` selects, or else from this level on.
+/// Installs the log subscriber. It uses the filter in `RUST_LOG`, and falls back to the minimum level `level`.
 pub(crate) fn start(level: &str) {
     let env_filter = EnvFilter::try_from_default_env().ok();
     let log =
@@ -19,12 +19,12 @@ pub(crate) fn start(level: &str) {
     log.with_env_filter(env_filter.unwrap_or_else(|| EnvFilter::new(level))).init();
 }
 
-/// The program stops reading on purpose, so the library's warnings of unread records do not apply.
+/// Suppresses the library's warnings about unread records. Call this when the program stops reading on purpose.
 pub(crate) fn suppress_unread_warnings() {
     IS_STOPPING_EARLY.store(true, Ordering::Release);
 }
 
-/// Each write is one event.
+/// Prints log events on stderr, with their advice rewritten for the CLI. Each `write` call receives one whole event.
 struct StderrLogWriter;
 
 impl Write for StderrLogWriter {

@@ -1,20 +1,21 @@
-//! `kinesis-stream`: puts and prints records, and steers the consumers of a stream. `README.md` has the commands.
+//! `kinesis-stream`: publishes and prints records, and inspects and manages a stream's consumers. `README.md` documents
+//! the commands.
 //!
 //! ```text
-//! options ─► access ─► stream    (calls on Kinesis)        ─┐
-//!                      consumer  (the rows of its leases)  ─┴► report ─► leases, lag, top
-//!                                                              edit   ◄─ reset, release
+//! options ─► access ─► stream_client  (Kinesis calls) ─┐
+//!                      consumer       (lease rows)    ─┴► report ─► leases, lag, top
+//!                                                         edit   ◄─ reset, release
 //!
-//! put/input (bytes to text) ─► put/entries (lines, JSON), put/table (CSV) ─► put/records (keys) ─► put (the sink)
+//! put/input (bytes to text) ─► put/entries (lines, JSON), put/table (CSV) ─► put/record_builder (keys) ─► put
 //!
-//! keys/scan (reads) ─► keys/census (counts) ─► keys/view
+//! keys/scan (reads) ─► keys/load_counter (counts) ─► keys/view
 //! ```
 //!
-//! The decisions are pure and have tables of tests: `holders` (who is alive), `lineage` (the tree of shards),
-//! `reset/plan` (what a reset writes), `progress` (how far a checkpoint is behind), `top/history` (rates) and
-//! `keys/census` (whether a split helps).
+//! The decision logic is pure and has table-driven tests: `liveness` (which lease holders are alive), `lineage` (the
+//! shard tree), `reset/plan` (the checkpoints that a reset writes), `lag_search` (how far a checkpoint is behind),
+//! `top/history` (rates) and `keys/load_counter` (whether a split helps).
 //!
-//! All text leaves through `output`, which escapes it and does not panic at a closed pipe.
+//! Text is printed through `output`, which escapes it and does not panic on a closed pipe.
 
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -88,7 +89,7 @@ async fn run(CliOptions { command, access, json, .. }: CliOptions) -> anyhow::Re
         Command::Create(options) => create::run(&options, &access, json).await,
         Command::Redrive(options) => redrive::run(&options.with_consumer_filter(&access), &access, json).await,
         Command::Completions { shell } => {
-            // The generator panics if it cannot write.
+            // Generate into a buffer, because `clap_complete` panics if a write fails.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut CliOptions::build_command(), env!("CARGO_BIN_NAME"), &mut script);
             Ok(std::io::stdout().write_all(&script)?)
@@ -105,6 +106,7 @@ async fn run(CliOptions { command, access, json, .. }: CliOptions) -> anyhow::Re
     }
 }
 
+/// Runs one of the commands that work both on a real stream and under `demo`.
 async fn run_view(view: View, access: &Access, json: bool) -> anyhow::Result<()> {
     match view {
         View::Leases(options) => leases::run(&options, access, json).await,

@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines and parses the command line.
 
 use std::{ffi::OsString, iter};
 
@@ -12,7 +12,7 @@ use crate::{
     access::Access, cli_error, create, globals, keys, lag, leases, put, redrive, release, reset, streams, tail, top,
 };
 
-/// The id of the operand that names the stream.
+/// The clap id of the positional `STREAM` argument.
 const STREAM_OPERAND_ID: &str = "stream-operand";
 
 /// Put and print the records of a Kinesis stream, and see and steer its consumers.
@@ -32,8 +32,10 @@ pub(crate) struct CliOptions {
 }
 
 impl CliOptions {
-    /// All commands and options. A command without operands of its own takes the stream as one.
+    /// Builds the clap command tree. Each subcommand without other positional arguments accepts the stream as a
+    /// positional argument.
     pub(crate) fn build_command() -> clap::Command {
+        /// Adds the positional `STREAM` argument to each leaf command that has no positional arguments.
         fn with_operand(command: clap::Command) -> clap::Command {
             if command.has_subcommands() || command.get_positionals().next().is_some() {
                 return command.mut_subcommands(with_operand);
@@ -45,7 +47,8 @@ impl CliOptions {
         globals::hide_unused(with_operand(Self::command().mut_args(globals::without_empty_variable)))
     }
 
-    /// Reads a command line.
+    /// Parses a command line. Also merges the positional stream into `--stream`, and collects the notes about ignored
+    /// options.
     pub(crate) fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
         let matches = Self::build_command().try_get_matches_from(args).map_err(with_safe_suggestion)?;
         let mut options = Self::from_arg_matches(&matches)?;
@@ -68,8 +71,8 @@ impl CliOptions {
         Ok(options)
     }
 
-    /// The least level of what is logged to stderr by default. A log would spoil the screen of `top`, and the consumers
-    /// of a demo are in trouble on purpose.
+    /// Returns the default minimum level of the log on stderr. It is off for some commands: log lines would corrupt the
+    /// screen of `top`, and the demo's consumers have problems on purpose.
     pub(crate) fn log_level(&self) -> &'static str {
         match &self.command {
             Command::View(View::Reset(_) | View::Release(_) | View::Top(_)) => "off",
@@ -80,7 +83,8 @@ impl CliOptions {
     }
 }
 
-/// Replaces the tip for an unknown command. Similar spelling alone would suggest `reset` for `delete`.
+/// Replaces clap's suggestion for an unknown subcommand, so that only read-only commands are suggested. By spelling
+/// alone, clap would suggest `reset` for `delete`.
 fn with_safe_suggestion(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand).cloned() else { return error };
     let similar = match error.remove(ContextKind::SuggestedSubcommand) {

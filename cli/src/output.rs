@@ -1,4 +1,4 @@
-//! Prints tables for people and JSON for programs.
+//! Prints human-readable tables and machine-readable JSON.
 
 use std::{
     io::{self, Write},
@@ -14,21 +14,21 @@ use serde::Serialize;
 
 use crate::escape;
 
-/// What a cell without a value shows.
+/// The text of a cell that has no value.
 const PLACEHOLDER: &str = "-";
 
-/// The progress bar that shares stderr with the notes. A command shows at most one.
+/// The progress bar that shares stderr with [`print_stderr`]. A command shows at most one bar.
 static PROGRESS_BAR: OnceLock<WeakProgressBar> = OnceLock::new();
 
-/// The heading of a column.
+/// A column heading, whose variant sets the alignment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Heading {
     Text(&'static str),
-    /// Of numbers and durations, which are aligned on the right.
+    /// A right-aligned heading, for numbers and durations.
     Number(&'static str),
 }
 
-/// A table with these headings. It has no colour if the output is not a terminal.
+/// Creates a borderless table with these headings. It is not coloured unless the output is a terminal.
 pub(crate) fn table(headings: &[Heading]) -> Table {
     let cell = |heading: &Heading| match heading {
         Heading::Text(word) => text_cell(word),
@@ -39,7 +39,7 @@ pub(crate) fn table(headings: &[Heading]) -> Table {
     table
 }
 
-/// Prints the table.
+/// Prints the table on stdout, with two spaces between columns.
 pub(crate) fn print_table(mut table: Table) -> io::Result<()> {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
@@ -47,12 +47,13 @@ pub(crate) fn print_table(mut table: Table) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{}", table.trim_fmt())
 }
 
-/// Prints a line, escaped. It fails if the reader of the output is gone.
+/// Prints an escaped line on stdout. Fails if stdout is a closed pipe.
 pub(crate) fn print_line(text: &str) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{}", escape::line(text))
 }
 
-/// Prints a line on stderr, escaped, and above the progress bar if one is shown. The work goes on if nobody reads that.
+/// Prints an escaped line on stderr, above the progress bar if a bar is shown. Write errors are ignored, so a closed
+/// stderr does not stop the command.
 ///
 /// This locks the progress bar, so calling it inside [`ProgressBar::suspend`] deadlocks.
 pub(crate) fn print_stderr(text: &str) {
@@ -63,7 +64,8 @@ pub(crate) fn print_stderr(text: &str) {
     }
 }
 
-/// Makes [`note`] erase this bar before each line and redraw it afterwards, so that no stale copy stays on the screen.
+/// Makes [`print_stderr`] erase this bar before each line and redraw it afterwards, so that no stale copy stays on the
+/// screen.
 pub(crate) fn register_progress_bar(bar: &ProgressBar) {
     if !bar.is_hidden() {
         PROGRESS_BAR.get_or_init(|| bar.downgrade());
@@ -75,7 +77,7 @@ pub(crate) fn print_json(object: &impl Serialize) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{}", escape::json(&serde_json::to_string(object)?))
 }
 
-/// A cell with a text that may come from a table or a stream, so escaped.
+/// Creates a text cell. The text is escaped, because it may come from a lease table or a stream.
 pub(crate) fn text_cell(text: &str) -> Cell {
     Cell::new(escape::line(text))
 }
@@ -85,17 +87,17 @@ pub(crate) fn colored_cell(word: &str, color: Option<Color>) -> Cell {
     if let Some(color) = color { cell.fg(color) } else { cell }
 }
 
-/// A cell with a number or a duration, if there is one.
+/// Creates a right-aligned cell for a formatted number or duration. `None` shows the placeholder.
 pub(crate) fn number_cell(value: Option<String>) -> Cell {
     Cell::new(value.unwrap_or_else(|| PLACEHOLDER.to_owned())).set_alignment(CellAlignment::Right)
 }
 
-/// The text, or a mark that there is none.
+/// Returns the text, or the placeholder `-` for `None`.
 pub(crate) fn or_placeholder(text: Option<&str>) -> &str {
     text.unwrap_or(PLACEHOLDER)
 }
 
-/// A duration for people: `0.4s`, `12s`, `3m 5s`, `2h 10m`.
+/// Formats a duration for display, such as `0.4s`, `12s`, `3m 5s` or `2h 10m`.
 pub(crate) fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs_f64();
     if seconds < 9.95 {
@@ -106,7 +108,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     format!("{:#}", exact.round(unit).unwrap_or(exact))
 }
 
-/// Bytes a second, for people: `950B/s`, `1.2kB/s`, `340kB/s`.
+/// Formats bytes per second for display, such as `950B/s`, `1.2kB/s` or `340kB/s`.
 pub(crate) fn format_throughput(bytes: u64) -> String {
     let (unit, size): (_, u64) = match bytes {
         ..1_000 => return format!("{bytes}B/s"),
@@ -119,22 +121,22 @@ pub(crate) fn format_throughput(bytes: u64) -> String {
     }
 }
 
-/// A time in Unix milliseconds, for people.
+/// Formats a time in Unix milliseconds as an RFC 3339 timestamp in UTC.
 pub(crate) fn format_time(unix_millis: i64) -> String {
     Timestamp::from_millisecond(unix_millis).map_or_else(|_| format!("{unix_millis} ms"), |time| format!("{time:.3}"))
 }
 
-/// The same for a time of the standard library.
+/// Like [`format_time`], for a `SystemTime`. Returns `None` if the time is out of range.
 pub(crate) fn format_system_time(time: SystemTime) -> Option<String> {
     Timestamp::try_from(time).ok().map(|time| format!("{time:.3}"))
 }
 
-/// `1 record`, `2 records`.
+/// Formats a count with its noun, such as `1 record` or `2 records`.
 pub(crate) fn pluralize(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A checkpoint for people: with the time as a date.
+/// Formats a checkpoint for display, showing a timestamp as a date or as `horizon`.
 pub(crate) fn format_checkpoint(checkpoint: &Checkpoint) -> String {
     match checkpoint {
         Checkpoint::Since(..=0) => "horizon".to_owned(),
@@ -143,7 +145,7 @@ pub(crate) fn format_checkpoint(checkpoint: &Checkpoint) -> String {
     }
 }
 
-/// Reads a duration such as `90s`, `15min`, `1H 30M` or `2 days`. A day has 24 hours.
+/// Parses a duration such as `90s`, `15min`, `1H 30M` or `2 days`. A day counts as 24 hours.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let span = text.trim().to_lowercase().parse::<Span>();
     let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));

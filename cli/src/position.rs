@@ -1,4 +1,4 @@
-//! Positions as people type them.
+//! Parses and validates stream positions given on the command line.
 
 use std::{str::FromStr, time::Duration};
 
@@ -17,7 +17,7 @@ pub(crate) const POSITION_SYNTAX: &str = "horizon, latest, a time such as 2026-0
                                 1h or \"90min ago\", today, yesterday, SHARD:NUMBER for a record, or \
                                 \"after SHARD:NUMBER\"";
 
-/// What the tools of Kinesis and Kafka call the two ends of a stream.
+/// The names that Kinesis and Kafka tools use for the start of a stream. [`LATEST_ALIASES`] has the names for its end.
 const HORIZON_ALIASES: [&str; 10] = [
     "horizon",
     "trim_horizon",
@@ -32,7 +32,8 @@ const HORIZON_ALIASES: [&str; 10] = [
 ];
 const LATEST_ALIASES: [&str; 6] = ["latest", "now", "end", "newest", "largest", "tip"];
 
-/// What they write before a time or a record, and what that is here.
+/// The prefixes that Kinesis and Kafka tools put before a time or a record, each with its equivalent in this CLI's
+/// syntax.
 const PREFIX_ALIASES: [(&str, &str); 7] = [
     ("at_timestamp", ""),
     ("at_sequence_number", "at "),
@@ -43,31 +44,32 @@ const PREFIX_ALIASES: [(&str, &str); 7] = [
     ("now-", "-"),
 ];
 
-/// December 2013, when Kinesis began.
+/// December 2013, when Kinesis was launched.
 const KINESIS_LAUNCH: Timestamp = Timestamp::constant(1_385_856_000, 0);
 
-/// A Unix time with more digits is in milliseconds: in seconds it would be after the year 5000.
+/// A Unix time with more digits is read as milliseconds, because in seconds it would be after the year 5000.
 const MAX_SECONDS_DIGITS: usize = 11;
 
+/// A position from the command line, with the details needed to validate it and to warn about it.
 #[derive(Clone, Debug)]
 pub(crate) struct PositionArg {
     pub(crate) position: KinesisPosition,
     kind: PositionArgKind,
-    /// The time, if it was given without a zone.
+    /// The parsed time, if it was given without a time zone and so was read as UTC.
     assumed_utc: Option<Timestamp>,
-    /// The text that was typed, if the position is a date or a Unix time.
+    /// The original argument, if the position is a date or a Unix time.
     input: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PositionArgKind {
-    /// In Unix milliseconds. The horizon is 0.
+    /// An absolute time in Unix milliseconds. The horizon is 0.
     Time(i64),
     Ago(Duration),
     Record(ShardId, SequenceNumber),
 }
 
-/// The record that a position names.
+/// The stored record that a position refers to.
 #[derive(Debug)]
 pub(crate) struct FoundRecord {
     pub(crate) shard: ShardId,
@@ -92,7 +94,8 @@ impl PositionArg {
         matches!(self.kind, PositionArgKind::Record(..))
     }
 
-    /// Its time when it is `now`, both in Unix milliseconds. None if it names a record.
+    /// Resolves the position to a time, given the current time `now`. Both are in Unix milliseconds. Returns `None` if
+    /// the position names a record.
     pub(crate) fn millis(&self, now: i64) -> Option<i64> {
         match self.kind {
             PositionArgKind::Time(millis) => Some(millis),
@@ -103,13 +106,15 @@ impl PositionArg {
         }
     }
 
-    /// Fails if this position, at which `option` starts to read, is later than `now` in Unix milliseconds.
+    /// Fails if this start position is later than `now`, in Unix milliseconds. `option` is the option to name in the
+    /// error.
     pub(crate) fn check_not_in_future(&self, option: &str, now: i64) -> Result<(), CliError> {
         let Some(typed) = self.input.as_ref().filter(|_| self.millis(now) > Some(now)) else { return Ok(()) };
         Err(CliError::Usage(format!("{option} {typed} is in the future: give a time that has passed")))
     }
 
-    /// Fails if this is `--from`, and no time lies between it and `--until`.
+    /// Fails unless this `--from` position is earlier than the `--until` position. Positions that name a record are not
+    /// checked.
     pub(crate) fn check_before(&self, until: &Self, now: i64) -> Result<(), CliError> {
         match self.millis(now).zip(until.millis(now)) {
             Some((begin, end)) if begin >= end => Err(CliError::Usage(format!(
@@ -120,7 +125,7 @@ impl PositionArg {
         }
     }
 
-    /// Says which zone applies, if none was given.
+    /// Prints a note that the time is read as UTC, if it was given without a time zone.
     pub(crate) fn warn_if_assumed_utc(&self) {
         if let Some(time) = self.assumed_utc {
             output::print_stderr(&format!(
@@ -129,8 +134,11 @@ impl PositionArg {
         }
     }
 
-    /// The record that it names, if it names one. It must exist: with a number that is refused or too low, a consumer
-    /// would replay the whole shard.
+    /// Looks up the record that this position names. Returns `None` if the position is a time, or is a shard's starting
+    /// sequence number that no record has.
+    ///
+    /// Fails if the record does not exist, because a consumer would replay the whole shard if given a sequence number
+    /// that is rejected or too low.
     pub(crate) async fn find_record(&self, stream: &StreamClient, shards: &[Shard]) -> Result<Option<FoundRecord>> {
         let PositionArgKind::Record(shard, number) = &self.kind else { return Ok(None) };
         let starts_at = shard_name::find(shards, shard)?.starting_sequence_number.as_deref().unwrap_or_default();
@@ -149,7 +157,7 @@ impl PositionArg {
                 arrived_at: arrived_at(&record).map(output::format_time),
                 partition_key: record.partition_key,
             })),
-            // No record has this number, but it is how to name the beginning of one shard.
+            // No record has the shard's starting sequence number, but it is the way to name the start of one shard.
             None if digits == starts_at => Ok(None),
             None => Err(CliError::Refused(format!(
                 "{shard} has no record {number}: the number is incomplete or of another shard, or the record has \
@@ -189,12 +197,13 @@ impl FromStr for PositionArg {
     }
 }
 
+/// Translates a prefix from another tool's syntax, such as `at_timestamp` or `s@`, using [`PREFIX_ALIASES`].
 fn normalize_prefix(text: String) -> String {
     let rest = PREFIX_ALIASES.iter().find_map(|(alias, replacement)| Some((replacement, text.strip_prefix(alias)?)));
     rest.map(|(replacement, rest)| format!("{replacement}{}", rest.trim_start_matches([' ', ':', '=']))).unwrap_or(text)
 }
 
-/// Puts the date in UTC in place of `today` or `yesterday`. Alone, they are the beginning of that day.
+/// Replaces a leading `today` or `yesterday` with that date in UTC. Without a time of day, the result means midnight.
 fn expand_relative_day(text: String, now: Timestamp) -> String {
     let today = TimeZone::UTC.to_datetime(now).date();
     let days = [("today", today), ("yesterday", today.yesterday().unwrap_or(today))];
@@ -205,13 +214,14 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// `SHARD:NUMBER`, alone or after `at` or `after`. `:INDEX` may follow, for a record in an aggregate.
+/// Parses `SHARD:NUMBER`, optionally preceded by `at` or `after`. A trailing `:INDEX` selects a user record within an
+/// aggregate.
 fn parse_record_position(text: &str) -> Option<PositionArg> {
     let (word, record) = text.split_once(' ').unwrap_or(("at", text));
     let (shard, number) = record.split_once(':')?;
     let extended: ExtendedSequenceNumber = number.parse().ok()?;
     let sequence = extended.sequence_number().clone();
-    // `10:30` is a time of day.
+    // Do not mistake a time of day such as `10:30` for a shard and a sequence number.
     let is_shard = shard.starts_with("shardid-") || is_number(shard) && sequence.as_str().len() > 2;
     let shard = shard_name::parse(shard).ok().filter(|_| is_shard && is_number(sequence.as_str()))?;
     let at = |index: u64| format!("at {shard}:{sequence}:{index}").parse().ok();
@@ -224,28 +234,30 @@ fn parse_record_position(text: &str) -> Option<PositionArg> {
     Some(PositionArg::new(place, PositionArgKind::Record(shard, sequence)))
 }
 
-/// `1h ago`, `-1h` or `1h`.
+/// Parses a time in the past, written as `1h ago`, `-1h` or `1h`.
 fn parse_ago(text: &str) -> Option<PositionArg> {
-    // `10:30:00` is a time of day, and `+1h` is ahead.
+    // Reject `10:30:00`, which is a time of day, and `+1h`, which is in the future.
     let bare = || Some(text).filter(|text| !text.contains([':', '+']));
     let time =
         output::parse_duration(text.strip_suffix("ago").or_else(|| text.strip_prefix('-')).or_else(bare)?).ok()?;
     Some(PositionArg::new(KinesisPosition::ago(time), PositionArgKind::Ago(time)))
 }
 
-/// Milliseconds, or seconds, which can have a fraction.
+/// Parses a Unix time in milliseconds or in seconds, which may have a fraction. The number of digits decides the unit.
 fn parse_unix_time(text: &str) -> Option<Timestamp> {
     let whole = Some(text.split_once('.').map_or(text, |(whole, _)| whole)).filter(|whole| is_number(whole))?;
     let unit = if whole.len() > MAX_SECONDS_DIGITS { "ms" } else { "s" };
     Timestamp::from_duration(format!("{text}{unit}").parse::<SignedDuration>().ok()?).ok()
 }
 
+/// Parses a lowercase timestamp that ends in an offset or in `utc`, allowing a space before either.
 fn parse_zoned_time(text: &str) -> Option<Timestamp> {
     text.replace(" utc", "z").replace(" +", "+").replace(" -", "-").parse().ok()
 }
 
+/// Parses a date and time that has no time zone, as UTC.
 fn parse_utc_time(text: &str) -> Option<Timestamp> {
-    // The parser would ignore a zone in brackets.
+    // Reject a time zone in brackets, which the parser would silently ignore.
     let time: DateTime = text.parse().ok().filter(|_| !text.contains('['))?;
     TimeZone::UTC.to_timestamp(time).ok()
 }

@@ -1,4 +1,4 @@
-//! How to reach a table of leases in PostgreSQL.
+//! Connects to a lease table in PostgreSQL.
 
 use std::fmt;
 
@@ -7,13 +7,13 @@ use kinesis_stream::PostgresLeaseStore;
 
 use crate::cli_error::CliError;
 
-/// A connection string. It may hold a password, so `Debug` hides it.
+/// A PostgreSQL connection string. It may contain a password, so `Debug` hides it.
 #[derive(Clone)]
 pub(crate) struct ConnectionString(String);
 
 impl ConnectionString {
-    /// The store of this table. If the server offers TLS, its certificate is verified in every mode, against
-    /// `sslrootcert` or else the roots of the system.
+    /// Creates a lease store for `table`. If the server offers TLS, its certificate is verified in every `sslmode`,
+    /// against `sslrootcert` if given and otherwise against the system's roots.
     pub(crate) fn store(&self, table: &str) -> Result<PostgresLeaseStore> {
         let store = PostgresLeaseStore::new(&self.0, table).map_err(|error| CliError::Usage(error.to_string()))?;
         Ok(store.always_verify())

@@ -53,7 +53,8 @@ value in quotes stays text, too. Name other ids and postal codes with --text-col
 
 Headers travel in an envelope before the payload, which only the library kinesis-stream and this program remove.";
 
-/// How much time the rate makes up for. Timers are coarse, but a pause of the input must not end in a burst.
+/// How much lost time the rate limiter makes up for. Some catching up is needed because timers are coarse, but a pause
+/// in the input must not be followed by a burst.
 const MAX_CATCH_UP: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
@@ -85,7 +86,8 @@ pub(crate) struct PutOptions {
 }
 
 impl PutOptions {
-    /// The size of the input, if it is known. A misspelt file fails here, before anything is published.
+    /// Returns the total size of the inputs in bytes, or `None` if any input has no known size. A mistyped file name
+    /// fails here, before anything is published.
     fn input_size(&self, access: &Access) -> Result<Option<u64>, CliError> {
         let size = |file: &PathBuf| match fs::metadata(file) {
             _ if is_stdin(file) => Ok(None),
@@ -99,7 +101,8 @@ impl PutOptions {
         Ok(sizes.map_err(CliError::Usage)?.into_iter().sum())
     }
 
-    /// The advice for a missing file that may be meant as the stream, as the operand of other commands is.
+    /// Returns a hint to append to the error for a missing file, if the user may have meant the argument as the stream,
+    /// as in other commands. Otherwise returns an empty string.
     fn stream_operand_hint(&self, file: &Path, access: &Access) -> String {
         let is_name = |name: &str| name.chars().all(|ch| ch.is_ascii_alphanumeric() || "_-".contains(ch));
         let is_stream = |name: &str| is_name(name) || name.starts_with("arn:");
@@ -109,6 +112,7 @@ impl PutOptions {
         format!(". If that is the stream, put -s before {}", file.display())
     }
 
+    /// Suggests `--format csv` if a file name has a CSV or TSV extension and no format was given.
     fn warn_if_csv_file(&self) {
         let is_table = |extension: &str| ["csv", "tsv"].iter().any(|it| extension.eq_ignore_ascii_case(it));
         let mut names = self.files.iter().map(|file| file.to_string_lossy()).filter(|_| self.source.is_auto_detected());
@@ -126,15 +130,15 @@ impl PutOptions {
     }
 }
 
-/// What became of the entries.
+/// The totals that `put` prints at the end.
 #[derive(Debug)]
 struct PutSummary {
     published: u64,
-    /// Of the payloads that were published.
+    /// The total payload size of the published records.
     bytes: u64,
-    /// Entries that can never be published.
+    /// Entries that can never be published, because they are malformed or invalid.
     rejected: Rejects,
-    /// Records that failed for a cause that is not theirs.
+    /// Records that failed for a reason other than their content.
     failed: u64,
 }
 
@@ -164,7 +168,7 @@ pub(crate) async fn run(options: PutOptions, access: &Access, json: bool) -> Res
     let (items, received) = mpsc::unbounded_channel();
     let (records, remaining) = (RecordBuilder::new(key.clone(), headers, aggregate), limit.unwrap_or(u64::MAX));
     let reader = Reader { source, key, remaining, records, bar: bar.clone(), items };
-    // Not a blocking task: the runtime would wait for standard input before it ends.
+    // Use a plain thread, because the runtime's shutdown would wait for a blocking task that reads standard input.
     let reader = thread::Builder::new().name("input".to_owned()).spawn(move || reader.run(&files))?;
     let (started_at, mut summary) =
         (Instant::now(), PutSummary { published: 0, bytes: 0, rejected: rejects, failed: 0 });
@@ -181,7 +185,8 @@ pub(crate) async fn run(options: PutOptions, access: &Access, json: bool) -> Res
     Ok(printed?)
 }
 
-/// A bar on stderr, if that is a terminal.
+/// Creates a progress bar for an input of `size` bytes, or a spinner if the size is unknown. It is drawn on stderr if
+/// that is a terminal.
 fn progress_bar(size: Option<u64>) -> Result<ProgressBar> {
     let (bar, template) = match size {
         Some(size) => (ProgressBar::new(size), "{wide_bar} {bytes} of {total_bytes} read, {msg}"),
@@ -192,7 +197,7 @@ fn progress_bar(size: Option<u64>) -> Result<ProgressBar> {
     Ok(bar)
 }
 
-/// The items, at most `rate` a second.
+/// Turns the channel into a stream that yields at most `rate` items per second, or is unlimited if `rate` is `None`.
 fn rate_limited(items: UnboundedReceiver<Item>, rate: Option<NonZeroU32>) -> impl Stream<Item = Item> {
     stream::unfold((items, Instant::now()), move |(mut items, mut due)| async move {
         let item = items.recv().await?;
@@ -205,8 +210,10 @@ fn rate_limited(items: UnboundedReceiver<Item>, rate: Option<NonZeroU32>) -> imp
     })
 }
 
-/// Publishes until the items end. After Ctrl-C, or a failure that would hit every record, it takes no more items and
-/// waits for those in flight, so that the tally is exact.
+/// Publishes all items concurrently, and counts the results in `summary`.
+///
+/// After Ctrl-C, or a failure that would affect every record, it stops taking items and waits for the records in
+/// flight, so that the summary is exact. A further Ctrl-C returns immediately.
 async fn publish(
     items: impl Stream<Item = Item>,
     sink: &PublishSink,
@@ -214,7 +221,7 @@ async fn publish(
     summary: &mut PutSummary,
 ) -> Result<()> {
     let (items, stop) = stream::abortable(items);
-    // The reader bounds how many there are.
+    // No concurrency limit is needed here, because the reader's permits bound the items in flight.
     let mut results = pin!(items.map(|item| send(item, sink)).buffer_unordered(usize::MAX));
     let (mut ctrl_c, mut failure) = (pin!(signal::ctrl_c()), None);
     loop {
@@ -250,7 +257,8 @@ async fn publish(
     }
 }
 
-/// Publishes one item. Returns the size of its payload.
+/// Publishes one item and then releases its read-ahead permit. Returns the item's origin, and its payload size or the
+/// failure.
 async fn send(Item { origin, record, permit }: Item, sink: &PublishSink) -> (Origin, Result<u64, PutFailure>) {
     let sent = async {
         let record = record.map_err(PutFailure::Rejected)?;

@@ -30,7 +30,8 @@ its filters, and a record with two dead letters is published once. Runs on other
 file: see --state. If a run is killed, the next one publishes the records that were in flight again, and says how
 many.";
 
-/// How many keys are published at once: as many as one request holds.
+/// How many partition keys are published concurrently. This is the number of records that fit in one `PutRecords`
+/// request.
 const MAX_CONCURRENT_KEYS: usize = 500;
 
 #[derive(Debug, Args)]
@@ -77,7 +78,8 @@ struct Filter {
 }
 
 impl RedriveOptions {
-    /// Makes `--consumer` a filter, as whoever gives it means. Its variable yields to `--given-up-by`.
+    /// Adds an explicit `--consumer` to the `--given-up-by` filter, which is what a user who passes it means. A
+    /// consumer from `KINESIS_STREAM_CONSUMER` is used only if `--given-up-by` is absent.
     pub(crate) fn with_consumer_filter(mut self, access: &Access) -> Self {
         let consumer = &access.consumer;
         match access.consumer_source {
@@ -95,6 +97,8 @@ impl RedriveOptions {
 }
 
 impl Filter {
+    /// Returns whether the dead letter passes every filter. A filter passes if it is empty or any of its values
+    /// matches.
     fn matches(&self, letter: &DeadLetter) -> bool {
         let allows =
             |wanted: &[String], fits: &dyn Fn(&str) -> bool| wanted.is_empty() || wanted.iter().any(|it| fits(it));
@@ -106,12 +110,12 @@ impl Filter {
     }
 }
 
-/// The name of a stream that may be given by its ARN.
+/// Returns the stream name, given a name or an ARN.
 fn stream_name(stream: &str) -> &str {
     stream.rsplit('/').next().unwrap_or(stream)
 }
 
-/// Counts the dead letters, and publishes their records on request.
+/// Counts the selected dead letters and, with `--apply`, publishes their records again.
 pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -> Result<()> {
     let (name, client) = (access.stream_name()?, access.stream().await?);
     if options.to.as_deref().map(stream_name) == Some(stream_name(name)) {
@@ -120,12 +124,12 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
     let description = client.describe().await?;
     options.from.check_not_in_future("--from", description.clock.now_upper_bound())?;
     options.from.check_before(&options.until, description.clock.now_upper_bound())?;
-    // `subscribe` would wait half a minute for a listing that is denied.
+    // List the shards here to fail fast, because `subscribe` would wait half a minute if listing is denied.
     let shards = match client.shards().await {
         Err(error) if is_listing_denied(&error) => {
             return Err(error.context(permission_message(Action::ListShards, name)));
         }
-        // The subscription retries any other failure.
+        // The subscription retries any other listing failure.
         Err(_) if !options.from.is_record() && !options.until.is_record() => Vec::new(),
         listed => listed?,
     };
@@ -153,7 +157,7 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
     stats.warn_if_no_consumer_matches(&options.filter.given_up_by);
     let ended = read.and(ended);
     if ended.is_err() && stats.is_empty() {
-        // The summary would say that there is nothing to publish.
+        // Skip the summary, which would wrongly say that there is nothing to publish.
         return ended;
     }
     let printed = stats.print(options.apply.then_some(&path), json);
@@ -162,7 +166,7 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
     Ok(printed?)
 }
 
-/// Ctrl-C, and what a supervisor or a closed terminal sends.
+/// Returns a stream that yields on Ctrl-C, on `SIGTERM` from a supervisor, and on `SIGHUP` from a closed terminal.
 #[cfg(unix)]
 fn stop_signals() -> io::Result<impl Stream<Item = ()>> {
     use signal::unix::{SignalKind, signal};
@@ -176,7 +180,10 @@ fn stop_signals() -> io::Result<impl Stream<Item = ()>> {
     signal::windows::ctrl_c().map(|mut received| stream::poll_fn(move |cx| received.poll_recv(cx)))
 }
 
-/// Passes each letter to the run. When that stops, this waits for the records in flight, so that the journal is exact.
+/// Passes each dead letter to `run`, in order within each partition key.
+///
+/// When the run stops or a signal arrives, waits for the records in flight, so that the redrive log is exact. A second
+/// signal returns immediately.
 async fn process_letters(letters: Subscription, run: &RedriveRun<'_>) -> Result<()> {
     let mut has_letters = false;
     let mut letters = letters.filter(|item| {
@@ -184,7 +191,7 @@ async fn process_letters(letters: Subscription, run: &RedriveRun<'_>) -> Result<
         future::ready(item.as_ref().err().is_none_or(|error| should_abort(error, has_letters)))
     });
     let wanted = letters.by_ref().take_until(run.stopped());
-    // A dead letter has the key of its record.
+    // A dead letter has the partition key of its original record, so this keeps each key's records in order.
     let handled = wanted.buffer_by_key(MAX_CONCURRENT_KEYS, async |letter| {
         run.handle(&letter).await;
         Ok(())
@@ -206,13 +213,17 @@ async fn process_letters(letters: Subscription, run: &RedriveRun<'_>) -> Result<
     }
 }
 
-/// The library retries a denied read for two minutes. That is worth waiting for only once reading has worked.
+/// Returns whether a subscription error should end the redrive. `has_letters` says whether any record has been read
+/// yet.
+///
+/// Transient and data loss errors are tolerated, except for a denied read before the first record. The library retries
+/// a denied read for two minutes, which is worth waiting for only if reading has worked before.
 fn should_abort(error: &KinesisError, has_letters: bool) -> bool {
     let is_tolerated = matches!(error.class(), ErrorClass::Transient | ErrorClass::Loss);
     !is_tolerated || !has_letters && denied_action(error).is_some()
 }
 
-/// The call that was denied, and its stream.
+/// Returns the denied API action and its stream, if `error` is a read that failed for lack of permission.
 fn denied_action(error: &KinesisError) -> Option<(Action, &str)> {
     match error {
         KinesisError::Read { stream, source, .. } if source.kind() == FailureKind::Denied => {
@@ -222,6 +233,7 @@ fn denied_action(error: &KinesisError) -> Option<(Action, &str)> {
     }
 }
 
+/// Replaces a denied read error with a message that names the required permissions. Other errors pass through.
 fn with_permission_hint(error: KinesisError) -> anyhow::Error {
     let Some((action, stream)) = denied_action(&error) else { return error.into() };
     let cause = error.source().map(ToString::to_string).unwrap_or_default();

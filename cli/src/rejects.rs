@@ -1,4 +1,4 @@
-//! The list of what cannot be published. It is capped: one cause often hits every record.
+//! Reports the records that cannot be published. The list is capped, because one cause often affects every record.
 
 use clap::Args;
 
@@ -14,7 +14,7 @@ pub(crate) struct Rejects {
 }
 
 impl Rejects {
-    /// Counts one, and names it on stderr while the list has room.
+    /// Counts a rejected record, and prints `problem` on stderr unless the `--show-errors` limit has been reached.
     pub(crate) fn add(&mut self, problem: &str) {
         self.count += 1;
         if self.count <= self.most {
@@ -22,7 +22,7 @@ impl Rejects {
         }
     }
 
-    /// Says how many were not named.
+    /// Prints how many rejected records were not listed, if any.
     pub(crate) fn finish(self) {
         if self.count > self.most {
             output::print_stderr(&format!(

@@ -33,7 +33,8 @@ pub(crate) struct ReleaseOptions {
 }
 
 impl ReleaseOptions {
-    /// Adds advice to an error if the first operand may be meant as the stream, as the operand of other commands is.
+    /// Adds a hint to `error` if the user may have meant the first positional argument as the stream, as in other
+    /// commands.
     fn with_stream_hint(&self, error: CliError, access: &Access) -> CliError {
         match self.shards.first().filter(|first| !access.is_stream_typed && !first.as_str().starts_with("shardId-")) {
             Some(name) => CliError::Usage(format!(
@@ -43,7 +44,7 @@ impl ReleaseOptions {
         }
     }
 
-    /// Whether to free this lease.
+    /// Returns whether `lease` has a holder and matches the shard and `--owner` filters.
     fn selects(&self, lease: &Lease) -> bool {
         let Some(holder) = lease.owner.as_deref() else { return false };
         (self.shards.is_empty() || self.shards.contains(&lease.key.shard))
@@ -51,13 +52,13 @@ impl ReleaseOptions {
     }
 }
 
-/// Shows which leases would be free, and frees them on request.
+/// Shows which leases would be released and, with `--apply`, releases them.
 pub(crate) async fn run(options: &ReleaseOptions, access: &Access, json: bool) -> Result<()> {
     let with_hint = |error| options.with_stream_hint(error, access);
     access.stream_name().map_err(with_hint)?;
     let consumer = access.consumer().await?;
     let mut leases = consumer.leases_or_hint().await?.rows;
-    // A row can outlive its shard, so only a shard without a row must be listed.
+    // A lease row can outlive its shard, so check only the shards without a row against the listing.
     let mut without_row = options.shards.clone();
     without_row.retain(|shard| leases.iter().all(|lease| lease.key.shard != *shard));
     if !without_row.is_empty() {
@@ -82,6 +83,7 @@ pub(crate) async fn run(options: &ReleaseOptions, access: &Access, json: bool) -
     print(&leases, options.apply, json)
 }
 
+/// Returns an edit that takes and releases `lease` without changing its checkpoint.
 fn release_edit(lease: &Lease) -> LeaseEdit {
     LeaseEdit {
         key: lease.key.clone(),

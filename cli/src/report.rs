@@ -1,4 +1,4 @@
-//! What is known of each shard of a consumer: the listing, the rows of the leases, who is alive, and the lag. Pure.
+//! Combines the shard listing, lease rows, holder liveness and lag into one report row per shard. Does no I/O.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,25 +15,26 @@ use crate::{
     stream_client::LagByShard,
 };
 
-/// What becomes of a shard.
+/// The state of a shard's lease, as the `STATE` column shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum State {
-    /// Its holder renews the lease.
+    /// The holder is renewing the lease.
     Live,
-    /// It has a holder. This program looked once, so it cannot tell whether the holder renews the lease.
+    /// The lease has a holder. The row was read only once, so it is unknown whether the holder renews the lease.
     Held,
-    /// Its holder did not renew the lease while this program watched, which was too short to tell.
+    /// The holder did not renew the lease while it was watched, but that was too short to conclude that the holder is
+    /// dead.
     Silent,
-    /// Its holder let the lease expire.
+    /// The holder let the lease expire.
     Dead,
-    /// Nobody holds the lease.
+    /// The lease has no holder.
     Free,
-    /// There is no lease: nobody has read the shard, or it waits for its parents.
+    /// There is no lease row: no instance has read the shard, or the shard waits for its parents.
     Unread,
-    /// The row of the lease makes no sense.
+    /// The lease row cannot be parsed.
     Unreadable,
-    /// It was read to its end.
+    /// The shard was read to its end.
     Ended,
 }
 
@@ -51,7 +52,7 @@ impl State {
         }
     }
 
-    /// The colour of the word, if it has one.
+    /// Returns the colour in which the state is shown, or `None` for the default colour.
     pub(crate) fn color(self) -> Option<Color> {
         match self {
             Self::Live => Some(Color::Green),
@@ -62,31 +63,31 @@ impl State {
     }
 }
 
-/// One shard.
+/// The report for one shard, which `leases`, `lag` and `top` display.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct ShardRow {
     pub(crate) shard: ShardId,
     pub(crate) state: State,
-    /// The shard takes no more records. None if the stream does not list it any more.
+    /// Whether the shard is closed. `None` if the stream no longer lists it.
     pub(crate) closed: Option<bool>,
     pub(crate) owner: Option<String>,
     pub(crate) epoch: Option<u64>,
-    /// The throughput that the last owner stored, if it balances by throughput.
+    /// The throughput in bytes per second that the last owner stored, if the consumer balances by throughput.
     #[serde(rename = "weight_bytes_per_second")]
     pub(crate) weight: Option<u64>,
     #[serde(serialize_with = "text")]
     pub(crate) checkpoint: Option<Checkpoint>,
-    /// When the record of the checkpoint arrived, in Unix milliseconds.
+    /// The arrival time of the record at the checkpoint, in Unix milliseconds.
     pub(crate) checkpoint_arrived_at: Option<i64>,
-    /// How long ago that was, in seconds.
+    /// The time since `checkpoint_arrived_at`, serialized in seconds.
     #[serde(rename = "checkpoint_age_seconds", serialize_with = "seconds")]
     pub(crate) age: Option<Duration>,
-    /// How far the checkpoint is behind the tip, in seconds.
+    /// How far the checkpoint is behind the tip, serialized in seconds.
     #[serde(rename = "lag_seconds", serialize_with = "seconds")]
     pub(crate) lag: Option<Duration>,
-    /// The reads found neither a record nor the tip, so the lag may be lower.
+    /// Whether the reads found neither a record nor the tip, so that the true lag may be lower.
     pub(crate) lag_is_upper_bound: bool,
-    /// Why something is not known.
+    /// Why the lease row could not be parsed or the lag could not be measured.
     pub(crate) error: Option<String>,
 }
 
@@ -135,6 +136,8 @@ impl ShardRow {
         }
     }
 
+    /// Fills in the lag and the checkpoint's age from a measurement, or the error if the measurement failed. `now` is
+    /// in Unix milliseconds.
     fn with_lag(self, measured: Option<&Result<ShardLag, String>>, now: i64) -> Self {
         match measured {
             None => self,
@@ -154,7 +157,7 @@ impl ShardRow {
         self.lag.map(|lag| format!("{prefix}{}", output::format_duration(lag)))
     }
 
-    /// The lag, unless only a bound of it is known.
+    /// Returns the lag, or `None` if it is unknown or only an upper bound.
     pub(crate) fn exact_lag(&self) -> Option<Duration> {
         self.lag.filter(|_| !self.lag_is_upper_bound)
     }
@@ -164,16 +167,16 @@ impl ShardRow {
     }
 }
 
-/// A consumer at one moment.
+/// All observations of a consumer at one moment, from which the report rows are built.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConsumerSnapshot<'a> {
     pub(crate) shards: &'a [Shard],
     pub(crate) leases: &'a Leases,
     pub(crate) tracker: &'a LivenessTracker,
     pub(crate) lags: &'a LagByShard,
-    /// For the holders.
+    /// The local time, for evaluating the liveness of lease holders.
     pub(crate) now: Instant,
-    /// By the service's clock, in Unix milliseconds.
+    /// The time by the service's clock, in Unix milliseconds.
     pub(crate) service_now: i64,
 }
 
@@ -183,7 +186,7 @@ impl ConsumerSnapshot<'_> {
         row.with_lag(self.lags.get(&shard.id), self.service_now)
     }
 
-    /// A row for each shard that is listed or has a lease, in the order of their ids.
+    /// Returns a row for each shard that is listed or has a lease row, sorted by shard id.
     pub(crate) fn rows(&self) -> Vec<ShardRow> {
         let mut rows: BTreeMap<ShardId, ShardRow> =
             self.shards.iter().map(|shard| (shard.id.clone(), self.unread_row(shard))).collect();

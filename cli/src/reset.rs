@@ -41,7 +41,7 @@ const FOREIGN_CHECKPOINTS_ERROR: &str = "the stream does not accept the checkpoi
                                    stream, or their records are no longer kept; nothing was changed. Check --stream \
                                    and --table, or use --force";
 
-/// Shows what a reset changes, and applies it on request.
+/// Shows which checkpoints a reset would change and, with `--apply`, changes them.
 pub(crate) async fn run(options: &ResetOptions, access: &Access, json: bool) -> Result<()> {
     let (stream, consumer) = (access.stream().await?, access.consumer().await?);
     let (description, shards, leases) = try_join!(stream.describe(), stream.shards(), consumer.leases_or_hint())?;
@@ -81,8 +81,8 @@ pub(crate) async fn run(options: &ResetOptions, access: &Access, json: bool) -> 
     print(&changes, record.as_ref(), options.apply, json)
 }
 
-/// Fails if all checkpoints of a KCL table are of another stream. Such a table does not name its stream, and all
-/// streams have the same shard ids.
+/// Fails if the stream rejects every sequence number checkpoint in a KCL table, which suggests that the table belongs
+/// to another stream. A KCL table does not store its stream's name, and all streams use the same shard ids.
 async fn ensure_same_stream(stream: &StreamClient, rows: &[Lease]) -> Result<()> {
     let mut refused = None;
     for row in rows {

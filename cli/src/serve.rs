@@ -28,7 +28,8 @@ pub(crate) struct ServeOptions {
     port: u16,
 }
 
-/// Serves until Ctrl-C. The variables go to stdout once everything is ready, and all else goes to stderr.
+/// Runs the emulators until Ctrl-C. Prints the environment variables for clients on stdout once everything is ready,
+/// and all other output on stderr.
 pub(crate) async fn run(options: &ServeOptions, access: &Access, json: bool) -> Result<()> {
     let (port, dynamodb) = (options.port, DynamoDb::start());
     let server = Emulator::builder().port(port).dynamodb(dynamodb.clone()).try_start();
@@ -48,7 +49,7 @@ pub(crate) async fn run(options: &ServeOptions, access: &Access, json: bool) -> 
         ));
     }
     if let Some(table) = &access.table {
-        // The emulator's helper panics on a name that this refuses.
+        // Validate the name first, because the emulator's `create_table` panics on an invalid name.
         drop(DynamoDbLeaseStore::new(table.as_str()).map_err(|error| CliError::Usage(error.to_string()))?);
         dynamodb.create_table(table, "leaseKey").await;
         output::print_stderr(&format!("created the lease table {table}"));
@@ -60,7 +61,7 @@ pub(crate) async fn run(options: &ServeOptions, access: &Access, json: bool) -> 
         ("AWS_ACCESS_KEY_ID", "test"),
         ("AWS_SECRET_ACCESS_KEY", "test"),
         ("AWS_REGION", LOCAL_REGION),
-        // Version 1 of the AWS CLI knows only this one.
+        // Version 1 of the AWS CLI reads only this region variable.
         ("AWS_DEFAULT_REGION", LOCAL_REGION),
         ("AWS_ENDPOINT_URL", &endpoint),
         ("KINESIS_STREAM_ENDPOINT", &endpoint),

@@ -1,10 +1,10 @@
-//! Shards as people name them: `3` is `shardId-000000000003`.
+//! Short names for shards on the command line: `3` means `shardId-000000000003`.
 
 use kinesis_stream::ShardId;
 
 use crate::{cli_error::CliError, lineage::Shard};
 
-/// Reads an id, or the number in it.
+/// Parses a shard id, or a shard number as its short form.
 pub(crate) fn parse(text: &str) -> Result<ShardId, String> {
     let text = text.trim();
     let lower = text.to_ascii_lowercase();
@@ -15,13 +15,13 @@ pub(crate) fn parse(text: &str) -> Result<ShardId, String> {
     }
 }
 
-/// The number in an id, or all of an id that has none.
+/// Returns the number in a shard id without leading zeros, or the whole id if it has no `shardId-` prefix.
 pub(crate) fn number(id: &ShardId) -> &str {
     let Some(digits) = id.as_str().strip_prefix("shardId-") else { return id.as_str() };
     Some(digits.trim_start_matches('0')).filter(|number| !number.is_empty()).unwrap_or("0")
 }
 
-/// The shard with this id, or an error that says which ones there are.
+/// Returns the shard with this id, or a usage error that shows the range of existing shards.
 pub(crate) fn find<'a>(shards: &'a [Shard], id: &ShardId) -> Result<&'a Shard, CliError> {
     shards.iter().find(|shard| shard.id == *id).ok_or_else(|| {
         let ids = || shards.iter().map(|shard| &shard.id);

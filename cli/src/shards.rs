@@ -22,7 +22,7 @@ pub(crate) async fn run(access: &Access, json: bool) -> Result<()> {
                 "shard": shard.id,
                 "parents": shard.parents,
                 "closed": shard.closed,
-                // As text: JSON numbers lose digits.
+                // Use strings, because JSON numbers lose precision.
                 "hash_keys": [first.to_string(), last.to_string()],
             }))?;
         }
@@ -32,7 +32,7 @@ pub(crate) async fn run(access: &Access, json: bool) -> Result<()> {
     for branch in tree(&shards) {
         let shard = branch.shard;
         let parents: Vec<_> = shard.parents.iter().map(ToString::to_string).collect();
-        // The tree shows a single parent.
+        // The tree already shows one parent, so list the parents only for a merged shard.
         let parents = (parents.len() > 1).then(|| parents.join(" + "));
         table.add_row([
             output::text_cell(&format!("{}{}", branch.prefix, shard.id)),

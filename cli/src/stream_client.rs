@@ -1,4 +1,4 @@
-//! The calls on Kinesis, and the service's clock.
+//! Direct Kinesis calls on one stream, and an estimate of the service's clock.
 
 use std::{
     collections::BTreeMap,
@@ -31,38 +31,41 @@ use crate::{
     lineage::Shard,
 };
 
-/// How many shards are read at the same time.
+/// The maximum number of shards that are read concurrently.
 pub(crate) const MAX_CONCURRENT_READS: usize = 32;
 
-/// The pause between two reads of a shard. It leaves two of the five reads a second to the consumers.
+/// The interval between two reads of a shard. It leaves two of the shard's five reads per second to the consumers.
 pub(crate) const READ_INTERVAL: Duration = Duration::from_millis(334);
 
-/// The pause before a read of a search for records: all consumers of a shard share five reads a second.
+/// The delay before each read in [`StreamClient::first_records`], because all consumers of a shard share five reads per
+/// second.
 const SEARCH_READ_DELAY: Duration = Duration::from_millis(200);
 
-/// A shard throttles for 5 s after a read of 10 MiB, and longer if it is busy. The pauses leave it to its consumers.
+/// The backoff after a throttled read. A shard is throttled for 5 s after a 10 MiB read, and longer if it is busy.
+/// Backing off leaves the shard's capacity to its consumers.
 const THROTTLE_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_THROTTLED_ATTEMPTS: u32 = 30;
 
-/// One stream.
+/// A Kinesis client that is bound to one stream.
 #[derive(Debug)]
 pub(crate) struct StreamClient {
     client: Client,
-    /// Its name, or its ARN.
+    /// The stream's name or ARN.
     name: String,
 }
 
-/// When the stream was created, and what time it is.
+/// The result of [`StreamClient::describe`]: the stream's properties and the service's clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StreamInfo {
-    /// In Unix milliseconds.
+    /// The stream's creation time, in Unix milliseconds.
     pub(crate) created: Option<i64>,
     pub(crate) clock: ServiceClock,
-    /// Its record distribution strategy is `AUTO`.
+    /// Whether the record distribution strategy is `AUTO`, so that partition keys do not select the shard.
     pub(crate) ignores_keys: bool,
 }
 
-/// The clock of the service, by which records have their times.
+/// An estimate of the service's clock, which assigns the arrival times of records. It adds the locally elapsed time to
+/// the `Date` header of a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceClock {
     reported_millis: i64,
@@ -70,21 +73,23 @@ pub(crate) struct ServiceClock {
 }
 
 impl ServiceClock {
-    /// A time that is not before the present: the service tells whole seconds.
+    /// Returns a time that is not earlier than the service's current time, in Unix milliseconds. [`now`](Self::now) can
+    /// be up to a second behind, because the service reports whole seconds.
     pub(crate) fn now_upper_bound(self) -> i64 {
         self.now().saturating_add(1_000)
     }
 
-    /// The present, in Unix milliseconds.
+    /// Returns the service's estimated current time, in Unix milliseconds.
     pub(crate) fn now(self) -> i64 {
         self.reported_millis.saturating_add(i64::try_from(self.received_at.elapsed().as_millis()).unwrap_or(i64::MAX))
     }
 }
 
-/// How far the checkpoints of some shards are behind; an error is a text to show.
+/// The measured lag of each shard, or the error message to show.
 pub(crate) type LagByShard = BTreeMap<ShardId, Result<ShardLag, String>>;
 
-/// Where the measurement of each shard has ended. Its iterator lives for five minutes.
+/// The state of each shard's lag search, kept so that the next measurement can resume it. A shard iterator expires
+/// after five minutes.
 pub(crate) type LagSearches = BTreeMap<ShardId, LagSearch>;
 
 impl StreamClient {
@@ -92,12 +97,14 @@ impl StreamClient {
         Self { client, name }
     }
 
-    /// The name, or else the ARN, for a call.
+    /// Returns the `StreamName` and `StreamARN` parameters for a call. Exactly one of them is `Some`.
     fn name_or_arn(&self) -> (Option<String>, Option<String>) {
         let name = Some(self.name.clone());
         if self.name.starts_with("arn:") { (None, name) } else { (name, None) }
     }
 
+    /// Describes the stream, and reads the service's clock from the response's `Date` header. Falls back to the local
+    /// clock without that header.
     pub(crate) async fn describe(&self) -> Result<StreamInfo> {
         let date = ResponseDate::default();
         let (name, arn) = self.name_or_arn();
@@ -112,7 +119,8 @@ impl StreamClient {
         Ok(StreamInfo { created, clock: ServiceClock { reported_millis, received_at: Instant::now() }, ignores_keys })
     }
 
-    /// Fails if the stream does not exist or cannot be reached. A producer need not be allowed to describe it.
+    /// Fails if the stream does not exist or cannot be reached. A denied call counts as success, because a producer may
+    /// not have permission to describe the stream.
     pub(crate) async fn check_reachable(&self) -> Result<()> {
         let is_denied = |error: &anyhow::Error| {
             let failed = error.downcast_ref::<SdkError<DescribeStreamSummaryError>>();
@@ -121,12 +129,12 @@ impl StreamClient {
         self.describe().await.map(drop).or_else(|error| if is_denied(&error) { Ok(()) } else { Err(error) })
     }
 
-    /// All shards that the stream lists, also closed ones.
+    /// Lists all shards of the stream, including closed shards.
     pub(crate) async fn shards(&self) -> Result<Vec<Shard>> {
         let mut shards = Vec::new();
         let mut token = None;
         loop {
-            // The service refuses a name next to a token.
+            // Kinesis rejects a request that has both a stream name and a pagination token.
             let (name, arn) = if token.is_none() { self.name_or_arn() } else { (None, None) };
             let call = self.client.list_shards().set_stream_name(name).set_stream_arn(arn).set_next_token(token);
             let page = call.send().await.with_context(|| format!("cannot list the shards of {}", self.name))?;
@@ -138,8 +146,10 @@ impl StreamClient {
         }
     }
 
-    /// How far the checkpoints of these shards are behind, with at most this many reads of each shard. A search goes on
-    /// where it ended the last time, if its checkpoint is the same.
+    /// Measures how far each checkpoint is behind, with at most `max_reads` reads per shard. Each item of `checkpoints`
+    /// has a shard, its checkpoint and the time of its quiet mark.
+    ///
+    /// `searches` keeps the state between calls: a search resumes where it stopped if its checkpoint is unchanged.
     pub(crate) async fn measure_lags<'a>(
         &self,
         checkpoints: impl Iterator<Item = (&'a ShardId, Checkpoint, Option<i64>)>,
@@ -170,8 +180,10 @@ impl StreamClient {
         lags
     }
 
-    /// A search from a checkpoint. The service may refuse one whose record it no longer keeps, as of a shard that was
-    /// idle for longer than the retention. Then nothing that it keeps was read.
+    /// Starts a lag search at `checkpoint`.
+    ///
+    /// Kinesis may reject a checkpoint whose record has expired, as on a shard that was idle for longer than the
+    /// retention period. Then none of the retained records has been read, so the search starts at the oldest record.
     async fn start_search(&self, shard: &ShardId, checkpoint: Checkpoint) -> Result<LagSearch> {
         let iterator = match self.shard_iterator(shard, &checkpoint).await {
             Err(error) if is_position_rejected(&error) => self.shard_iterator(shard, &Checkpoint::Since(0)).await?,
@@ -180,6 +192,7 @@ impl StreamClient {
         Ok(LagSearch::new(checkpoint, iterator))
     }
 
+    /// Continues a lag search until the lag is exact or `max_reads` reads have been made.
     async fn advance_search(
         &self,
         shard: &ShardId,
@@ -201,7 +214,8 @@ impl StreamClient {
         Ok(search)
     }
 
-    /// The iterator that begins at the record of a checkpoint, or at its time.
+    /// Returns a shard iterator at the checkpoint's record or timestamp. For `Checkpoint::After`, the iterator includes
+    /// the checkpointed record itself.
     pub(crate) async fn shard_iterator(&self, shard: &ShardId, checkpoint: &Checkpoint) -> Result<Option<String>> {
         let (name, arn) = self.name_or_arn();
         let request =
@@ -223,7 +237,8 @@ impl StreamClient {
         Ok(response.shard_iterator)
     }
 
-    /// The first records from this checkpoint on, at most this many. Empty if there is none.
+    /// Returns the first non-empty page of at most `limit` records, starting at `from`. Returns an empty vector if
+    /// there is no record.
     pub(crate) async fn first_records(
         &self,
         shard: &ShardId,
@@ -237,16 +252,16 @@ impl StreamClient {
             if !page.records.is_empty() {
                 return Ok(page.records);
             }
-            // A page can be empty although records follow.
+            // A page can be empty although more records follow, so continue until the tip.
             next_iterator =
                 page.next_shard_iterator.filter(|_| page.millis_behind_latest.is_some_and(|behind| behind > 0));
         }
         Ok(Vec::new())
     }
 
-    /// The next records, at most this many.
+    /// Makes one `GetRecords` call for at most `limit` records.
     pub(crate) async fn read(&self, shard: &ShardId, iterator: Option<String>, limit: i32) -> Result<GetRecordsOutput> {
-        // Only the ARN leads to a stream of another account.
+        // A stream in another account can be read only if the request has its ARN.
         let (_, arn) = self.name_or_arn();
         let read = self.client.get_records().set_stream_arn(arn).set_shard_iterator(iterator).limit(limit).send().await;
         read.with_context(|| format!("cannot read {shard}"))
@@ -275,7 +290,7 @@ fn is_throttled(error: &anyhow::Error) -> bool {
     matches!(code, Some("ProvisionedThroughputExceededException" | "KMSThrottlingException"))
 }
 
-/// Whether [`Stream::describe`] has failed because the stream does not exist.
+/// Returns whether [`StreamClient::describe`] failed because the stream does not exist.
 pub(crate) fn is_stream_not_found(error: &anyhow::Error) -> bool {
     let failed = error.downcast_ref::<SdkError<DescribeStreamSummaryError>>();
     failed.and_then(ProvideErrorMetadata::code) == Some("ResourceNotFoundException")
@@ -286,7 +301,7 @@ pub(crate) fn is_listing_denied(error: &anyhow::Error) -> bool {
     failed.and_then(ProvideErrorMetadata::code) == Some("AccessDeniedException")
 }
 
-/// Whether the service refuses the place of an iterator, or does not know its shard.
+/// Returns whether `GetShardIterator` failed because the position is invalid or the shard does not exist.
 pub(crate) fn is_position_rejected(error: &anyhow::Error) -> bool {
     let failed = error.downcast_ref::<SdkError<GetShardIteratorError>>();
     failed
@@ -302,12 +317,13 @@ impl From<GetRecordsOutput> for Page {
     }
 }
 
-/// When a record arrived, in Unix milliseconds.
+/// Returns a record's approximate arrival time, in Unix milliseconds.
 pub(crate) fn arrived_at(record: &types::Record) -> Option<i64> {
     record.approximate_arrival_timestamp.and_then(to_unix_millis)
 }
 
-/// Rounds, because the SDK reads `1700000000.123` as the floating-point number just below it.
+/// Converts an SDK time to Unix milliseconds. It rounds, because the SDK parses `1700000000.123` as the floating-point
+/// number just below it.
 fn to_unix_millis(time: DateTime) -> Option<i64> {
     let millis = (i64::from(time.subsec_nanos()) + 500_000) / 1_000_000;
     time.secs().checked_mul(1_000)?.checked_add(millis)
@@ -318,7 +334,7 @@ fn to_unix_millis(time: DateTime) -> Option<i64> {
 struct ResponseDate(Arc<Mutex<Option<i64>>>);
 
 impl ResponseDate {
-    /// In Unix milliseconds.
+    /// Returns the time in the `Date` header in Unix milliseconds, or `None` if the response had no valid header.
     fn get(&self) -> Option<i64> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -19,7 +19,8 @@ use crate::{
     },
 };
 
-/// An account may describe 20 streams a second, and its consumers need some of that.
+/// Together with [`MIN_DESCRIBE_INTERVAL`], limits the rate of `DescribeStreamSummary` calls. An account may make 20
+/// such calls per second, and its consumers need some of them.
 const MAX_CONCURRENT_DESCRIBES: usize = 4;
 const MIN_DESCRIBE_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -33,11 +34,11 @@ pub(crate) struct StreamsOptions {
 struct StreamRow {
     name: String,
     summary: Result<StreamSummary, String>,
-    /// None without a lease table.
+    /// The stream's consumers, or `None` if no lease table was given.
     consumers: Option<Vec<String>>,
 }
 
-/// Prints the streams. One that cannot be described has a row, too, and fails the command.
+/// Prints the streams. A stream that cannot be described still gets a row, and makes the command fail.
 pub(crate) async fn run(options: &StreamsOptions, access: &Access, json: bool) -> Result<()> {
     let (admin, table) = (Admin::new(access.client().await?), access.lease_table().await?);
     let groups = match &table {
@@ -83,7 +84,8 @@ pub(crate) async fn run(options: &StreamsOptions, access: &Access, json: bool) -
     Ok(())
 }
 
-/// The consumers of the stream with this name and ARN. An application of the KCL has the name of its table.
+/// Returns the sorted names of the consumers in `groups` that read the stream with this name or ARN. A KCL application
+/// is named after its lease table.
 fn consumers(table: &str, groups: &BTreeSet<LeaseGroup>, name_and_arn: [&str; 2]) -> Vec<String> {
     let name = |group: &LeaseGroup| match group {
         LeaseGroup::Named { consumer, stream } => name_and_arn.contains(&stream.as_str()).then(|| consumer.clone()),

@@ -63,7 +63,8 @@ pub(crate) struct TailOptions {
 }
 
 impl TailOptions {
-    /// Where to start, and where to stop, if anywhere, when it is `now` in Unix milliseconds.
+    /// Returns the start position, and the stop position or `None` to follow the stream forever. `now` is in Unix
+    /// milliseconds.
     fn range(&self, now: i64) -> Result<(PositionArg, Option<PositionArg>), CliError> {
         let ends_later = self.until.as_ref().is_none_or(|until| until.millis(now).is_some_and(|end| end > now));
         let default = if ends_later && !self.from_beginning { PositionArg::latest() } else { PositionArg::horizon() };
@@ -73,9 +74,10 @@ impl TailOptions {
         Ok((from, if self.no_follow && ends_later { Some(PositionArg::latest()) } else { self.until.clone() }))
     }
 
-    /// The record with what to show of it, if the filters select it.
+    /// Applies the filters to a record, and returns it with its decoded payload if it should be printed. CloudWatch
+    /// Logs control messages are printed only if `json` is set.
     fn select(&self, record: Record, json: bool) -> Option<(Record, DecodedPayload)> {
-        // Shards that are made while this runs are read, too.
+        // The subscription also reads shards that are created while it runs, so filter by shard here too.
         let is_selected = (self.shard.is_empty() || self.shard.contains(record.shard()))
             && (self.key.is_empty() || record.partition_key().is_some_and(|key| self.key.iter().any(|one| one == key)));
         let payload = Some(record.payload()).filter(|_| is_selected)?;
@@ -88,12 +90,14 @@ impl TailOptions {
         (json || !is_control_message).then_some((record, content))
     }
 
+    /// Prints one record as JSON, as a raw payload, or as human-readable lines.
     fn print(&self, record: &Record, content: &DecodedPayload, json: bool) -> io::Result<()> {
         if json {
             return output::print_json(&record_json(record, content));
         }
         let content = match content {
-            // The program that reads the output needs the header to find the schema.
+            // Keep the Glue header in raw output, because the program that reads it needs the header to find the
+            // schema.
             DecodedPayload::Glue(_) | DecodedPayload::MalformedGlue(_) if self.raw => &DecodedPayload::Stored,
             other => other,
         };
@@ -113,7 +117,8 @@ impl TailOptions {
     }
 }
 
-/// Prints records until the limit, the tip or Ctrl-C. It keeps no checkpoint and touches no lease.
+/// Prints records until `--limit`, the stop position or Ctrl-C. It uses an in-memory lease store, so it persists no
+/// checkpoint and touches no consumer's leases.
 pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Result<()> {
     if options.raw && json {
         return Err(CliError::Usage("--raw and --json are different outputs: use one".to_owned()).into());
@@ -166,7 +171,7 @@ async fn print_all(mut records: Tolerant, options: &TailOptions, json: bool) -> 
     let mut remaining = options.limit.unwrap_or(usize::MAX);
     while remaining > 0 {
         let Some(delivery) = records.try_next().await? else { return Ok(()) };
-        // This drops the rest of the delivery, which acknowledges it.
+        // This drops the rest of the delivery, which acknowledges it because of `ack_on_drop`.
         if let Some((record, content)) = options.select(delivery.into_parts().0, json) {
             options.print(&record, &content, json).inspect_err(|_| log::suppress_unread_warnings())?;
             remaining -= 1;
@@ -176,8 +181,8 @@ async fn print_all(mut records: Tolerant, options: &TailOptions, json: bool) -> 
     Ok(())
 }
 
-/// A record on one line: time, shard, partition key, headers, payload. Or a line for each log event: time, group,
-/// stream, message.
+/// Formats a record as one line with its time, shard, partition key, headers and payload. A CloudWatch Logs record gets
+/// one line per event instead, with the event's time, log group, log stream and message.
 fn format_lines(record: &Record, content: &DecodedPayload) -> Vec<String> {
     let time =
         |time: Option<_>| output::or_placeholder(time.and_then(output::format_system_time).as_deref()).to_owned();
@@ -198,7 +203,7 @@ fn format_lines(record: &Record, content: &DecodedPayload) -> Vec<String> {
     vec![columns.join("  ")]
 }
 
-/// The record as it is stored, and what it decodes to.
+/// Returns the JSON for `tail --json`: the stored record, plus its decoded content or the decoding error.
 fn record_json(record: &Record, content: &DecodedPayload) -> Value {
     let mut object = json_record::write(record);
     match content {

@@ -1,7 +1,7 @@
-//! `kinesis-stream top`: the consumer on a live screen.
+//! `kinesis-stream top`: a live terminal view of a consumer.
 //!
-//! `watcher` looks at the consumer again and again, `history` makes rates of what it sees, and `screen` draws
-//! it. Keys and new looks wake the loop here.
+//! `watcher` polls the consumer's leases and lag, `history` derives rates from the measurements, and `screen` draws
+//! them. The event loop in this file redraws after each key press or update.
 
 use std::{io::IsTerminal, pin::pin, time::Duration};
 
@@ -30,7 +30,7 @@ pub(crate) struct TopOptions {
     lag_every: Duration,
 }
 
-/// What a key does.
+/// The action that a key press triggers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyAction {
     Quit,
@@ -70,7 +70,7 @@ pub(crate) async fn run(options: &TopOptions, access: &Access) -> Result<()> {
     let mut screen = Screen::new(access.stream_name()?, access.consumer_label());
     let (update_sender, mut updates) = mpsc::channel(1);
     let mut watching = pin!(watcher.run(options.every, update_sender));
-    // It restores the terminal also after a panic.
+    // `try_init` installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().context("cannot use the terminal")?;
     let mut keys = EventStream::new();
     let ended = loop {
@@ -79,7 +79,7 @@ pub(crate) async fn run(options: &TopOptions, access: &Access) -> Result<()> {
         }
         select! {
             Some(update) = updates.recv() => screen.update(update),
-            // It ends only after this loop.
+            // This only drives the watcher, which does not finish while `updates` is alive.
             () = &mut watching => {}
             key = keys.next() => match key {
                 Some(Ok(Event::Key(key))) => match KeyAction::from_key(key) {
@@ -87,7 +87,7 @@ pub(crate) async fn run(options: &TopOptions, access: &Access) -> Result<()> {
                     Some(action) => screen.apply(action),
                     None => {}
                 },
-                // Another event, such as a new size.
+                // Any other event, such as a resize, only causes a redraw.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => break Err(error.into()),
                 None => break Ok(()),

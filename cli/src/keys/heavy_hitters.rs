@@ -1,30 +1,31 @@
-//! The heaviest of any number of keys, in bounded memory. Pure.
+//! Finds the heaviest keys among any number of keys, in bounded memory. Does no I/O.
 //!
-//! This is the summary of Misra and Gries with weights. When the table is full, the lighter half is forgotten. Each
-//! such step takes the same weight from at least half the table, so all steps together take at most `2 / capacity` of
-//! the total from any key. A key that is never forgotten has its exact weight.
+//! This is a weighted Misra-Gries summary. When the table is full, the lighter half of the keys is evicted. Each
+//! eviction discounts the same weight from at least half of the table, so all evictions together undercount a key by at
+//! most `2 / capacity` of the total weight. A key that is never evicted has its exact weight.
 
 use std::{cmp::Reverse, collections::HashMap};
 
 use serde::Serialize;
 
+/// A table of the approximate weights of at most `capacity` keys.
 #[derive(Debug)]
 pub(super) struct HeavyHitters {
     capacity: usize,
     counters: HashMap<Box<str>, Counter>,
-    /// No key that is not in the table weighs more.
+    /// An upper bound on the weight of any key that is not in the table.
     max_evicted_weight: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Counter {
-    /// Since the key entered the table.
+    /// The weight counted since the key entered the table.
     counted: u64,
-    /// The most that it had before.
+    /// An upper bound on the key's weight before it entered the table.
     max_missed: u64,
 }
 
-/// The weight of a key is between `count` and `at_most`.
+/// A key whose true weight is between `count` and `at_most`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct HeavyKey {
     pub(super) key: String,
@@ -37,6 +38,8 @@ impl HeavyHitters {
         Self { capacity, counters: HashMap::new(), max_evicted_weight: 0 }
     }
 
+    /// Adds `weight` to `key`. If the key is new and the table is full, first evicts the keys at or below the median
+    /// weight.
     pub(super) fn add(&mut self, key: &str, weight: u64) {
         if let Some(counter) = self.counters.get_mut(key) {
             counter.counted += weight;
@@ -51,12 +54,12 @@ impl HeavyHitters {
         self.counters.insert(key.into(), Counter { counted: weight, max_missed: self.max_evicted_weight });
     }
 
-    /// By how much a count can be too low.
+    /// Returns the maximum amount by which a key's count can be too low.
     pub(super) fn error_bound(&self) -> u64 {
         self.max_evicted_weight
     }
 
-    /// The heaviest keys, without those that may be lighter than a forgotten one.
+    /// Returns up to `max_keys` keys, heaviest first. Omits any key that may be lighter than an evicted key.
     pub(super) fn heaviest(&self, max_keys: usize) -> Vec<HeavyKey> {
         let mut keys: Vec<_> = self.counters.iter().filter(|(_, it)| it.counted > self.max_evicted_weight).collect();
         keys.sort_unstable_by_key(|(key, it)| (Reverse(it.counted), *key));

@@ -1,4 +1,4 @@
-//! Counts the records of one shard by second, by key and by hash, and decides whether a split helps. Pure.
+//! Counts a shard's records by second, partition key and hash key, and decides whether a split would help. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -12,29 +12,32 @@ use super::{
 };
 use crate::{lineage::Shard, output};
 
-/// How many keys are counted at a time: of all records, and of those of one second.
+/// The capacity of the key tables for the whole scan. [`MAX_KEYS_PER_SECOND`] is the capacity for a single second.
 const MAX_TRACKED_KEYS: usize = 2_048;
 const MAX_KEYS_PER_SECOND: usize = 256;
 
-/// How many seconds stay open: the times of records are only roughly in order.
+/// How many per-second counters stay open, because records are only roughly ordered by arrival time.
 const MAX_OPEN_SECONDS: usize = 8;
 
-/// Into how many equal ranges the hash keys of a shard are divided.
+/// The number of equal ranges into which a shard's hash key range is divided.
 const HASH_BUCKETS: usize = 4_096;
 
-/// The partition key of an aggregate of the Kinesis Producer Library, which an explicit hash key places.
+/// The placeholder partition key of a Kinesis Producer Library (KPL) aggregate, which is routed by an explicit hash
+/// key.
 const KPL_PLACEHOLDER_KEY: &str = "a";
 
+/// Returns the hash key by which Kinesis routes a partition key: its MD5 digest as a 128-bit integer.
 pub(super) fn hash_key(partition_key: &str) -> u128 {
     u128::from_be_bytes(Md5::digest(partition_key).into())
 }
 
+/// Returns whether `data` is a KPL aggregate, which has a magic number and ends with an MD5 checksum.
 fn is_aggregate(data: &[u8]) -> bool {
     let parts = data.strip_prefix(b"\xf3\x89\x9a\xc2").and_then(<[u8]>::split_last_chunk::<16>);
     parts.is_some_and(|(message, digest)| Md5::digest(message).as_slice() == digest)
 }
 
-/// What a shard took.
+/// The write load that one shard received during the scanned time range.
 #[derive(Debug, Serialize)]
 pub(super) struct ShardLoadReport {
     pub(super) shard: ShardId,
@@ -42,16 +45,16 @@ pub(super) struct ShardLoadReport {
     #[serde(flatten)]
     pub(super) total: Load,
     pub(super) aggregates: u64,
-    /// The most records of any second, and the most bytes of any.
+    /// The highest record count and the highest byte count in any second. They may come from different seconds.
     pub(super) peak_per_second: Load,
-    /// The part of a limit that the busiest second took.
+    /// The load of the busiest second, as a fraction of the closest shard limit.
     pub(super) usage: f64,
     pub(super) busiest_second: Option<BusiestSecond>,
     pub(super) keys_by_records: Vec<HeavyKey>,
     pub(super) keys_by_bytes: Vec<HeavyKey>,
-    /// By how much the count of a key can be too low.
+    /// The maximum amount by which a key's count can be too low.
     pub(super) error_bound: Load,
-    /// None if the shard is closed or took nothing.
+    /// `None` if the shard is closed or received no records.
     pub(super) split: Option<SplitAdvice>,
 }
 
@@ -60,29 +63,31 @@ pub(super) struct BusiestSecond {
     pub(super) at: String,
     #[serde(flatten)]
     pub(super) load: Load,
-    /// The limit that it came nearest to. Its heaviest key and a split are by this measure.
+    /// The limit that this second came closest to. `heaviest_key` and the split advice use this measure.
     pub(super) limit: Measure,
     pub(super) heaviest_key: Option<HeavyKey>,
 }
 
+/// Whether splitting a shard would spread its load.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(tag = "verdict", rename_all = "snake_case")]
 pub(super) enum SplitAdvice {
-    /// A split at this hash key leaves this share of the load below it: of the busiest second if the shard was full
-    /// then. The hash key is text, since JSON numbers lose digits.
+    /// A split at `hash_key` leaves `lower_share` of the load in the lower child. The share refers to the busiest
+    /// second if the shard was full in that second. The hash key is a string, because JSON numbers lose precision.
     Helps { hash_key: String, lower_share: f64 },
-    /// This key has most of the load, or would fill its shard after any split.
+    /// A split would not help: this key causes most of the load, or its shard would stay full after any split.
     OneKey { key: String },
-    /// Too many records were not placed by their partition keys, and Kinesis does not return explicit hash keys.
+    /// Too many records were not routed by their partition keys, and Kinesis does not return explicit hash keys.
     Unknown,
 }
 
+/// The load of one second or of the whole scan: in total, by partition key and by hash bucket.
 #[derive(Debug)]
 struct KeyCounts {
     load: Load,
     by_records: HeavyHitters,
     by_bytes: HeavyHitters,
-    /// The load of the records that their partition keys placed, by range of hash keys.
+    /// The load by hash key range, counting only records that were routed by their partition keys.
     hash_buckets: BTreeMap<usize, Load>,
 }
 
@@ -112,15 +117,16 @@ impl KeyCounts {
     }
 }
 
+/// Accumulates the load of one shard, record by record.
 #[derive(Debug)]
 pub(super) struct LoadCounter<'a> {
     shard: &'a Shard,
     total: KeyCounts,
     aggregates: u64,
-    /// By Unix second.
+    /// The counts of the most recent seconds, keyed by Unix time in seconds.
     open_seconds: BTreeMap<i64, KeyCounts>,
     peak: Load,
-    /// With its Unix second.
+    /// The Unix time in seconds and the counts of the busiest closed second.
     busiest: Option<(i64, KeyCounts)>,
 }
 
@@ -130,7 +136,10 @@ impl<'a> LoadCounter<'a> {
         Self { shard, total, aggregates: 0, open_seconds: BTreeMap::new(), peak: Load::default(), busiest: None }
     }
 
-    /// Counts a record that arrived at this time, in Unix milliseconds.
+    /// Counts one record. `arrived_at` is in Unix milliseconds.
+    ///
+    /// A record whose partition key hashes outside the shard's range was routed by an explicit hash key, so it is not
+    /// added to a hash bucket.
     pub(super) fn add(&mut self, arrived_at: i64, key: Option<&str>, data: &[u8]) {
         let load = Load { records: 1, bytes: (data.len() + key.map_or(0, str::len)) as u64 };
         let is_aggregate = is_aggregate(data);
@@ -151,7 +160,8 @@ impl<'a> LoadCounter<'a> {
         self.shard.hash_keys.1.saturating_sub(self.shard.hash_keys.0) / HASH_BUCKETS as u128 + 1
     }
 
-    /// Closes the oldest seconds, until this many are open.
+    /// Closes the oldest per-second counters until at most `max_open` remain, and updates the peak load and the busiest
+    /// second from them.
     fn close_seconds(&mut self, max_open: usize) {
         while self.open_seconds.len() > max_open
             && let Some((second, counts)) = self.open_seconds.pop_first()
@@ -164,7 +174,7 @@ impl<'a> LoadCounter<'a> {
         }
     }
 
-    /// The result, with at most this many keys by each measure.
+    /// Builds the shard's report, listing at most `max_keys` keys for each measure.
     pub(super) fn report(mut self, max_keys: usize) -> ShardLoadReport {
         self.close_seconds(0);
         let split = self.busiest.as_ref().filter(|_| !self.shard.closed).map(|(_, busiest)| self.split_advice(busiest));
@@ -188,7 +198,10 @@ impl<'a> LoadCounter<'a> {
         }
     }
 
-    /// A shard that was full is judged by its busiest second, which a split has to relieve. Any other by all its load.
+    /// Decides whether a split would spread the shard's load, and at which hash key.
+    ///
+    /// A shard that was full is evaluated on its busiest second, because that is the load which a split must relieve.
+    /// Any other shard is evaluated on its total load.
     fn split_advice(&self, busiest: &KeyCounts) -> SplitAdvice {
         let (measure, is_full) = (busiest.load.limiting_measure(), busiest.load.usage() >= FULL_THRESHOLD);
         let counts = if is_full { busiest } else { &self.total };
@@ -197,7 +210,8 @@ impl<'a> LoadCounter<'a> {
         if ratio(bucketed_load, total) < 0.9 {
             return SplitAdvice::Unknown;
         }
-        // What lies below each boundary. Of the boundaries that are best, the middle one is furthest from any key.
+        // The cumulative load below each bucket boundary. If several boundaries divide the load equally well, the
+        // middle boundary is chosen, because it is furthest from any key.
         let below = (0..HASH_BUCKETS - 1).scan(0, |below, bucket| {
             *below += counts.hash_buckets.get(&bucket).map_or(0, |load| load.get(measure));
             Some(*below)

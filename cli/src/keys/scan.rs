@@ -1,4 +1,5 @@
-//! Reads the records of a time as they are stored. A subscription would not tell their size or the key of an aggregate.
+//! Reads the records in a time range as Kinesis stores them. A subscription would not expose their stored size or an
+//! aggregate's partition key.
 
 use anyhow::Result;
 use indicatif::ProgressBar;
@@ -11,19 +12,20 @@ use crate::{
     stream_client::{READ_INTERVAL, ServiceClock, StreamClient, arrived_at},
 };
 
-/// The most records of a read that the service allows.
+/// The largest `Limit` that `GetRecords` accepts.
 const MAX_READ_LIMIT: i32 = 10_000;
 
 pub(super) struct ShardScanner<'a> {
     pub(super) stream: &'a StreamClient,
     pub(super) clock: ServiceClock,
-    /// Both in Unix milliseconds.
+    /// The start of the time range. Both `from` and `until` are in Unix milliseconds.
     pub(super) from: i64,
     pub(super) until: i64,
     pub(super) bar: &'a ProgressBar,
 }
 
 impl ShardScanner<'_> {
+    /// Reads the shard from `from` up to `until` or the tip, and counts the load of its records.
     pub(super) async fn count<'a>(&self, shard: &'a Shard) -> Result<LoadCounter<'a>> {
         let mut census = LoadCounter::new(shard);
         let mut next_iterator = self.stream.shard_iterator(&shard.id, &Checkpoint::Since(self.from)).await?;
@@ -38,7 +40,8 @@ impl ShardScanner<'_> {
                 }
                 census.add(time, record.partition_key.as_deref(), record.data.as_ref());
             }
-            // The clock may be a second early, and a slow answer makes the page look later than it is.
+            // Stop at the tip, or once the read position has passed `until`. Estimate that position conservatively: the
+            // clock may be up to a second behind, and a slow response would make the page appear later than it is.
             let behind = page.millis_behind_latest.unwrap_or_default();
             let waited = i64::try_from((next_read - READ_INTERVAL).elapsed().as_millis()).unwrap_or_default();
             next_iterator =

@@ -1,4 +1,4 @@
-//! The reports of `keys` for people.
+//! The human-readable output of `keys`.
 
 use std::io::{self, IsTerminal};
 
@@ -15,12 +15,13 @@ use crate::output::{
     Heading::{self, Number, Text},
 };
 
-/// Of how many shards the keys are shown, unless more are full.
+/// The number of shards whose keys are shown. If more shards are full, all full shards are shown.
 const MIN_DETAILED_SHARDS: usize = 8;
 
 const BAR_WIDTH: u8 = 20;
 
-/// Prints the reports, which are sorted by usage. The time is in Unix milliseconds.
+/// Prints the reports, which must be sorted by descending usage. `from` and `until` are in Unix milliseconds.
+/// `shows_all` prints the details of every shard that has records, instead of only the busiest shards.
 pub(super) fn print(reports: &[ShardLoadReport], (from, until): (i64, i64), shows_all: bool) -> io::Result<()> {
     let from = if from == 0 { "the oldest record".to_owned() } else { output::format_time(from) };
     output::print_line(&format!(
@@ -53,6 +54,7 @@ pub(super) fn print(reports: &[ShardLoadReport], (from, until): (i64, i64), show
     output::print_line("Throttled writes are not in the stream, so the producers may have sent more.")
 }
 
+/// Prints the details of one shard: its busiest second, its heaviest keys and the split advice.
 fn print_shard(report: &ShardLoadReport, busiest: &BusiestSecond) -> io::Result<()> {
     let BusiestSecond { at, load, limit, heaviest_key } = busiest;
     let (records, bytes) =
@@ -91,6 +93,7 @@ fn print_shard(report: &ShardLoadReport, busiest: &BusiestSecond) -> io::Result<
     })
 }
 
+/// Prints a table of a shard's heaviest keys by `measure`, and the error bound if the counts are approximate.
 fn print_keys(report: &ShardLoadReport, keys: &[HeavyKey], measure: Measure) -> io::Result<()> {
     let error = report.error_bound.get(measure);
     if keys.is_empty() {
@@ -126,7 +129,7 @@ fn format_amount(amount: u64, measure: Measure) -> String {
     if measure == Measure::Records { HumanCount(amount).to_string() } else { HumanBytes(amount).to_string() }
 }
 
-/// The amount with its unit.
+/// Formats an amount with its unit, such as `3 records` or `1.50 KiB`.
 pub(super) fn format_with_unit(number: u64, measure: Measure) -> String {
     let unit = match measure {
         Measure::Records if number == 1 => " record",
@@ -140,11 +143,12 @@ fn percent(share: f64) -> String {
     format!("{:.1} %", 100.0 * share)
 }
 
-/// A share is a percentage, and on a terminal also a bar.
+/// Returns the headings for a share: a percentage column and, on a terminal, an untitled column for a bar.
 fn share_headings(name: &'static str) -> Vec<Heading> {
     [Number(name)].into_iter().chain(io::stdout().is_terminal().then_some(Text(""))).collect()
 }
 
+/// Returns the cells for a share, where 1 is 100 %: the percentage and, on a terminal, a bar.
 fn share_cells(share: f64, color: Option<Color>) -> impl Iterator<Item = Cell> {
     let is_filled = |index: u8| (f64::from(index) + 0.5) / f64::from(BAR_WIDTH) <= share;
     let bar: String = (0..BAR_WIDTH).map(|index| if is_filled(index) { '█' } else { '·' }).collect();

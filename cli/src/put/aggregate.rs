@@ -1,4 +1,4 @@
-//! Unpacks an aggregated record of the Kinesis Producer Library that comes from a file. Pure.
+//! Unpacks a Kinesis Producer Library (KPL) aggregate that was read from a file. Does no I/O.
 
 use kinesis_stream::Bytes;
 use md5::{Digest, Md5};
@@ -6,6 +6,7 @@ use prost::Message;
 
 const MAGIC: &[u8] = b"\xf3\x89\x9a\xc2";
 
+/// The protobuf message of a KPL aggregate. Its records refer to their keys by index.
 #[derive(Message)]
 pub(super) struct Aggregate {
     #[prost(string, repeated, tag = "1")]
@@ -27,7 +28,7 @@ struct UserRecord {
 }
 
 impl Aggregate {
-    /// None for a plain record, even if it begins like an aggregate.
+    /// Decodes an aggregate. Returns `None` for a plain record, even if it starts with the magic number.
     pub(super) fn parse(data: &[u8]) -> Option<Self> {
         let (message, checksum) = data.strip_prefix(MAGIC)?.split_last_chunk::<16>()?;
         if Md5::digest(message).as_slice() != checksum {
@@ -36,10 +37,10 @@ impl Aggregate {
         Self::decode(message).ok().filter(|aggregate| !aggregate.records.is_empty())
     }
 
-    /// The partition key, the explicit hash key and the data of each user record.
+    /// Returns the partition key, explicit hash key and data of each user record.
     pub(super) fn user_records(&self) -> impl Iterator<Item = (Option<&str>, Option<u128>, &[u8])> {
         self.records.iter().map(|record| {
-            // Some producers write a placeholder such as `undefined` for no hash key.
+            // Some producers write a placeholder such as `undefined` for a missing hash key.
             let hash_key = record.hash_key_index.and_then(|index| table_entry(&self.hash_keys, index)?.parse().ok());
             (table_entry(&self.keys, record.key_index), hash_key, &record.data[..])
         })

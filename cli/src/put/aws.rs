@@ -1,7 +1,8 @@
-//! Reads records from the JSON of the AWS CLI and of Lambda's events. Pure.
+//! Parses records from the JSON of the AWS CLI and of Lambda events. Does no I/O.
 //!
-//! **Their data is what Kinesis stores,** with any aggregation and any envelope of headers. Both are unpacked, because
-//! a publisher escapes a payload that looks like either, and consumers would then get it packed.
+//! **The data in this JSON is exactly what Kinesis stores,** including any KPL aggregation and header envelope. Both
+//! must be unpacked here: the publisher escapes a payload that looks like an aggregate or an envelope, so consumers
+//! would otherwise receive it still packed.
 
 use std::ops::ControlFlow;
 
@@ -22,7 +23,8 @@ pub(super) struct AwsRecord {
 }
 
 impl AwsRecord {
-    /// `key` supplies the partition key if the record has none.
+    /// Converts this into a record to publish, unpacking any header envelope. `key` supplies the partition key if the
+    /// record has none.
     pub(super) fn into_outgoing(self, key: impl FnOnce() -> String) -> Outgoing {
         let (headers, payload) = Headers::parse(&self.data).unwrap_or_else(|| (Headers::default(), &self.data));
         let mut record = Outgoing::new(self.key.unwrap_or_else(key), payload.to_vec());
@@ -48,12 +50,12 @@ struct AwsJsonRecord {
     partition_key: Option<String>,
     #[serde(alias = "ExplicitHashKey")]
     explicit_hash_key: Option<String>,
-    /// A Lambda event has the key and the data in here. An event from Firehose has only the key.
+    /// The nested object in which a Lambda event has the key and the data. A Firehose event has only the key in it.
     #[serde(alias = "kinesisRecordMetadata")]
     kinesis: Option<Box<Self>>,
 }
 
-/// An entry of the input of `put-records`. The AWS CLI accepts no other fields or spellings.
+/// An entry in the input of `aws kinesis put-records`. The AWS CLI accepts no other fields or spellings.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 struct RequestEntry {
@@ -64,31 +66,37 @@ struct RequestEntry {
     _explicit_hash_key: Option<String>,
 }
 
-/// Whether this JSON value is such a record with a key, or a list that begins with one.
+/// Returns whether `json` is an AWS CLI or Lambda record with a partition key, or a list that starts with such a
+/// record.
 pub(super) fn has_records(json: &str) -> bool {
     let first = parse_list(json).and_then(|records| records.first().copied()).map_or(json, RawValue::get);
     parse(first).is_ok_and(|record| record.key.is_some())
 }
 
-/// Whether the JSON value at `place` is input of `put-records` with plain text in `Data`, as version 1 of the AWS CLI
-/// takes it. Without Base64 to go by, the entries must be in a list and have exactly the fields of a request.
+/// Returns whether the JSON value at `location` is `put-records` input with plain text in `Data`, which version 1 of
+/// the AWS CLI accepts.
+///
+/// Without Base64 as evidence, the check is strict: the entries must be in a list, and have exactly the fields of a
+/// request entry.
 pub(super) fn has_plain_text_records(json: &str, location: InputLocation) -> bool {
     let entries: Vec<&str> = match parse_list(json) {
         Some(entries) => entries.into_iter().map(RawValue::get).collect(),
         None if matches!(location, InputLocation::Element(_)) => vec![json],
         None => return false,
     };
-    // Serde also reads a struct from an array of its fields.
+    // Require an object, because Serde would also deserialize the struct from an array of its fields.
     let parse_entry = |json: &str| serde_json::from_str::<RequestEntry>(json).ok().filter(|_| json.starts_with('{'));
     entries.into_iter().map_while(parse_entry).any(|entry| decode_base64(&entry.data).is_none())
 }
 
-/// Whether this JSON value is a list without records, as `get-records` often returns first.
+/// Returns whether `json` is an empty list of records, which is often the first page that `get-records` returns.
 pub(super) fn is_empty_page(json: &str) -> bool {
     parse_list(json).is_some_and(|records| records.is_empty())
 }
 
-/// Emits the records of the JSON value at `place`. `listed` counts the elements of the input's lists, which name them.
+/// Emits the records in the JSON value at `location`, which is a single record or a list of records.
+///
+/// `record_count` numbers the list elements across the whole input, so that errors can identify them.
 pub(super) fn split(
     json: &str,
     location: InputLocation,
@@ -102,12 +110,12 @@ pub(super) fn split(
     })
 }
 
-/// The elements of an array, or of an object's `Records`.
+/// Returns the elements of a JSON array, or of an object's `Records` array.
 fn parse_list(json: &str) -> Option<Vec<&RawValue>> {
     serde_json::from_str(json).or_else(|_| serde_json::from_str(json).map(|List { records }| records)).ok()
 }
 
-/// Emits one record, or its user records.
+/// Parses one record and emits it, or emits each of its user records if it is an aggregate.
 fn unpack(json: &str, mut emit: impl FnMut(Result<AwsRecord, String>) -> ControlFlow<()>) -> ControlFlow<()> {
     let record = match parse(json) {
         Ok(record) => record,
@@ -120,6 +128,7 @@ fn unpack(json: &str, mut emit: impl FnMut(Result<AwsRecord, String>) -> Control
     })
 }
 
+/// Parses one record in the JSON of the AWS CLI, Lambda or Firehose, and decodes its Base64 data.
 fn parse(json: &str) -> Result<AwsRecord, String> {
     let mut parsed: AwsJsonRecord = serde_json::from_str(json).map_err(|error| {
         format!("not a record in the JSON of the AWS CLI or Lambda: {}", json_record::format_error(&error))
@@ -130,13 +139,13 @@ fn parse(json: &str) -> Result<AwsRecord, String> {
     }
     let data = parsed.data.ok_or("it has no Data, no kinesis.data and no list of Records; is --format aws right?")?;
     let data = decode_base64(&data).ok_or("Data is not Base64: encode it, for example with @base64 of jq")?;
-    // The AWS CLI's skeleton of a request has an empty hash key.
+    // The AWS CLI's request skeleton has an empty hash key, so treat that as absent.
     let hash_key = parsed.explicit_hash_key.filter(|text| !text.is_empty()).map(|text| text.parse());
     let hash_key = hash_key.transpose().map_err(|_| "ExplicitHashKey is not a 128-bit number")?;
     Ok(AwsRecord { key: parsed.partition_key, hash_key, data })
 }
 
-/// Decodes Base64, ignoring the line breaks that the program `base64` inserts.
+/// Decodes Base64, ignoring the line breaks that the `base64` tool inserts.
 fn decode_base64(data: &str) -> Option<Vec<u8>> {
     base64::decode(data.replace(['\r', '\n'], "")).ok()
 }

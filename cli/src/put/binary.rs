@@ -1,9 +1,9 @@
-//! Recognizes input that is no text. Pure.
+//! Detects input that is not text. Does no I/O.
 
 const EXPORT_REMEDY: &str = "export it as JSON lines or CSV";
 const NO_LINES_REMEDY: &str = "it has no lines to publish";
 
-/// How a file begins, what it is, and the remedy.
+/// The magic bytes, the description and the remedy for each known binary format.
 const SIGNATURES: [(&[u8], &str, &str); 16] = [
     (b"\xff\xfe\0\0", "UTF-32", "convert it to UTF-8"),
     (b"\0\0\xfe\xff", "UTF-32", "convert it to UTF-8"),
@@ -23,7 +23,7 @@ const SIGNATURES: [(&[u8], &str, &str); 16] = [
     (b"\xff\xd8\xff", "an image", NO_LINES_REMEDY),
 ];
 
-/// What the input is and what to do, if it has the signature of a binary format.
+/// Returns an error message with a remedy if `head` starts with the signature of a known binary format.
 pub(super) fn detect_by_signature(head: &[u8]) -> Option<String> {
     let (description, remedy) = match head {
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => ("compressed with bzip2", "pipe it through `bzip2 -dc`"),
@@ -38,8 +38,10 @@ pub(super) fn detect_by_signature(head: &[u8]) -> Option<String> {
     Some(advice(description, remedy))
 }
 
-/// The same for input that has too many bytes that no text has. One damaged line does not make a text binary, nor do
-/// colours, an old encoding, or the separators of Hive, FIX and ASCII.
+/// Returns an error message with a remedy if `head` has too many control bytes that do not occur in text.
+///
+/// The check tolerates a single damaged line, ANSI colours, legacy encodings, and the separator characters of Hive, FIX
+/// and ASCII.
 pub(super) fn detect_by_content(head: &[u8]) -> Option<String> {
     let control_bytes = head.iter().filter(|byte| matches!(byte, 0 | 4..=6 | 0x0e..=0x19 | 0x7f)).count();
     let is_utf8 = str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none());

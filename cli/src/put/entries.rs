@@ -1,4 +1,4 @@
-//! Splits a text into lines or JSON values, in bounded memory.
+//! Splits text into lines or JSON values, in bounded memory.
 
 use std::{
     cell::Cell,
@@ -18,23 +18,24 @@ use super::{
     layout::{self, Layout},
 };
 
-/// The longest entry. A record has at most 10 MiB, and `tail --json` adds Base64 or escapes, and the decoded payload.
+/// The maximum size of an entry. A record has at most 10 MiB, but `tail --json` adds Base64 or escapes, and the decoded
+/// payload.
 pub(super) const MAX_ENTRY_BYTES: u64 = 64 << 20;
 
 pub(super) const TOO_LARGE: &str = "too large: a record has at most 10 MiB";
 
-/// How much of a text decides its layout.
+/// How much of the input is buffered to detect its layout.
 const MAX_HEAD_BYTES: usize = 1 << 20;
 
-/// Where an entry is, counted from 1.
+/// The location of an entry in its input, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputLocation {
     Line(u64),
-    /// Among JSON values that follow each other.
+    /// The number of a value in a sequence of top-level JSON values.
     Value(u64),
-    /// Among the elements of the JSON array that is the whole input.
+    /// The number of an element in the JSON array that makes up the whole input.
     Element(u64),
-    /// Among the elements of all lists of records, with `--format aws`.
+    /// The number of a record, counted across all record lists in the input, with `--format aws`.
     Record(u64),
 }
 
@@ -48,10 +49,10 @@ impl fmt::Display for InputLocation {
     }
 }
 
-/// Takes an entry, or the reason why it is bad.
+/// A callback that receives each entry, or the reason why the entry is invalid. It returns `Break` to stop reading.
 pub(super) type Emit<'a> = dyn FnMut(InputLocation, Result<String, String>) -> ControlFlow<()> + 'a;
 
-/// Emits each entry of the text. Without a layout, the beginning of the text decides.
+/// Emits each entry in `text`. If `layout` is `None`, it is detected from the start of the text.
 pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
     let has_line = |head: &[u8]| head.trim_ascii_start().contains(&b'\n');
     let head = read_head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::can_detect(head) })?;
@@ -75,12 +76,13 @@ pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut E
     }
 }
 
-/// Emits each JSON value of the text, and an array as one value.
+/// Emits each top-level JSON value in `text`. An array is emitted as one value.
 pub(super) fn split_top_level_values(text: impl Read, emit: &mut Emit<'_>) -> io::Result<()> {
     split_json(text, false, "; correct it there", emit)
 }
 
-/// The beginning of the text, until it is enough. It fails if that is binary.
+/// Reads and returns the start of `text`, stopping when `is_enough` returns true, at [`MAX_HEAD_BYTES`], or at the end
+/// of the input. Fails if the bytes look binary.
 pub(super) fn read_head(text: &mut impl BufRead, is_enough: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     while head.len() < MAX_HEAD_BYTES && !is_enough(&head) {
@@ -96,6 +98,7 @@ pub(super) fn read_head(text: &mut impl BufRead, is_enough: impl Fn(&[u8]) -> bo
     Ok(head)
 }
 
+/// Emits each non-blank line. A line longer than [`MAX_ENTRY_BYTES`] is skipped and emitted as an error.
 fn split_lines(mut text: impl BufRead, terminator: u8, emit: &mut Emit<'_>) -> io::Result<()> {
     for number in 1.. {
         let mut line = Vec::new();
@@ -116,7 +119,7 @@ fn split_lines(mut text: impl BufRead, terminator: u8, emit: &mut Emit<'_>) -> i
     Ok(())
 }
 
-/// A line without its end. None if it is blank.
+/// Decodes a line as UTF-8 and strips its line ending. Returns `None` for a blank line.
 fn decode_line(line: &[u8]) -> Result<Option<String>, String> {
     let line = str::from_utf8(line).map_err(|error| {
         format!("byte {} is not UTF-8: convert the file, for example with iconv", error.valid_up_to() + 1)
@@ -124,12 +127,13 @@ fn decode_line(line: &[u8]) -> Result<Option<String>, String> {
     if line.contains('\0') {
         return Err("it has a NUL byte, so it is binary, or text that is not UTF-8".to_owned());
     }
-    // Files that were concatenated have a byte order mark each. DOS ends a file with Ctrl-Z.
+    // Concatenated files may each start with a byte order mark. DOS ends a file with Ctrl-Z.
     let line = line.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
     Ok((!matches!(line.trim(), "" | "\u{1a}")).then(|| line.to_owned()))
 }
 
-/// `advice` goes into the error for malformed JSON.
+/// Emits each element of a single JSON array if `is_array` is set, and otherwise each top-level JSON value. `advice` is
+/// appended to the error for malformed JSON.
 fn split_json(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>) -> io::Result<()> {
     let remaining_bytes = Cell::new(MAX_ENTRY_BYTES);
     let mut json = Deserializer::from_reader(LimitedReader { text, remaining_bytes: &remaining_bytes });
@@ -150,7 +154,8 @@ fn split_json(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>
     }
 }
 
-/// Fails once the room of the present value is used up.
+/// A reader that fails once the current JSON value has used up `remaining_bytes`. [`ValueEmitter`] resets that budget
+/// after each value.
 struct LimitedReader<'a, R> {
     text: R,
     remaining_bytes: &'a Cell<u64>,
@@ -166,6 +171,7 @@ impl<R: Read> Read for LimitedReader<'_, R> {
     }
 }
 
+/// Numbers the parsed JSON values and passes them to `emit`. As a serde visitor, it streams the elements of an array.
 struct ValueEmitter<'a, 'b> {
     emit: &'a mut Emit<'b>,
     remaining_bytes: &'a Cell<u64>,
@@ -175,6 +181,8 @@ struct ValueEmitter<'a, 'b> {
 }
 
 impl ValueEmitter<'_, '_> {
+    /// Emits one value and resets the size budget. If the callback returns `Break`, sets `is_stopped` and returns an
+    /// error, which aborts the parser.
     fn emit_value(&mut self, value: &RawValue) -> Result<(), &'static str> {
         self.count += 1;
         self.remaining_bytes.set(MAX_ENTRY_BYTES);
@@ -200,7 +208,8 @@ impl<'de> Visitor<'de> for &mut ValueEmitter<'_, '_> {
     }
 }
 
-/// A value that spans lines loses the white space between its tokens. Numbers and the order of fields stay as written.
+/// Removes the whitespace between the tokens of a multi-line JSON value. Numbers and field order stay as written, and a
+/// single-line value is unchanged.
 fn compact_json(json: &str) -> String {
     let mut line = json.to_owned();
     if json.contains(['\n', '\r']) {

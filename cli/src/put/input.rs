@@ -1,4 +1,4 @@
-//! Turns the bytes of a file into UTF-8: without gzip, UTF-16 and the byte order mark.
+//! Converts a file's bytes to UTF-8 text: decompresses gzip, transcodes UTF-16 and strips the byte order mark.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
@@ -9,10 +9,12 @@ use super::binary;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Firehose can compress what CloudWatch Logs has compressed, and someone may compress that file again.
+/// The maximum nesting of gzip. Firehose can compress data that CloudWatch Logs has already compressed, and a user may
+/// compress that file again.
 const MAX_GZIP_LAYERS: usize = 3;
 
-/// The text of an input. Bytes that are not UTF-16 pass unchecked.
+/// Returns a reader for the decompressed and decoded text of an input. Fails if the input has the signature of a binary
+/// format. Input that is not UTF-16 is passed through without UTF-8 validation.
 pub(super) fn decode_text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
     let (mut head, mut bytes) = peek(Box::new(bytes))?;
     for _ in 0..MAX_GZIP_LAYERS {
@@ -36,12 +38,13 @@ pub(super) fn decode_text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead 
     Ok(BufReader::with_capacity(BUFFER_BYTES, Box::new(decoded) as Box<dyn Read>))
 }
 
-/// Fails with this problem, if there is one.
+/// Returns an `InvalidData` error with the message `problem`, if it is `Some`.
 pub(super) fn fail_if_some(problem: Option<String>) -> io::Result<()> {
     problem.map_or(Ok(()), |problem| Err(io::Error::new(io::ErrorKind::InvalidData, problem)))
 }
 
-/// The text with its first lines blank, so that the others keep their numbers.
+/// Skips the content of the first `lines` lines but keeps their line endings, so that later lines keep their line
+/// numbers.
 pub(super) fn blank_first_lines(mut text: impl BufRead, mut lines: u32) -> io::Result<impl BufRead> {
     let (mut ends, mut previous) = (Vec::new(), 0);
     while lines > 0 {
@@ -54,8 +57,8 @@ pub(super) fn blank_first_lines(mut text: impl BufRead, mut lines: u32) -> io::R
     Ok(Cursor::new(ends).chain(text))
 }
 
-/// Decodes UTF-16, and fails where it is malformed: a replacement character would change the record. It needs a buffer
-/// with room for a character.
+/// A reader that transcodes UTF-16 to UTF-8. It fails on malformed input, because a replacement character would alter
+/// the record. The buffer passed to `read` must be large enough for one character.
 enum Utf16Reader<R> {
     Decoding(R, Decoder),
     Malformed,
@@ -89,7 +92,11 @@ impl<R: BufRead> Read for Utf16Reader<R> {
     }
 }
 
-/// What has arrived, but at least four bytes, and the whole input. A short first line does not wait for the second.
+/// Peeks at the start of the input. Returns the bytes available so far, and a reader for the whole input, including
+/// these bytes.
+///
+/// Waits for at least four bytes, unless the input ends or a shorter first line is complete. That line must not wait
+/// for the second line.
 fn peek<'a>(mut bytes: Box<dyn Read + 'a>) -> io::Result<(Vec<u8>, Box<dyn Read + 'a>)> {
     let mut head = Vec::new();
     while head.len() < 4 && !matches!(head[..], [1..=0xff, b'\n'] | [1..=0xff, 1..0x80, b'\n']) {

@@ -1,4 +1,4 @@
-//! What the input holds, and how one input becomes entries.
+//! The options that describe the input format, and the splitting of one input into entries.
 
 use std::{
     cell::Cell,
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{cli_error::CliError, json_record, output};
 
-/// The largest record of any stream.
+/// The largest record size that any stream allows.
 const MAX_RECORD_BYTES: u64 = 10 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -64,7 +64,7 @@ pub(super) struct InputOptions {
 }
 
 impl InputOptions {
-    /// Fails if the options do not fit together.
+    /// Returns a usage error if the format conflicts with the key, typing or separator options.
     pub(super) fn check(&self, key: &KeyOptions) -> Result<(), CliError> {
         let problem = match self.format {
             Format::Records if key.is_given() => "--format records has its own keys: leave out the key option",
@@ -78,12 +78,14 @@ impl InputOptions {
         Err(CliError::Usage(problem.to_owned()))
     }
 
-    /// Whether a file of CSV would be published as lines without anybody having asked for that.
+    /// Returns whether the user left the format to auto-detection. In that case a CSV file is published as lines, which
+    /// the user may not intend.
     pub(super) fn is_auto_detected(&self) -> bool {
         self.format == Format::Auto && !self.whole_file
     }
 
-    /// Names `--format aws`, once, if the first entry of an input has that format and no other was asked for.
+    /// Suggests `--format aws`, once per run, if the format is auto-detected and `entry`, the first entry of an input,
+    /// looks like AWS CLI or Lambda JSON.
     fn warn_if_aws_format(&self, entry: &str, location: InputLocation) {
         if !self.is_auto_detected() || self.has_noted_aws.get() {
             return;
@@ -99,7 +101,8 @@ impl InputOptions {
         }
     }
 
-    /// Emits each entry of one input. A whole file has no place.
+    /// Splits one input according to the format, and emits each entry with its location. The location is `None` with
+    /// `--whole-file`.
     pub(super) fn split(
         &self,
         bytes: impl Read,
@@ -114,7 +117,7 @@ impl InputOptions {
         }
         let text = input::blank_first_lines(input::decode_text(bytes)?, self.skip_lines)?;
         let (layout, mut has_tail_records) = match self.format {
-            // A key and its payload may both be JSON objects.
+            // Skip detection: a key and its payload may both be JSON objects, and the line could be mistaken for JSON.
             Format::Auto if key.has_delimiter() => (Some(Layout::Lines), Some(false)),
             Format::Auto => (None, key.is_given().then_some(false)),
             Format::Lines => (Some(Layout::Lines), Some(false)),

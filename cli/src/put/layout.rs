@@ -1,25 +1,28 @@
-//! Tells lines from JSON by the beginning of a text. Pure.
+//! Detects from the start of a text whether it consists of lines or of JSON values. Does no I/O.
 
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
-/// How a comment, or the fence of a code block, begins.
+/// The prefixes that start a comment or a code fence.
 const COMMENT_PREFIXES: [&[u8]; 7] = [b"//", b"#", b"/*", b"--", b"```", b"<!--", b")]}'"];
 
-/// How many lines of another kind may precede JSON, such as a warning or the headers of a response.
+/// The maximum number of non-JSON lines, such as a warning or HTTP response headers, that are searched for the start of
+/// a JSON document.
 const MAX_PREAMBLE_LINES: usize = 40;
 
-/// How a text is divided.
+/// How a text is divided into entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layout {
     Lines,
-    /// Lines of JSON behind a comment. Comments are no records.
+    /// Lines of JSON that follow a comment. Comment lines are rejected instead of published.
     CommentedLines,
-    /// The elements of one array, or values that follow each other.
+    /// The elements of one JSON array, or a sequence of JSON values.
     Json,
 }
 
-/// The layout of a text that begins so. JSON behind other text has none: its lines would be fragments.
+/// Detects the layout of the text that starts with `head`.
+///
+/// Fails if a JSON document follows other text, because publishing its lines would publish fragments.
 pub(super) fn detect(head: &[u8]) -> Result<Layout, String> {
     if is_json(head) || has_joined_objects(head) {
         return Ok(Layout::Json);
@@ -38,7 +41,8 @@ pub(super) fn detect(head: &[u8]) -> Result<Layout, String> {
     ))
 }
 
-/// Whether more text would not change the layout, as far as a slow input is worth waiting for.
+/// Returns whether `head` is long enough to detect the layout. More text could still change the result in rare cases,
+/// but a slow input should not be delayed for them.
 pub(super) fn can_detect(head: &[u8]) -> bool {
     let start = after_comments(head);
     let may_be_json = || start.starts_with(b"[") && is_json(start) || is_incomplete_json(start);
@@ -46,7 +50,7 @@ pub(super) fn can_detect(head: &[u8]) -> bool {
     line_feeds >= 2 || start.contains(&b'\n') && !may_be_json()
 }
 
-/// Whether the text is an array of objects, or begins with a value that spans lines.
+/// Returns whether the text is an array of objects, or starts with a JSON value that spans several lines.
 fn is_json(head: &[u8]) -> bool {
     let head = head.trim_ascii_start();
     let Some((b'[' | b'{', inside)) = head.split_first() else { return false };
@@ -59,7 +63,7 @@ fn is_json(head: &[u8]) -> bool {
     let spans_lines = |is_valid: bool| is_valid && is_incomplete_json(first_line);
     match values.next() {
         Some(Ok(_)) => is_open || spans_lines(true) || is_array && values.next().is_none(),
-        // A line that was cut off can look valid together with the next one, but hardly with two.
+        // A truncated line can look like valid JSON together with the next line, but rarely with the next two.
         Some(Err(error)) => {
             is_open || is_array || spans_lines(error.is_eof() && lines().filter(|line| !line.is_empty()).count() > 2)
         }
@@ -67,21 +71,23 @@ fn is_json(head: &[u8]) -> bool {
     }
 }
 
-/// Whether the text begins with objects that have no line break between them, as Firehose writes them. A tab between
-/// objects separates columns.
+/// Returns whether the text starts with JSON objects that have no line break between them, as Firehose writes them.
+/// Objects separated by a tab do not count, because a tab separates columns.
 fn has_joined_objects(head: &[u8]) -> bool {
     let line = head.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
     let begins_joined = match after_object(line) {
         Some([b'{', ..]) => true,
-        // A line of a log may have two objects before its text.
+        // A log line may have two objects before its message, so require that nothing or another object follows.
         Some([b' ', rest @ ..]) => after_object(rest).is_some_and(|rest| matches!(rest.trim_ascii(), [] | [b'{', ..])),
         _ => false,
     };
     begins_joined && !has_trailing_text(line)
 }
 
-/// Whether a line only begins with JSON, as that of a log may. Something malformed amid joined objects is no such text:
-/// an error has to name it, where a line would hide it.
+/// Returns whether the line starts with JSON but continues with plain text, as a log line may.
+///
+/// A malformed part within concatenated objects does not count as plain text. It must be reported as a JSON error, and
+/// publishing the whole line would hide it.
 fn has_trailing_text(line: &[u8]) -> bool {
     let mut values = Deserializer::from_slice(line).into_iter::<IgnoredAny>();
     if values.find_map(Result::err).is_none_or(|error| error.is_eof()) {
@@ -99,28 +105,30 @@ fn has_trailing_text(line: &[u8]) -> bool {
     !has_more_json && !follows_three_objects && !is_json_fragment
 }
 
-/// What follows the object with which the text begins.
+/// Returns the bytes after the JSON object at the start of `text`, or `None` if `text` does not start with a valid
+/// object.
 fn after_object(text: &[u8]) -> Option<&[u8]> {
     let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     (text.starts_with(b"{") && values.next()?.is_ok()).then(|| &text[values.byte_offset()..])
 }
 
-/// Whether this is the beginning of an array or an object.
+/// Returns whether `text` is a valid but incomplete start of a JSON array or object.
 fn is_incomplete_json(text: &[u8]) -> bool {
     matches!(text, [b'[' | b'{', ..]) && serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof())
 }
 
-/// Whether the text begins with a comment.
+/// Returns whether `text` starts with a comment, ignoring leading whitespace.
 pub(super) fn is_comment(text: &[u8]) -> bool {
     COMMENT_PREFIXES.iter().any(|prefix| text.trim_ascii_start().starts_with(prefix))
 }
 
+/// Returns the rest of `head` after any leading whitespace and comments.
 fn after_comments(head: &[u8]) -> &[u8] {
     let mut rest = head.trim_ascii_start();
     while is_comment(rest) {
         let end: &[u8] = if rest.starts_with(b"/*") { b"*/" } else { b"\n" };
         let Some(index) = rest.windows(end.len()).position(|part| part == end) else {
-            // A path such as `/*.txt` is no comment, and need not be waited for.
+            // An unclosed `/*` may be a path such as `/*.txt`, so treat it as text instead of waiting for `*/`.
             return if end == b"\n" { &rest[rest.len()..] } else { rest };
         };
         rest = rest[index + end.len()..].trim_ascii_start();
@@ -128,7 +136,8 @@ fn after_comments(head: &[u8]) -> &[u8] {
     rest
 }
 
-/// The JSON document that fills the text after some lines that are no JSON.
+/// Returns the JSON document that makes up the rest of `head` after some non-JSON lines, if there is such a document.
+/// The document may be incomplete.
 fn after_preamble(head: &[u8]) -> Option<&[u8]> {
     let mut rest = head.trim_ascii_start();
     for _ in 0..MAX_PREAMBLE_LINES {

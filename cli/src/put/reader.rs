@@ -1,4 +1,4 @@
-//! Reads the inputs on a thread of its own, no further ahead of the service than a fixed number of bytes.
+//! Reads the inputs on a dedicated thread, staying at most a fixed number of bytes ahead of publishing.
 
 use std::{
     fmt,
@@ -22,14 +22,15 @@ use super::{
 };
 use crate::cli_error::CliError;
 
-/// The bytes of the records that are read and not yet settled. One key has more room than this in the sink, so no
-/// record waits there, and none can overtake another.
+/// The maximum size of the records that have been read but not yet settled. The sink's capacity for a single key is
+/// larger, so no record waits for capacity there, and no record can overtake another.
 const MAX_READ_AHEAD_BYTES: u32 = 16 << 20;
 
-/// What a record counts in addition to its payload and headers: more than the sink adds.
+/// The bytes charged per record in addition to its payload and headers. This exceeds the sink's own overhead per
+/// record.
 const RECORD_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// Where a record comes from.
+/// The input name and location that a record came from, for error messages.
 #[derive(Debug)]
 pub(super) struct Origin(Arc<str>, Option<InputLocation>);
 
@@ -40,20 +41,21 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A record, or why an entry is none.
+/// One entry of the input: a record to publish, or the reason why the entry is invalid.
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) origin: Origin,
     pub(super) record: Result<Outgoing, String>,
-    /// Its part of [`MAX_READ_AHEAD_BYTES`].
+    /// The item's share of [`MAX_READ_AHEAD_BYTES`], which is released on drop.
     pub(super) permit: OwnedSemaphorePermit,
 }
 
+/// The state of the input thread, which turns the inputs into [`Item`]s.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) source: InputOptions,
     pub(super) key: KeyOptions,
-    /// How many more entries are wanted.
+    /// How many more entries to read before `--limit` is reached.
     pub(super) remaining: u64,
     pub(super) records: RecordBuilder,
     pub(super) bar: ProgressBar,
@@ -65,9 +67,11 @@ pub(super) fn is_stdin(file: &Path) -> bool {
 }
 
 impl Reader {
-    /// Reads until the end, until an input cannot be read on, or until nobody takes the items.
+    /// Reads the files in order. Stops early at `--limit`, on a read error, or when the receiver of the items is
+    /// dropped.
     pub(super) fn run(mut self, files: &[PathBuf]) -> Result<()> {
-        // An input of the wrong kind fails before its first entry. Only a file can be read twice to find that out.
+        // Check the later inputs before publishing anything: an input in the wrong format fails before its first entry.
+        // Only regular files can be read twice for this check.
         for file in files.iter().skip(1).filter(|file| !is_stdin(file) && file.is_file()) {
             with_input(file, |bytes, _| self.source.split(bytes, &self.key, &mut |_, _| ControlFlow::Break(())))?;
         }
@@ -80,6 +84,8 @@ impl Reader {
         Ok(())
     }
 
+    /// Reads one input and sends an [`Item`] for each entry. Blocks until the read-ahead semaphore `permit` has
+    /// capacity for the record's size.
     fn read(&mut self, bytes: impl Read, name: &Arc<str>, permit: &Arc<Semaphore>) -> io::Result<()> {
         self.source.split(self.bar.wrap_read(bytes), &self.key, &mut |location, entry| {
             let record = entry.and_then(|entry| self.records.build(entry));
@@ -96,12 +102,13 @@ impl Reader {
     }
 }
 
-/// The bytes of payload and headers.
+/// Returns the size of the record's payload and headers in bytes, counting 8 bytes of overhead per header.
 fn record_size(record: &Outgoing) -> usize {
     record.payload().len() + record.headers().map(|(name, value)| 8 + name.len() + value.len()).sum::<usize>()
 }
 
-/// Opens an input, and passes it with its name to `read`.
+/// Opens a file, or standard input for `-`, and passes it to `read` with its display name. An error that does not come
+/// from the operating system becomes `CliError::BadInput`.
 fn with_input(file: &Path, read: impl FnOnce(&mut dyn Read, &str) -> io::Result<()>) -> Result<()> {
     let name = if is_stdin(file) { "standard input".into() } else { file.to_string_lossy() };
     let read = if is_stdin(file) {

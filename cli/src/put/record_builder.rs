@@ -1,4 +1,4 @@
-//! Makes a record of an entry: which part is the partition key.
+//! Builds a record from each input entry, and chooses its partition key.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use uuid::Uuid;
 use super::aws::AwsRecord;
 use crate::json_record;
 
-/// How many records share a random key if they are aggregated: only records of one key share an aggregate.
+/// How many consecutive records share a random key with `--aggregate`. Only records with the same key can share an
+/// aggregate.
 const AGGREGATED_RECORDS_PER_KEY: u32 = 500;
 
 #[derive(Clone, Debug, Default, Args)]
@@ -27,11 +28,12 @@ pub(super) struct KeyOptions {
     fixed: Option<String>,
 }
 
+/// Parses the value of `--key-delimiter`, in which `\t` stands for a tab.
 fn delimiter(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("a delimiter cannot be empty") } else { Ok(text.replace("\\t", "\t")) }
 }
 
-/// `NAME=VALUE`, or as HTTP writes it.
+/// Parses a header given as `NAME=VALUE`, or in HTTP style as `NAME: VALUE`.
 pub(super) fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     let as_in_http = text.split_once(": ").filter(|(name, _)| !name.contains('='));
     let parts = as_in_http.or_else(|| text.split_once('=')).or_else(|| text.split_once(':'));
@@ -47,12 +49,12 @@ pub(super) enum Entry {
     /// A record as `tail --json` printed it.
     TailRecord {
         text: String,
-        /// No option has said that the input has such records.
+        /// Whether the format was auto-detected instead of set with `--format records`.
         is_guessed: bool,
     },
     /// A record from the JSON of the AWS CLI or Lambda.
     Aws(AwsRecord),
-    /// A row of CSV, with the value of its key column.
+    /// A CSV row as JSON, with the value of its key column.
     Row {
         key: Option<String>,
         json: Vec<u8>,
@@ -77,11 +79,11 @@ impl KeyOptions {
 #[derive(Debug)]
 pub(super) struct RecordBuilder {
     key: KeyOptions,
-    /// Each record gets these after its own.
+    /// The headers from `--header`, which are appended after each record's own headers.
     headers: Vec<(String, String)>,
-    /// How many records share a random key.
+    /// How many consecutive records share a random key.
     records_per_key: u32,
-    /// The present random key, and how many more records get it.
+    /// The current random key, and how many more records will use it.
     current_key: (Uuid, u32),
 }
 
@@ -95,6 +97,7 @@ impl RecordBuilder {
         }
     }
 
+    /// Builds the record for `entry`, and appends the `--header` values. Returns the reason if the entry is invalid.
     pub(super) fn build(&mut self, entry: Entry) -> Result<Outgoing, String> {
         let record = match entry {
             Entry::Text(text) => match &self.key.delimiter {
@@ -117,7 +120,8 @@ impl RecordBuilder {
         Ok(self.headers.iter().fold(record, |record, (name, value)| record.header(name, value.clone())))
     }
 
-    /// The record with this payload.
+    /// Builds a record for `payload`. Its partition key is the `--key-field` of the JSON payload, the fixed `--key`, or
+    /// a random key.
     fn build_from_payload(&mut self, payload: Vec<u8>) -> Result<Outgoing, String> {
         let key = match (&self.key.field, &self.key.fixed) {
             (Some(name), _) => {
@@ -130,6 +134,7 @@ impl RecordBuilder {
         Ok(Outgoing::new(key, payload))
     }
 
+    /// Returns a random partition key, which is reused for `records_per_key` consecutive calls.
     fn random_key(&mut self) -> String {
         let (key, remaining) =
             if self.current_key.1 == 0 { (Uuid::new_v4(), self.records_per_key) } else { self.current_key };
@@ -138,7 +143,9 @@ impl RecordBuilder {
     }
 }
 
-/// The string in a field, or its number as it is written. A dot leads into an object, unless a name has that dot.
+/// Returns the value at `path` in a JSON object: the content of a string, or a number or boolean exactly as written.
+///
+/// A dot in `path` descends into a nested object, unless a field name itself contains that dot.
 fn field(json: &str, path: &str) -> Result<String, String> {
     let fields = serde_json::from_str::<BTreeMap<String, &RawValue>>;
     let mut object =

@@ -1,33 +1,34 @@
-//! Guards the CSV parser, which accepts anything: a quote that is not closed would take the rest of a file into one
-//! field.
+//! Validates CSV before it reaches the CSV parser. That parser accepts any input, so an unclosed quote would turn the
+//! rest of the file into one field.
 
 use std::io::{self, BufRead, Cursor, Read};
 
 use super::entries::MAX_ENTRY_BYTES;
 
-/// Passes CSV on one row a read, so that the line of a row is known. It fails at a misplaced quote, and leaves out
-/// blank lines and the spaces around a field.
+/// A reader that passes CSV through at most one row per `read` call, so that each row's line number is known. It fails
+/// on a misplaced quote, and strips blank lines and the spaces around fields.
 pub(super) struct CsvRowReader<R> {
     text: R,
     scanner: Scanner,
     row: Cursor<Vec<u8>>,
-    /// Where the last row began.
+    /// The line on which the most recent row started.
     line: u64,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Dialect {
     pub(super) separator: u8,
-    /// Whether a field may be in quotes. Otherwise they are text.
+    /// Whether fields may be quoted. Otherwise quotes are ordinary characters.
     pub(super) has_quotes: bool,
 }
 
+/// A byte-wise state machine that finds the field and row boundaries.
 struct Scanner {
     dialect: Dialect,
     state: ScanState,
     line: u64,
     previous: u8,
-    /// Whether each complete field of the row was in quotes. The CSV parser does not tell.
+    /// Whether each complete field of the current row was quoted. The CSV parser does not report this.
     quoted: Vec<bool>,
 }
 
@@ -36,7 +37,7 @@ enum ScanState {
     BeforeField,
     Bare,
     Quoted,
-    /// A quote within quotes ends the field, unless another one follows.
+    /// Just after a quote inside a quoted field. The quote ends the field, unless a second quote follows.
     AtQuote,
     AfterField,
 }
@@ -51,12 +52,12 @@ impl<R: BufRead> CsvRowReader<R> {
         self.line
     }
 
-    /// Whether each field of the last row was in quotes.
+    /// Returns whether each field of the most recent row was quoted.
     pub(super) fn quoted(&self) -> &[bool] {
         &self.scanner.quoted
     }
 
-    /// The next row with its line feed. Empty at the end.
+    /// Reads the next row, including its line feed. Returns an empty vector at the end of the input.
     fn next_row(&mut self) -> io::Result<Vec<u8>> {
         let mut row = Vec::new();
         self.scanner.quoted.clear();
@@ -81,7 +82,8 @@ impl<R: BufRead> CsvRowReader<R> {
 }
 
 impl Scanner {
-    /// Adds a byte to the row. Returns whether that is complete.
+    /// Processes one input byte, and appends it to `row` unless it is stripped. Returns whether the row is complete, or
+    /// an error for a misplaced quote.
     fn scan(&mut self, byte: u8, row: &mut Vec<u8>) -> Result<bool, &'static str> {
         self.line += u64::from(byte == b'\r' || byte == b'\n' && self.previous != b'\r');
         self.previous = byte;

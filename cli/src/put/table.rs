@@ -1,4 +1,4 @@
-//! Makes a JSON object of each row of CSV. The header names the fields, and by default each value stays text.
+//! Converts each CSV row to a JSON object. The header names the fields, and by default every value stays a string.
 
 use std::{
     collections::BTreeSet,
@@ -17,13 +17,14 @@ use super::{
 };
 use crate::output;
 
-/// In a tie the last one wins: a comma is the likeliest to be text.
+/// The candidates for separator detection. In a tie the later candidate wins, because a comma is the most likely to be
+/// part of the text.
 const SEPARATORS: [u8; 4] = [b'|', b',', b';', b'\t'];
 
-/// How many rows decide the separator, and whether the first one is the header.
+/// How many rows are sampled to detect the separator, and to check that the first row is the header.
 const SAMPLE_ROWS: usize = 100;
 
-/// How many columns an error names.
+/// The maximum number of column names in an error message.
 const MAX_LISTED_COLUMNS: usize = 30;
 
 pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
@@ -34,7 +35,8 @@ pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
     }
 }
 
-/// Emits each row. It fails before the first one if the header is not usable.
+/// Parses CSV and emits each data row. Detects the separator if it is `None`. Fails before the first row if the header
+/// is invalid.
 pub(super) fn split(
     mut text: impl BufRead,
     separator: Option<u8>,
@@ -43,7 +45,7 @@ pub(super) fn split(
     emit: &mut dyn FnMut(InputLocation, Result<Entry, String>) -> ControlFlow<()>,
 ) -> io::Result<()> {
     let mut head = entries::read_head(&mut text, |head| head.trim_ascii().contains(&b'\n'))?;
-    // Excel's first line. What remains of it is a blank line.
+    // Excel may declare the separator in a first line such as `sep=;`. Remove it, leaving a blank line.
     let declared = match head[..] {
         [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => head.drain(..5).next_back().and(Some(separator)),
         _ => None,
@@ -75,7 +77,7 @@ fn parser<R: BufRead>(text: R, dialect: Dialect) -> Reader<CsvRowReader<R>> {
     builder.from_reader(CsvRowReader::new(text, dialect))
 }
 
-/// Reads the next row that has a value. False at the end.
+/// Reads the next non-empty row into `row`. Returns `false` at the end of the input.
 fn next_row(reader: &mut Reader<impl Read>, row: &mut ByteRecord) -> io::Result<bool> {
     loop {
         let has_row = reader.read_byte_record(row).map_err(|error| match error.into_kind() {
@@ -89,12 +91,12 @@ fn next_row(reader: &mut Reader<impl Read>, row: &mut ByteRecord) -> io::Result<
     }
 }
 
-/// How many fields the row has up to its last value.
+/// Returns the number of fields in the row, not counting trailing empty fields.
 fn used_width(row: &ByteRecord) -> usize {
     row.len() - row.iter().rev().take_while(|field| field.is_empty()).count()
 }
 
-/// The line, the number of fields and the width of each of the first rows.
+/// Returns the line number, the field count and the [`used_width`] of each of the first [`SAMPLE_ROWS`] rows.
 fn sample_row_widths(head: &[u8], dialect: Dialect) -> Vec<(u64, usize, usize)> {
     let (mut reader, mut row, mut widths) = (parser(head, dialect), ByteRecord::new(), Vec::new());
     while widths.len() < SAMPLE_ROWS && next_row(&mut reader, &mut row).unwrap_or(false) {
@@ -103,7 +105,8 @@ fn sample_row_widths(head: &[u8], dialect: Dialect) -> Vec<(u64, usize, usize)> 
     widths
 }
 
-/// The separator that gives the most rows the same number of fields.
+/// Returns the separator that gives the most sampled rows the same number of fields, or a comma if no candidate splits
+/// any row.
 fn guess_separator(head: &[u8]) -> u8 {
     let score = |separator: &u8| {
         let fields: Vec<_> = sample_row_widths(head, Dialect { separator: *separator, has_quotes: true })
@@ -116,17 +119,22 @@ fn guess_separator(head: &[u8]) -> u8 {
     SEPARATORS.into_iter().filter(|separator| score(separator).is_some()).max_by_key(score).unwrap_or(b',')
 }
 
+/// The columns that the CSV header defines, with the state for converting rows to JSON.
 struct Columns {
     names: Vec<String>,
-    /// The column of the partition key.
+    /// The index of the column that holds the partition key.
     key_column: Option<usize>,
-    /// None for a column whose values stay text.
+    /// The kinds of values seen in each column. `None` for a column whose values always stay strings.
     kinds: Vec<Option<ColumnKinds>>,
-    /// Whether the note about a row with all values in quotes was printed.
+    /// Whether the warning about a fully quoted row has been printed.
     has_warned_of_quotes: bool,
 }
 
 impl Columns {
+    /// Builds the columns from the header `row`. `sample` is the result of [`sample_row_widths`].
+    ///
+    /// Fails if the following rows are wider than the header, if a name is missing or duplicated, or if an option names
+    /// an unknown column.
     fn new(
         row: &ByteRecord,
         sample: &[(u64, usize, usize)],
@@ -146,7 +154,7 @@ impl Columns {
                 line - 1
             ));
         }
-        // Data frames write their index so.
+        // Data frame libraries write their index as a first column without a name.
         if let Some(first) = names.first_mut().filter(|name| name.is_empty()) {
             "column_1".clone_into(first);
         }
@@ -168,6 +176,8 @@ impl Columns {
         Ok(Self { names, key_column, kinds, has_warned_of_quotes: false })
     }
 
+    /// Converts a data row to an entry. `quoted` says which fields were quoted. Fails if the row has the wrong number
+    /// of fields, is not UTF-8, or repeats the header.
     fn row_entry(&mut self, row: &ByteRecord, quoted: &[bool]) -> Result<Entry, String> {
         let (values, columns) = (decode_fields(row)?, self.names.len());
         if values.len() < columns || used_width(row) > columns {
@@ -184,7 +194,8 @@ impl Columns {
         Ok(Entry::Row { key: self.key_column.map(|column| values[column].to_owned()), json })
     }
 
-    /// Says once that `--typed` gives a row no types. Some programs put every value in quotes.
+    /// Warns once if `--typed` has no effect on a row because all its values are quoted. Some programs quote every
+    /// value.
     fn warn_if_all_quoted(&mut self, values: &[&str], quoted: &[bool]) {
         let mut typed = self.kinds.iter().zip(values).filter(|(kinds, value)| kinds.is_some() && !value.is_empty());
         if !self.has_warned_of_quotes
@@ -198,6 +209,8 @@ impl Columns {
         }
     }
 
+    /// Serializes a row as a JSON object. With `--typed`, unquoted values that look like numbers, booleans or nulls get
+    /// that type, and a column with mixed types causes one warning.
     fn encode_row(&mut self, values: &[&str], quoted: &[bool]) -> serde_json::Result<Vec<u8>> {
         let mut json = serde_json::Serializer::new(Vec::new());
         let mut object = json.serialize_map(None)?;
@@ -224,7 +237,8 @@ fn decode_fields(row: &ByteRecord) -> Result<Vec<&str>, String> {
     row.iter().enumerate().map(|(index, field)| str::from_utf8(field).map_err(|_| problem(index))).collect()
 }
 
-/// The column with this name, or else the only one that differs in case alone.
+/// Returns the index of the column named `field`, falling back to a unique case-insensitive match. `option` is the
+/// option to name in the error.
 fn find_column(names: &[String], field: &str, option: &str) -> Result<usize, String> {
     let alike: Vec<_> = (0..names.len()).filter(|index| names[*index].to_lowercase() == field.to_lowercase()).collect();
     let found = names.iter().position(|name| name == field).or_else(|| (alike.len() == 1).then(|| alike[0]));

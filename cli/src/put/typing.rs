@@ -1,9 +1,10 @@
-//! Which values of a table become numbers, booleans and nulls: pure.
+//! Decides which CSV values become JSON numbers, booleans and nulls. Does no I/O.
 
 use clap::Args;
 use serde_json::value::RawValue;
 
-/// A double keeps every whole number with this many digits. A longer one is an id, which a consumer would round.
+/// An `f64` represents every integer with this many digits exactly. A longer integer is treated as an id and stays a
+/// string, because a consumer would round it.
 const MAX_EXACT_DIGITS: usize = 15;
 
 #[derive(Debug, Default, Args)]
@@ -16,7 +17,7 @@ pub(super) struct TypingOptions {
     pub(super) text_column: Vec<String>,
 }
 
-/// What the values of a typed column have been so far.
+/// The kinds of values seen so far in a typed column.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ColumnKinds {
     has_typed: bool,
@@ -25,8 +26,10 @@ pub(super) struct ColumnKinds {
 }
 
 impl ColumnKinds {
-    /// Notes a value. True the first time that a consumer with a typed field would refuse some values of the column:
-    /// it has text beside numbers or booleans, or numbers with commas.
+    /// Records a value of the column, and returns whether to warn about the column, which is true at most once.
+    ///
+    /// The warning is due when a consumer with a typed field would reject some values: the column mixes strings with
+    /// numbers or booleans, or has numbers with commas.
     pub(super) fn should_warn(&mut self, value: &str, is_quoted: bool) -> bool {
         let literal = json_literal(value).filter(|_| !is_quoted).map(RawValue::get);
         self.has_typed |= literal.is_some_and(|json| json != "null");
@@ -37,7 +40,8 @@ impl ColumnKinds {
     }
 }
 
-/// The JSON that a value stands for, unless it is text. A number keeps its digits.
+/// Returns the JSON number, boolean or null that `value` represents, or `None` if it stays a string. A number keeps its
+/// digits as written.
 pub(super) fn json_literal(value: &str) -> Option<&RawValue> {
     let unsigned = value.strip_prefix('-').unwrap_or(value);
     let digits = unsigned.bytes().take_while(u8::is_ascii_digit).count();
@@ -51,7 +55,7 @@ pub(super) fn json_literal(value: &str) -> Option<&RawValue> {
         }
         _ => return None,
     };
-    // JSON has no leading zeros.
+    // Parsing rejects leading zeros, which JSON does not allow, so `007` stays a string.
     serde_json::from_str(json).ok()
 }
 

@@ -1,4 +1,4 @@
-//! Reads the record of a dead letter that lacks its payload from the stream that it came from.
+//! Fetches the original record from its source stream, for a dead letter that has no payload.
 
 use std::{slice, time::Duration};
 
@@ -17,24 +17,25 @@ use crate::{
     tail::selection,
 };
 
-/// What all readers of a shard may read together.
+/// The read throughput limit of a shard, which all its readers share.
 const SHARD_READ_BYTES_PER_SECOND: u32 = 2 << 20;
 
-/// A fetch fails after this many failed calls, as the SDK's calls do. Throttled reads do not count.
+/// A fetch fails after this many failed calls, like an SDK call. Throttled reads do not count.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// The record that a letter names, or why it is gone.
+/// The record that a dead letter refers to, or the reason why it is unavailable.
 pub(super) enum FetchOutcome {
     Record(Outgoing),
     Expired,
     NoStream,
-    /// The stream was created after the record had arrived.
+    /// The stream was created after the record arrived, so the record was in an earlier stream of the same name.
     NewerStream,
 }
 
 pub(super) struct Fetcher<'a> {
     access: &'a Access,
-    /// One record is fetched at a time, with pauses: the consumers of its shard need the quota, too.
+    /// The earliest time for the next fetch. The lock allows one fetch at a time, and fetches are spaced out because
+    /// the shard's consumers need the read quota too.
     next_read: Mutex<Instant>,
 }
 
@@ -48,6 +49,7 @@ impl<'a> Fetcher<'a> {
         fetched.with_context(|| format!("cannot fetch the record of the letter from {}", wanted.stream()))
     }
 
+    /// Waits for the previous fetch and its delay, fetches the record, and sets the delay for the next fetch.
     async fn fetch_rate_limited(&self, wanted: &Record) -> Result<FetchOutcome> {
         let mut next_read = self.next_read.lock().await;
         sleep_until(*next_read).await;
@@ -57,13 +59,14 @@ impl<'a> Fetcher<'a> {
         Ok(fetched)
     }
 
+    /// Reads the record `wanted` from its source stream without rate limiting, or determines why it is unavailable.
     async fn fetch_now(&self, wanted: &Record) -> Result<FetchOutcome> {
         let client = StreamClient::new(self.access.client().await?, wanted.stream().to_owned());
         let description = match client.describe().await {
             Err(error) if is_stream_not_found(&error) => return Ok(FetchOutcome::NoStream),
             described => described?,
         };
-        // A subscription would take a position that the service refuses for a lost checkpoint.
+        // Check the position first, because a subscription would treat a rejected position as a lost checkpoint.
         let record =
             match client.shard_iterator(wanted.shard(), &Checkpoint::At(wanted.sequence_number().clone())).await {
                 Ok(_) => self.read(&client, description, wanted).await?,
@@ -78,7 +81,9 @@ impl<'a> Fetcher<'a> {
         })
     }
 
-    /// Reads with a subscription, which waits while the shard is throttled, and unpacks headers and user records.
+    /// Reads the record `wanted`, or returns `None` if it is no longer in its shard.
+    ///
+    /// Uses a temporary subscription, which waits while the shard is throttled, and unpacks headers and aggregates.
     async fn read(&self, client: &StreamClient, description: StreamInfo, wanted: &Record) -> Result<Option<Outgoing>> {
         let (shard, number) = (wanted.shard(), wanted.sequence_number());
         let (leases, shards) = (MemoryLeaseStore::new(), client.shards().await?);
@@ -95,7 +100,8 @@ impl<'a> Fetcher<'a> {
     }
 }
 
-/// The first record of the subscription, if it is the one that the letter names.
+/// Returns the subscription's first record if it is the record `wanted`, and `None` otherwise. An aggregate that cannot
+/// be unpacked is returned whole.
 async fn first_if_matching(mut records: Subscription, wanted: &Record) -> Result<Option<Outgoing>> {
     let number = wanted.sequence_number();
     let mut attempts = 1;
@@ -114,12 +120,13 @@ async fn first_if_matching(mut records: Subscription, wanted: &Record) -> Result
     Ok(None)
 }
 
-/// The pause after a fetch of this many bytes. The shard would throttle an earlier read.
+/// Returns the delay after a fetch of `bytes` bytes. The shard would throttle an earlier read.
 fn delay_after_fetch(bytes: usize) -> Duration {
     (Duration::from_secs(bytes as u64) / SHARD_READ_BYTES_PER_SECOND).max(READ_INTERVAL)
 }
 
-/// A stream that was created again may give the same number to another record.
+/// Returns whether `record` is the record that a dead letter refers to. The sequence number alone is not enough,
+/// because a recreated stream may reuse it for another record.
 fn is_same_record(record: &Record, wanted: &Record) -> bool {
     record.extended_sequence_number() == wanted.extended_sequence_number()
         && record.partition_key() == wanted.partition_key()

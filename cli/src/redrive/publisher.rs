@@ -12,19 +12,21 @@ use std::{
 use futures::{FutureExt, future::join};
 use kinesis_stream::{KinesisError, Outgoing, PublishError, PublishSink, PublishTo, Publisher};
 
-/// How long a record waits for others to share its request.
+/// How long a record waits for other records to share its request.
 const LINGER: Duration = Duration::from_millis(2);
 
-/// Up to this many records in flight do not linger. Each key has only one in flight, so a few keys would wait for each
-/// of their records and still fill no request.
+/// While at most this many records are in flight, each is flushed without lingering. A key has only one record in
+/// flight, so with few keys every record would wait out the linger and still not fill a request.
 const MAX_EAGER_FLUSH_RECORDS: usize = 4;
 
+/// Publishes redriven records through one batching sink per target stream.
 pub(super) struct RedrivePublisher {
     publisher: Publisher,
     sinks: Mutex<HashMap<String, PublishSink>>,
     linger: Duration,
     in_flight: AtomicUsize,
-    /// `PutRecords` was denied. Earlier releases needed only `PutRecord`.
+    /// Whether `PutRecords` was denied, so that records are sent with `PutRecord`. Earlier releases required only the
+    /// `PutRecord` permission.
     is_batching_denied: AtomicBool,
 }
 
@@ -39,7 +41,8 @@ impl RedrivePublisher {
         }
     }
 
-    /// Returns once the record is stored or has failed.
+    /// Publishes a record, and returns once it is stored or has failed. Falls back to `PutRecord` if `PutRecords` is
+    /// denied.
     pub(super) async fn publish(&self, stream: &str, mut record: Outgoing) -> Result<(), KinesisError> {
         if !self.is_batching_denied.load(Relaxed) {
             match self.send(&self.sink(stream)?, record).await.map_err(PublishError::into_parts) {
@@ -52,9 +55,10 @@ impl RedrivePublisher {
         self.publisher.publish(stream, record).await.map(drop)
     }
 
+    /// Publishes a record through `sink`, skipping the linger if few records are in flight.
     async fn send(&self, sink: &PublishSink, record: Outgoing) -> Result<(), PublishError> {
         let should_flush = self.in_flight.fetch_add(1, Relaxed) < MAX_EAGER_FLUSH_RECORDS;
-        // The first poll of a flush ends the linger. The rest of it would wait for the records of other keys.
+        // Poll the flush only once, which ends the linger. Awaiting it would also wait for the records of other keys.
         let eager_flush = async {
             if should_flush {
                 drop(sink.clone().flush().now_or_never());
@@ -65,6 +69,7 @@ impl RedrivePublisher {
         sent.map(drop)
     }
 
+    /// Returns the cached sink for `stream`, creating it on first use.
     fn sink(&self, stream: &str) -> Result<PublishSink, KinesisError> {
         let mut sinks = self.sinks.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(sink) = sinks.get(stream) {

@@ -1,7 +1,8 @@
-//! The file that notes which records were published again.
+//! The redrive log: a file that lists which records have been published again.
 //!
-//! Its first line names the format. Each other line is a mark and the id of a record, and the last mark of an id
-//! counts. Checkpoints would not do: they pass the letters that one filter leaves out and the next one selects.
+//! The first line names the format. Every other line has a status and a record's id, and the last status of an id
+//! applies. Checkpoints cannot replace this log, because they would advance past dead letters that one run's filter
+//! skips and a later run's filter selects.
 
 use std::{
     collections::HashMap,
@@ -19,13 +20,15 @@ use crate::cli_error::CliError;
 
 const FORMAT_HEADER: &str = "kinesis-stream-redrive/1";
 
-/// Identifies a record and where it is published. It is part of the format.
+/// Identifies a record and its target stream. The way it is computed is part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RedriveId(u128);
 
 impl RedriveId {
-    /// `created` is when the stream of the letters was created: streams of other regions and accounts, and earlier
-    /// ones, can have its name.
+    /// Hashes the record's source position, partition key and payload together with the `target` stream.
+    ///
+    /// `created` is the creation time of the dead letter stream. It distinguishes that stream from streams of the same
+    /// name in other regions and accounts, and from earlier streams of that name.
     pub(super) fn new(record: &Record, target: &str, created: Option<i64>) -> Self {
         let (created, index) =
             (created.unwrap_or_default().to_string(), record.sub_sequence_number().unwrap_or_default());
@@ -51,10 +54,10 @@ impl RedriveId {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RedriveStatus {
-    /// Written before the call. If it is the last mark, the record may or may not be in its stream.
+    /// Written before the publish call. If this is the last status, the record may or may not be in the target stream.
     Sending,
     Published,
-    /// The record is not in its stream.
+    /// The record is known not to have been published.
     Refused,
 }
 
@@ -68,17 +71,19 @@ impl RedriveStatus {
     }
 }
 
+/// The publish status of each record, from the log file and from the current run.
 #[derive(Debug)]
 pub(super) struct RedriveLog {
     path: PathBuf,
-    /// None in a dry run. It holds the lock.
+    /// The open log file, which holds the exclusive lock. `None` in a dry run.
     file: Option<File>,
-    /// Of earlier runs.
+    /// The statuses that were loaded from the file.
     earlier_runs: HashMap<RedriveId, RedriveStatus>,
-    /// Of this run.
+    /// The statuses that this run has set.
     this_run: HashMap<RedriveId, RedriveStatus>,
 }
 
+/// Returns the default log path for a dead letter stream, under `$XDG_STATE_HOME` or `~/.local/state`.
 pub(super) fn default_path(stream: &str) -> Result<PathBuf, CliError> {
     let named = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|folder| folder.is_absolute());
     let folder = named.or_else(|| Some(env::home_dir()?.join(".local").join("state")));
@@ -88,7 +93,7 @@ pub(super) fn default_path(stream: &str) -> Result<PathBuf, CliError> {
 }
 
 impl RedriveLog {
-    /// For a dry run, which changes no file.
+    /// Loads the log for a dry run, without creating, locking or changing the file. A missing file counts as empty.
     pub(super) fn read(path: &Path) -> Result<Self> {
         let statuses = match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => HashMap::new(),
@@ -102,7 +107,7 @@ impl RedriveLog {
         Ok(Self { path: path.to_owned(), file: None, earlier_runs: statuses, this_run: HashMap::new() })
     }
 
-    /// Opens or creates the file, for one run at a time.
+    /// Opens or creates the log, and locks it so that only one run uses it at a time. Removes an incomplete last line.
     pub(super) fn open(path: &Path) -> Result<Self> {
         let open = || -> Result<Self> {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -123,16 +128,18 @@ impl RedriveLog {
         open().with_context(|| error_context(path))
     }
 
-    /// Whether no run has published the record, and this one has not tried to.
+    /// Returns whether no earlier run has published the record, and this run has not attempted it yet.
     pub(super) fn needs_publish(&self, id: RedriveId) -> bool {
         self.earlier_runs.get(&id) != Some(&RedriveStatus::Published) && !self.this_run.contains_key(&id)
     }
 
-    /// Whether an earlier run ended without an answer for the record.
+    /// Returns whether an earlier run ended without a publish result for the record, so that it may already be in the
+    /// stream.
     pub(super) fn was_in_flight(&self, id: RedriveId) -> bool {
         self.earlier_runs.get(&id) == Some(&RedriveStatus::Sending)
     }
 
+    /// Sets a record's status for this run and, unless this is a dry run, appends it to the file.
     pub(super) fn append(&mut self, id: RedriveId, status: RedriveStatus) -> Result<()> {
         self.this_run.insert(id, status);
         let Some(file) = &mut self.file else { return Ok(()) };
@@ -140,7 +147,7 @@ impl RedriveLog {
             .with_context(|| error_context(&self.path))
     }
 
-    /// Returns once the marks are on the disk.
+    /// Syncs the log to disk and closes it.
     pub(super) fn close(self) -> Result<()> {
         self.file.as_ref().map_or(Ok(()), File::sync_all).with_context(|| error_context(&self.path))
     }
@@ -150,7 +157,8 @@ fn error_context(path: &Path) -> String {
     format!("cannot use {} (--state)", path.display())
 }
 
-/// The marks, and the length of the whole lines. A full disk or a crash can leave part of a line at the end.
+/// Parses the log. Returns the last status of each id, and the length in bytes of the complete lines. A full disk or a
+/// crash can leave an incomplete last line, which is ignored.
 fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u64)> {
     let (mut statuses, mut length, mut line) = (HashMap::new(), 0, Vec::new());
     for number in 1_u64.. {

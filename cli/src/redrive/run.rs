@@ -1,4 +1,4 @@
-//! What becomes of each dead letter.
+//! Handles each dead letter of a redrive: filters, deduplicates, publishes and counts it.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -18,16 +18,18 @@ use super::{
 };
 use crate::{cli_error, log, stream_client::StreamInfo};
 
-/// The text that dead letters of every format have.
+/// A string that occurs in dead letters of every format.
 const DEAD_LETTER_MARKER: &str = "kinesis-dead-letter";
 
+/// The state of one `redrive` invocation, shared by the dead letters that are handled concurrently.
 pub(super) struct RedriveRun<'a> {
     options: &'a RedriveOptions,
-    /// When the stream of the letters was created, in Unix milliseconds.
+    /// The creation time of the dead letter stream, in Unix milliseconds.
     stream_created: Option<i64>,
-    /// Later letters are left to the next run: they may be of records that this one has published.
+    /// When the run started, in Unix milliseconds. Later dead letters are left to the next run, because they may be for
+    /// records that this run has published.
     started_at: i64,
-    /// None in a dry run.
+    /// `None` in a dry run.
     publisher: Option<RedrivePublisher>,
     fetcher: Fetcher<'a>,
     state: Mutex<RunState>,
@@ -37,7 +39,7 @@ pub(super) struct RedriveRun<'a> {
 struct RunState {
     log: RedriveLog,
     stats: RedriveStats,
-    /// How many more records are wanted.
+    /// How many more records to take before `--limit` is reached.
     remaining: u64,
     failure: Option<Error>,
 }
@@ -67,12 +69,13 @@ impl<'a> RedriveRun<'a> {
         run
     }
 
-    /// Ready once no more letters are wanted.
+    /// Completes when the run has stopped, because it failed or reached `--limit`.
     pub(super) async fn stopped(&self) {
         drop(self.is_stopped.subscribe().wait_for(|is_stopped| *is_stopped).await);
     }
 
-    /// Stops the run. A later record of a key must not overtake one that failed.
+    /// Stops the run, and keeps the first failure. The run cannot continue, because a later record of the same key must
+    /// not overtake the failed record.
     pub(super) fn fail(&self, failure: Error) {
         self.state().failure.get_or_insert(failure);
         self.stop();
@@ -83,12 +86,14 @@ impl<'a> RedriveRun<'a> {
         self.is_stopped.send_replace(true);
     }
 
-    /// The counts, and why the run failed, if it did.
+    /// Closes the redrive log. Returns the statistics, and the run's first failure, if any.
     pub(super) fn finish(self) -> (RedriveStats, Result<()>) {
         let RunState { log, stats, failure, .. } = self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
         (stats, failure.map_or(Ok(()), Err).and(log.close()))
     }
 
+    /// Handles one record of the dead letter stream: redrives it if it is a dead letter that matches the filters, and
+    /// otherwise only counts it. Ignores it if the run has stopped or the record arrived after the run started.
     pub(super) async fn handle(&self, delivery: &Delivery) {
         let arrived_at = delivery.arrived_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         if *self.is_stopped.borrow()
@@ -111,6 +116,10 @@ impl<'a> RedriveRun<'a> {
         }
     }
 
+    /// Publishes the original record of `letter`, unless this is a dry run or the record was already handled, and logs
+    /// the result. `location` identifies the dead letter in messages.
+    ///
+    /// A record that is invalid or refused counts as a reject. Any other failure is returned, and stops the run.
     async fn redrive(&self, letter: &DeadLetter, location: &str) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = RedriveId::new(letter.record(), target, self.stream_created);
@@ -132,12 +141,13 @@ impl<'a> RedriveRun<'a> {
             Err(cause @ (KinesisError::Stream { .. } | KinesisError::Denied { .. })) => {
                 state.log.append(id, RedriveStatus::Refused).and(Err(cause.into()))
             }
-            // The service may have stored it.
+            // The service may have stored the record, so its status stays `Sending`.
             Err(cause) => Err(cause.into()),
         }
     }
 
-    /// The record of a letter that lacks its payload. Without it, the journal notes that nothing was sent.
+    /// Fetches the original record of a dead letter that has no payload. Returns `None` and counts a reject if the
+    /// record is unavailable. Unless a record is returned, marks it in the redrive log as not sent.
     async fn fetch(&self, letter: &DeadLetter, id: RedriveId, location: &str) -> Result<Option<Outgoing>> {
         let original = letter.record();
         let fetched = self.fetcher.fetch(original).await;
@@ -161,7 +171,8 @@ impl<'a> RedriveRun<'a> {
         Ok(None)
     }
 
-    /// Counts the letter. Returns whether its record is to be published.
+    /// Counts the dead letter, and returns whether its record still needs to be published. If so, logs the record as
+    /// `Sending` and counts it towards `--limit`.
     fn claim(&self, letter: &DeadLetter, id: RedriveId) -> Result<bool> {
         let state = &mut *self.state();
         let (is_new, was_in_flight) = (state.log.needs_publish(id), state.log.was_in_flight(id));
@@ -183,6 +194,7 @@ impl<'a> RedriveRun<'a> {
     }
 }
 
+/// Returns whether a record that failed to parse seems to be a dead letter, as opposed to an unrelated record.
 fn looks_like_letter(delivery: &Delivery) -> bool {
     delivery.headers().iter().any(|(name, _)| name.starts_with(DEAD_LETTER_MARKER))
         || String::from_utf8_lossy(delivery.payload()).contains(DEAD_LETTER_MARKER)

@@ -1,4 +1,4 @@
-//! The counts of a redrive, and how they are shown.
+//! Collects and prints the statistics of a redrive.
 
 use std::{
     cmp::Reverse,
@@ -20,40 +20,42 @@ use crate::{
     rejects::Rejects,
 };
 
-/// How many reasons the table shows. A reason may quote its record, so each letter may have its own.
+/// The maximum number of reasons in the table. A reason may quote its record, so every dead letter may have a different
+/// reason.
 const MAX_SHOWN_REASONS: usize = 16;
 
-/// How many consumers a note names.
+/// The maximum number of consumers that [`RedriveStats::warn_if_no_consumer_matches`] lists.
 const MAX_LISTED_CONSUMERS: usize = 20;
 
 #[derive(Debug)]
 pub(super) struct RedriveStats {
-    /// By the stream that the records came from, and the reason.
+    /// The counts of the dead letters that match the filters, keyed by source stream and reason.
     selected: BTreeMap<(String, String), LetterCounts>,
-    /// The consumers of all letters, whether or not the filters select them.
+    /// The consumers of all dead letters, whether or not they match the filters.
     consumers: BTreeSet<String>,
     pub(super) not_selected: u64,
-    /// Records that are no dead letters.
+    /// Records that are not dead letters.
     pub(super) other_records: u64,
     /// Records that an earlier run may have published.
     pub(super) in_doubt: u64,
-    /// Pending letters that only name their record.
+    /// Pending dead letters that have no payload. Counted only in a dry run.
     pub(super) without_payload: u64,
-    /// Letters that cannot be read, and records that cannot be published.
+    /// Dead letters that cannot be parsed, and records that cannot be published.
     pub(super) rejects: Rejects,
 }
 
-/// Each letter is in one of the last three.
+/// The counts for one source stream and reason. `letters` is the sum of the other three fields.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct LetterCounts {
     letters: u64,
-    /// By an earlier run, or for another letter of the same record.
+    /// Dead letters whose record was handled by an earlier run, or for another dead letter of the same record.
     done_before: u64,
     published: u64,
     pending: u64,
 }
 
 impl LetterCounts {
+    /// Counts a selected dead letter: as pending if `is_new` is set, and otherwise as done before.
     pub(super) fn record_letter(&mut self, is_new: bool) {
         self.letters += 1;
         *(if is_new { &mut self.pending } else { &mut self.done_before }) += 1;
@@ -65,7 +67,8 @@ impl LetterCounts {
     }
 }
 
-/// Adds up the counts of reasons that differ only in ids. A reason that is alone of its kind stays as it is.
+/// Merges the counts of reasons that differ only in ids, under the masked reason. A reason that is similar to no other
+/// reason keeps its text.
 fn merge_similar_reasons(
     selected: &BTreeMap<(String, String), LetterCounts>,
 ) -> BTreeMap<(String, String), LetterCounts> {
@@ -83,7 +86,7 @@ fn merge_similar_reasons(
     kinds.into_iter().map(sum).collect()
 }
 
-/// A reason with a `*` for each text in double quotes, and for each word with a digit or an `@`.
+/// Replaces the parts of `reason` that look like ids with `*`: text in double quotes, and words with a digit or an `@`.
 fn mask_ids(reason: &str) -> String {
     let unquoted: String =
         reason.split('"').enumerate().map(|(index, part)| if index % 2 == 1 { "*" } else { part }).collect();
@@ -108,7 +111,7 @@ impl RedriveStats {
         self.selected.entry((letter.record().stream().to_owned(), letter.reason().to_owned())).or_default()
     }
 
-    /// Whether no record was read.
+    /// Returns whether no record has been counted.
     pub(super) fn is_empty(&self) -> bool {
         self.selected.is_empty() && self.not_selected + self.other_records + self.rejects.count == 0
     }
@@ -117,7 +120,7 @@ impl RedriveStats {
         self.consumers.insert(letter.consumer().to_owned());
     }
 
-    /// Names the consumers that have letters, if none of the wanted ones has any.
+    /// Prints the consumers that have dead letters, if none of the `wanted` consumers has any.
     pub(super) fn warn_if_no_consumer_matches(&self, wanted: &[String]) {
         if wanted.is_empty() || self.consumers.is_empty() || wanted.iter().any(|it| self.consumers.contains(it)) {
             return;
@@ -131,7 +134,7 @@ impl RedriveStats {
         output::print_stderr(&format!("note: no letter is from {wanted}. {subject} letters: {names}"));
     }
 
-    /// Fails if a run that publishes has left out what it was asked for.
+    /// Fails if this run was publishing (`applied`) and any dead letter could not be parsed or published.
     pub(super) fn check_no_rejects(&self, applied: bool) -> Result<(), CliError> {
         if !applied || self.rejects.count == 0 {
             return Ok(());
@@ -140,7 +143,8 @@ impl RedriveStats {
         Err(CliError::BadInput(format!("{letters} cannot be read or published; the next run tries again")))
     }
 
-    /// `journal` is the file of a run that publishes.
+    /// Prints the counts by source stream and reason. `log_path` is the path of the redrive log, or `None` in a dry
+    /// run.
     pub(super) fn print(&self, log_path: Option<&PathBuf>, json: bool) -> io::Result<()> {
         self.print_warnings();
         let merged = (!json && self.selected.len() > MAX_SHOWN_REASONS).then(|| merge_similar_reasons(&self.selected));

@@ -1,7 +1,8 @@
-//! A checkpoint as the Kinesis Client Library knows it: the oldest record, after a record, or the end of the shard.
+//! Translates checkpoints into the forms that the Kinesis Client Library (KCL) understands: the oldest record, after a
+//! record, or the end of the shard.
 //!
-//! Other checkpoints would make it read from the oldest record. So a time becomes the last record before that time. A
-//! search finds it, since Kinesis reads forwards only.
+//! Any other checkpoint would make the KCL read from the oldest record. So a timestamp is translated to the last record
+//! before that time. Finding that record takes a search, because Kinesis only reads forwards.
 
 use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -10,20 +11,21 @@ use kinesis_stream::{Checkpoint, ExtendedSequenceNumber, ShardId};
 use super::plan::CheckpointChange;
 use crate::stream_client::{StreamClient, arrived_at};
 
-/// How many shards are searched at the same time.
+/// The maximum number of shards that are searched concurrently.
 const MAX_CONCURRENT_SEARCHES: usize = 32;
 
-/// The first step of the search, and the longest time that a stream keeps records, in milliseconds.
+/// How far before the target time the search looks first. The step doubles until it covers [`MAX_RETENTION_MILLIS`],
+/// the longest time that a stream keeps records.
 const INITIAL_STEP_MILLIS: i64 = 1_000;
 const MAX_RETENTION_MILLIS: i64 = 366 * 86_400_000;
 
-/// An index that no user record of an aggregated record reaches: the whole record is settled.
+/// A sub-sequence number above that of any user record in an aggregate, which marks the whole record as settled.
 const WHOLE_RECORD_SUB_SEQUENCE: u64 = u32::MAX as u64;
 
-/// The most records of one read.
+/// The record limit of the read that finds the last record before the target time.
 const READ_LIMIT: i32 = 1_000;
 
-/// Replaces the checkpoints that the KCL does not know.
+/// Replaces each target checkpoint that the KCL does not understand with a checkpoint that it does.
 pub(super) async fn translate(stream: &StreamClient, changes: Vec<CheckpointChange>) -> Result<Vec<CheckpointChange>> {
     let changes = stream::iter(changes).map(|change| async move {
         let to = to_kcl_checkpoint(stream, &change.shard, change.to.clone()).await?;
@@ -32,6 +34,8 @@ pub(super) async fn translate(stream: &StreamClient, changes: Vec<CheckpointChan
     changes.buffered(MAX_CONCURRENT_SEARCHES).try_collect().await
 }
 
+/// Translates a timestamp or an "at record" checkpoint into "after the last record that arrived before that time", or
+/// into the horizon if there is no such record. Other checkpoints are returned unchanged.
 async fn to_kcl_checkpoint(stream: &StreamClient, shard: &ShardId, checkpoint: Checkpoint) -> Result<Checkpoint> {
     let time = match &checkpoint {
         Checkpoint::Since(time @ 1..) => *time,
@@ -53,23 +57,26 @@ async fn to_kcl_checkpoint(stream: &StreamClient, shard: &ShardId, checkpoint: C
     Ok(number.map_or(Checkpoint::Since(0), Checkpoint::After))
 }
 
-/// When the first record from this checkpoint on arrived. None if there is none.
+/// Returns the arrival time of the first record at or after `from`, in Unix milliseconds, or `None` if there is no
+/// record.
 async fn first_arrival_time(stream: &StreamClient, shard: &ShardId, from: &Checkpoint) -> Result<Option<i64>> {
     let records = stream.first_records(shard, from, 1).await?;
     let Some(record) = records.first() else { return Ok(None) };
     arrived_at(record).map(Some).with_context(|| format!("a record of {shard} has no arrival time"))
 }
 
-/// Finds when the last record before a time arrived, from answers to the question when the first record since some
-/// time arrived. All times are Unix milliseconds.
+/// Searches for the arrival time of the last record before `end`. All times are in Unix milliseconds.
+///
+/// The only available query returns the arrival time of the first record since a given time. The search steps back
+/// exponentially until it finds a record, and then bisects.
 #[derive(Debug)]
 struct LastRecordSearch {
     end: i64,
-    /// The latest record before the end that is known: the time that was asked for, and when it arrived.
+    /// The latest record found before `end`: the time that was queried, and the record's arrival time.
     last: Option<(i64, i64)>,
-    /// No record came from this time to the end.
+    /// No record arrived between this time and `end`.
     empty_since: i64,
-    /// How far before the end to look for a first record.
+    /// How far before `end` to query next, while no record has been found.
     step: i64,
 }
 
@@ -78,7 +85,7 @@ impl LastRecordSearch {
         Self { end, last: None, empty_since: end, step: INITIAL_STEP_MILLIS }
     }
 
-    /// The time to ask for next. None if `last` is the answer.
+    /// Returns the next time to query, or `None` if the search is finished and `last` is its result.
     fn next_query(&self) -> Option<i64> {
         match self.last {
             Some((_, last)) => (last + 1 < self.empty_since).then(|| last + (self.empty_since - last) / 2),
@@ -86,10 +93,11 @@ impl LastRecordSearch {
         }
     }
 
-    /// Enters when the first record since this time arrived.
+    /// Records the result of a query: `first` is the arrival time of the first record since `since`, or `None` if there
+    /// is no record.
     fn on_result(&mut self, since: i64, first: Option<i64>) {
         if let Some(time) = first.filter(|time| *time < self.end) {
-            // The service finds records by a time that can differ from the one that it shows.
+            // Kinesis seeks by a time that can differ from the arrival time that it reports, so clamp to `since`.
             self.last = Some((since, time.max(since)));
         } else {
             (self.empty_since, self.step) = (since, 2 * self.step);

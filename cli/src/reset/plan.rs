@@ -1,7 +1,7 @@
-//! What a reset writes. Pure.
+//! Plans the checkpoints that a reset writes. Does no I/O.
 //!
-//! The library plans the checkpoints, as for a seek. They cover the lineage, also shards that were read to their end
-//! and whose rows were deleted since.
+//! The library computes the checkpoints, as it does for a seek. They cover the whole lineage, including shards that
+//! were read to their end and whose rows have since been deleted.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,21 +10,21 @@ use kinesis_stream::{Checkpoint, KinesisPosition, Lease, Seen, ShardId, StreamSh
 
 use crate::{cli_error::CliError, lineage::Shard};
 
-/// The change of one row.
+/// The planned checkpoint change for one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CheckpointChange {
     pub(super) shard: ShardId,
     pub(super) parents: Vec<ShardId>,
     pub(super) owner: Option<Arc<str>>,
-    /// The row as it is; none if there is no row.
+    /// The version of the lease row when it was read, or `None` if there is no row.
     pub(super) seen: Option<Seen>,
-    /// When the stream was created, according to the row.
+    /// The stream's creation time as stored in the row, in Unix milliseconds.
     pub(super) row_stream_created: Option<i64>,
     pub(super) from: Option<Checkpoint>,
     pub(super) to: Checkpoint,
 }
 
-/// The changes that move a consumer to this position. `now` is the present in Unix milliseconds.
+/// Returns the checkpoint changes that move a consumer to the position `to`. `now` is in Unix milliseconds.
 pub(super) fn plan(
     shards: &[Shard],
     rows: Vec<Lease>,

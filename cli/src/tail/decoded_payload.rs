@@ -1,4 +1,4 @@
-//! What a payload decodes to. Pure.
+//! Detects and decodes compressed, CloudWatch Logs and Glue Schema Registry payloads. Does no I/O.
 
 use kinesis_stream::{
     Bytes,
@@ -9,22 +9,24 @@ use crate::hints;
 
 #[derive(Debug)]
 pub(super) enum DecodedPayload {
-    /// The payload itself.
+    /// The payload is shown as stored.
     Stored,
     Decompressed(Bytes),
-    /// Of CloudWatch Logs. A control message has none.
+    /// CloudWatch Logs events. The list is empty for a control message.
     Events(Vec<LogEvent>),
-    /// It begins like compressed data, but does not decompress.
+    /// The payload starts like compressed data, but decompression failed with this error.
     Malformed(String),
-    /// A record of the Glue Schema Registry.
+    /// A Glue Schema Registry record.
     Glue(GlueRecord),
-    /// The payload has the header of that registry, but its body does not decompress.
+    /// The payload has a Glue Schema Registry header, but decompressing its body failed with this error.
     MalformedGlue(String),
 }
 
 impl DecodedPayload {
+    /// Detects the payload's format from its first bytes, and decodes it.
     pub(super) fn decode(stored: &Bytes) -> Self {
-        // Much binary data begins with 3 and 0, so the id must also have the variant bits of a UUID.
+        // A lot of binary data starts with the bytes 3 and 0 like a Glue header, so also require the UUID variant bits
+        // in the schema version id.
         if matches!(stored.first_chunk::<18>(), Some(header @ [3, 0 | 5, ..]) if header[10] >> 6 == 0b10) {
             return match payload::glue(stored) {
                 Ok(record) => Self::Glue(record),
@@ -33,13 +35,14 @@ impl DecodedPayload {
         }
         match payload::decompress(stored) {
             Err(error) => Self::Malformed(hints::rewrite_for_cli(&error.to_string())),
-            // CloudWatch Logs always compresses.
+            // CloudWatch Logs always compresses its data, so an uncompressed payload cannot contain log events.
             Ok(plain) if plain == stored => Self::Stored,
             Ok(plain) => payload::cloudwatch_logs(&plain).map_or(Self::Decompressed(plain), Self::Events),
         }
     }
 
-    /// The decoded payload, or the message of each event.
+    /// Returns the texts to print: the decoded payload, the message of each log event, or `stored` if nothing was
+    /// decoded.
     pub(super) fn texts<'a>(&'a self, stored: &'a [u8]) -> Vec<&'a [u8]> {
         match self {
             Self::Stored | Self::Malformed(_) | Self::MalformedGlue(_) => vec![stored],
@@ -51,7 +54,8 @@ impl DecodedPayload {
         }
     }
 
-    /// Itself if it contains the text. Of events, those remain that have it in their message, group or stream.
+    /// Returns `self` if the payload contains `text`, and `None` otherwise. For CloudWatch Logs, keeps only the events
+    /// whose message, log group or log stream contains `text`.
     pub(super) fn filter_by_text(mut self, stored: &[u8], text: &str) -> Option<Self> {
         let is_found = if let Self::Events(events) = &mut self {
             events.retain(|it| [&*it.message, &it.log_group, &it.log_stream].iter().any(|part| part.contains(text)));
@@ -59,7 +63,7 @@ impl DecodedPayload {
         } else {
             let contains = |bytes: &[u8]| bytes.windows(text.len()).any(|part| part == text.as_bytes());
             let mut texts = self.texts(stored);
-            // What was taken for a header may be data of another format.
+            // Search the stored bytes too, because the apparent Glue header may be data in another format.
             if matches!(self, Self::Glue(_)) {
                 texts.push(stored);
             }

@@ -1,4 +1,5 @@
-//! Has a subscription read only some shards: its private lease store says that the others were read to their end. Pure.
+//! Restricts a subscription to selected shards, by marking all other shards as read to their end in its private lease
+//! store. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use crate::{edit::LeaseEdit, lineage::Shard, shard_name, stream_client::StreamIn
 
 pub(crate) const CONSUMER: &str = "tail";
 
-/// The rows with which a subscription reads the `selected` shards from a position.
+/// Returns the lease edits that make a subscription read only the `selected` shards, starting at `from`. All other
+/// shards get the checkpoint `ShardEnd`.
 pub(crate) fn lease_edits(
     stream: &str,
     shards: &[Shard],
@@ -19,7 +21,7 @@ pub(crate) fn lease_edits(
 ) -> Result<Vec<LeaseEdit>> {
     selected.iter().try_for_each(|shard| shard_name::find(shards, shard).map(drop))?;
     let listed: Vec<_> = shards.iter().map(|shard| StreamShard::new(&shard.id, &shard.parents, shard.closed)).collect();
-    // A position at a record says nothing about unrelated shards.
+    // A position at a record yields no checkpoint for unrelated shards, so these default to `latest`.
     let mut checkpoints: BTreeMap<_, _> =
         KinesisPosition::latest().checkpoints(&listed, clock.now())?.into_iter().collect();
     checkpoints.extend(from.checkpoints(&listed, clock.now())?);

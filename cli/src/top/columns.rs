@@ -1,11 +1,11 @@
-//! Which columns fit on the screen. A column is whole or left out. Pure.
+//! Chooses the columns that fit on the screen. A column is either shown in full or omitted. Does no I/O.
 
 use self::Column::{Age, DoneIn, Id, Lag, Number, Owner, Records, Speed, State, Trend, Weight};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Column {
     Id,
-    /// The number in the id.
+    /// The shard number, a short form of the id.
     Number,
     State,
     Owner,
@@ -18,7 +18,7 @@ pub(super) enum Column {
     Records,
 }
 
-/// The widest text of the columns that have no fixed width.
+/// The width of the widest text in each variable-width column.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ContentWidths {
     pub(super) id: u16,
@@ -27,10 +27,10 @@ pub(super) struct ContentWidths {
     pub(super) owner: u16,
 }
 
-/// How much of an owner is enough to show the column. It gets all room that is left.
+/// The width that is enough to show the owner column, even if names are longer. The column also gets all spare width.
 const OWNER_BASE_WIDTH: u16 = 12;
 
-/// The columns in the order in which they give way. The number takes the place of the id.
+/// The order in which columns are dropped as the screen narrows. When `Id` is dropped, `Number` replaces it.
 const DROP_ORDER: [Column; 10] = [Id, Trend, Weight, Age, DoneIn, Speed, Owner, State, Records, Lag];
 
 impl Column {
@@ -63,7 +63,7 @@ impl Column {
     }
 }
 
-/// The columns for a table of this width, each with its width. One space is between them.
+/// Returns the columns that fit into the `available` width, each with its width. Columns are separated by one space.
 pub(super) fn fit(available: u16, contents: ContentWidths) -> Vec<(Column, u16)> {
     let mut columns = vec![Id, State, Owner, Weight, Lag, Trend, Speed, DoneIn, Age, Records];
     let total_width =

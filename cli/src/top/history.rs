@@ -1,4 +1,4 @@
-//! Rates, from the last measurements of each shard. Pure, with the time passed in.
+//! Derives rates from the recent lag measurements of each shard. The logic is pure: callers pass the time in.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,29 +7,30 @@ use tokio::time::Instant;
 
 use crate::{lag_search::ShardLag, stream_client::LagByShard};
 
-/// How a shard moves.
+/// The rates and the lag trend of one shard.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Rates {
-    /// The seconds of the stream that the consumer settles in a second: 1 while it keeps up.
+    /// The seconds of stream time that the consumer settles per second. It is 1 while the consumer keeps up.
     pub(super) speed: Option<f64>,
-    /// The lag at the last measurements, in milliseconds, the newest last.
+    /// The recent lag measurements in milliseconds, oldest first.
     pub(super) lags: Vec<u64>,
-    /// How many records arrive in a second.
+    /// The number of records that arrive per second.
     pub(super) records: Option<u64>,
 }
 
-/// How many measurements are kept: a minute and a half by default.
+/// How many measurements are kept per shard. They cover a minute and a half at the default interval.
 const MAX_MEASUREMENTS: usize = 18;
 
-/// How many of them the speed covers.
+/// How many of the most recent measurements the speed is computed from.
 const SPEED_WINDOW: usize = 6;
 
-/// The last measurements of each shard.
+/// The recent lag measurements of each shard.
 #[derive(Debug, Default)]
 pub(super) struct LagHistory(BTreeMap<ShardId, VecDeque<(Instant, ShardLag)>>);
 
 impl LagHistory {
-    /// Enters a measurement of all shards. Others are forgotten.
+    /// Records the lag of each shard in `progress`, and drops the history of all other shards. Failed measurements and
+    /// upper bounds are not recorded.
     pub(super) fn record(&mut self, progress: &LagByShard, now: Instant) {
         self.0.retain(|shard, _| progress.contains_key(shard));
         for (shard, progress) in progress {
@@ -43,6 +44,7 @@ impl LagHistory {
         }
     }
 
+    /// Returns the shard's speed and lag trend. `records` is left as `None`, because `Traffic` measures it.
     pub(super) fn rates(&self, shard: &ShardId) -> Rates {
         let Some(measurements) = self.0.get(shard) else { return Rates::default() };
         let lags = measurements.iter().map(|(_, progress)| u64::try_from(progress.lag.as_millis()).unwrap_or(u64::MAX));
@@ -51,8 +53,9 @@ impl LagHistory {
     }
 }
 
-/// How much faster than the stream the checkpoint moved between two measurements: a lag that grows by a second in a
-/// second is a speed of 0, a constant lag is a speed of 1.
+/// Returns the checkpoint's speed relative to the stream between two measurements. A constant lag is a speed of 1, and
+/// a lag that grows by one second per second is a speed of 0. Returns `None` without two measurements at different
+/// times.
 fn speed(first: Option<&(Instant, ShardLag)>, last: Option<&(Instant, ShardLag)>) -> Option<f64> {
     let ((first_at, first), (last_at, last)) = first.zip(last)?;
     let elapsed = last_at.saturating_duration_since(*first_at).as_secs_f64();

@@ -1,4 +1,4 @@
-//! The screen: what it shows and how it is drawn.
+//! The state and the rendering of the `top` screen.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -23,16 +23,17 @@ use crate::{
     shard_name,
 };
 
-/// From these lags on, a shard is behind and far behind, as `health()` and the alerts of the library say.
+/// The lags from which a shard is shown as behind and as far behind. They match the thresholds of the library's
+/// `health()` and alert rules.
 const WARNING_LAG: Duration = Duration::from_mins(5);
 const CRITICAL_LAG: Duration = Duration::from_mins(15);
 
-/// The most instances on the screen.
+/// The maximum number of instances on the screen.
 const MAX_SHOWN_INSTANCES: usize = 8;
 
 const HELP: &str = " q quit   s sort   e ended shards   ↑↓ scroll ";
 
-/// The order of the shards.
+/// The sort order of the shard table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SortOrder {
     Lag,
@@ -45,9 +46,9 @@ pub(super) struct Screen {
     stream: String,
     consumer: String,
     rows: Vec<(ShardRow, Rates)>,
-    /// Whether any look has succeeded. Until then the empty rows say nothing about the stream.
+    /// Whether any refresh has succeeded. Until then, empty `rows` do not mean that the stream has no shards.
     has_data: bool,
-    /// Why the last look failed.
+    /// The error of the most recent refresh, if it failed.
     error: Option<String>,
     order: SortOrder,
     shows_ended: bool,
@@ -68,7 +69,7 @@ impl Screen {
         }
     }
 
-    /// Shows this look. After a failed one, the last shards stay.
+    /// Applies the result of a refresh. If the refresh failed, keeps the previous rows and shows the error.
     pub(super) fn update(&mut self, update: ScreenUpdate) {
         match update {
             Ok(rows) => (self.rows, self.has_data, self.error) = (rows, true, None),
@@ -94,7 +95,7 @@ impl Screen {
         }
     }
 
-    /// The shards on the screen, in order.
+    /// Returns the rows of the shard table in the selected order, without ended shards unless they are toggled on.
     fn visible_rows(&self) -> Vec<&(ShardRow, Rates)> {
         let mut rows: Vec<_> =
             self.rows.iter().filter(|(row, _)| self.shows_ended || row.state != State::Ended).collect();
@@ -131,6 +132,8 @@ impl Screen {
         frame.render_widget(foot_line, foot);
     }
 
+    /// Builds the title line with the stream, the consumer, the shard count and the largest lag. Uses a short form if
+    /// the line exceeds `width`.
     fn title(&self, width: u16) -> Line<'_> {
         let stream = Span::from(format!(" {} ", self.stream)).bold().reversed();
         if !self.has_data {
@@ -147,14 +150,14 @@ impl Screen {
             )),
             Span::styled(furthest.map_or_else(|| "-".to_owned(), format_duration), lag_style(furthest)),
         ]);
-        // A figure that is cut off would be wrong.
+        // Shorten the title, because a truncated lag figure would be misleading.
         if title.width() > usize::from(width) {
             title.spans[1] = Span::from(format!(" {}   behind ", self.consumer));
         }
         title
     }
 
-    /// The instances with the number of their shards, and how far they are behind.
+    /// Returns the number of unfinished shards and the largest exact lag for each instance.
     fn instances(&self) -> BTreeMap<&str, (usize, Option<Duration>)> {
         let mut instances = BTreeMap::new();
         for (row, _) in self.rows.iter().filter(|(row, _)| row.state != State::Ended) {
@@ -242,18 +245,18 @@ fn lag_style(lag: Option<Duration>) -> Style {
     }
 }
 
-/// When a shard has caught up at this speed. None if it is at its tip or does not catch up.
+/// Returns how long a shard needs to catch up at this speed, or `None` if it is near its tip or is not catching up.
 fn catch_up_time(lag: Option<Duration>, speed: Option<f64>) -> Option<Duration> {
     let (lag, speed) = lag.zip(speed)?;
-    // A small lag comes and goes with each checkpoint.
+    // Ignore a small lag, which fluctuates with each checkpoint.
     let catches_up = speed > 1.05 && lag > Duration::from_secs(10);
     catches_up.then(|| Duration::try_from_secs_f64(lag.as_secs_f64() / (speed - 1.0)).ok()).flatten()
 }
 
-/// The values as bars, of which the highest is full.
+/// Renders lags in milliseconds as a sparkline, scaled to the largest value.
 fn sparkline(values: &[u64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-    // Below a second all is well, so small differences do not matter.
+    // Scale to at least one second, because smaller lags are healthy and their differences do not matter.
     let max_value = values.iter().copied().max().unwrap_or(0).max(1_000);
     let bar = |value: &u64| {
         usize::try_from(u128::from(*value) * 7 / u128::from(max_value)).map_or('█', |height| BARS[height])

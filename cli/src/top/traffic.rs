@@ -1,4 +1,5 @@
-//! How many records arrive in each shard. A lease does not tell, so this reads the last seconds of the shard.
+//! Measures how many records arrive in each shard. Lease rows do not store this rate, so it is sampled by reading the
+//! last few seconds of the shard.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,25 +17,28 @@ use crate::{
     stream_client::{MAX_CONCURRENT_READS, StreamClient},
 };
 
-/// How many samples a rate covers.
+/// How many samples a rate is averaged over.
 const MAX_SAMPLES: usize = 3;
 
-/// About the most bytes of one read: the consumers of a shard share 2 MiB a second.
+/// The approximate size limit of one read, because a shard's consumers share 2 MiB per second.
 const TARGET_READ_BYTES: usize = 1 << 20;
 
-/// The most records of a read while their size is not known.
+/// The record limit of a read while the record size is unknown.
 const INITIAL_READ_LIMIT: i32 = 1_000;
 
+/// The recent arrival rate samples of each open shard.
 #[derive(Debug, Default)]
 pub(super) struct Traffic(BTreeMap<ShardId, ArrivalRateMeter>);
 
 #[derive(Debug, Default)]
 struct ArrivalRateMeter {
     samples: VecDeque<Sample>,
-    /// How many records of the last size make [`TARGET_READ_BYTES`].
+    /// The record limit that yields about [`TARGET_READ_BYTES`], given the average record size in the last non-empty
+    /// read.
     limit: Option<i32>,
 }
 
+/// The number of records that arrived within `millis` milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Sample {
     records: u64,
@@ -42,7 +46,8 @@ struct Sample {
 }
 
 impl Traffic {
-    /// Takes a sample of the time before `now`, in Unix milliseconds. A shard that cannot be read has no rate.
+    /// Samples each open shard over the period `time` before `now`, which is in Unix milliseconds. The period is
+    /// clamped to between 1 and 10 seconds. A shard that cannot be read loses its samples, and so has no rate.
     pub(super) async fn measure(&mut self, stream: &StreamClient, shards: &[Shard], now: i64, time: Duration) {
         let since = now - i64::try_from(time.as_millis()).unwrap_or(i64::MAX).clamp(1_000, 10_000);
         let mut earlier = mem::take(&mut self.0);
@@ -53,7 +58,8 @@ impl Traffic {
         self.0 = measured.buffer_unordered(MAX_CONCURRENT_READS).filter_map(async |meter| meter).collect().await;
     }
 
-    /// In records a second. A trickle is 1, so that 0 means none.
+    /// Returns the shard's arrival rate in records per second, or `None` without samples. A low but nonzero rate is
+    /// rounded up to 1, so that 0 means no records.
     pub(super) fn rate(&self, shard: &ShardId) -> Option<u64> {
         let samples = &self.0.get(shard)?.samples;
         let records: u64 = samples.iter().map(|sample| sample.records).sum();
@@ -63,6 +69,8 @@ impl Traffic {
 }
 
 impl ArrivalRateMeter {
+    /// Reads one page from `since`, adds a sample for the time up to `until`, and adapts the read limit to the record
+    /// size. Times are in Unix milliseconds.
     async fn measure(mut self, stream: &StreamClient, shard: &ShardId, since: i64, until: i64) -> Result<Self> {
         let iterator = stream.shard_iterator(shard, &Checkpoint::Since(since)).await?;
         let read = stream.read(shard, iterator, self.limit.unwrap_or(INITIAL_READ_LIMIT)).await?;
@@ -79,8 +87,11 @@ impl ArrivalRateMeter {
 }
 
 impl Sample {
-    /// Of a page that begins at `since`. One that ends before `until` covers the time up to its last record, but at
-    /// least a second: producers send in bursts, and a shard limits each second.
+    /// Builds a sample from a page that was read from `since`. Returns `None` for an empty page that has not reached
+    /// the tip or the end of the shard.
+    ///
+    /// A page that ends before `until` covers only the time up to its last record, but at least one second, because
+    /// producers send in bursts and shard limits apply per second.
     fn from_page(page: &Page, since: i64, until: i64) -> Option<Self> {
         let times = || page.records.iter().filter_map(|(_, arrived_at)| *arrived_at);
         let is_whole = page.behind.is_zero() || page.next_iterator.is_none();

@@ -1,4 +1,4 @@
-//! Looks at the consumer again and again.
+//! Polls the consumer's leases, lag and traffic for the `top` screen.
 
 use std::time::Duration;
 
@@ -27,13 +27,13 @@ use crate::{
 /// How often the shards are listed.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The most reads of a shard in one measurement. The next one goes on from there.
+/// The maximum number of reads per shard in one lag measurement. The next measurement resumes the search.
 const MAX_READS_PER_MEASUREMENT: u32 = 3;
 
-/// After this time the iterators of the last measurement may have expired.
+/// The age at which saved lag searches are discarded, because their shard iterators may have expired.
 const MAX_SEARCH_AGE: Duration = Duration::from_mins(3);
 
-/// One look: the shards with their rates, or why the look failed.
+/// The result of one refresh: each shard's row and rates, or the error message.
 pub(super) type ScreenUpdate = Result<Vec<(ShardRow, Rates)>, String>;
 
 pub(super) struct Watcher {
@@ -52,7 +52,7 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    /// Fails if the stream or the table cannot be used.
+    /// Creates a watcher. Reads the stream and the lease table once, to fail early if either is unusable.
     pub(super) async fn new(access: &Access, lag_interval: Duration) -> Result<Self> {
         let (stream, consumer) = (access.stream().await?, access.consumer().await?);
         let (description, shards, _) = try_join!(stream.describe(), stream.shards(), consumer.leases())?;
@@ -72,7 +72,7 @@ impl Watcher {
         })
     }
 
-    /// Sends a look in each interval, until nobody wants it.
+    /// Refreshes and sends an update every `period`, until the receiver is dropped.
     pub(super) async fn run(mut self, period: Duration, updates: mpsc::Sender<ScreenUpdate>) {
         let mut ticks = interval(period.max(Duration::from_millis(100)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -85,6 +85,8 @@ impl Watcher {
         }
     }
 
+    /// Reads the leases, and returns each shard's row and rates. Also lists the shards and measures lag and traffic, if
+    /// their intervals have elapsed.
     async fn refresh(&mut self) -> Result<Vec<(ShardRow, Rates)>> {
         if self.listed_at.elapsed() >= LIST_INTERVAL {
             self.shards = self.stream.shards().await?;
