@@ -1,18 +1,19 @@
-//! What a subscription is configured with: plain values, and pure decisions on them.
+//! The configuration of a subscription: plain values, and pure functions of those values.
 //!
-//! - `redelivery`: when a record that was given back is redelivered, and when it becomes a dead letter or an error.
-//! - `dead_letter_function`: the function of a user that stores dead letters.
+//! - `redelivery`: when a nacked record is redelivered, and when it becomes a dead letter or an error.
+//! - `dead_letter_function`: a user-provided function that stores dead letters.
 //! - `max_age`: which records are too old to be delivered, and what happens to them.
 //! - `position_sink`: which sink stores the positions.
-//! - `fan_out`: which consumer of enhanced fan-out a subscription uses.
+//! - `fan_out`: which enhanced fan-out consumer a subscription uses.
 //! - `settings`: all settings of one subscription, with their defaults.
-//! - `timing`: the waits and probes between the stream and the sink.
-//! - `stream_arn`: streams that are given by their ARN.
-//! - `wire_format`: the format in which records travel.
-//! - `limits`: the limits of Kinesis, and the checks that refuse a value before a request is sent.
+//! - `timing`: the timeouts, backoffs and probe intervals between the stream and the sink.
+//! - `stream_arn`: parsing and validation of stream ARNs.
+//! - `wire_format`: the encoding of the Kinesis calls that carry records.
+//! - `limits`: the limits of Kinesis, and the checks that reject a value before a request is sent.
 //!
-//! The builders in `subscription`, `publishing` and `broker` make these values and document each setting; the folders
-//! above only read them. This folder does no I/O and reads no clock: the caller passes the time. Read `settings` first.
+//! The builders in `subscription`, `publishing` and `broker` create these values and document each setting. The other
+//! higher layers only read them. This module does no I/O and reads no clock: callers pass the time in. Read `settings`
+//! first.
 
 pub(crate) mod dead_letter_function;
 pub(crate) mod fan_out;

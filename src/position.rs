@@ -1,18 +1,24 @@
-//! Where reading begins.
+//! Positions in a stream: where reading starts, resumes and stops.
 //!
-//! A user asks for a [`KinesisPosition`]. A lease stores a [`Checkpoint`]. A reader starts at an [`Origin`]. Read
-//! [`start`] first: it derives the other two from the first, and says which rows a seek writes.
+//! A user requests a [`KinesisPosition`]. A lease stores a [`Checkpoint`]. A reader starts at an [`Origin`]. Read
+//! [`start`] first: it derives the checkpoint and the origin from the position, and decides which rows a seek writes.
 //!
-//! **An expired iterator resumes after the last record that was read,** not after the checkpoint. So the reader does
-//! not have to read, recognise and discard the records in between, and cannot discard one by mistake. A new reader
-//! starts at the checkpoint.
+//! **An expired iterator resumes after the last record that was read,** not after the checkpoint. The reader therefore
+//! does not have to read, recognise and discard the records in between, and cannot discard a record by mistake. A new
+//! reader starts at the checkpoint.
 //!
-//! **A checkpoint after a record opens AT that record** and passes over what it covers, as in the Kinesis Client
-//! Library. Only the record itself shows whether it is a plain one or holds more user records.
+//! **A checkpoint after a record opens AT that record** and skips the user records that it covers, as in the Kinesis
+//! Client Library. Only the record itself shows whether it is a plain record or contains more user records.
 //!
-//! Also in this folder, all without I/O or a clock: `text` parses positions, [`present`] compares them with the
-//! service's clock, [`stream_shard`] orders shards, [`stop`] says where a bounded read ends, [`resume`] has the
-//! questions to a sink, [`marks`] what a lease row adds, and [`sink`] all that follows from the two.
+//! The other submodules, none of which does I/O or reads a clock:
+//!
+//! - `text` parses and formats positions.
+//! - [`service_now`] resolves positions against the service's clock.
+//! - [`stream_shard`] orders shards by lineage.
+//! - [`stop`] decides where a bounded read ends.
+//! - [`resume`] defines the calls to a sink that stores positions.
+//! - [`marks`] defines the marks that a lease row stores next to its checkpoint.
+//! - [`sink`] makes the decisions that follow from the sink's state and the lease row.
 
 pub(crate) mod marks;
 pub(crate) mod resume;
@@ -38,7 +44,8 @@ use crate::{
     util::clock::to_unix_millis,
 };
 
-/// December 2013, when Kinesis began, in Unix milliseconds. Seconds in the place of milliseconds are a time in 1970.
+/// December 2013, when Kinesis launched, in Unix milliseconds. A timestamp that was mistakenly given in seconds falls
+/// in 1970, so it is below this value.
 const KINESIS_LAUNCH_MILLIS: i64 = 1_385_856_000_000;
 
 /// A position in a stream to read from.
@@ -67,14 +74,15 @@ const KINESIS_LAUNCH_MILLIS: i64 = 1_385_856_000_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KinesisPosition(pub(crate) RequestedPosition);
 
-/// A position as the user asks for it.
+/// A position as the user specified it, before it is resolved against the service's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RequestedPosition {
     Fixed(Position),
-    /// The time that lies this long before the position is used, by the service's clock.
+    /// This long before the position is used, by the service's clock.
     Ago(Duration),
 }
 
+/// An absolute position, in which any relative time has been resolved. A timestamp is in Unix milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Position {
     Horizon,
@@ -87,24 +95,27 @@ pub(crate) enum Position {
 }
 
 impl KinesisPosition {
-    /// The oldest record that each shard still keeps.
+    /// The oldest record that each shard still retains.
     #[must_use]
     pub fn horizon() -> Self {
         Self::fixed(Position::Horizon)
     }
 
-    /// After the newest record of each shard at the time of opening.
+    /// After the newest record of each shard, at the time when the shard is opened.
     #[must_use]
     pub fn latest() -> Self {
         Self::fixed(Position::Latest)
     }
 
-    /// The first record of each shard that arrived at or after this time, in milliseconds since 1970 (UTC). A time
-    /// before the oldest kept record selects that record. See [`at`](Self::at) for a time of the standard library.
+    /// The first record of each shard that arrived at or after this time, in milliseconds since 1970 (UTC).
     ///
-    /// Two mistakes are refused when the position is used. A time before December 2013, when Kinesis began, is probably
-    /// in seconds. A time that is ahead of the service's clock by a minute or more is no start; one that is ahead by
-    /// less stands for the service's present, since the clocks of hosts differ.
+    /// A time before the oldest retained record selects that record. To pass a `SystemTime`, use [`at`](Self::at).
+    ///
+    /// Two likely mistakes are rejected when the position is used:
+    ///
+    /// - A time before December 2013, when Kinesis launched. Such a value is probably in seconds.
+    /// - A start time that is a minute or more ahead of the service's clock. A time that is ahead by less is treated as
+    ///   the service's current time, because the clocks of hosts differ.
     #[must_use]
     pub fn timestamp(unix_millis: i64) -> Self {
         Self::fixed(Position::Timestamp(unix_millis))
@@ -116,10 +127,11 @@ impl KinesisPosition {
         Self::timestamp(to_unix_millis(time))
     }
 
-    /// The records of the last minutes, hours or days: the first record of each shard that arrived at most this long
-    /// ago. The service's clock decides, at the time when the position is used: each `subscribe` and each seek counts
-    /// from its own present. As an [`initial_position`](crate::KinesisStream::initial_position), it counts from the
-    /// consumer's first start. A time before the oldest kept record selects that record.
+    /// The first record of each shard that arrived at most this long ago.
+    ///
+    /// The time is measured by the service's clock when the position is used, so each `subscribe` and each seek counts
+    /// back from its own current time. As an [`initial_position`](crate::KinesisStream::initial_position), it counts
+    /// back from the consumer's first start. A time before the oldest retained record selects that record.
     #[must_use]
     pub fn ago(time: Duration) -> Self {
         Self(RequestedPosition::Ago(time))
@@ -130,13 +142,13 @@ impl KinesisPosition {
         Self::fixed(Position::Sequence(shard.into(), sequence_number.into().into()))
     }
 
-    /// Right after one record of one shard, as for a sink that knows the last record that it stored. The position has
-    /// no effect on other shards.
+    /// Directly after one record of one shard, such as the last record that a sink has stored. The position has no
+    /// effect on other shards.
     pub fn after(shard: impl Into<ShardId>, sequence_number: impl Into<SequenceNumber>) -> Self {
         Self::fixed(Position::After(shard.into(), sequence_number.into()))
     }
 
-    /// At one user record.
+    /// Returns the position at one user record, which may be inside an aggregated record.
     pub(crate) fn user_record(shard: ShardId, number: ExtendedSequenceNumber) -> Self {
         Self::fixed(Position::Sequence(shard, number))
     }
@@ -145,7 +157,7 @@ impl KinesisPosition {
         Self(RequestedPosition::Fixed(position))
     }
 
-    /// Refuses a time before Kinesis existed. `what` is the setting's name in the API.
+    /// Rejects a timestamp from before Kinesis launched. `setting` is the setting's public name, for the error message.
     pub(crate) fn check(&self, setting: &'static str) -> Result<(), KinesisError> {
         match &self.0 {
             RequestedPosition::Fixed(Position::Timestamp(millis)) if *millis < KINESIS_LAUNCH_MILLIS => {
@@ -163,7 +175,7 @@ impl KinesisPosition {
 }
 
 impl<T> Record<T> {
-    /// The position of this record. Reading from it starts *at* the record, also inside an aggregated one.
+    /// Returns the position of this record. Reading from it starts *at* the record, even inside an aggregated record.
     pub fn position(&self) -> KinesisPosition {
         KinesisPosition::user_record(self.shard.clone(), self.extended_sequence_number())
     }
@@ -173,16 +185,18 @@ impl<T> Record<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Checkpoint {
-    /// No record was delivered yet, since the first start or the last seek. Reading begins at the first record that
-    /// arrived at or after this time, in Unix milliseconds by the service's clock; 0 is before every kept record.
+    /// No record has been delivered since the first start or the last seek. Reading starts at the first record that
+    /// arrived at or after this time, in Unix milliseconds by the service's clock. 0 is before every retained record.
     Since(i64),
-    /// No record is settled yet. Reading begins *at* this record, the first that the consumer read in this shard.
+    /// No record is settled yet. Reading starts *at* this record, the first that the consumer read in this shard.
     At(SequenceNumber),
-    /// This user record and all before it are settled. Reading resumes after it: at the next user record of the same
-    /// Kinesis record, if that is an aggregated one and holds more, or else at the next Kinesis record. The Kinesis
-    /// Client Library gives its checkpoints the same meaning.
+    /// This user record and all records before it are settled.
+    ///
+    /// Reading resumes at the next user record of the same Kinesis record, if that record is aggregated and contains
+    /// more, and otherwise at the next Kinesis record. Checkpoints of the Kinesis Client Library have the same meaning.
     After(ExtendedSequenceNumber),
-    /// The shard was read to its end and all its records are settled. Stores that keep text store `SHARD_END`.
+    /// The shard was read to its end, and all its records are settled. Text-based lease stores write this as
+    /// `SHARD_END`.
     ShardEnd,
 }
 
@@ -206,16 +220,18 @@ pub(crate) enum Origin {
     Latest,
     /// `AT_TIMESTAMP`, in Unix milliseconds
     Timestamp(i64),
-    /// `AT_SEQUENCE_NUMBER`, and from that record on without the user records before this one. The first of them is
-    /// the record itself, so a plain record is passed over if the sub-sequence number is not 0.
+    /// `AT_SEQUENCE_NUMBER`, skipping the user records before this sub-sequence number. A plain record counts as user
+    /// record 0, so it is skipped if the sub-sequence number is not 0.
     At(ExtendedSequenceNumber),
-    /// `AFTER_SEQUENCE_NUMBER`: without any user record of this one.
+    /// `AFTER_SEQUENCE_NUMBER`, which skips all user records of this record.
     After(SequenceNumber),
 }
 
 impl Origin {
-    /// The checkpoint that opens here, or else before: the tip moves all the time, and a checkpoint names one user
-    /// record, so it covers only the beginning of an aggregated record.
+    /// Returns a checkpoint that opens at this origin, or earlier if no checkpoint is equivalent.
+    ///
+    /// `Latest` has no equivalent, because the tip keeps moving. Neither has `After` for an aggregated record, because
+    /// a checkpoint names one user record, and so covers only the beginning of the record.
     pub(crate) fn as_checkpoint(&self) -> Checkpoint {
         match self {
             Self::Horizon | Self::Latest => Checkpoint::Since(0),
@@ -225,7 +241,7 @@ impl Origin {
         }
     }
 
-    /// The Kinesis record that this position names.
+    /// Returns the sequence number of the Kinesis record that this origin names, if any.
     pub(crate) fn record(&self) -> Option<&SequenceNumber> {
         match self {
             Self::At(from) => Some(from.sequence_number()),
@@ -235,19 +251,19 @@ impl Origin {
     }
 }
 
-/// The positions in the descriptor of a subscription.
+/// The start positions of a subscription, resolved against the service's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StartSettings {
-    /// `start_at`
+    /// The `start_at` setting.
     pub(crate) forced: Option<Position>,
-    /// `initial_position`
+    /// The `initial_position` setting.
     pub(crate) initial: Option<Position>,
-    /// Whether `initial` was given as a time ago.
+    /// Whether `initial` was given as a relative time, with `ago`.
     pub(crate) is_initial_ago: bool,
 }
 
 impl Checkpoint {
-    /// The checkpoint with which reading resumes at this user record.
+    /// Returns the checkpoint from which reading resumes at `user_record`.
     pub(crate) fn before(user_record: &ExtendedSequenceNumber) -> Self {
         let number = user_record.sequence_number().clone();
         match user_record.sub_sequence_number().checked_sub(1) {
@@ -256,7 +272,7 @@ impl Checkpoint {
         }
     }
 
-    /// Reads what `Display` writes, for a place in a shard.
+    /// Parses the output of `Display`. Returns `None` for `SHARD_END`, and for malformed text.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         Some(match text.split(' ').collect::<Vec<_>>()[..] {
             ["since", millis, "ms"] => Self::Since(millis.parse().ok()?),
@@ -269,7 +285,7 @@ impl Checkpoint {
         })
     }
 
-    /// The time at which reading begins, if it names one.
+    /// Returns the time of a `Since` checkpoint in Unix milliseconds, or `None` for any other checkpoint.
     pub(crate) fn time(&self) -> Option<i64> {
         if let Self::Since(unix_millis) = self { Some(*unix_millis) } else { None }
     }
@@ -278,8 +294,10 @@ impl Checkpoint {
         *self == Self::ShardEnd
     }
 
-    /// Where reading resumes. A shard at its end is not opened. If it ever is, it opens at its oldest record, since a
-    /// duplicate does less harm than a lost record.
+    /// Returns the origin at which reading resumes from this checkpoint.
+    ///
+    /// A shard at `ShardEnd` should never be opened. If it is, it opens at its oldest record, because a duplicate does
+    /// less harm than a lost record.
     pub(crate) fn origin(&self) -> Origin {
         match self {
             Self::Since(..=0) | Self::ShardEnd => Origin::Horizon,

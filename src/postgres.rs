@@ -1,9 +1,10 @@
-//! What the lease store and the sink on PostgreSQL share.
+//! The PostgreSQL code that the lease store and the sink share.
 //!
-//! Read in this order: [`table`] (a table of the library, and single statements on it), [`pool`], [`connector`] (how a
-//! connection opens) with [`address`], [`ssl_options`] and `tls`, [`session`], [`failure`] and [`name`].
+//! Read in this order: [`table`] (a table that the library manages, and single statements on it), [`pool`],
+//! [`connector`] (how a connection is opened) with [`address`], [`ssl_options`] and `tls`, then [`session`],
+//! [`failure`] and [`name`].
 //!
-//! [`options`] and [`address`] decide what a connection string says, and [`ssl_options`] whether to encrypt.
+//! [`options`] and [`address`] parse the connection string, and [`ssl_options`] decides whether to encrypt.
 
 pub(crate) mod address;
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! Rows in PostgreSQL, each exactly once (Z6).
+//! An exactly-once sink that writes rows to PostgreSQL (Z6).
 //!
-//! The sink is a [`DatabaseSink`]. Read in this order: `positions` (its database), `transaction` (the connection of one
-//! transaction), and `verdict` (what an error means).
+//! The sink wraps a [`DatabaseSink`]. Read in this order: `positions` (its `SinkDatabase`), `transaction` (the
+//! connection of one transaction), and `faults` (error classification).
 
 use std::{error::Error, fmt, time::Duration};
 
@@ -24,11 +24,12 @@ use crate::{
     subscription::descriptor::KinesisStream,
 };
 
-/// Writes a stream to PostgreSQL, each item exactly once. Behind the cargo feature `postgres`, off by default.
+/// Writes a stream to PostgreSQL, each item exactly once. Requires the cargo feature `postgres`, which is off by
+/// default.
 ///
-/// You write the rows, in a transaction of the sink. The sink stores the position of the shard in the same transaction,
-/// fences earlier owners, reconnects, and isolates rows that the server refuses. For another driver or database, use
-/// [`DatabaseSink`].
+/// You write the rows, in a transaction that the sink provides. The sink stores the shard's position in the same
+/// transaction, fences previous owners, reconnects, and isolates rows that the server refuses. For another driver or
+/// database, use [`DatabaseSink`].
 ///
 /// ```no_run
 /// use kinesis_stream::{PostgresSink, prelude::*};
@@ -51,49 +52,52 @@ use crate::{
 /// # The table
 ///
 /// One table holds the positions of any number of consumers and streams. The role needs `SELECT`, `INSERT` and `UPDATE`
-/// on it. The sink creates it if it is missing, or you do, with `CREATE TABLE positions` and:
+/// on it. The sink creates the table if it is missing. To create it yourself, use `CREATE TABLE positions` followed by:
 ///
 /// ```sql
 #[doc = include_str!("postgres_sink/columns.sql")]
 /// ```
 ///
-/// `format` is the version of a row. `stream` is the name or the ARN, as the subscription gives it. A stream of the
-/// same name in another region or account is refused. `writer` names the process that has the claim, and also keeps
-/// where the shard began and whether it has ended. Back the table up and restore it together with your rows.
+/// `format` is the version of the row format. `stream` is the name or the ARN, as it was given to the subscription. A
+/// stream with the same name in another region or account is rejected. `writer` identifies the process that holds the
+/// claim, and also stores where reading of the shard started and whether the shard has ended. Back up and restore the
+/// table together with your rows.
 ///
 /// `consumer` is `default` unless you [name it](crate::KinesisBroker::consumer). Each program that writes the same
-/// stream needs its own name, or its own table of positions.
+/// stream needs its own consumer name, or its own table of positions.
 ///
 /// # Connections
 ///
-/// Clones share one pool, which is apart from that of a [`PostgresLeaseStore`](crate::PostgresLeaseStore). TLS, hosts,
-/// failover and PgBouncer work as described there. Errors and `Debug` show no value of the connection string.
+/// Clones share one connection pool, which is separate from the pool of a
+/// [`PostgresLeaseStore`](crate::PostgresLeaseStore). TLS, hosts, failover and PgBouncer work as described for that
+/// store. Errors and `Debug` output show no value from the connection string.
 ///
-/// A transaction takes two round trips besides those of your function: `execute_typed` takes one, and `execute` two.
-/// Its commit is durable: the sink raises `synchronous_commit` from `off` to `on` for it.
+/// A transaction takes two round trips in addition to your function's, where `execute_typed` takes one round trip and
+/// `execute` takes two. Commits are durable: the sink raises `synchronous_commit` from `off` to `on` for its
+/// transactions.
 #[derive(Clone)]
 #[must_use = "a sink does nothing until it writes"]
 pub struct PostgresSink(DatabaseSink<PositionTable>);
 
 impl PostgresSink {
-    /// A sink in this database, which keeps its positions in this table. This does no I/O.
+    /// Creates a sink that writes to the database at `connection`, and stores its positions in the table `positions`.
+    /// This does no I/O.
     ///
     /// `connection` is a URL such as `postgres://user:password@host/database`, or `key=value` pairs: see [`Config`].
     /// `positions` is `name` or `schema.name`. Both parts are quoted, so case matters.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an option that is not
-    /// supported, or a part of the table's name is not 1 to 63 bytes long.
+    /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an unsupported option, or a part of the table name is not 1 to 63 bytes long.
     pub fn new(connection: &str, positions: &str) -> Result<Self, KinesisError> {
         Self::from_address(Address::parse(connection)?, positions)
     }
 
-    /// Makes a sink as [`new`](Self::new) does, with this configuration.
+    /// Creates a sink like [`new`](Self::new), from a configuration instead of a connection string.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
+    /// [`KinesisError::Invalid`]: the configuration names no host, or the table name is invalid as described for `new`.
     pub fn from_config(config: Config, positions: &str) -> Result<Self, KinesisError> {
         Self::from_address(config.into(), positions)
     }
@@ -105,13 +109,14 @@ impl PostgresSink {
         ))
     }
 
+    /// Replaces the sink's pool with a new pool whose login configuration is modified by `change`.
     fn with_login(mut self, change: impl FnOnce(LoginConfig) -> LoginConfig) -> Self {
         let table = &mut self.0.database_mut().table;
         table.pool = table.pool.with_login(change);
         self
     }
 
-    /// Replaces the built-in TLS, as [`PostgresLeaseStore::tls`](crate::PostgresLeaseStore::tls) does.
+    /// Replaces the built-in TLS connector, as [`PostgresLeaseStore::tls`](crate::PostgresLeaseStore::tls) does.
     pub fn tls<T>(self, connector: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -122,7 +127,7 @@ impl PostgresSink {
         self.with_login(|login| login.with_tls(connector))
     }
 
-    /// Asks this function for the password of each new connection, as
+    /// Sets a function that provides the password for each new connection, as
     /// [`PostgresLeaseStore::password`](crate::PostgresLeaseStore::password) does.
     pub fn password<F, Fut, P, E>(self, password: F) -> Self
     where
@@ -134,35 +139,42 @@ impl PostgresSink {
         self.with_login(|login| login.with_password(password))
     }
 
-    /// The most connections of this sink and its clones, and so the most shards that are written at once; 8 by default.
-    /// After a conflict between transactions, the sink writes one shard at a time, and widens slowly. If the server
-    /// refuses further connections, the shards share those that the sink has.
+    /// Sets the maximum number of connections for this sink and its clones, which is also the maximum number of shards
+    /// that are written concurrently. The default is 8.
+    ///
+    /// After a conflict between transactions, the sink writes one shard at a time, and then slowly raises its
+    /// concurrency. If the server refuses further connections, the shards share the connections that the sink already
+    /// has.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
+    /// [`KinesisError::Invalid`]: the number is not between 1 and 1,000.
     pub fn max_connections(mut self, most: usize) -> Result<Self, KinesisError> {
         let table = &mut self.0.database_mut().table;
         table.pool = table.pool.with_size(most)?;
         self.0.max_connections(most).map(Self)
     }
 
-    /// The most items of one transaction; 1,000 by default. A record with more [parts](Delivery::split) goes alone.
+    /// Sets the maximum number of items in one transaction. The default is 1,000.
+    ///
+    /// A record with more [parts](Delivery::split) than this is written in a separate transaction.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the number is not 1 to 10,000.
+    /// [`KinesisError::Invalid`]: the number is not between 1 and 10,000.
     pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
         self.0.batch_size(most).map(Self)
     }
 
-    /// How long your function may take, and then the commit; 10 s by default. A batch whose function exceeds it is
-    /// halved. A commit is never cancelled. The wait for a lock is limited to a third of this time. A process that is
-    /// paused in a transaction, or a host that stalls, delays its shard for this long.
+    /// Sets how long your function may take, and then how long the commit may take. The default is 10 s.
+    ///
+    /// If your function times out, its batch is halved. A commit is never cancelled. The wait for a lock is limited to
+    /// a third of the timeout. A process that is paused during a transaction, or a host that stalls, delays its shard
+    /// for the length of the timeout.
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the time is not 100 ms to an hour.
+    /// [`KinesisError::Invalid`]: the timeout is not between 100 ms and one hour.
     pub fn timeout(self, timeout: Duration) -> Result<Self, KinesisError> {
         self.0.timeout(timeout).map(Self)
     }
@@ -170,45 +182,47 @@ impl PostgresSink {
     /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last transaction and its
     /// previous owner is fenced. Subscribe to the result. One sink may resume several streams.
     ///
-    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only a person can end the
-    /// failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
+    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can fix
+    /// the failure, the error becomes [`Lasting`](KinesisError::Lasting) after the
+    /// [`patience`](KinesisStream::patience).
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
         self.0.resume(stream)
     }
 
-    /// Writes and settles the items until their stream ends. Any steps may stand before it: it
-    /// [resequences](crate::DeliveryStreamExt::resequence) them.
+    /// Writes and settles the items until their stream ends. Any steps may precede this call, because it
+    /// [resequences](crate::DeliveryStreamExt::resequence) the items.
     ///
-    /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
-    /// it is called for each transaction, and again with the same items if that fails. It may also get a
-    /// later record in a transaction that is rolled back, to tell a poison record from an outage or a wrong schema. So
-    /// it should have no effect outside of the transaction. Its error may wrap that of the server, as long as that
-    /// remains a [`source`](Error::source).
+    /// `insert` receives a transaction, and items from one shard that are not in the database yet, in order. A clone of
+    /// `insert` is called for each transaction, and again with the same items if the transaction fails. It may also
+    /// receive a later record in a transaction that is rolled back, to distinguish a poison record from an outage or a
+    /// wrong schema. It should therefore have no side effects outside the transaction. Its error may wrap the server's
+    /// error, as long as the server's error remains a [`source`](Error::source).
     ///
     /// | failure | what happens |
     /// |---|---|
     /// | a bad row: a constraint, a value, `RAISE EXCEPTION` | The batch is halved, and the record is [rejected](Delivery::reject) with the server's message. |
-    /// | an error of your own, a foreign key | The same, but the record is retried up to [`max_attempts`](KinesisStream::max_attempts). |
-    /// | a deadlock, a lock that is held | The batch is retried, and the sink writes less at once. No attempt is spent. |
-    /// | an outage | Delivery pauses and the batch is retried. No attempt is spent. |
-    /// | a wrong schema, statement or permission, a missing partition | The same, until this returns one of the errors below. |
+    /// | your own error, a foreign key | The batch is halved, and the record is retried up to [`max_attempts`](KinesisStream::max_attempts). |
+    /// | a deadlock, a lock that is held | The batch is retried, and the sink writes less at a time. No attempt is counted. |
+    /// | an outage | Delivery pauses and the batch is retried. No attempt is counted. |
+    /// | a wrong schema, statement or permission, a missing partition | As for an outage, until this method returns one of the errors below. |
     ///
-    /// The page `docs/exactly-once.md` of the repository has each SQLSTATE.
+    /// `docs/exactly-once.md` in the repository lists how each SQLSTATE is handled.
     ///
     /// # Errors
     ///
-    /// - The first error of `items`, after running transactions have ended. Without
-    ///   [dead letters](KinesisStream::dead_letter), a bad row is one.
-    /// - [`KinesisError::Invalid`] if schema, statements or permissions are wrong before any transaction has succeeded,
-    ///   if `insert` ends the transaction, or if an item's subscription was not made with [`resume`](Self::resume).
-    /// - [`KinesisError::Lasting`] if they become wrong later and stay so for the
-    ///   [`patience`](KinesisStream::patience), or if one of these lasts as long: a refused login, a missing partition,
-    ///   a read-only server, a full disk, or a single record that times out.
+    /// - The first error from `items`, after the running transactions have ended. Without [dead
+    ///   letters](KinesisStream::dead_letter), a bad row causes such an error.
+    /// - [`KinesisError::Invalid`] if the schema, statements or permissions are wrong before any transaction has
+    ///   succeeded, if `insert` ends the transaction, or if an item's subscription was not created with
+    ///   [`resume`](Self::resume).
+    /// - [`KinesisError::Lasting`] if the schema, statements or permissions become wrong later and stay wrong for the
+    ///   [`patience`](KinesisStream::patience), or if any of these lasts that long: a refused login, a missing
+    ///   partition, a read-only server, a full disk, or a single record that times out.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses and repeats nothing, and spends no attempt.
+    /// Dropping the future loses and repeats nothing, and does not count as an attempt.
     pub async fn write<T, E, X>(
         &self,
         items: impl Stream<Item = Result<Delivery<T>, E>> + Send,

@@ -1,4 +1,4 @@
-//! The function with which a user stores dead letters (A7).
+//! A user-provided function that stores dead letters (A7).
 
 use std::{error::Error, fmt, panic::AssertUnwindSafe, sync::Arc};
 
@@ -9,7 +9,8 @@ use crate::types::dead_letter::DeadLetter;
 type DeadLetterWriteError = Box<dyn Error + Send + Sync>;
 type DeadLetterFuture = BoxFuture<'static, Result<(), DeadLetterWriteError>>;
 
-/// See the module. Two settings are equal if they share one function.
+/// The type-erased function that was passed to `dead_letter_with`. Two values are equal if they share the same
+/// function.
 pub(crate) struct DeadLetterFunction(AssertUnwindSafe<Arc<dyn Fn(DeadLetter) -> DeadLetterFuture + Send + Sync>>);
 
 impl DeadLetterFunction {

@@ -1,4 +1,4 @@
-//! Which consumer of enhanced fan-out a subscription uses: the setting, and its checks.
+//! The setting that selects a subscription's enhanced fan-out consumer, and its validation.
 
 use std::{fmt, sync::Arc};
 
@@ -10,12 +10,14 @@ use crate::{
     error::KinesisError,
 };
 
-/// Has a subscription read by [enhanced fan-out]: the service pushes records as they arrive, and each registered
-/// consumer has 2 MiB a second of every shard for itself. For
+/// Configures a subscription to read with [enhanced fan-out]. Pass it to
 /// [`KinesisStream::fan_out`](crate::KinesisStream::fan_out).
 ///
-/// Give each consumer of a stream its own name. Two programs that use one registered consumer take the shards from each
-/// other, also if the other one is a KCL application.
+/// With enhanced fan-out, the service pushes records as they arrive, and each registered consumer has a dedicated 2 MiB
+/// per second on every shard.
+///
+/// Give each consumer of a stream its own name. Two programs that use the same registered consumer take the shards from
+/// each other, even if the other program is a KCL application.
 ///
 /// ```
 /// use kinesis_stream::{FanOut, KinesisStream};
@@ -32,7 +34,7 @@ pub struct FanOut {
     pub(crate) or_polling: bool,
 }
 
-/// The registered consumer, by its name or by its ARN.
+/// A registered consumer, identified by its name or its ARN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FanOutConsumer {
     Named(Arc<str>),
@@ -40,33 +42,38 @@ pub(crate) enum FanOutConsumer {
 }
 
 impl FanOut {
-    /// The consumer with this name: 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`.
+    /// Uses the consumer with this name: 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`.
     ///
-    /// `subscribe` registers it if the stream has no such consumer, and waits until it is active, which takes some
-    /// seconds. Instances that start together register it once. The library never deregisters it, because other
-    /// instances may use it and it is billed only while it exists:
-    /// [`deregister_fan_out`](crate::ConnectedKinesisBroker::deregister_fan_out) does. If somebody deregisters it while
-    /// a subscription runs, the subscription registers it again.
+    /// If the stream has no such consumer, `subscribe` registers it and waits until it is active, which takes a few
+    /// seconds. Instances that start together register it only once. If the consumer is deregistered while a
+    /// subscription runs, the subscription registers it again.
+    ///
+    /// The library never deregisters the consumer automatically, because other instances may be using it. It is billed
+    /// only while it exists; remove it with [`deregister_fan_out`](crate::ConnectedKinesisBroker::deregister_fan_out).
     pub fn registered(name: impl Into<Arc<str>>) -> Self {
         Self { consumer: FanOutConsumer::Named(name.into()), or_polling: false }
     }
 
-    /// The consumer with this ARN, which somebody else registered:
-    /// `arn:aws:kinesis:<region>:<account>:stream/<stream>/consumer/<name>:<created>`. Use it where the program may not
-    /// register consumers. The ARN changes if the consumer is registered anew.
+    /// Uses the already registered consumer with this ARN:
+    /// `arn:aws:kinesis:<region>:<account>:stream/<stream>/consumer/<name>:<created>`.
+    ///
+    /// Use this if the program is not allowed to register consumers. The ARN changes if the consumer is registered
+    /// again.
     pub fn arn(consumer_arn: impl Into<Arc<str>>) -> Self {
         Self { consumer: FanOutConsumer::Arn(consumer_arn.into()), or_polling: false }
     }
 
-    /// Polls instead if the service refuses the consumer: at the start, or for half a minute without a break while the
-    /// subscription runs. The subscription then polls until it ends, and logs a warning. Off by default, because
-    /// polling costs the other consumers of the stream reads, and is slower.
+    /// Falls back to polling if the service refuses the consumer, either at the start or continuously for 30 s while
+    /// the subscription runs.
+    ///
+    /// The subscription then logs a warning, and polls until it ends. This is off by default, because polling is slower
+    /// and uses read capacity that the stream's other consumers share.
     pub fn or_polling(mut self) -> Self {
         self.or_polling = true;
         self
     }
 
-    /// Refuses a name or an ARN that no consumer of this stream can have.
+    /// Checks that the name or ARN is valid for a consumer of `stream`.
     pub(crate) fn check(&self, stream: &str) -> Result<(), KinesisError> {
         match &self.consumer {
             FanOutConsumer::Named(name) => check_stream_name(name).map_err(|error| match error {
@@ -94,7 +101,7 @@ impl fmt::Display for FanOutConsumer {
     }
 }
 
-/// Whether the ARN is that of a consumer of this stream.
+/// Returns whether `arn` is the ARN of a consumer of `stream`, which is a stream name or a stream ARN.
 fn is_consumer_of(arn: &str, stream: &str) -> bool {
     let Some((stream_arn, consumer)) = arn.split_once("/consumer/") else { return false };
     let is_its_stream = if is_arn(stream) {

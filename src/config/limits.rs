@@ -1,4 +1,4 @@
-//! The limits of Kinesis on names, records and reads (S2), checked before a request is sent.
+//! The Kinesis limits on names, records and reads (S2), and the checks that apply them before a request is sent.
 //!
 //! Sources: the [CreateStream], [PutRecord], [PutRecords] and [GetRecords] references, and the [developer guide] on
 //! large records.
@@ -13,27 +13,30 @@ use std::fmt::Debug;
 
 use crate::error::KinesisError;
 
-/// The longest name of a stream, in characters.
+/// The maximum length of a stream name, in characters.
 const MAX_STREAM_NAME_LEN: usize = 128;
 
-/// The longest partition key, in Unicode characters, not in bytes.
+/// The maximum length of a partition key, in Unicode characters rather than bytes.
 const MAX_PARTITION_KEY_CHARS: usize = 256;
 
-/// The largest record, data and partition key together, in bytes. A stream accepts 1 MiB unless its own limit was
-/// raised, up to this. Only the service knows that limit, so a record between the two is refused by the service.
+/// The maximum size of a record's data and partition key together, in bytes.
+///
+/// A stream accepts 1 MiB unless its limit was raised, up to this value. The stream's actual limit is not available
+/// here, so a record between the two limits is left for the service to reject.
 const MAX_RECORD_BYTES: usize = 10 << 20;
 
-/// The most records in one PutRecords, and the most bytes of their data and partition keys together.
+/// The maximum number of records in one PutRecords request.
 pub(crate) const MAX_REQUEST_RECORDS: usize = 500;
+/// The maximum total size of the data and partition keys in one PutRecords request.
 pub(crate) const MAX_REQUEST_BYTES: usize = 10 << 20;
 
-/// The most records that one GetRecords returns.
+/// The maximum number of records that one GetRecords call returns.
 pub(crate) const MAX_READ_RECORDS: u32 = 10_000;
 
-/// The records that a shard asks for while it keeps up: as many as it accepts in a second.
+/// The number of records to request per read while a reader keeps up: as many as a shard accepts per second.
 pub(crate) const DEFAULT_READ_RECORDS: u32 = 1_000;
 
-/// Refuses a value outside its limits.
+/// Checks that the value `given` for `setting` is within `min..=max`.
 pub(crate) fn check_range<T>(setting: &'static str, given: T, min: T, max: T) -> Result<(), KinesisError>
 where
     T: PartialOrd + Copy + Debug,
@@ -44,7 +47,7 @@ where
     Err(KinesisError::invalid(setting, format!("expected {min:?} to {max:?}; given: {given:?}")))
 }
 
-/// Whether a consumer or an owner can have this name.
+/// Checks that a consumer name or an owner id is not empty.
 pub(crate) fn check_name(setting: &'static str, name: &str) -> Result<(), KinesisError> {
     if name.is_empty() {
         Err(KinesisError::invalid(setting, "expected at least 1 character; given: 0"))
@@ -53,7 +56,7 @@ pub(crate) fn check_name(setting: &'static str, name: &str) -> Result<(), Kinesi
     }
 }
 
-/// Whether a stream can have this name.
+/// Checks that a stream name has a valid length and only allowed characters.
 pub(crate) fn check_stream_name(name: &str) -> Result<(), KinesisError> {
     let invalid = |given: String| {
         let limit = format!("expected 1 to {MAX_STREAM_NAME_LEN} letters, digits, '_', '.' and '-'; given: {given}");
@@ -68,9 +71,9 @@ pub(crate) fn check_stream_name(name: &str) -> Result<(), KinesisError> {
     }
 }
 
-/// Whether a record can have this partition key.
+/// Checks that a partition key has 1 to [`MAX_PARTITION_KEY_CHARS`] characters.
 pub(crate) fn check_partition_key(key: &str) -> Result<(), KinesisError> {
-    // A key has no more characters than bytes.
+    // A key never has more characters than bytes, so only a long key needs its characters counted.
     match if key.len() <= MAX_PARTITION_KEY_CHARS { key.len() } else { key.chars().count() } {
         1..=MAX_PARTITION_KEY_CHARS => Ok(()),
         length => Err(KinesisError::invalid(
@@ -80,12 +83,12 @@ pub(crate) fn check_partition_key(key: &str) -> Result<(), KinesisError> {
     }
 }
 
-/// The most data that a record with this key can have.
+/// Returns the maximum data size, in bytes, of a record with this partition key.
 pub(crate) fn max_data_bytes(key: &str) -> usize {
     MAX_RECORD_BYTES.saturating_sub(key.len())
 }
 
-/// Whether a record can have this key and this much data, the envelope of its headers included.
+/// Checks a record's partition key and total size. `data` is the data size in bytes, including the header envelope.
 #[inline]
 pub(crate) fn check_record(key: &str, data: usize) -> Result<(), KinesisError> {
     check_partition_key(key)?;

@@ -1,40 +1,40 @@
-//! Records that are too old to be delivered: whether one is, and what happens to it. Pure values.
+//! Decides whether a record is too old to be delivered, and what happens to it. The logic is pure.
 //!
-//! **A record counts as too old only if that is certain.** The caller passes a time that the service's clock has
-//! certainly reached, so a host whose clock runs ahead passes no record over. A record whose arrival the service does
-//! not tell is never too old.
+//! **A record counts as too old only if that is certain.** The caller passes a lower bound of the service's current
+//! time, so a host whose clock runs ahead skips no record by mistake. A record without an arrival time is never too
+//! old.
 
 use std::time::Duration;
 
 use crate::{config::limits::check_range, error::KinesisError};
 
-/// The limits of `max_age`: the arrival of records is not exact, and no stream keeps records for longer than a year.
+/// The minimum of `max_age`. Arrival times are only approximate.
 const MIN_AGE_LIMIT: Duration = Duration::from_secs(1);
+/// The maximum of `max_age`. No stream retains records for longer than a year.
 const MAX_AGE_LIMIT: Duration = Duration::from_hours(365 * 24);
 
-/// What happens to a record that is older than [`max_age`](crate::KinesisStream::max_age).
+/// The action for a record that is older than [`max_age`](crate::KinesisStream::max_age).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TooOld {
-    /// The record goes to the [`dead_letter`](crate::KinesisStream::dead_letter) stream, and is settled once it is
-    /// written.
+    /// The record is written to the [`dead_letter`](crate::KinesisStream::dead_letter) stream, and is settled once that
+    /// write succeeds.
     DeadLetter,
-    /// The record is passed over: settled without being delivered. [`ShardStats::too_old`](crate::ShardStats::too_old)
-    /// counts it.
+    /// The record is settled without being delivered. [`ShardStats::too_old`](crate::ShardStats::too_old) counts it.
     Skip,
 }
 
-/// The settings of old records.
+/// The `max_age` and `too_old` settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct MaxAge {
     /// The age above which a record is too old.
     pub(crate) limit: Option<Duration>,
-    /// None if the user has not chosen.
+    /// The action for a record that is too old, or `None` if the user has not set it.
     pub(crate) too_old: Option<TooOld>,
 }
 
 impl MaxAge {
-    /// Whether the settings are within their limits and fit together.
+    /// Checks that `max_age` is in range, and that `too_old` is consistent with it and with the dead-letter settings.
     pub(crate) fn check(&self, has_dead_letter: bool) -> Result<(), KinesisError> {
         let invalid = |problem| Err(KinesisError::invalid("too_old", problem));
         match (self.limit, self.too_old) {
@@ -46,8 +46,11 @@ impl MaxAge {
         }
     }
 
-    /// What happens to a record that arrived at this time, if it is too old now. Both times are in Unix milliseconds by
-    /// the service's clock.
+    /// Returns the action for a record that is too old at `now`, or `None` if the record is not too old or either time
+    /// is unknown.
+    ///
+    /// Both times are in Unix milliseconds by the service's clock. The default action is a dead letter if dead letters
+    /// are configured (`has_dead_letter`), and a skip otherwise.
     pub(crate) fn action_if_too_old(
         &self,
         arrived_at: Option<i64>,

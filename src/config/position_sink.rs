@@ -1,4 +1,5 @@
-//! Which sink stores the positions of a subscription (Z4).
+//! The sink that stores a subscription's positions (Z4), and the state that a built-in sink shares with its
+//! subscriptions.
 
 use std::{
     collections::BTreeMap,
@@ -13,25 +14,25 @@ use futures::future::BoxFuture;
 
 use crate::{types::close_report::CloseReport, util::mutex::lock};
 
-/// See the module.
+/// The kind of sink that stores a subscription's positions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum PositionSink {
-    /// None: the lease store says where shards resume.
+    /// No sink stores positions. Shards resume at their checkpoints in the lease store.
     #[default]
     None,
-    /// One of the user's, behind any adapter that offers positions.
+    /// A custom sink, behind any adapter that offers positions.
     User,
-    /// One of the library's. Other sinks of the pipeline need no positions.
+    /// A built-in sink. The pipeline's other sinks need no positions.
     BuiltIn(BuiltInSink),
 }
 
-/// The report of a bounded read. None while it runs.
+/// Returns a future for the close report of a bounded read, or `None` while the read is still running.
 pub(crate) type FinalReportFn = Box<dyn Fn() -> Option<BoxFuture<'static, Arc<CloseReport>>> + Send>;
 
-/// A consumer and a stream.
+/// The consumer name and the stream, which together identify a read.
 pub(crate) type ReadKey = [Arc<str>; 2];
 
-/// The bytes that an archive holds, and their bound, for the statistics.
+/// The number of bytes that an archive holds in memory, and its limit, for the statistics.
 #[derive(Debug, Default)]
 pub(crate) struct SinkMemory {
     pub(crate) bytes: AtomicUsize,
@@ -39,22 +40,25 @@ pub(crate) struct SinkMemory {
 }
 
 impl SinkMemory {
-    /// Whether half of the bound is taken, so that files are committed early.
+    /// Returns whether more than half of the limit is in use. The archive commits files early from about that level, so
+    /// the sink then counts as behind.
     pub(crate) fn is_half_full(&self) -> bool {
         self.bytes.load(Relaxed) > self.bound.load(Relaxed) / 2
     }
 }
 
-/// How a sink of the library knows its subscriptions, even if no delivery reaches it. Clones are equal.
+/// A handle that links a built-in sink to its subscriptions, even if no delivery reaches the sink. Clones compare
+/// equal.
 #[derive(Clone, Default)]
 pub(crate) struct BuiltInSink {
-    /// The bounded reads that no `write` has taken.
+    /// The bounded reads that no `write` call has taken yet.
     bounded_reads: Arc<Mutex<BTreeMap<ReadKey, FinalReportFn>>>,
     pub(crate) memory: Arc<SinkMemory>,
 }
 
 impl BuiltInSink {
-    /// Notes the newest subscription of a consumer to a stream, with its report if it is a bounded read.
+    /// Registers the newest subscription for `key`, replacing any earlier subscription. `report` is `Some` for a
+    /// bounded read, and `None` otherwise.
     pub(crate) fn attach(&self, key: ReadKey, report: Option<FinalReportFn>) {
         match report {
             Some(report) => drop(lock(&self.bounded_reads).insert(key, report)),
@@ -62,12 +66,15 @@ impl BuiltInSink {
         }
     }
 
-    /// Takes a bounded read for the `write` that gets its items.
+    /// Removes and returns the bounded read for `key`, on behalf of the `write` call that receives its items.
     pub(crate) fn take_bounded_read(&self, key: &ReadKey) -> Option<FinalReportFn> {
         lock(&self.bounded_reads).remove(key)
     }
 
-    /// Fails if a bounded read has ended with work left: one that was `taken`, or one of which no item has come.
+    /// Returns a future that fails with `Incomplete` if a bounded read has ended with work left.
+    ///
+    /// This checks the reads in `taken`, and the reads that no `write` has taken because they delivered no item to the
+    /// sink. Reads that are still running are ignored.
     pub(crate) fn completion(
         &self,
         taken: Vec<FinalReportFn>,

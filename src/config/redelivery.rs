@@ -1,4 +1,4 @@
-//! The settings of redelivery and dead letters, and the reason of a nack. `state/failures/nack.rs` decides with them.
+//! The settings for redelivery and dead letters, and the reason for a nack. `state/failures/nack.rs` applies them.
 
 use std::{
     fmt::{self, Write},
@@ -11,22 +11,26 @@ use crate::{
     util::{backoff::exponential_backoff, redacted::redact_values},
 };
 
-/// The most bytes of a reason that are kept: it travels in a header of the dead letter, whose size has a limit.
+/// The maximum length of a nack reason, in bytes. The reason is sent in a dead-letter header, whose size is limited.
 const MAX_REASON_BYTES: usize = 1 << 10;
 
-/// How many records are given up before that counts as a run (A13).
+/// The number of records that must be given up before they count as a run of rejections (A13).
 pub(crate) const MIN_REJECTION_RUN: u32 = 20;
 
-/// The longest pause that a user may ask for, also by `retry_backoff`: the shortest time that Kinesis keeps a record.
+/// The maximum redelivery delay that a user may request, including through `retry_backoff`. It equals the minimum
+/// retention period of a Kinesis stream.
 pub(crate) const MAX_REDELIVERY_DELAY: Duration = Duration::from_hours(24);
 
-/// The pause of a step that retries in place after this many attempts, unless the usual pause is shorter. It grows
-/// fivefold, so that a shard hardly waits for a single failure, and five attempts still span three seconds.
+/// Returns the delay after `attempts` failed attempts for a step that retries in place. The caller uses the regular
+/// backoff instead if that is shorter.
+///
+/// The delay starts at 20 ms and grows fivefold, so a single failure barely delays the shard, while five attempts still
+/// span three seconds.
 pub(crate) fn step_retry_delay(attempts: u32) -> Duration {
     Duration::from_millis(20).saturating_mul(5_u32.saturating_pow(attempts.saturating_sub(1)))
 }
 
-/// How a record is redelivered, and what happens once its attempts are spent.
+/// The settings for redelivering a record, and for handling a record that has exhausted its attempts.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RetrySettings {
     pub(crate) initial_backoff: Duration,
@@ -34,39 +38,44 @@ pub(crate) struct RetrySettings {
     pub(crate) max_attempts: Option<u32>,
     /// The length of a run of rejections that ends the subscription.
     pub(crate) stop_after_rejections: Option<u32>,
-    /// The stream that receives records whose attempts are spent.
+    /// The stream that receives the dead letters.
     pub(crate) dead_letter: Option<Arc<str>>,
-    /// How many shards that stream gets if it does not exist. None if it must exist.
+    /// The shard count with which to create the dead-letter stream if it is missing, or `None` if it must exist.
     pub(crate) create_dead_letter: Option<u32>,
     pub(crate) format: DeadLetterFormat,
-    /// What receives these records instead of a stream.
+    /// The function that receives the dead letters instead of a stream.
     pub(crate) dead_letter_with: Option<DeadLetterFunction>,
 }
 
-/// How the library writes a record to the [`dead_letter`](crate::KinesisStream::dead_letter) stream. The page
-/// `docs/failures.md` of the repository describes both formats for other programs.
-/// [`DeadLetter`](crate::DeadLetter) reads both.
+/// The format in which the library writes a record to the [`dead_letter`](crate::KinesisStream::dead_letter) stream.
+///
+/// [`DeadLetter`](crate::DeadLetter) reads both formats. `docs/failures.md` in the repository describes them for other
+/// programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeadLetterFormat {
-    /// One JSON object in one line. A payload or a header value is text if it is UTF-8, otherwise Base64, in a field
-    /// whose name says so. Every tool reads it. A record whose JSON would exceed 10 MiB, or the limit of the
-    /// dead-letter stream, is written as [`Envelope`](Self::Envelope).
+    /// A single-line JSON object, which any tool can read.
+    ///
+    /// A payload or a header value is stored as text if it is UTF-8, and as Base64 otherwise; the field name shows the
+    /// encoding. A record whose JSON would exceed 10 MiB, or the limit of the dead-letter stream, is written as
+    /// [`Envelope`](Self::Envelope).
     #[default]
     Json,
-    /// The original record with headers in front of its own, in the envelope that
-    /// [`Outgoing::header`](crate::Outgoing::header) makes. Its payload follows unchanged, so it takes a few hundred
-    /// bytes more than the original. Consumers that use this library read it like the original.
+    /// The original record with extra headers before its own, in the envelope that
+    /// [`Outgoing::header`](crate::Outgoing::header) creates.
+    ///
+    /// The payload is unchanged, so the dead letter is a few hundred bytes larger than the original. Consumers that use
+    /// this library read it like the original.
     Envelope,
 }
 
 impl RetrySettings {
-    /// Whether dead letters have a destination: a stream or a function.
+    /// Returns whether dead letters have a destination: a stream or a function.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.dead_letter.is_some() || self.dead_letter_with.is_some()
     }
 
-    /// The usual pause after this many attempts.
+    /// Returns the regular redelivery backoff after `attempts` failed attempts.
     pub(crate) fn backoff(&self, attempts: u32) -> Duration {
         exponential_backoff(self.initial_backoff, self.max_backoff, attempts)
     }
@@ -90,28 +99,29 @@ impl Default for RetrySettings {
 /// Why a record was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NackReason {
-    /// By a nack without a reason.
+    /// A nack without a reason.
     Nacked,
-    /// Its delivery was dropped.
+    /// The delivery was dropped.
     Dropped,
-    /// Its delivery was dropped by a thread that was panicking.
+    /// The delivery was dropped by a panicking thread.
     Panicked,
-    /// By a nack or a reject with a reason, in the user's words.
+    /// A nack or a reject with a reason that the user provided.
     Because(Arc<str>),
 }
 
 impl NackReason {
-    /// A reason in these words, cut to [`MAX_REASON_BYTES`]. The alternate format makes `anyhow` and `eyre` print the
-    /// causes of an error.
+    /// Creates a reason from `message`, truncated to [`MAX_REASON_BYTES`].
+    ///
+    /// This uses the alternate format (`{:#}`), in which `anyhow` and `eyre` also print an error's causes.
     pub(crate) fn from_message(message: impl fmt::Display) -> Self {
         let mut truncated = TruncatingWriter(String::new());
-        // Text beyond the limit ends the formatting with an error, as intended.
+        // The writer returns an error at the limit to stop the formatting, so an error is expected.
         let _ = write!(truncated, "{message:#}");
-        // The detail of an error of PostgreSQL quotes the row (X3).
+        // Drop the `DETAIL` part of a PostgreSQL error, because it quotes the row (X3).
         Self::Because(truncated.0.split("\nDETAIL: ").next().unwrap_or_default().into())
     }
 
-    /// The text for a log or a status page, without the values that serde and PostgreSQL quote from a payload (X3).
+    /// Returns the text for a log or a status page, without the payload values that serde and PostgreSQL quote (X3).
     pub(crate) fn redacted(&self) -> String {
         redact_values(&self.to_string())
     }
@@ -128,7 +138,7 @@ impl fmt::Display for NackReason {
     }
 }
 
-/// Keeps text up to [`MAX_REASON_BYTES`].
+/// A writer that keeps up to [`MAX_REASON_BYTES`] of text, and returns an error for any more.
 struct TruncatingWriter(String);
 
 impl Write for TruncatingWriter {

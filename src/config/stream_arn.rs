@@ -1,5 +1,7 @@
-//! A stream is given by its name or, if it may belong to another account, by its ARN. Both are one text in this crate:
-//! no name contains a colon.
+//! Parses and validates stream ARNs.
+//!
+//! A stream is identified by its name or, if it may belong to another account, by its ARN. This crate stores either
+//! form in the same string, which is unambiguous because a name cannot contain a colon.
 
 use crate::{config::limits::check_stream_name, error::KinesisError};
 
@@ -12,15 +14,15 @@ const ARN_FORMAT: &str = "arn:<partition>:kinesis:<region>:<account>:stream/<nam
 pub(crate) struct StreamArn<'a> {
     partition: &'a str,
     pub(crate) region: &'a str,
-    /// Twelve digits.
+    /// The 12-digit account id.
     pub(crate) account: &'a str,
     pub(crate) name: &'a str,
 }
 
 impl<'a> StreamArn<'a> {
-    /// The parts, if the text has the form of a stream's ARN.
+    /// Parses a stream ARN. Returns `None` if `text` has any other form.
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
-        // Each published record comes here with the name of its stream: no allocation.
+        // This runs for every published record, so it must not allocate.
         let (partition, rest) = text.strip_prefix("arn:")?.split_once(':')?;
         let (region, rest) = rest.strip_prefix("kinesis:")?.split_once(':')?;
         let (account, resource) = rest.split_once(':')?;
@@ -29,7 +31,7 @@ impl<'a> StreamArn<'a> {
         (!partition.is_empty() && !region.is_empty() && is_account).then_some(Self { partition, region, account, name })
     }
 
-    /// The partition of the region, if this version knows it.
+    /// Returns the AWS partition that the ARN's region belongs to, or `None` if the region is unknown.
     fn expected_partition(&self) -> Option<&'static str> {
         let known = [
             ("cn-", "aws-cn"),
@@ -47,12 +49,12 @@ impl<'a> StreamArn<'a> {
     }
 }
 
-/// Whether a stream is given by its ARN.
+/// Returns whether `stream` is an ARN rather than a name.
 pub(crate) fn is_arn(stream: &str) -> bool {
     stream.starts_with("arn:")
 }
 
-/// Refuses what is neither the name nor the ARN of a stream.
+/// Checks that `stream` is a valid stream name, or a valid stream ARN whose partition matches its region.
 pub(crate) fn check_stream(stream: &str) -> Result<(), KinesisError> {
     if !is_arn(stream) {
         return check_stream_name(stream);
@@ -69,8 +71,10 @@ pub(crate) fn check_stream(stream: &str) -> Result<(), KinesisError> {
     }
 }
 
-/// Refuses the ARN of a stream in another region than that of the client. The SDK would send the calls to the stream's
-/// account in the *client's* region, where another stream may have this name.
+/// Checks that `stream`, if it is an ARN, is in the client's `region`.
+///
+/// Otherwise the SDK would send the calls to the stream's account in the *client's* region, where a different stream
+/// may have the same name.
 pub(crate) fn check_region(stream: &str, region: &str) -> Result<(), KinesisError> {
     match StreamArn::parse(stream) {
         Some(arn) if arn.region != region => {

@@ -1,9 +1,9 @@
-//! The format of the calls that carry records.
+//! The encoding of the Kinesis calls that carry records.
 
-/// The format in which records travel between this library and Kinesis.
+/// The format in which records are sent between this library and Kinesis.
 ///
-/// The format applies to `GetRecords`, `PutRecord` and `PutRecords`. All other calls are in JSON, also
-/// `SubscribeToShard` of enhanced fan-out.
+/// The format applies to `GetRecords`, `PutRecord` and `PutRecords`. All other calls use JSON, including
+/// `SubscribeToShard` for enhanced fan-out.
 ///
 /// ```no_run
 /// use kinesis_stream::{KinesisBroker, WireFormat};
@@ -13,18 +13,20 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum WireFormat {
-    /// CBOR, as the AWS SDK for Java and the Kinesis Client Library use it. Data travels as bytes. A connection changes
-    /// to JSON if its server does not understand CBOR. After an error that leaves this open, such as a bare HTTP 500,
-    /// it tries CBOR again.
+    /// CBOR, as used by the AWS SDK for Java and the Kinesis Client Library. Data is sent as raw bytes.
+    ///
+    /// A connection falls back to JSON if its server does not support CBOR. After an inconclusive error, such as a bare
+    /// HTTP 500, it tries CBOR again.
     #[default]
     Cbor,
-    /// JSON, as the AWS SDK for Rust uses it. Data travels as base64, which takes a third more bytes and several times
+    /// JSON, as used by the AWS SDK for Rust. Data is sent as base64, which takes a third more bytes and several times
     /// the CPU time.
     Json,
 }
 
 impl WireFormat {
-    /// The format that the environment asks for: JSON if `CBOR_ENABLED` is `false`, as for the AWS SDK for Java 2.
+    /// Returns JSON if the environment variable `CBOR_ENABLED` is `false`, as the AWS SDK for Java 2 does, and CBOR
+    /// otherwise. `variable` looks up an environment variable.
     pub(crate) fn from_env(variable: impl Fn(&str) -> Option<String>) -> Self {
         let is_off = variable("CBOR_ENABLED").is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
         if is_off { Self::Json } else { Self::Cbor }

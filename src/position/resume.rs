@@ -1,4 +1,4 @@
-//! The questions to a sink that stores positions, and its answers (Z1, Z2).
+//! The calls to a sink that stores positions, and their results (Z1, Z2).
 
 use std::{error::Error, fmt, sync::Arc};
 
@@ -9,11 +9,11 @@ use crate::{
     types::{id::ShardId, sink_position::SinkPosition},
 };
 
-/// What a sink answers when this instance opens a shard: see
+/// A sink's response to the claim that this instance makes when it opens a shard. See
 /// [`resume_from`](crate::KinesisStream::resume_from).
 ///
-/// A sink that fences older owners answers with the epoch that it holds after the claim. A sink that is written by one
-/// process alone may answer with its position only: `Option<SinkPosition>` converts to this type.
+/// A sink that fences previous owners returns the epoch that it holds after the claim. A sink that only one process
+/// writes to may return just its position: `Option<SinkPosition>` converts to this type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the library needs the answer to open the shard"]
 pub struct SinkClaim {
@@ -22,19 +22,22 @@ pub struct SinkClaim {
 }
 
 impl SinkClaim {
-    /// The sink holds this epoch for the shard, and this is the last record that took effect, if there is one.
+    /// Creates a response from the epoch that the sink holds for the shard, and the position of the last record that
+    /// took effect, if any.
     ///
-    /// If the epoch is higher than the one that asked, the claim failed. The library then reads nothing of the shard.
-    /// It gives the lease up, and takes it again under an epoch above that of the sink, if no other instance has it. It
-    /// does the same if the position has the epoch that asked: then lease rows were lost, and epochs began again.
+    /// If `epoch` is higher than the epoch of the claim, the claim has failed, and the library reads nothing from the
+    /// shard. It gives up the lease and, unless another instance has taken it, takes it again with an epoch above the
+    /// sink's. The same happens if `position` has the epoch of the claim, which means that the lease rows were lost and
+    /// the epochs restarted.
     pub fn new(epoch: u64, position: Option<SinkPosition>) -> Self {
         Self { epoch: Some(epoch), ..position.into() }
     }
 
-    /// An epoch above this one, if the sink has seen this one or a higher one before.
+    /// Returns an epoch above `epoch` if the claim has failed, or `None` if it has succeeded. A claim fails if the sink
+    /// holds a higher epoch, or has a position with the same or a higher epoch.
     ///
-    /// Nothing is delivered under an epoch before its claim. So a position with the same epoch is from a lease row that
-    /// was lost, and new records would compare as older than it.
+    /// Nothing is delivered under an epoch before that epoch's claim. A position with the same epoch must therefore
+    /// come from a lease row that was lost, and new records would compare as older than that position.
     pub(crate) fn conflicting_epoch(&self, epoch: u64) -> Option<u64> {
         let used = self.progress.position.as_ref().map(SinkPosition::epoch).filter(|used| *used >= epoch);
         let used = used.map(|used| used.max(epoch.saturating_add(1)));
@@ -59,65 +62,76 @@ impl From<SinkPosition> for SinkClaim {
     }
 }
 
-/// The key of a row in a [`SinkDatabase`](crate::SinkDatabase). All three parts belong into the key of the table, and
-/// their case matters: every stream has the same shard ids, and every consumer its own position.
+/// The key of a row in a [`SinkDatabase`](crate::SinkDatabase).
+///
+/// The table's key must include all three parts, and must be case-sensitive: all streams use the same shard ids, and
+/// each consumer has its own position.
 #[derive(Clone, Debug)]
 pub struct SinkKey {
     pub(crate) consumer: Arc<str>,
     pub(crate) stream: Arc<str>,
-    /// The ARN of the stream, which tells streams of one name in different regions or accounts apart.
+    /// The stream's ARN, which distinguishes streams with the same name in different regions or accounts.
     pub(crate) arn: Option<Arc<str>>,
     pub(crate) shard: ShardId,
 }
 
 impl SinkKey {
-    /// The [name of the consumer](crate::KinesisBroker::consumer).
+    /// Returns the [name of the consumer](crate::KinesisBroker::consumer).
     #[must_use]
     pub fn consumer(&self) -> &str {
         &self.consumer
     }
 
-    /// The name or the ARN of the stream, as the subscription gives it.
+    /// Returns the name or the ARN of the stream, as it was given to the subscription.
     #[must_use]
     pub fn stream(&self) -> &str {
         &self.stream
     }
 
-    /// The id of the shard, or `*` for a row that concerns the whole stream.
+    /// Returns the shard id, or `*` for a row that applies to the whole stream.
     #[must_use]
     pub fn shard(&self) -> &str {
         self.shard.as_str()
     }
 }
 
-/// The error of a sink.
+/// The type-erased error of a call to a sink.
 pub(crate) type SinkError = Box<dyn Error + Send + Sync>;
 
-/// The answer of a sink.
+/// The future of a call to a sink.
 pub(crate) type SinkFuture<'a, T> = BoxFuture<'a, Result<T, SinkError>>;
 
-/// What a sink holds besides the shard that it was asked about.
+/// A summary of the sink's rows other than the row of the shard that is being opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OtherSinkRows {
-    /// When the consumer began with another shard of the stream, in Unix milliseconds.
+    /// When the consumer started reading another shard of the stream, in Unix milliseconds.
     pub(crate) started_at: Option<i64>,
-    /// The other consumers and streams with a position in a shard of this id, for the log.
+    /// The other consumers and streams that have a position for a shard with the same id, for log messages.
     pub(crate) other_consumers: Vec<String>,
-    /// The position of one of the `holders` was not written by the library, so it may be meant for this consumer.
+    /// Whether a position in `other_consumers` was not written by the library. It may have been migrated for this
+    /// consumer under the wrong name.
     pub(crate) has_migrated_position: bool,
 }
 
-/// Where a sink keeps its progress. A `resume_from` of the user's only claims, and the other calls make do with that.
+/// The storage for a sink's progress.
+///
+/// A user's `resume_from` function provides only `claim`, so the other methods have defaults that need nothing else.
 pub(crate) trait ProgressStore: Send + Sync {
-    /// Stores the epoch, unless the sink holds a higher one. Returns what it then holds.
+    /// Stores `epoch`, unless the sink holds a higher epoch. Returns the sink's resulting epoch and progress.
     fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim>;
 
-    /// Reads without a claim. `epoch` is that of the lease row, or 0: a claim with it fences no current owner.
+    /// Reads the sink's epoch and progress without fencing the shard's owner.
+    ///
+    /// `epoch` is the lease row's epoch, or 0, so the default implementation can claim with it and fence no current
+    /// owner.
     fn read<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
         self.claim(key, epoch)
     }
 
-    /// Stores a note. Returns what the sink then holds, or none if it is not as this instance left it.
+    /// Stores a position update, and returns the sink's resulting progress. Returns `None` if another owner has claimed
+    /// the shard, or if the sink has lost a position that it had confirmed.
+    ///
+    /// The default implementation stores no position, and only checks those two conditions with a claim.
     fn update_position<'a>(
         &'a self,
         key: &'a SinkKey,
@@ -129,17 +143,19 @@ pub(crate) trait ProgressStore: Send + Sync {
         self.claim(key, update.epoch).map_ok(checked).boxed()
     }
 
+    /// Returns a summary of the sink's other rows. By default, the summary is empty.
     fn other_rows<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         futures::future::ok(OtherSinkRows::default()).boxed()
     }
 
-    /// Reads a row whose key spells the stream in another way. None unless the row is of the key's very ARN (S2).
+    /// Reads the row under a key that identifies the stream in its other form, by name instead of ARN or the reverse
+    /// (S2). Returns `None` unless that row exists and stores exactly the key's ARN.
     fn read_stream_alias<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
         futures::future::ok(None).boxed()
     }
 }
 
-/// The function of `resume_from`.
+/// Adapts a user's `resume_from` function to [`ProgressStore`].
 struct ClaimFunction<F>(F);
 
 impl<F, Fut, C, E> ProgressStore for ClaimFunction<F>
@@ -163,7 +179,7 @@ where
     }
 }
 
-/// The sink that the user set. Two settings are equal if they share one.
+/// The sink that a subscription resumes from. Two values are equal if they share the same store.
 #[derive(Clone)]
 pub(crate) struct ResumeFrom(pub(crate) Arc<dyn ProgressStore>);
 

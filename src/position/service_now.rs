@@ -1,12 +1,12 @@
-//! The present by the service's clock, and what it makes of a timestamp that is ahead of it.
+//! Estimates the current time on the service's clock, and resolves positions against it.
 //!
-//! **Why the service's clock.** Kinesis refuses a time that lies in its future. The clock of a host is often seconds
-//! wrong, and `now` is a frequent start. So a time that is slightly ahead means the service's present, and a time that
-//! is far ahead is a mistake.
+//! **Why the service's clock is used.** Kinesis rejects a timestamp in its future. A host's clock is often off by
+//! seconds, and "now" is a common start position. So a timestamp that is slightly ahead is treated as the service's
+//! current time, and a timestamp that is far ahead is an error.
 //!
-//! **Why it is waited for.** The service tells whole seconds. A time within the current second may have passed or not.
-//! Lowered to the second, it would select records that are older than it. So the caller keeps it and waits until it
-//! has certainly come, for a second at most.
+//! **Why the caller waits.** The service reports its time in whole seconds, so a timestamp within the current second
+//! may or may not have passed. Rounding it down would select records that are older than requested. Instead, the caller
+//! keeps the timestamp and waits, for at most a second, until it has certainly passed.
 
 use std::time::Duration;
 
@@ -19,29 +19,30 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A timestamp that is ahead by this much, in milliseconds, is refused. The clock of a host is hardly this wrong, or
-/// no signature would be accepted for much longer.
+/// A timestamp that is at least this far in the future is rejected. A host's clock is rarely this wrong, because with
+/// much more skew the service would reject its request signatures.
 const FUTURE_LIMIT_MILLIS: i64 = 60_000;
 
-/// The service tells its time without this fraction of a second.
+/// The most by which the service's reported time can be too early, because it is truncated to whole seconds.
 const MAX_TRUNCATED_MILLIS: i64 = 999;
 
-/// Subtracted from this host's clock if the service does not tell its time: the clock may be ahead by as much.
+/// The margin that is subtracted from the host's clock if the service reports no time, as that clock may be ahead.
 const HOST_CLOCK_SLACK_MILLIS: i64 = 60_000;
 
-/// How much is known of the service's clock, in Unix milliseconds.
+/// Bounds and an estimate of the current time on the service's clock, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServiceNow {
-    /// The service shows this time, or a later one.
+    /// A lower bound of the service's time.
     pub(crate) at_least: i64,
-    /// The time that the service most likely shows.
+    /// The best estimate of the service's time.
     estimate: i64,
-    /// The latest time that is worth waiting for.
+    /// The latest timestamp that a caller waits for. Later timestamps are clamped to it.
     max_awaitable: i64,
 }
 
 impl ServiceNow {
-    /// The time that the service tells, or else one from the clock of this host.
+    /// Creates an estimate from the time that the service reported, or from the host's clock if it reported none. Both
+    /// are in Unix milliseconds.
     pub(crate) fn new(service_millis: Option<i64>, host_millis: i64) -> Self {
         if let Some(reported) = service_millis {
             return Self {
@@ -54,7 +55,7 @@ impl ServiceNow {
         Self { at_least, estimate: host_millis, max_awaitable: at_least }
     }
 
-    /// The present after this time has passed.
+    /// Returns the estimate for `elapsed` later.
     pub(crate) fn advanced_by(self, elapsed: Duration) -> Self {
         let millis = i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX);
         Self {
@@ -64,7 +65,8 @@ impl ServiceNow {
         }
     }
 
-    /// How long until the time of this position has certainly come. Zero for positions that are no time.
+    /// Returns how long to wait until the timestamp of `position` has certainly passed on the service's clock. Returns
+    /// zero if `position` is not a timestamp.
     pub(crate) fn time_until(self, position: &Position) -> Duration {
         match position {
             Position::Timestamp(millis) => {
@@ -74,14 +76,18 @@ impl ServiceNow {
         }
     }
 
-    /// How long until the times of both positions of a plan have certainly come.
+    /// Returns how long to wait until both the forced and the initial position have certainly passed on the service's
+    /// clock.
     pub(crate) fn time_until_start(self, settings: &StartSettings) -> Duration {
         let positions = [&settings.forced, &settings.initial].into_iter().flatten();
         positions.map(|position| self.time_until(position)).max().unwrap_or(Duration::ZERO)
     }
 
-    /// The position, with the present in place of a time that is slightly ahead of it. An error if it is far ahead.
-    /// The caller waits for the result, see [`until`](Self::time_until). `what` is the setting's name in the API.
+    /// Clamps a timestamp that is slightly in the future to the service's current time, and rejects a timestamp that is
+    /// a minute or more in the future. Other positions are returned unchanged.
+    ///
+    /// The caller must wait for [`time_until`](Self::time_until) before it uses the result. `setting` is the setting's
+    /// public name, for the error message.
     pub(crate) fn clamp_future(self, setting: &'static str, position: Position) -> Result<Position, KinesisError> {
         match position {
             Position::Timestamp(millis) if millis.saturating_sub(self.estimate) >= FUTURE_LIMIT_MILLIS => {
@@ -99,7 +105,7 @@ impl ServiceNow {
         }
     }
 
-    /// The position that the user asks for, where a time that has passed counts from the present.
+    /// Converts a requested position to an absolute position, by subtracting an `ago` duration from the current time.
     pub(crate) fn resolve(self, KinesisPosition(requested): KinesisPosition) -> Position {
         match requested {
             RequestedPosition::Fixed(position) => position,
@@ -110,7 +116,10 @@ impl ServiceNow {
         }
     }
 
-    /// How much of the time from this position on has expired, in a stream that was created at this time.
+    /// Returns how much of the period from `position` until now is already outside the stream's `retention`. Returns
+    /// `None` if nothing has expired, or if `position` is not a time.
+    ///
+    /// `created` is the stream's creation time in Unix milliseconds. The time before it does not count.
     pub(crate) fn expired_duration(
         self,
         position: KinesisPosition,
@@ -122,7 +131,7 @@ impl ServiceNow {
         Duration::from_millis(age).checked_sub(retention).filter(|expired| !expired.is_zero())
     }
 
-    /// The plan for the positions that the user asks for: `start_at` and `initial_position`.
+    /// Resolves and validates the `start_at` (`forced`) and `initial_position` (`initial`) settings.
     pub(crate) fn start_settings(
         self,
         forced: Option<KinesisPosition>,
@@ -138,12 +147,12 @@ impl ServiceNow {
 }
 
 impl KinesisPosition {
-    /// The checkpoint with which a shard opens at this position, for tools that write leases. None if the position
-    /// names a record of another shard.
+    /// Returns the checkpoint that opens `shard` at this position, for tools that write leases. Returns `None` if the
+    /// position names a record of another shard.
     ///
-    /// `now` is the present by the service's clock in Unix milliseconds, as in the `Date` header of a response, which
-    /// has whole seconds. [`latest`](Self::latest) and [`ago`](Self::ago) count from it. A time that is ahead of that
-    /// second stands for its end.
+    /// `now` is the service's current time in Unix milliseconds, as in the `Date` header of a response, which has whole
+    /// seconds. [`latest`](Self::latest) and [`ago`](Self::ago) are relative to it. A later time than that second is
+    /// clamped to the end of the second.
     ///
     /// ```
     /// use kinesis_stream::{Checkpoint, KinesisPosition};
@@ -156,18 +165,20 @@ impl KinesisPosition {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: a time before December 2013, when Kinesis began, or a minute or more ahead of `now`.
+    /// [`KinesisError::Invalid`]: the time is before December 2013, when Kinesis launched, or is a minute or more ahead of `now`.
     pub fn checkpoint(&self, shard: &ShardId, now: i64) -> Result<Option<Checkpoint>, KinesisError> {
         let alone = self.checkpoints(&[StreamShard::new(shard, &[], false)], now)?;
         Ok(alone.into_iter().next().map(|(_, checkpoint)| checkpoint))
     }
 
-    /// The checkpoints that reposition a consumer of these shards to this position, parents first: what a
-    /// [seek](crate::Seeker::seek) stores, for tools that write leases. `now` is as for
-    /// [`checkpoint`](Self::checkpoint).
+    /// Returns the checkpoints that reposition a consumer of `shards` to this position, parents first.
     ///
-    /// A time goes to every shard, and [`latest`](Self::latest) ends the closed ones. A record goes to its shard, and
-    /// the shards that came from it begin at their oldest record. The result is empty if no shard has the record.
+    /// These are the checkpoints that a [seek](crate::Seeker::seek) stores, for tools that write leases. `now` has the
+    /// same meaning as for [`checkpoint`](Self::checkpoint).
+    ///
+    /// A time applies to every shard, and [`latest`](Self::latest) marks closed shards as ended. A record position
+    /// applies to its own shard, and that shard's descendants start at their oldest record. The result is empty if the
+    /// record's shard is not in `shards`.
     ///
     /// ```
     /// use kinesis_stream::{Checkpoint, KinesisPosition, ShardId, StreamShard};

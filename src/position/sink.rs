@@ -1,15 +1,15 @@
-//! Every decision about a sink that stores positions (Z1, Z4), as functions of plain facts.
+//! The decisions about a sink that stores positions (Z1, Z4), as pure functions.
 //!
-//! **The sink is the record of progress.** A lease row only adds what the sink cannot know: a seek, and for a sink of
-//! the user's, where the consumer began and which records had no rows.
+//! **The sink is the source of truth for progress.** A lease row adds only what the sink does not store: a seek and,
+//! for a custom sink, where the consumer started and which records produced no rows.
 //!
-//! | file | decides |
+//! | module | decides |
 //! |---|---|
-//! | [`progress`] | what a sink holds for a shard, and what a note changes in that |
-//! | [`place`] | where one shard begins or resumes |
-//! | [`family`] | whether the sink has all of its ancestors, and which shards to ask the sink about |
+//! | [`progress`] | what a sink stores for a shard, and how a position update changes it |
+//! | [`start_point`] | where one shard starts or resumes |
+//! | [`lineage_snapshot`] | whether the sink has all records of a shard's ancestors, and which shards to query |
 //! | [`opening`] | what the sink and the lease row store when a shard opens |
-//! | [`cover`] | which records the position of a batch or a fold may cover |
+//! | [`coverage`] | which records the position of a batch or a fold may cover |
 
 pub(crate) mod coverage;
 pub(crate) mod lineage_snapshot;

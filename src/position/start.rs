@@ -1,10 +1,12 @@
-//! Where a shard opens: pure. A sink that stores positions may then [decide otherwise](super::sink).
+//! Decides where a shard opens. The logic is pure. A sink that stores positions may [override the result](super::sink).
 //!
-//! **The lease row holds the position.** A shard opens at the checkpoint of its row. A row without one gets the
-//! [first place](ResolvedStart::first_position) with its take, and a seek or a forced start is a [reset](ResolvedStart::reset_positions) of rows. So
-//! no instance has to know anything but the rows, and no way of leaving a shard has to repair them.
+//! **The lease row holds the position.** A shard opens at its row's checkpoint. A row without a checkpoint gets its
+//! [first position](ResolvedStart::first_position) in the write that takes the lease, and a seek or a forced start
+//! [resets](ResolvedStart::reset_positions) the rows. An instance therefore needs no state besides the rows, and never
+//! has to repair them when it leaves a shard.
 //!
-//! **A time that stands for the tip lies before it.** Opening there may repeat records of that second, and skips none.
+//! **The timestamp that represents the tip is slightly before the tip.** Opening there may repeat records from that
+//! second, but skips none.
 
 use std::collections::BTreeSet;
 
@@ -16,55 +18,56 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Subtracted from the service's time where that stands for the tip: the `Date` of a response has whole seconds, and
-/// the clocks of two hosts of the service may differ.
+/// The margin that is subtracted from the service's time when it represents the tip. A response's `Date` header has
+/// whole seconds, and the clocks of the service's hosts may differ.
 const CLOCK_SLACK_MILLIS: i64 = 1_000;
 
-/// The time that stands for the tip, if the service has told this time. Both are Unix milliseconds.
+/// Returns the timestamp that represents the tip, given the time that the service reported. Both are in Unix
+/// milliseconds.
 pub(crate) fn tip_timestamp(service_millis: i64) -> i64 {
     service_millis.saturating_sub(CLOCK_SLACK_MILLIS)
 }
 
-/// A position of the user, resolved against the service's clock.
+/// A user's start position, resolved against the service's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ResolvedStart {
     time: StartTime,
-    /// The one shard that begins at a record instead.
+    /// For a record position, the one shard that starts at that record instead of at `time`.
     record: Option<(ShardId, Origin)>,
 }
 
-/// In Unix milliseconds.
+/// The time at which shards start, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartTime {
-    /// A time that is the same at every start; 0 is the oldest record.
+    /// A time that is the same in every run. 0 means the oldest record.
     Fixed(i64),
-    /// A time that differs at every start.
+    /// A time that differs in every run.
     Relative(i64),
-    /// The tip, at a time when it was known which shards are closed. These have nothing to offer.
+    /// The tip, at a time when it was known which shards were closed. Those shards have no records to read.
     Tip(i64),
-    /// The oldest record, because the stream was recreated. A later instance may see no trace of that.
+    /// The oldest record, because the stream was recreated. A later instance may be unable to detect the recreation.
     Recreated,
 }
 
-/// What the consumer has to do with the ancestors of a shard.
+/// How much of a shard's lineage the consumer has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ancestry {
     /// The consumer has read none of the ancestors.
     Root,
-    /// The consumer has read the ancestors, and began with their line in this subscription.
+    /// The consumer has read the ancestors, and first started their lineage in this subscription.
     NewLineage,
-    /// The consumer had the line of the ancestors before, or the shard appeared later. All records of the shard are
-    /// owed.
+    /// The consumer had started the lineage before this subscription, or the shard appeared later. All records of the
+    /// shard must be read.
     KnownLineage,
 }
 
 /// Where a shard opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OpeningPosition {
-    /// What the row holds, or is to hold.
+    /// The checkpoint that the lease row holds, or is about to hold.
     pub(crate) checkpoint: Checkpoint,
-    /// Where this reader begins. It may be more exact than a checkpoint can be: the very tip, or behind all user
-    /// records of an aggregated record.
+    /// Where this reader starts. It can be more exact than any checkpoint: the tip itself, or after all user records of
+    /// an aggregated record.
     pub(crate) origin: Origin,
 }
 
@@ -75,10 +78,12 @@ impl From<Checkpoint> for OpeningPosition {
 }
 
 impl ResolvedStart {
-    /// The start in a stream that was deleted and created again (H7).
+    /// The start for a stream that was deleted and recreated (H7).
     pub(crate) const RECREATED: Self = Self { time: StartTime::Recreated, record: None };
 
-    /// `is_initial_ago`: the position is a time that counts from the present. `tip`: the time that stands for the tip.
+    /// Creates the start for `position`. With a record position, all other shards start at the tip.
+    ///
+    /// `is_ago` is whether a timestamp was derived from `ago`. `tip` is the timestamp that represents the tip.
     pub(crate) fn new(position: Position, is_ago: bool, tip: i64) -> Self {
         let (time, record) = match position {
             Position::Horizon => (StartTime::Fixed(0), None),
@@ -91,8 +96,8 @@ impl ResolvedStart {
         Self { time, record }
     }
 
-    /// Adapts this start to a listing that comes late: a shard that the listing shows as closed may have records since
-    /// the tip.
+    /// Adapts a start at the tip to a listing that arrives late. A shard that is closed in such a listing may contain
+    /// records from after the tip's timestamp, so it must not be skipped.
     pub(crate) fn for_late_listing(self) -> Self {
         match self.time {
             StartTime::Tip(millis) => Self { time: StartTime::Relative(millis), ..self },
@@ -100,25 +105,27 @@ impl ResolvedStart {
         }
     }
 
-    /// Whether this start is `latest` or `ago`, which count from the consumer's first start (R5).
+    /// Returns whether this start is `latest` or `ago`, which are relative to the consumer's first start (R5).
     pub(crate) fn counts_from_first_start(&self) -> bool {
         matches!(self.time, StartTime::Tip(_) | StartTime::Relative(_)) && self.record.is_none()
     }
 
-    /// Adapts `latest` or `ago` to a consumer that has started before. `first` is the time at which that start began to
-    /// read, if it is still known. Any closed shard may have records since then, so none is passed over.
+    /// Adapts `latest` or `ago` to a consumer that has started before.
+    ///
+    /// `first` is the time from which the first start read, or `None` if that is unknown, in which case reading starts
+    /// at the oldest record. Any closed shard may contain records from after that time, so no shard is skipped.
     pub(crate) fn after_first_start(self, first: Option<i64>) -> Self {
         let (StartTime::Tip(own) | StartTime::Relative(own)) = self.time else { return self };
         let time = first.map_or(StartTime::Fixed(0), |first| StartTime::Relative(first.min(own)));
         Self { time, ..self }
     }
 
-    /// The shard whose record this start names.
+    /// Returns the shard of a record position, or `None` if this start is a time.
     pub(crate) fn named_shard(&self) -> Option<&ShardId> {
         self.record.as_ref().map(|(shard, _)| shard)
     }
 
-    /// Where a shard without a checkpoint opens (R5).
+    /// Returns where a shard without a checkpoint opens (R5).
     pub(crate) fn first_position(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPosition {
         let record = self.record.as_ref().filter(|(named, _)| named == shard);
         match (record, self.time, ancestry) {
@@ -134,28 +141,28 @@ impl ResolvedStart {
         }
     }
 
-    /// Whether a later instance with the same settings could choose a later first place for this shard. The row must
-    /// then hold this one, also if this instance has no room to read the shard.
+    /// Returns whether a later instance with the same settings could choose a later first position for this shard. The
+    /// position must then be stored in the lease row, even if this instance has no capacity to read the shard.
     pub(crate) fn must_be_stored(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
         self.time == StartTime::Recreated || self.is_relative(shard, ancestry)
     }
 
-    /// Whether the first place of this shard counts from the present start.
+    /// Returns whether the shard's first position depends on the time of the current start.
     pub(crate) fn is_relative(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
         let is_relative =
             matches!((self.time, ancestry), (StartTime::Relative(_), _) | (StartTime::Tip(_), Ancestry::Root));
         is_relative && self.named_shard() != Some(shard)
     }
 
-    /// Whether this shard, if it is closed, has no record from here on (H5).
+    /// Returns whether `shard` can be skipped if it is closed, because it then has no records after this start (H5).
     pub(crate) fn skips_if_closed(&self, shard: &ShardId) -> bool {
         matches!(self.time, StartTime::Tip(_)) && self.named_shard() != Some(shard)
     }
 
-    /// The places with which a consumer continues here, whatever it has read, parents first (R6, A6).
+    /// Returns the positions that move a consumer to this start regardless of its progress, parents first (R6, A6).
     ///
-    /// A time goes to every shard, also to those that were read to their end. A record goes to its shard, and the
-    /// shards that came from it are read from their oldest record.
+    /// A time applies to every shard, including shards that were read to their end. A record position applies to its
+    /// own shard, and that shard's descendants restart at their oldest record. Other shards are then omitted.
     pub(crate) fn reset_positions<'a>(&self, shards: &[StreamShard<'a>]) -> Vec<(StreamShard<'a>, OpeningPosition)> {
         let mut repositioned = BTreeSet::new();
         let mut place = |shard: StreamShard<'a>| {

@@ -1,7 +1,7 @@
-//! Where reading stops, for a bounded replay (Z3): pure.
+//! Decides where a bounded read stops (Z3). The logic is pure.
 //!
-//! **A time cuts a shard where `AT_TIMESTAMP` would begin:** at the first record that arrived at or after it. So a
-//! replay up to a time and one from that time on share no record, and none is left out between them.
+//! **A stop time cuts a shard exactly where `AT_TIMESTAMP` would start:** at the first record that arrived at or after
+//! that time. So a replay up to a time and a replay from that time have no record in common, and leave none out.
 
 use crate::{
     error::KinesisError,
@@ -9,8 +9,8 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// After a stop time, a shard at its tip may still receive a record that counts as earlier: the service tells the
-/// arrival of a record approximately.
+/// How long after a stop time a shard at its tip is still read. Arrival times are approximate, so a record with an
+/// earlier timestamp may still appear.
 const ARRIVAL_SLACK_MILLIS: i64 = 1_000;
 
 /// Where reading stops.
@@ -20,15 +20,16 @@ pub(crate) enum StopPoint {
     Tip,
     /// Before the first record that arrived at or after this time, in Unix milliseconds.
     Time(i64),
-    /// Before this record of this shard, and at the tip of all others.
+    /// Before this record in this shard, and at the tip of all other shards.
     Before(ShardId, SequenceNumber),
-    /// After this record of this shard, and at the tip of all others.
+    /// After this record in this shard, and at the tip of all other shards.
     After(ShardId, SequenceNumber),
 }
 
 impl StopPoint {
-    /// How many of these records come before the stop. None if all do. A record is its sequence number and its time of
-    /// arrival.
+    /// Returns how many of `records` precede the stop, or `None` if they do not reach the stop.
+    ///
+    /// Each record is given as its sequence number and its arrival time in Unix milliseconds.
     pub(crate) fn cut_index<'a>(
         &self,
         shard: &ShardId,
@@ -44,7 +45,8 @@ impl StopPoint {
         }
     }
 
-    /// Whether a shard stops here that is at its tip, when the service shows at least this time.
+    /// Returns whether a shard that has reached its tip stops there. `service_millis` is a lower bound of the service's
+    /// current time, if known. With a stop time, reading continues until that time has certainly passed.
     pub(crate) fn stops_at_tip(&self, service_millis: Option<i64>) -> bool {
         match self {
             Self::Time(end) => service_millis.is_some_and(|now| now >= end.saturating_add(ARRIVAL_SLACK_MILLIS)),
@@ -52,13 +54,15 @@ impl StopPoint {
         }
     }
 
-    /// Whether only a response without records shows the tip. A shard may have been split just before a stop time,
-    /// and after its last listing. Only the next response then shows its end, and its children have to be read.
+    /// Returns whether only an empty response proves that a shard is at its tip.
+    ///
+    /// This is the case for a stop time: the shard may have been split after the last listing and just before that
+    /// time. Only the next response then shows the shard's end, and its children must be read.
     pub(crate) fn needs_empty_response(&self) -> bool {
         matches!(self, Self::Time(_))
     }
 
-    /// Refuses a start that is not before the stop.
+    /// Rejects a start timestamp that is not before the stop time.
     pub(crate) fn check_start(&self, start: Option<&Position>) -> Result<(), KinesisError> {
         match (self, start) {
             (Self::Time(end), Some(Position::Timestamp(begin))) if begin >= end => {
@@ -74,7 +78,7 @@ impl StopPoint {
 impl From<Position> for StopPoint {
     fn from(position: Position) -> Self {
         match position {
-            // `horizon` never gets here: the descriptor refuses it as a stop.
+            // `Horizon` is unreachable here, because `KinesisStream` rejects it as a stop.
             Position::Horizon | Position::Latest => Self::Tip,
             Position::Timestamp(unix_millis) => Self::Time(unix_millis),
             Position::Sequence(shard, from) => Self::Before(shard, from.into_sequence_number()),

@@ -1,10 +1,10 @@
-//! A shard with its parents, and the order that splits and merges impose.
+//! A shard with its parents, and the order in which splits and merges require shards to be read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::id::ShardId;
 
-/// A shard as the stream lists it, for [`KinesisPosition::checkpoints`](crate::KinesisPosition::checkpoints).
+/// A shard from a stream's listing, for [`KinesisPosition::checkpoints`](crate::KinesisPosition::checkpoints).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamShard<'a> {
     pub(crate) id: &'a ShardId,
@@ -13,15 +13,18 @@ pub struct StreamShard<'a> {
 }
 
 impl<'a> StreamShard<'a> {
-    /// A shard with no parent, one (a split) or two (a merge). A closed shard takes no more records.
+    /// Creates a shard with no parent, one parent (after a split) or two parents (after a merge). A closed shard
+    /// accepts no more records.
     #[must_use]
     pub fn new(id: &'a ShardId, parents: &'a [ShardId], is_closed: bool) -> Self {
         Self { id, parents, is_closed }
     }
 }
 
-/// The shards, each once and after those of its parents that are among them. If the parents form a circle, the edge
-/// that closes it is ignored. It is a loop, not a recursion, because a lineage can be as deep as the listing is long.
+/// Sorts `shards` topologically: each shard appears once, after any of its parents that are in `shards`.
+///
+/// If the parents form a cycle, the edge that closes it is ignored. The traversal is iterative, because a lineage can
+/// be as deep as the listing is long.
 pub(crate) fn parents_first<'a>(shards: &[StreamShard<'a>]) -> Vec<StreamShard<'a>> {
     enum TraversalStep<'a> {
         Visit(&'a ShardId),

@@ -1,4 +1,4 @@
-//! The text of a [`KinesisPosition`], for configuration files and command lines, and of an [`Origin`], for the log.
+//! The text form of a [`KinesisPosition`], for configuration files and command lines, and of an [`Origin`], for logs.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -10,13 +10,13 @@ use crate::{
     util::truncate::truncate,
 };
 
-/// The units of a time that has passed, the longest first, in milliseconds.
+/// The units of an `ago` duration and their lengths in milliseconds, longest first.
 const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)];
 
 const EXPECTED_FORMATS: &str = "horizon, latest, a time such as 2026-01-01T00:00:00Z or in Unix milliseconds, 90min ago, \
                      at SHARD:NUMBER or after SHARD:NUMBER";
 
-/// The text that [`FromStr`] reads.
+/// Formats the position in the form that [`FromStr`] parses.
 impl fmt::Display for KinesisPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
@@ -56,9 +56,15 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Reads `horizon` or `TRIM_HORIZON`, `latest`, a time in RFC 3339 or in Unix milliseconds, a time that has passed such
-/// as `90min ago` (`d`, `h`, `min`, `s`, `ms`), `at SHARD:NUMBER` and `after SHARD:NUMBER`. Another text is
-/// [`KinesisError::Invalid`].
+/// Parses the text form of a position:
+///
+/// - `horizon` or `TRIM_HORIZON`
+/// - `latest`
+/// - a time in RFC 3339 or in Unix milliseconds
+/// - a relative time such as `90min ago`, with the unit `d`, `h`, `min`, `s` or `ms`
+/// - `at SHARD:NUMBER` or `after SHARD:NUMBER`
+///
+/// Any other text fails with [`KinesisError::Invalid`].
 impl FromStr for KinesisPosition {
     type Err = KinesisError;
 
@@ -101,7 +107,7 @@ impl<'de> serde::Deserialize<'de> for KinesisPosition {
     }
 }
 
-/// A number with its unit.
+/// Parses an integer followed by a unit from [`UNITS`], such as `90min`.
 fn parse_duration(text: &str) -> Option<Duration> {
     let text = text.trim();
     let (number, unit) = text.split_at(text.find(|character: char| !character.is_ascii_digit())?);
@@ -109,7 +115,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
     number.parse::<u64>().ok()?.checked_mul(*length).map(Duration::from_millis)
 }
 
-/// A time in Unix milliseconds.
+/// Parses a time in Unix milliseconds or in RFC 3339, and returns it in Unix milliseconds.
 fn parse_timestamp(text: &str) -> Option<i64> {
     let parse_rfc3339 = || DateTime::from_str(text, Format::DateTimeWithOffset).ok()?.to_millis().ok();
     text.parse().ok().or_else(parse_rfc3339)

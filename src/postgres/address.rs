@@ -1,7 +1,7 @@
-//! Reads a connection string as libpq does: pure, but for the warning of a replaced host.
+//! Parses a connection string as libpq does. The only side effect is a warning if one host replaces another.
 //!
-//! [`options`] splits the string, because the parser of `tokio-postgres` finds other hosts than libpq
-//! does. That parser only reads the values.
+//! [`options`] splits the string, because the `tokio-postgres` parser can extract different hosts than libpq does. That
+//! parser is used only to interpret the values.
 //!
 //! **No error quotes a value.** In a malformed string, any part may be the password.
 
@@ -15,17 +15,17 @@ use super::{
 };
 use crate::error::KinesisError;
 
-/// The options of libpq that are not supported. An error may name them wherever they stand.
+/// The libpq options that are not supported. An error may name these wherever they appear in the string.
 const UNSUPPORTED_OPTIONS: &str = "client_encoding fallback_application_name gssdelegation gssencmode gsslib keepalives_count \
                            krbsrvname passfile replication require_auth requirepeer requiressl service \
                            ssl_max_protocol_version ssl_min_protocol_version sslcert sslcertmode sslcompression sslcrl \
                            sslcrldir sslkey sslpassword sslsni";
 
-/// Where a database is, and how its connections are encrypted.
+/// A database's connection parameters and TLS options.
 pub(crate) struct Address {
     pub(super) config: Config,
     pub(super) ssl: SslOptions,
-    /// The name of the database may be the end of a password, so no error may show it.
+    /// Whether the database name may be the tail of a password, in which case no error may show it.
     pub(super) hides_database: bool,
 }
 
@@ -36,6 +36,8 @@ impl From<Config> for Address {
 }
 
 impl Address {
+    /// Parses a connection string, given as a URL or as `key=value` pairs. As in libpq, the last value of a repeated
+    /// option wins.
     pub(crate) fn parse(connection: &str) -> Result<Self, KinesisError> {
         let pairs = options::split(connection).map_err(malformed_error)?;
         check_option_names(&pairs, options::without_scheme(connection).is_some())?;
@@ -65,18 +67,19 @@ impl Address {
     }
 }
 
-/// The option that is repeated so that a server is left out. The same host with another port is another server.
+/// Returns the option, `host` or `hostaddr`, whose repetition overrides an earlier server, if any. The same host with a
+/// different port counts as a different server.
 fn replaced_host(pairs: &[ConnectionOption]) -> Option<&'static str> {
     let values = |key: &'static str| {
         let all = pairs.iter().filter(move |pair| pair.key == key).map(|pair| &pair.value);
-        // A list of empty names, as in `postgres://:1,:2`, names no server.
+        // A list of empty host names, as in `postgres://:1,:2`, specifies no server.
         all.skip_while(|list| list.iter().all(|byte| *byte == b','))
     };
     let differ = |key| values(key).min() != values(key).max();
     ["host", "hostaddr"].into_iter().find(|&key| differ(key) || values(key).count() > 1 && differ("port"))
 }
 
-/// Refuses an option that is not supported, and names it unless it may be a piece of a password.
+/// Rejects malformed and unsupported option names. The error includes the name, unless it may be part of a password.
 fn check_option_names(pairs: &[ConnectionOption], is_url: bool) -> Result<(), KinesisError> {
     let is_unknown = |error: Error| source_message(&error).starts_with("unknown option");
     for (index, ConnectionOption { key, value }) in pairs.iter().enumerate() {
@@ -99,6 +102,8 @@ fn check_option_names(pairs: &[ConnectionOption], is_url: bool) -> Result<(), Ki
     Ok(())
 }
 
+/// Parses the values of `sslmode` and `sslrootcert`. As in libpq, `sslrootcert=system` implies and requires
+/// `verify-full`.
 fn parse_ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptions, KinesisError> {
     let roots = match roots {
         None => RootCertSource::Default,
@@ -126,12 +131,14 @@ fn parse_ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptio
     Ok(SslOptions { mode, roots, always_verifies: false })
 }
 
+/// Returns the message of the error's source, or an empty string if it has no source.
 fn source_message(error: &Error) -> String {
     error.source().map(ToString::to_string).unwrap_or_default()
 }
 
+/// Converts a parse error from `tokio-postgres` to an error that quotes no part of the connection string.
 fn config_error(error: &Error) -> KinesisError {
-    // This cause names a known option. The others quote the string.
+    // Only a cause about an invalid value is safe to show: it names a known option. Other causes quote the string.
     let cause = source_message(error);
     if cause.contains("`port`") {
         return malformed_error(&format!("{cause}, or a password with a `/`, which a URL needs as `%2F`"));

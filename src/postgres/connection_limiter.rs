@@ -1,7 +1,7 @@
-//! The places of a pool, which are fewer while the server refuses more connections.
+//! Limits the number of connections in a pool, and lowers that limit while the server refuses more connections.
 //!
-//! **A refused connection is no outage while another one works.** Its caller gives its place up for a while, and waits
-//! for another one. Only the caller with the last place gets the error.
+//! **A refused connection is not an outage while another connection works.** The caller suspends its permit for a
+//! while, and waits for another permit. Only the caller that holds the last active permit gets the error.
 
 use std::{
     sync::{
@@ -18,20 +18,21 @@ use tokio::{
 
 use crate::util::pool_wait::track_pool_wait;
 
-/// Users filter logs by target, so the target does not follow the path of this module.
+/// Users filter logs by target, so the target is fixed instead of following this module's path.
 const LOG_TARGET: &str = "kinesis_stream::postgres::places";
 
-/// How long a place stays closed.
+/// How long a permit stays suspended.
 const SUSPEND_DURATION: Duration = Duration::from_secs(15);
 
-/// The right to one connection.
+/// A permit to use one connection.
 pub(super) type ConnectionPermit = OwnedSemaphorePermit;
 
+/// A semaphore for a pool's connections, whose permits can be suspended temporarily.
 #[derive(Debug)]
 pub(super) struct ConnectionLimiter {
     max_permits: usize,
     semaphore: Arc<Semaphore>,
-    /// The places that are not closed.
+    /// The number of permits that are not suspended.
     active_permits: Arc<AtomicUsize>,
     has_warned: AtomicBool,
 }
@@ -46,11 +47,12 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Waits for a place, without a limit.
+    /// Waits for a permit, without a timeout.
     pub(super) async fn acquire(&self) -> ConnectionPermit {
         let is_full = self.semaphore.available_permits() == 0;
         let permit = Arc::clone(&self.semaphore).acquire_owned();
-        // A wait in the queue gets the advice to raise `max_connections`, which is wrong while places are closed.
+        // If a tracked wait times out, the error advises raising `max_connections`. That advice is wrong while permits
+        // are suspended, so the wait is not tracked then.
         let permit = if is_full && self.active_permits.load(Relaxed) == self.max_permits {
             track_pool_wait(permit).await
         } else {
@@ -59,7 +61,8 @@ impl ConnectionLimiter {
         permit.expect("the semaphore is never closed")
     }
 
-    /// Closes a place whose connection was refused. False if it is the last one, which stays open.
+    /// Suspends, for [`SUSPEND_DURATION`], a permit whose connection the server refused. Returns `false` without
+    /// suspending it if it is the last active permit.
     pub(super) fn suspend(&self, permit: ConnectionPermit) -> bool {
         if self.active_permits.fetch_update(Relaxed, Relaxed, |active| (active > 1).then(|| active - 1)).is_err() {
             return false;
@@ -79,7 +82,7 @@ impl ConnectionLimiter {
     }
 }
 
-/// A place that opens when it is dropped, also if its runtime ends.
+/// A suspended permit, which becomes active again when it is dropped, even if that is because its runtime shuts down.
 struct SuspendedPermit {
     active_permits: Arc<AtomicUsize>,
     _permit: ConnectionPermit,

@@ -1,10 +1,10 @@
-//! How a connection opens: hosts, password and TLS.
+//! Opens connections: host selection, password and TLS.
 //!
-//! **The hosts are tried here, one by one.** `tokio-postgres` would wait for ever for a host that accepts the
-//! connection and then stalls, and would begin with the first host each time.
+//! **This module tries the hosts itself, one at a time.** `tokio-postgres` would wait forever for a host that accepts
+//! the connection and then stalls, and would start with the first host every time.
 //!
-//! **An attempt outlives its caller.** Calls on a lease store are abandoned after a few seconds. The next call
-//! continues the attempt, so a slow password function or a long list of hosts only delays a connection.
+//! **A connection attempt outlives its caller.** Calls to a lease store are abandoned after a few seconds. The next
+//! call continues the attempt, so a slow password function or a long list of hosts only delays the connection.
 
 use std::{
     error::Error as StdError,
@@ -38,10 +38,11 @@ use crate::{
     util::{mutex::lock, pool_wait::timeout_with_pool_wait},
 };
 
-/// Less than the default renewal interval, so that one call on a lease store gets past a host that is gone.
+/// The default connect timeout per host. It is below the default renewal interval, so that a single call to a lease
+/// store can get past an unreachable host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The limit of the password function, and of the login on a single host.
+/// The timeout of the password function, and the minimum login timeout if there is only one host.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client, and the task that drives its socket.
@@ -53,13 +54,13 @@ pub(crate) struct OpenClient {
 }
 
 impl OpenClient {
-    /// Asks the server to cancel the statement that runs.
+    /// Returns a future that sends the server a request to cancel the running statement.
     pub(super) fn cancel(&self) -> BoxFuture<'static, Result<(), Error>> {
         self.transport.cancel(self.token.clone())
     }
 }
 
-/// A TLS connector without its type.
+/// A type-erased TLS connector.
 pub(crate) trait Transport: Send + Sync {
     fn connect(&self, config: Config) -> BoxFuture<'static, Result<OpenClient, Error>>;
     fn cancel(&self, token: CancelToken) -> BoxFuture<'static, Result<(), Error>>;
@@ -89,20 +90,22 @@ where
 
 type PasswordProvider = dyn Fn() -> BoxFuture<'static, Result<Vec<u8>, Box<dyn StdError + Send + Sync>>> + Send + Sync;
 
-/// Where and how to log in.
+/// The hosts, credentials and TLS settings with which connections are opened.
 #[derive(Clone)]
 pub(crate) struct LoginConfig {
     /// One configuration for each host.
     hosts: Arc<[Config]>,
-    /// The host that accepted the last connection.
+    /// The index of the host that accepted the last connection, which is tried first.
     preferred_host: Arc<AtomicUsize>,
     ssl: SslOptions,
-    /// The connector of the user, which replaces the built-in one.
+    /// The user's TLS connector, which replaces the built-in connector.
     transport: Option<Arc<dyn Transport>>,
     password: Option<Arc<PasswordProvider>>,
 }
 
 impl LoginConfig {
+    /// Creates a login configuration, and validates the lists of hosts and ports. TLS is disabled if all hosts are Unix
+    /// sockets.
     pub(crate) fn new(Address { config, mut ssl, .. }: Address) -> Result<Self, KinesisError> {
         let hosts = split_by_host(&config).map_err(address::invalid_connection_error)?;
         if hosts.iter().all(is_unix_socket) {
@@ -115,12 +118,14 @@ impl LoginConfig {
         Self { transport: Some(Arc::new(connector)), ..self }
     }
 
+    /// Makes the built-in connector verify the server's certificate in every `sslmode` that uses TLS.
     #[cfg(feature = "postgres-tls")]
     pub(crate) fn always_verifying(mut self) -> Self {
         self.ssl.always_verifies = true;
         self
     }
 
+    /// Sets a function that provides the password for each new connection.
     pub(crate) fn with_password<Fut, P, E>(self, password: impl Fn() -> Fut + Send + Sync + 'static) -> Self
     where
         Fut: Future<Output = Result<P, E>> + Send + 'static,
@@ -131,7 +136,7 @@ impl LoginConfig {
         Self { password: Some(Arc::new(move || password().map(bytes).boxed())), ..self }
     }
 
-    /// The hosts and their ports, as a log may show them.
+    /// Returns a comma-separated list of the hosts and their ports, for logs.
     pub(super) fn endpoint(&self) -> String {
         let format_host = |config: &Config| {
             let host = match (config.get_hosts().first(), config.get_hostaddrs().first()) {
@@ -144,6 +149,9 @@ impl LoginConfig {
         self.hosts.iter().map(format_host).collect::<Vec<_>>().join(",")
     }
 
+    /// Tries each host in turn, and returns the first connection that succeeds, or else the most informative failure.
+    ///
+    /// The first host to try is the last host that worked, or a random host with `load_balance_hosts=random`.
     async fn connect(self) -> Result<OpenClient, PostgresFailure> {
         let (password, transport) = (self.fetch_password().await?, self.resolve_transport().await?);
         let first = match self.hosts[0].get_load_balance_hosts() {
@@ -163,12 +171,16 @@ impl LoginConfig {
         Err(failure::most_informative(failures))
     }
 
+    /// Calls the user's password function with a timeout. Returns `None` if no function is set.
     async fn fetch_password(&self) -> Result<Option<Vec<u8>>, PostgresFailure> {
         let Some(password) = &self.password else { return Ok(None) };
         let timed_out = |_| Err(format!("no answer within {LOGIN_TIMEOUT:?}").into());
         timeout(LOGIN_TIMEOUT, password()).await.unwrap_or_else(timed_out).map(Some).map_err(PostgresFailure::Password)
     }
 
+    /// Selects the transport: the user's TLS connector, plain text if TLS is disabled, or else the built-in connector.
+    ///
+    /// Fails if a user's connector is combined with options that require verification, because it would ignore them.
     async fn resolve_transport(&self) -> Result<Arc<dyn Transport>, PostgresFailure> {
         match &self.transport {
             Some(_) if self.ssl.requires_verification() => Err(PostgresFailure::TlsRoots(
@@ -182,6 +194,10 @@ impl LoginConfig {
         }
     }
 
+    /// Connects and logs in to a single host, within its connect timeout.
+    ///
+    /// If the TLS negotiation fails and `sslmode` has a fallback, this retries once with TLS switched on or off. If a
+    /// fallback to plain text is refused for the same kind of reason, the error of the TLS attempt is returned.
     async fn connect_to(
         &self,
         mut host: Config,
@@ -213,6 +229,7 @@ impl LoginConfig {
     }
 }
 
+/// Builds the built-in TLS connector on the blocking pool, because that reads certificate files.
 #[cfg(feature = "postgres-tls")]
 async fn built_in_transport(options: SslOptions) -> Result<Arc<dyn Transport>, PostgresFailure> {
     let connector = tokio::task::spawn_blocking(move || super::tls::connector(&options)).await;
@@ -221,17 +238,21 @@ async fn built_in_transport(options: SslOptions) -> Result<Arc<dyn Transport>, P
     ))
 }
 
+/// Returns a plain-text transport, because the `postgres-tls` feature is disabled.
 #[cfg(not(feature = "postgres-tls"))]
 fn built_in_transport(_: SslOptions) -> std::future::Ready<Result<Arc<dyn Transport>, PostgresFailure>> {
     std::future::ready(Ok(Arc::new(NoTls)))
 }
 
-/// Whether the one host of this configuration is a Unix socket, for which libpq ignores `sslmode`.
+/// Returns whether a single-host configuration connects through a Unix socket, for which libpq ignores `sslmode`.
 fn is_unix_socket(host: &Config) -> bool {
     host.get_hostaddrs().is_empty() && !matches!(host.get_hosts(), [Host::Tcp(_)])
 }
 
-/// A configuration for each host. Of several, only one that accepts writes is of use.
+/// Splits `config` into one configuration per host. The error describes what is wrong with the hosts.
+///
+/// With several hosts, `target_session_attrs` defaults to `read-write`, because only a host that accepts writes is
+/// usable.
 fn split_by_host(config: &Config) -> Result<Vec<Config>, &'static str> {
     let (hosts, addresses, ports) = (config.get_hosts(), config.get_hostaddrs(), config.get_ports());
     let count = hosts.len().max(addresses.len());
@@ -250,7 +271,7 @@ fn split_by_host(config: &Config) -> Result<Vec<Config>, &'static str> {
             Some(Host::Tcp(name)) => _ = one.host(name),
             #[cfg(unix)]
             Some(Host::Unix(path)) => _ = one.host_path(path),
-            // A handshake of TLS needs a name.
+            // A TLS handshake needs a host name, so use the address as the name.
             None => _ = addresses.get(index).map(|address| one.host(address.to_string())),
         }
         addresses.get(index).map(|address| one.hostaddr(*address));
@@ -263,7 +284,8 @@ fn split_by_host(config: &Config) -> Result<Vec<Config>, &'static str> {
     Ok((0..count).map(one).collect())
 }
 
-/// `Config` cannot remove a host, so all else is copied.
+/// Returns a copy of `config` without its hosts, addresses and ports, and with the default connect timeout if it has
+/// none. `Config` cannot remove a host, so the other settings are copied individually.
 fn without_hosts(config: &Config) -> Config {
     let mut copy = Config::new();
     config.get_user().map(|user| copy.user(user));
@@ -289,7 +311,7 @@ type ConnectTask = AbortOnDropHandle<Result<OpenClient, PostgresFailure>>;
 /// Opens the connections of a pool.
 pub(super) struct Connector {
     pub(super) login: LoginConfig,
-    /// Attempts whose callers are gone: at most one for each place in the pool.
+    /// Connection attempts whose callers were dropped, for later callers to continue. There is at most one per permit.
     abandoned_attempts: Mutex<Vec<ConnectTask>>,
 }
 
@@ -299,7 +321,7 @@ impl Connector {
     }
 }
 
-/// An attempt that is left to the next caller if it is dropped unfinished.
+/// A guard that leaves an unfinished connection attempt to the next caller when it is dropped.
 struct PendingConnect<'a> {
     task: Option<ConnectTask>,
     connector: &'a Connector,
@@ -315,6 +337,7 @@ impl Manager for Connector {
     type Type = OpenClient;
     type Error = PostgresFailure;
 
+    /// Opens a connection in a separate task, or continues an attempt that an earlier caller abandoned.
     async fn create(&self) -> Result<OpenClient, PostgresFailure> {
         let mut attempt = PendingConnect { task: lock(&self.abandoned_attempts).pop(), connector: self };
         let spawn_connect = || AbortOnDropHandle::new(tokio::spawn(self.login.clone().connect()));
@@ -329,7 +352,7 @@ impl Manager for Connector {
     }
 }
 
-/// A connection string of any content is refused, or has a host for each login.
+/// Fuzz target: checks that any connection string is either rejected or specifies a host to log in to.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(connection: &str) {
     for connection in [connection, &format!("postgres://{connection}")] {

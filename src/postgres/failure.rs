@@ -1,5 +1,6 @@
-//! Why a connection or a statement of the library failed, and what to do. No text here holds a part of the connection
-//! string: in a malformed one, any part may be the password.
+//! Diagnoses failures of connections and of the library's own statements, and suggests remedies.
+//!
+//! No message contains any part of the connection string, because in a malformed string any part may be the password.
 
 use std::{error::Error as StdError, io};
 
@@ -30,12 +31,12 @@ const STATEMENT_MODE: &str = "PgBouncer is in statement mode, which refuses the 
 const AT_SIGN_IN_PATH: &str = "The database in the URL has an `@`, so it may be the end of a password, and no message \
                                of the server is shown: write `/` in a password as `%2F`, and `@` as `%40`";
 
-/// What a table is for, and the remedies that depend on that.
+/// The definition of a kind of table, and the advice in error messages that is specific to it.
 #[derive(Debug)]
 pub(crate) struct TableKind {
-    /// The table in the words of an error, as in `lease table`.
+    /// How error messages refer to the table, such as `lease table`.
     pub(crate) label: &'static str,
-    /// What follows `CREATE TABLE name`.
+    /// The SQL that follows `CREATE TABLE name`.
     pub(crate) definition: &'static str,
     pub(crate) default_pool_size: usize,
     pub(crate) missing_advice: &'static str,
@@ -43,13 +44,14 @@ pub(crate) struct TableKind {
     pub(crate) denied_advice: &'static str,
 }
 
-/// The kind of a failure, and its cause with the remedy.
+/// The kind of a failure, and a message with its cause and remedy.
 type Diagnosis = (StoreErrorKind, &'static str);
 
+/// A failure to connect to PostgreSQL, or to run a statement.
 #[derive(Debug)]
 pub(crate) enum PostgresFailure {
     Password(Box<dyn StdError + Send + Sync>),
-    /// The roots of TLS cannot be used, for this reason.
+    /// The TLS root certificates cannot be used, for the given reason.
     TlsRoots(String),
     Connect(Error),
     NoPrimary,
@@ -57,27 +59,32 @@ pub(crate) enum PostgresFailure {
     Pool(Box<dyn StdError + Send + Sync>),
     Statement(Error),
     Timeout(CallTimedOut),
-    /// A column of the library is null, or has another type.
+    /// A column that the library reads is null, or has an unexpected type.
     Column(Error),
 }
 
 impl PostgresFailure {
-    /// Whether the server refused the statement with one of these codes.
+    /// Returns whether the server refused a statement with any of these SQLSTATE codes.
     pub(crate) fn has_sql_state(&self, codes: &[SqlState]) -> bool {
         matches!(self, Self::Statement(error) if error.code().is_some_and(|code| codes.contains(code)))
     }
 
-    /// Whether the server has refused a connection because it, the role or the database has too many.
+    /// Returns whether a connection was refused because the server, the role, the database or PgBouncer has reached its
+    /// connection limit.
     pub(super) fn is_too_many_connections(&self) -> bool {
         matches!(self.login_diagnosis(), Some((_, TOO_MANY_CONNECTIONS | TOO_MANY_CLIENTS)))
     }
 
+    /// Diagnoses a failure to connect. Returns `None` for any other failure, and if the cause is not recognised.
     fn login_diagnosis(&self) -> Option<Diagnosis> {
         let Self::Connect(error) = self else { return None };
         diagnose_login(error.code().map_or("", SqlState::code), &ErrorChain(error).to_string())
     }
 
-    /// The error of a call on this table.
+    /// Converts this failure to a `StoreError` that names the table, the cause and the remedy.
+    ///
+    /// With `hides_database`, the database name may be part of a password, so server messages that could contain it are
+    /// omitted.
     pub(super) fn into_store_error(self, name: &TableName, table: &TableKind, hides_database: bool) -> StoreError {
         let store_error = |(kind, message): (_, &str)| {
             let error = StoreError::new(format!("PostgreSQL table {name}: {message}")).with_kind(kind);
@@ -99,7 +106,7 @@ impl PostgresFailure {
                 let diagnosis = error
                     .as_db_error()
                     .and_then(|db_error| diagnose_statement(db_error.code().code(), db_error.message(), table));
-                // Behind PgBouncer, a statement can get the refusal of a login.
+                // Behind PgBouncer, a statement can fail with a login error, which may name the database.
                 let names_database =
                     error.as_db_error().is_some_and(|db_error| db_error.message().contains("database"));
                 refused(diagnosis.unwrap_or((Temporary, "a statement failed")), error, hides_database && names_database)
@@ -123,24 +130,28 @@ impl PostgresFailure {
     }
 }
 
-/// Of the failures of all hosts, one that a person has to end, or else one that names its cause.
+/// Selects the failure to report after all hosts have failed. A failure that needs an operator ranks first, followed by
+/// a temporary failure with a known cause.
 pub(super) fn most_informative(failures: Vec<PostgresFailure>) -> PostgresFailure {
     let rank = |failure: &PostgresFailure| failure.login_diagnosis().map(|(kind, _)| kind != Temporary);
     let is_read_only = |failure: &PostgresFailure| failure.login_diagnosis() == Some((Temporary, READ_ONLY));
     let are_all_read_only = failures.iter().all(is_read_only);
-    // A standby beside a primary that is down is an outage, which needs no person.
+    // A read-only standby next to a primary that is down is an outage, which needs no operator. So report a read-only
+    // server only if all hosts are read-only.
     let best = failures.into_iter().max_by_key(rank);
     best.filter(|failure| are_all_read_only || !is_read_only(failure)).unwrap_or(PostgresFailure::NoPrimary)
 }
 
-/// Whether a login may succeed with TLS if it had none, or the other way round.
+/// Returns whether a failed login might succeed with TLS switched on, if it was off, or the reverse.
 pub(super) fn is_tls_negotiation_error(error: &Error) -> bool {
     let text = ErrorChain(error).to_string();
     error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
         || ["TLS handshake", "SSL required"].iter().any(|phrase| text.contains(phrase))
 }
 
-/// What a refused login means. PgBouncer has one code for all refusals and the client has none, so the text counts too.
+/// Diagnoses a failed login from its SQLSTATE `code` and its message. Returns `None` if the cause is not recognised.
+///
+/// The message is needed because PgBouncer uses one code for all refusals, and client-side errors have an empty code.
 fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
     let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
     let needs_tls = "the server refuses a connection without TLS: set sslmode=require, and enable the cargo feature \
@@ -187,7 +198,7 @@ fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
     })
 }
 
-/// Why a certificate is not accepted, by the words of rustls.
+/// Returns the cause and the remedy for a rejected certificate, based on the error message from rustls.
 fn diagnose_certificate(text: &str) -> &'static str {
     let reasons = [
         ("Revoked", "root.crl revokes the certificate of the server: give the server a new one"),
@@ -208,7 +219,8 @@ fn diagnose_certificate(text: &str) -> &'static str {
     reasons.into_iter().find(|(phrase, _)| text.contains(phrase)).map_or(other, |(_, reason)| reason)
 }
 
-/// What a refused statement means, if a person has to act.
+/// Diagnoses a failed statement from its SQLSTATE `code` and its message. Returns `None` unless the cause is recognised
+/// as a problem that an operator may have to fix.
 fn diagnose_statement(code: &str, text: &str, table: &TableKind) -> Option<Diagnosis> {
     Some(match code {
         "08P01" if text.contains("statement pooling mode") => (Unusable, STATEMENT_MODE),
@@ -220,7 +232,7 @@ fn diagnose_statement(code: &str, text: &str, table: &TableKind) -> Option<Diagn
         "53100" => (Temporary, DISK_FULL),
         "55P03" => (Temporary, LOCKED),
         code if code.starts_with("42") || code.starts_with("23") => (Unusable, table.schema_mismatch_advice),
-        // PgBouncer logs in to the server only when a statement needs it.
+        // PgBouncer logs in to the server only when a statement needs it, so this may be a login error.
         code => return diagnose_login(code, ""),
     })
 }

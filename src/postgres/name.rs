@@ -4,19 +4,19 @@ use std::{fmt, sync::Arc};
 
 use crate::error::KinesisError;
 
-/// The server cuts a longer identifier, so two names could mean one table.
+/// The server truncates longer identifiers, so two different names could refer to the same table.
 const MAX_IDENTIFIER_BYTES: usize = 63;
 
-/// Displays as SQL.
+/// A validated table name. `Display` writes it quoted, for use in SQL.
 #[derive(Clone, Debug)]
 pub(crate) struct TableName(Arc<str>);
 
 impl TableName {
-    /// `name` or `schema.name`.
+    /// Validates and quotes `name` or `schema.name`. `setting` names the setting in the error.
     pub(crate) fn parse(setting: &'static str, name: &str) -> Result<Self, KinesisError> {
         let parts: Vec<_> = name.split('.').collect();
         let fits = |part: &&str| (1..=MAX_IDENTIFIER_BYTES).contains(&part.len()) && !part.contains('\0');
-        // The name is not shown: with the arguments swapped, it is the connection string.
+        // The error omits the name: if the caller swapped the arguments, it is the connection string.
         if parts.len() > 2 || !parts.iter().all(fits) || name.contains("://") {
             let limit =
                 format!("it must be `name` or `schema.name`, each part 1 to {MAX_IDENTIFIER_BYTES} bytes without NUL");
@@ -26,7 +26,7 @@ impl TableName {
         Ok(Self(quoted.join(".").into()))
     }
 
-    /// Names a row in an error.
+    /// Returns a label that identifies the row with this key in an error message.
     pub(crate) fn row_label(&self, key: impl fmt::Display) -> impl fmt::Display {
         fmt::from_fn(move |f| write!(f, "PostgreSQL table {self}, row {key}"))
     }

@@ -1,10 +1,10 @@
-//! The connections, and what becomes of one whose work fails or is abandoned.
+//! The connection pool, and the cleanup of connections whose work fails or is abandoned.
 //!
-//! **A commit is never cancelled.** If it waits for a synchronous standby, a cancellation ends only that wait, and
-//! others then see rows that no standby has.
+//! **A commit is never cancelled.** If the commit is waiting for a synchronous standby, a cancellation ends only that
+//! wait, and other sessions then see rows that no standby has.
 //!
-//! **After a failure, no work begins while a commit of this pool waits for a standby.** Each abandoned commit keeps a
-//! process of the server, and retries for many shards would take all its connections.
+//! **After a failure, no work starts while a commit from this pool is waiting for a standby.** Each abandoned commit
+//! occupies a server process, so retries for many shards would use up all the server's connections.
 
 use std::{
     sync::{
@@ -32,27 +32,27 @@ use crate::error::KinesisError;
 
 const MAX_POOL_SIZE: usize = 1_000;
 
-/// How long a connection keeps its place in the pool while its statement is cancelled.
+/// How long a connection keeps its permit while its statement is being cancelled.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a statement may end by itself, and how long its connection stays open after a cancellation. PgBouncer 1.18
-/// crashes if a client disconnects while its cancellation is being forwarded.
+/// How long an abandoned statement may take to finish before it is cancelled, and how long its connection stays open
+/// after the cancellation. PgBouncer 1.18 crashes if a client disconnects while its cancellation is being forwarded.
 const CANCEL_MARGIN: Duration = Duration::from_millis(100);
 
-/// Has a row if a commit with this text has waited for a standby for a second.
+/// Returns a row if a commit with the statement text `$1` started over a second ago and is waiting for a standby.
 const WAITING_COMMITS_QUERY: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND query = $1 \
                                AND query_start < now() - interval '1 s' LIMIT 1";
 
-/// Clones share the connections.
+/// A pool of PostgreSQL connections. Clones share the connections.
 #[derive(Clone)]
 pub(crate) struct Pool(Arc<PoolState>);
 
 struct PoolState {
     connections: managed::Pool<Connector>,
     limiter: ConnectionLimiter,
-    /// `COMMIT`, with a comment that tells the commits of this pool from all others.
+    /// `COMMIT` with a unique SQL comment, which identifies this pool's commits in `pg_stat_activity`.
     commit_statement: Arc<str>,
-    /// Work has failed or was abandoned, perhaps for a missing standby.
+    /// Whether work has failed or was abandoned, possibly because a standby is missing.
     needs_standby_check: AtomicBool,
 }
 
@@ -77,11 +77,13 @@ impl Pool {
         self.0.connections.manager().login.endpoint()
     }
 
-    /// A new pool that logs in differently.
+    /// Returns a new, empty pool of the same size, whose login configuration is modified by `change`.
     pub(crate) fn with_login(&self, change: impl FnOnce(LoginConfig) -> LoginConfig) -> Self {
         Self::new(change(self.0.connections.manager().login.clone()), self.max_size())
     }
 
+    /// Returns a new, empty pool with the same login configuration and up to `size` connections. Fails if `size` is out
+    /// of range.
     pub(crate) fn with_size(&self, size: usize) -> Result<Self, KinesisError> {
         if !(1..=MAX_POOL_SIZE).contains(&size) {
             return Err(KinesisError::invalid(
@@ -92,11 +94,14 @@ impl Pool {
         Ok(Self::new(self.0.connections.manager().login.clone(), size))
     }
 
-    /// Waits for a connection, without a limit.
+    /// Waits for a connection, without a timeout.
+    ///
+    /// After earlier work has failed, this first checks whether a commit from this pool is still waiting for a
+    /// synchronous standby, and fails with `NoStandby` if so.
     pub(crate) async fn acquire(&self) -> Result<ConnectionGuard, PostgresFailure> {
         let mut guard = self.connect().await?;
         if self.0.needs_standby_check.load(Relaxed) {
-            // A server that does not show its sessions shows no standby.
+            // If the query fails, as on a server that hides its sessions, assume that no commit is waiting.
             let waiting =
                 guard.client().query_typed(WAITING_COMMITS_QUERY, &[(&&*self.0.commit_statement, Type::TEXT)]).await;
             if waiting.is_ok_and(|waiting| !waiting.is_empty()) {
@@ -108,6 +113,10 @@ impl Pool {
         Ok(guard)
     }
 
+    /// Waits for a permit, and takes an idle connection or opens a new connection.
+    ///
+    /// If the server has too many connections, this suspends the permit and waits for another. It returns that error
+    /// only for the last active permit.
     async fn connect(&self) -> Result<ConnectionGuard, PostgresFailure> {
         loop {
             let permit = self.0.limiter.acquire().await;
@@ -129,18 +138,18 @@ impl Pool {
         }
     }
 
-    /// Notes that work has failed or was abandoned, and closes the idle connections. After a failover they lead to a
-    /// host that is gone or read-only, and each would cost another call.
+    /// Records that work has failed or was abandoned, and closes the idle connections. After a failover, they point to
+    /// a host that is gone or read-only, and each would make another call fail.
     fn on_work_failed(&self) {
         self.0.needs_standby_check.store(true, Relaxed);
         drop(self.0.connections.retain(|_, _| false));
     }
 }
 
-/// A connection with work under way. Dropping it abandons that work.
+/// A pooled connection with work in flight. Dropping the guard without calling `release` abandons that work.
 pub(crate) struct ConnectionGuard {
     pool: Pool,
-    /// None once the work has ended.
+    /// The connection and its permit, or `None` once the work has ended.
     connection: Option<(Object<Connector>, ConnectionPermit)>,
     is_committing: bool,
 }
@@ -154,19 +163,22 @@ impl ConnectionGuard {
         self.session().client().expect("the pool gives out no connection that is lost")
     }
 
-    /// The `Transaction` of the connection, and whether one has begun on the server. If not, send `BEGIN`.
+    /// Returns the connection's `Transaction`, and whether this call has started a transaction on the server. If it has
+    /// not, the caller must send `BEGIN` to start a transaction.
     pub(crate) async fn transaction(&mut self) -> Result<(&Transaction<'_>, bool), Error> {
         let has_begun = self.session().make_transactional().await?;
         Ok((self.session().transaction().expect("the session was just made transactional"), has_begun))
     }
 
-    /// Notes that a `COMMIT` is sent next, so that the work is no longer cancelled. Returns the statement to send.
+    /// Marks the connection as committing, so that dropping the guard does not cancel its statement. Returns the
+    /// `COMMIT` statement, which the caller must send next.
     pub(crate) fn begin_commit(&mut self) -> Arc<str> {
         self.is_committing = true;
         Arc::clone(&self.pool.0.commit_statement)
     }
 
-    /// The work has ended. Only a connection that is known to be sound goes back into the pool.
+    /// Ends the work. If `is_reusable`, the connection returns to the pool. Otherwise it is closed, along with the
+    /// pool's idle connections.
     pub(crate) fn release(mut self, is_reusable: bool) {
         if let Some((failed, _permit)) = self.connection.take().filter(|_| !is_reusable) {
             drop(Object::take(failed));
@@ -175,8 +187,10 @@ impl ConnectionGuard {
     }
 }
 
-/// A server that waits for a lock does not notice a closed connection, so without a cancellation each retry would leave
-/// one more of its processes waiting.
+/// Closes the connection, and first cancels any running statement in a background task, unless a commit has started.
+///
+/// A server process that is waiting for a lock does not notice a closed connection. Without the cancellation, each
+/// retry would leave one more process waiting.
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let Some((connection, permit)) = self.connection.take() else { return };
@@ -188,7 +202,7 @@ impl Drop for ConnectionGuard {
         }
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(timeout(CANCEL_TIMEOUT, async move {
-                // The statement has ended when the connection responds.
+                // The connection responds to the check only once the statement has ended.
                 let client = connection.client()?;
                 if timeout(CANCEL_MARGIN, client.check_connection()).await.is_err() {
                     cancel.await.ok()?;
@@ -201,7 +215,7 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// A connection that is closed when it is dropped, also if its task never ran.
+/// Closes a connection on drop instead of returning it to the pool, even if the cancellation task never ran.
 struct CloseConnectionOnDrop {
     connection: Option<Object<Connector>>,
     _permit: ConnectionPermit,

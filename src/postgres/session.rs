@@ -1,8 +1,8 @@
-//! A client, and the `Transaction` that the function of a sink gets.
+//! A client, together with the `Transaction` that is passed to a sink's function.
 //!
-//! **A connection keeps one `Transaction` for its whole life.** `tokio-postgres` makes that type only after the
-//! response to `BEGIN`, and admits no other statement meanwhile. With the one that is kept, `BEGIN` and `COMMIT` are
-//! plain statements, and each can share a round trip with another.
+//! **A connection keeps one `Transaction` value for its whole life.** `tokio-postgres` creates that type only after the
+//! response to `BEGIN`, and allows no other statement in the meantime. Once the value exists, `BEGIN` and `COMMIT` can
+//! be sent as plain statements, and each can share a round trip with another statement.
 
 use std::mem;
 
@@ -21,11 +21,11 @@ self_cell!(
 enum SessionState {
     Plain(Client),
     Transactional(ClientWithTransaction),
-    /// Its first `BEGIN` has failed or was abandoned.
+    /// The first `BEGIN` failed or was abandoned, which dropped the client.
     Lost,
 }
 
-/// See the module.
+/// A connection's client and, after its first use by a sink, its long-lived `Transaction`.
 pub(super) struct Session(SessionState);
 
 impl Session {
@@ -33,6 +33,7 @@ impl Session {
         Self(SessionState::Plain(client))
     }
 
+    /// Returns the client, or `None` if it was lost in a failed or abandoned first `BEGIN`.
     pub(super) fn client(&self) -> Option<&Client> {
         match &self.0 {
             SessionState::Plain(client) => Some(client),
@@ -41,12 +42,13 @@ impl Session {
         }
     }
 
-    /// None before [`make_transactional`](Self::make_transactional) has succeeded.
+    /// Returns the `Transaction`, or `None` until [`make_transactional`](Self::make_transactional) has succeeded.
     pub(super) fn transaction(&self) -> Option<&Transaction<'_>> {
         if let SessionState::Transactional(cell) = &self.0 { Some(cell.borrow_dependent()) } else { None }
     }
 
-    /// Makes the `Transaction`, unless it exists. True if that has begun a transaction on the server.
+    /// Creates the `Transaction` if it does not exist yet. Returns `true` if this call created it, and so has sent
+    /// `BEGIN` to the server.
     pub(super) fn make_transactional(&mut self) -> BoxFuture<'_, Result<bool, Error>> {
         Box::pin(async {
             match mem::replace(&mut self.0, SessionState::Lost) {

@@ -1,9 +1,10 @@
-//! What `sslmode` and `sslrootcert` mean, as in libpq: pure.
+//! Interprets `sslmode` and `sslrootcert` as libpq does. The logic is pure.
 
 use std::path::PathBuf;
 
 use tokio_postgres::config::SslMode as Wire;
 
+/// The value of `sslmode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SslMode {
     Disable,
@@ -17,7 +18,7 @@ pub(super) enum SslMode {
 /// The value of `sslrootcert`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RootCertSource {
-    /// The file `root.crt` in the user's folder for PostgreSQL, if it exists.
+    /// The file `root.crt` in the user's PostgreSQL directory, if it exists.
     Default,
     System,
     File(PathBuf),
@@ -27,11 +28,12 @@ pub(super) enum RootCertSource {
 pub(super) struct SslOptions {
     pub(super) mode: SslMode,
     pub(super) roots: RootCertSource,
-    /// The certificate is verified in every mode, as the command-line tool does.
+    /// Whether the certificate is verified in every mode. The command-line tool sets this.
     pub(super) always_verifies: bool,
 }
 
 impl SslOptions {
+    /// Creates the options for the SSL mode of a `tokio-postgres` configuration, with the default root certificates.
     pub(super) fn from_driver_mode(mode: Wire) -> Self {
         let mode = match mode {
             Wire::Disable => SslMode::Disable,
@@ -41,14 +43,17 @@ impl SslOptions {
         Self { mode, roots: RootCertSource::Default, always_verifies: false }
     }
 
-    /// Whether the options ask for a verification, which only the built-in connector can promise.
+    /// Returns whether the options require certificate verification, which only the built-in connector can guarantee.
     pub(super) fn requires_verification(&self) -> bool {
         matches!(self.mode, SslMode::VerifyCa | SslMode::VerifyFull)
             || self.roots != RootCertSource::Default && self.mode != SslMode::Disable
     }
 
-    /// How to connect first, and how after the server has refused that or the handshake has failed. Only the built-in
-    /// connector retreats to plain text: one of the user's may have refused the certificate on purpose.
+    /// Returns the driver's SSL mode for the first attempt, and the fallback mode, if any, for when the server refuses
+    /// that attempt or the handshake fails.
+    ///
+    /// Only the built-in connector (`is_built_in`) falls back to plain text, because a user's connector may have
+    /// rejected the certificate on purpose.
     pub(super) fn modes_to_try(&self, is_built_in: bool) -> (Wire, Option<Wire>) {
         match self.mode {
             SslMode::Disable => (Wire::Disable, None),

@@ -1,7 +1,7 @@
-//! A table of the library, and statements on it that are a transaction each.
+//! A table that the library manages, and statements on it that each run in a separate transaction.
 //!
-//! **A write is sent together with its `BEGIN` and its `COMMIT`,** in one round trip. Its limits then hold before it
-//! asks for any lock, so it ends by itself, and is never [cancelled](super::pool).
+//! **A write is pipelined with its `BEGIN` and its `COMMIT`,** in one round trip. Its server-side timeouts are set
+//! before it requests any lock, so it always terminates, and is never [cancelled](super::pool).
 
 use std::{
     sync::{
@@ -30,42 +30,44 @@ use crate::{
     util::pool_wait::timeout_with_pool_wait,
 };
 
-/// The limit of a statement, with the wait for its connection.
+/// The timeout of a statement, including the wait for its connection.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a statement is tried that conflicts with another one. That needs a default isolation level above
-/// `READ COMMITTED`.
+/// The maximum number of attempts for a statement that fails with a serialization failure. Such failures occur only if
+/// the default isolation level is above `READ COMMITTED`.
 const MAX_ATTEMPTS: u32 = 10;
 
-/// An expression that makes the commit of this transaction durable. Every other value of the setting is durable
-/// already, and `remote_apply` is stricter than `on`.
+/// An SQL expression that makes the current transaction's commit durable, by raising `synchronous_commit` from `off` to
+/// `on`. Other values are kept: they are already durable, and `remote_apply` is stricter than `on`.
 pub(crate) const ENSURE_DURABLE_SQL: &str =
     "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
 
-/// The limits of a write. The wait for a lock is below the default renewal interval, so an error names the cause.
+/// SQL expressions that set the server-side timeouts of a write. The lock timeout is below the default renewal
+/// interval, so that the call fails with an error that names the cause before it is abandoned.
 const SET_TIMEOUTS_SQL: &str = "set_config('lock_timeout', '2s', true), set_config('statement_timeout', '10s', true), \
                       set_config('idle_in_transaction_session_timeout', '2s', true)";
 
-/// What a statement does.
+/// Whether a statement reads or writes. Only a write is wrapped in an explicit transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StatementKind {
     Read,
     Write,
 }
 
-/// A value and its type. With types, a statement needs no preparation.
+/// A parameter value and its type. With explicit types, a statement does not need to be prepared.
 pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// A table and the connections to it.
+/// A table and its connection pool.
 #[derive(Clone)]
 pub(crate) struct PooledTable {
     kind: &'static TableKind,
     pub(crate) name: TableName,
     pub(crate) pool: Pool,
     pub(crate) create_if_missing: bool,
-    /// A statement has succeeded, so the table exists. If it is missing later, someone dropped it on purpose.
+    /// Whether any statement has succeeded, which proves that the table existed. If the table is missing later, it was
+    /// dropped on purpose, and is not recreated.
     has_existed: Arc<AtomicBool>,
-    /// A transaction has been admitted, so no PgBouncer in statement mode is in the way.
+    /// Whether a transaction has succeeded, which rules out a PgBouncer in statement mode.
     supports_transactions: Arc<AtomicBool>,
     /// See [`Address::hides_database`].
     hides_database: bool,
@@ -93,7 +95,7 @@ impl PooledTable {
         sql: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, StoreError> {
-        // Read first: a concurrent statement may create the table and succeed meanwhile.
+        // Read the flag before the statement runs: a concurrent statement may create the table and succeed meanwhile.
         let may_create = self.create_if_missing && !self.has_existed.load(Ordering::Relaxed);
         let mut rows = self.run(kind, sql, parameters).await;
         if may_create && rows.as_ref().is_err_and(|failure| failure.has_sql_state(&[SqlState::UNDEFINED_TABLE])) {
@@ -105,20 +107,21 @@ impl PooledTable {
         Ok(rows)
     }
 
-    /// The hosts and their ports. None if a part of the password may have been read as one of them.
+    /// Returns the hosts and their ports, or `None` if they may contain part of a misparsed password.
     pub(crate) fn endpoint(&self) -> Option<String> {
         let endpoint = self.pool.endpoint();
         (!self.hides_database && !endpoint.contains('@')).then_some(endpoint)
     }
 
-    /// The error of a call on this table.
+    /// Converts `failure` to a `StoreError` that names this table.
     pub(crate) fn store_error(&self, failure: PostgresFailure) -> StoreError {
         failure.into_store_error(&self.name, self.kind, self.hides_database)
     }
 
+    /// Creates the table. Succeeds if the table already exists, or if another instance creates it concurrently.
     async fn create(&self) -> Result<(), PostgresFailure> {
         tracing::info!(table = %self.name, "creating the {}", self.kind.label);
-        // `IF NOT EXISTS` does not cover a table that another instance creates at the same time.
+        // `IF NOT EXISTS` still fails with these codes if another instance creates the table at the same time.
         let exists = [SqlState::UNIQUE_VIOLATION, SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT];
         match self
             .run(
@@ -133,8 +136,11 @@ impl PooledTable {
         }
     }
 
-    /// Sends an empty transaction, until one has succeeded. PgBouncer in statement mode refuses a write only after it
-    /// has forwarded the `COMMIT`, so a start that fails would leave leases that the next one has to wait for.
+    /// Checks that the server accepts transactions, by sending an empty transaction. Does nothing after the first
+    /// success.
+    ///
+    /// PgBouncer in statement mode refuses a write only after it has forwarded the `COMMIT`. Without this check, a
+    /// failed start would leave leases behind that the next start has to wait for.
     async fn check_transaction_support(&self, connection: &mut ConnectionGuard) -> Result<(), Error> {
         if !self.supports_transactions.load(Ordering::Relaxed) {
             let client = connection.client();
@@ -145,6 +151,8 @@ impl PooledTable {
         Ok(())
     }
 
+    /// Runs one statement on a pooled connection, within [`STATEMENT_TIMEOUT`], and retries it after a serialization
+    /// failure. If the statement fails, the connection is closed instead of being reused.
     async fn run(
         &self,
         kind: StatementKind,
@@ -173,6 +181,8 @@ impl PooledTable {
     }
 }
 
+/// Sends one statement, and returns its rows. A write is pipelined with `BEGIN`, the timeout and durability settings,
+/// and `COMMIT`, in a single round trip.
 async fn send(
     connection: &mut ConnectionGuard,
     kind: StatementKind,
@@ -186,7 +196,7 @@ async fn send(
     let client = connection.client();
     let statement = client.query_typed(sql, parameters);
     let begin = format!("BEGIN; SELECT {SET_TIMEOUTS_SQL}, {ENSURE_DURABLE_SQL}");
-    // After a failure, the `COMMIT` rolls back.
+    // If the statement fails, the server treats the `COMMIT` as a rollback.
     let (opened, rows, committed) = join3(client.batch_execute(&begin), statement, client.batch_execute(&commit)).await;
     opened?;
     let rows = rows?;

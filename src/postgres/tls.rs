@@ -1,10 +1,13 @@
-//! The built-in TLS connector, on rustls.
+//! The built-in TLS connector, based on rustls.
 //!
-//! **The roots are read for each new connection,** so a bundle can be replaced while the program runs.
+//! **The root certificates are read for each new connection,** so a bundle can be replaced while the program runs.
 //!
-//! **Three kinds of certificate that rustls refuses are accepted, as libpq does.** The manual of PostgreSQL makes them:
-//! one that is its own root, one that has its host name only as the common name, and, where nothing is verified, one of
-//! X.509 version 1.
+//! **Like libpq, this accepts three kinds of certificate that rustls rejects.** The instructions in the PostgreSQL
+//! manual produce all three:
+//!
+//! - a certificate that is its own root;
+//! - a certificate that has its host name only as the common name;
+//! - an X.509 version 1 certificate, if nothing is verified.
 
 use std::{
     env, fs,
@@ -44,7 +47,8 @@ enum VerificationLevel {
     AuthorityAndName,
 }
 
-/// None if the mode needs roots, and there are none.
+/// Returns how much of the server's certificate to verify, or `None` if the mode requires root certificates and there
+/// are none.
 fn verification_level(options: &SslOptions, has_roots: bool) -> Option<VerificationLevel> {
     match options.mode {
         SslMode::VerifyCa if !options.always_verifies || matches!(options.roots, RootCertSource::File(_)) => {
@@ -56,7 +60,8 @@ fn verification_level(options: &SslOptions, has_roots: bool) -> Option<Verificat
     }
 }
 
-/// The connector for these options. This blocks while it reads files. The error names cause and remedy.
+/// Builds the TLS connector for `options`, with blocking reads of the certificate and revocation files. The error
+/// message gives the cause and the remedy.
 pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, String> {
     let mut root_certificates = read_roots(options)?;
     let level = verification_level(options, !root_certificates.is_empty()).ok_or(
@@ -77,11 +82,13 @@ pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, Strin
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| error.to_string())?.dangerous();
     let mut config = config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
-    // A server demands ALPN with `sslnegotiation=direct`.
+    // The server requires ALPN with `sslnegotiation=direct`.
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(MakeRustlsConnect::new(config))
 }
 
+/// Loads the root certificates that `sslrootcert` selects. The default is the user's `root.crt` if it exists, plus the
+/// system's roots with `always_verifies`.
 fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, String> {
     let system_roots = || rustls_native_certs::load_native_certs().certs;
     match &options.roots {
@@ -97,7 +104,7 @@ fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, Stri
     }
 }
 
-/// A file in the user's folder for PostgreSQL, if it exists.
+/// Returns the path of the file `name` in the user's PostgreSQL directory, or `None` if it does not exist.
 fn default_file(name: &str) -> Option<PathBuf> {
     let folder = if cfg!(windows) {
         PathBuf::from(env::var_os("APPDATA")?).join("postgresql")
@@ -107,6 +114,7 @@ fn default_file(name: &str) -> Option<PathBuf> {
     Some(folder.join(name)).filter(|file| file.exists())
 }
 
+/// Reads the certificates in a PEM file, and fails if it contains none. `name` describes the file in error messages.
 fn read_pem_certificates(file: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = fs::read(file).map_err(|error| {
         format!("{name} cannot be read: {error}. Correct the path; a relative one begins at the working directory")
@@ -118,17 +126,22 @@ fn read_pem_certificates(file: &Path, name: &str) -> Result<Vec<CertificateDer<'
     })
 }
 
+/// Verifies server certificates by the rules of libpq.
 #[derive(Debug)]
 struct Verifier {
     level: VerificationLevel,
     roots: RootCertStore,
-    /// The certificates of the roots.
+    /// The certificates in `roots`, for recognising a server certificate that is its own root.
     root_certificates: Vec<CertificateDer<'static>>,
     revoked: RevocationLists,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for Verifier {
+    /// Verifies the server's certificate up to the configured level: revocation, authority and host name.
+    ///
+    /// Unlike rustls, this accepts an unexpired certificate that is itself a root, and a host name that appears only as
+    /// the common name.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -168,6 +181,8 @@ impl ServerCertVerifier for Verifier {
         verify_tls12_signature(message, end_entity, signature, &self.algorithms)
     }
 
+    /// Verifies a handshake signature with the certificate's raw public key, so that it also works for an X.509 version
+    /// 1 certificate, which rustls cannot parse.
     fn verify_tls13_signature(
         &self,
         message: &[u8],
@@ -188,6 +203,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
+/// Parses a DER certificate, and returns its to-be-signed part, which has the names, the validity and the key.
 fn parse_tbs_certificate(certificate: &CertificateDer<'_>) -> Result<TbsCertificate, Error> {
     Ok(Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate().clone())
 }
@@ -198,7 +214,7 @@ fn is_valid_at(certificate: &TbsCertificate, now: UnixTime) -> bool {
     (from..=until).contains(&now.as_secs())
 }
 
-/// Whether a certificate has no alternative names, and its common name is that of the host.
+/// Returns whether the certificate has no subject alternative names, and its common name matches `host`.
 fn matches_by_common_name_only(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
     let has_alt_names =
         certificate.extensions().into_iter().flatten().any(|field| field.extn_id == ID_CE_SUBJECT_ALT_NAME);

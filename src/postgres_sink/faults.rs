@@ -1,4 +1,4 @@
-//! What an error in a transaction means: pure.
+//! Classifies the errors of a transaction. The logic is pure.
 
 use std::{error::Error, iter};
 
@@ -15,7 +15,9 @@ use crate::{
     error::service::{StoreError, StoreErrorKind},
 };
 
-/// The fault in an error that the client has found itself. It shows the kind of such an error only in the text.
+/// Classifies an error that the client detected, rather than the server. Returns `None` if it is not recognised.
+///
+/// `tokio-postgres` exposes the kind of most such errors only in their message, so this matches on the text.
 fn client_fault(error: &(dyn Error + 'static)) -> Option<FaultKind> {
     let text = error.to_string();
     if error.is::<WrongType>() || text.contains(" parameters but got ") || text.starts_with("invalid column `") {
@@ -24,25 +26,27 @@ fn client_fault(error: &(dyn Error + 'static)) -> Option<FaultKind> {
     matches!(&*text, "connection closed" | "error communicating with the server").then_some(FaultKind::Outage)
 }
 
-/// Judges an error of the user's function or of the commit. Any error may wrap that of the server.
+/// Classifies an error from the user's function or from the commit. The server's error may be anywhere in the error's
+/// source chain.
 pub(super) fn classify_row_error(error: &(dyn Error + 'static)) -> DatabaseFailure {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let server_fault = chain().find_map(|error| error.downcast_ref::<DbError>());
     let server_fault = server_fault.map(|error| DatabaseFault::of_postgres(error.code().code(), error.routine()));
     let text = |error: &(dyn Error + 'static)| match error.downcast_ref::<DbError>() {
-        // Its detail quotes the row (X3).
+        // Omit the error's detail, because it quotes the row (X3).
         Some(error) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
         None => error.to_string(),
     };
     let reason: Vec<_> = chain().map(text).filter(|text| text != "db error").collect();
     let fault = server_fault
         .unwrap_or_else(|| DatabaseFault::from_kind(chain().find_map(client_fault).unwrap_or(FaultKind::Unknown)));
-    // Here `SETUP` is no default for unknown errors, so no answer of the function overrides it.
+    // `SETUP` is a definite diagnosis here, not a default for unknown errors, so a `HandlerError` must not override it.
     let fault = if fault == DatabaseFault::SETUP { fault } else { fault.refine_by_handler_error(error) };
     fault.fault.with_reason(reason.join(": "))
 }
 
-/// Judges the error of a commit. Unless the server has refused it, it may have taken effect.
+/// Classifies the error of a commit. Unless the server explicitly refused the commit, it may have taken effect, so the
+/// error counts as an outage.
 pub(super) fn classify_commit_error(error: &tokio_postgres::Error) -> DatabaseFailure {
     let is_refusal =
         |error: &DbError| error.parsed_severity() == Some(Severity::Error) && error.code().code() != "08P01";
@@ -54,7 +58,7 @@ pub(super) fn classify_commit_error(error: &tokio_postgres::Error) -> DatabaseFa
     }
 }
 
-/// Judges an error of a connection, or of a statement on the table of positions.
+/// Classifies an error from a connection, or from a statement on the table of positions.
 pub(super) fn classify_store_error(error: StoreError) -> DatabaseFailure {
     let fault = match error.kind() {
         StoreErrorKind::Temporary if !error.may_need_operator() => FaultKind::Outage,

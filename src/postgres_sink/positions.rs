@@ -1,9 +1,9 @@
-//! The table of positions as a [`SinkDatabase`], and the statements on it.
+//! Implements [`SinkDatabase`] for the table of positions.
 //!
-//! **The state of a row is spread over its columns,** which 0.1.3 reads and writes too.
+//! **A row's state is spread over several columns,** which release 0.1.3 also reads and writes.
 //!
-//! **The [marks](crate::position::sink::progress) follow the name of the writer in its column,** after a `;`. So the
-//! table needs no other column. A claim of 0.1.3 drops them.
+//! **The [marks](crate::position::sink::progress) follow the writer's name in the `writer` column,** after a `;`, so
+//! the table needs no extra column. A claim by release 0.1.3 drops them.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ use crate::{
     util::truncate::truncate,
 };
 
-/// The version in the column `format`.
+/// The row format version, stored in the `format` column.
 const FORMAT: i32 = 1;
 
 const TABLE_KIND: TableKind = TableKind {
@@ -50,7 +50,7 @@ const TABLE_KIND: TableKind = TableKind {
                 its schema",
 };
 
-/// The row of a key. [`KeyValues`] binds the parameters.
+/// The SQL condition that selects the row of a key. [`KeyValues`] binds its parameters.
 const KEY_CONDITION: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
 #[derive(Clone)]
@@ -73,11 +73,12 @@ impl PositionTable {
              SET epoch = held.epoch, writer = held.writer, arn = held.arn, position = held.position",
             self.table.name
         );
-        // It is sent as a write, because PgBouncer in statement mode refuses only transactions.
+        // Send this as a write, so that it also detects a PgBouncer in statement mode, which refuses only transactions.
         self.table.query(StatementKind::Write, &check, &[]).await.map(drop).map_err(faults::classify_store_error)
     }
 
-    /// What the table holds besides the row of this key.
+    /// Summarises the rows other than that of `key`: the start time of another shard of the same consumer and stream,
+    /// and up to five other consumers or streams that have a position for the same shard id.
     pub(super) fn read_other_rows<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         Box::pin(async move {
             let select = format!(
@@ -102,10 +103,13 @@ impl PositionTable {
         })
     }
 
+    /// Reads a nullable text column from `row`.
     fn text_column<'a>(&self, row: &'a Row, column: &str) -> Result<Option<&'a str>, StoreError> {
         row.try_get(column).map_err(|error| self.table.store_error(PostgresFailure::Column(error)))
     }
 
+    /// Decodes a row of the table into a `RowState`. Fails if its format version is not supported, or if its position
+    /// is malformed.
     fn decode_state(&self, key: &SinkKey, row: &Row) -> Result<RowState, DatabaseFailure> {
         let (column, text) =
             (|error| self.classify_failure(PostgresFailure::Column(error)), |name| self.text_column(row, name));
@@ -126,15 +130,18 @@ impl PositionTable {
         })
     }
 
-    /// Stores the state. If this is no longer the transaction that has locked the row, the statement fails with a
-    /// division by zero. So the `COMMIT` that is sent with it commits nothing.
+    /// Writes the state that `store` has saved in `stage` to the locked row.
+    ///
+    /// If the transaction that locked the row has ended, the statement deliberately fails with a division by zero, so
+    /// that the `COMMIT` that is pipelined with it commits nothing.
     async fn write_state(
         &self,
         transaction: &Transaction<'_>,
         stage: &TransactionStage,
     ) -> Result<(), tokio_postgres::Error> {
         let TransactionStage::Stored(key, stored) = stage else {
-            // This still fails after an error that the user's function has ignored.
+            // There is no state to write, but an empty statement still fails if the user's function has ignored an
+            // error.
             return transaction.batch_execute("SELECT").await;
         };
         let RowState { epoch, writer, arn, progress, .. } = &**stored;
@@ -155,6 +162,8 @@ impl PositionTable {
         transaction.execute_typed(&update, &[&key.parameters()[..], &columns].concat()).await.map(drop)
     }
 
+    /// Classifies an error from `write_state`. Such an error is often caused by the user's function, which may have
+    /// ended the transaction, ignored an error, or changed the role or the `search_path`.
     fn classify_write_error(&self, error: tokio_postgres::Error) -> DatabaseFailure {
         match faults::classify_row_error(&error).fault {
             _ if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => {
@@ -171,9 +180,10 @@ impl PositionTable {
         }
     }
 
-    /// Judges a failure of the connection, or of a statement of the sink.
+    /// Classifies a failure of the connection, or of one of the sink's own statements.
     fn classify_failure(&self, failure: PostgresFailure) -> DatabaseFailure {
-        // A position that is locked is that of a paused instance, which a narrower sink would not get past.
+        // A lock timeout is not a conflict here: a locked position row belongs to a paused instance, so lowering the
+        // sink's concurrency would not help.
         let is_conflict =
             failure.has_sql_state(&[SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED]);
         let failed = faults::classify_store_error(self.table.store_error(failure));
@@ -185,6 +195,7 @@ impl SinkDatabase for PositionTable {
     type Transaction = OpenTransaction;
     type Error = DatabaseFailure;
 
+    /// Inserts a row with epoch 0 for `key`, unless the row exists.
     async fn create(&self, key: &SinkKey) -> Result<(), DatabaseFailure> {
         let create = format!(
             "INSERT INTO {} (consumer, stream, shard, format, epoch) SELECT $1, $2, $3, {FORMAT}, 0 \
@@ -198,13 +209,16 @@ impl SinkDatabase for PositionTable {
             .map_err(faults::classify_store_error)
     }
 
+    /// Acquires a connection. `BEGIN` is sent later, together with the first statement.
     async fn begin(&self, timeout: Duration) -> Result<OpenTransaction, DatabaseFailure> {
         let connection = self.table.pool.acquire().await.map_err(|failure| self.classify_failure(failure))?;
         Ok(OpenTransaction { connection, timeout, stage: TransactionStage::New, is_reusable: true })
     }
 
-    /// Also limits the transaction on the server. The limits are local, so that they work through PgBouncer. That for
-    /// an idle transaction frees the row if this process is paused.
+    /// Locks the row of `key`, and returns its encoded state, or `None` if the row does not exist.
+    ///
+    /// The same statement sets the server-side timeouts. They are local to the transaction, so that they work through
+    /// PgBouncer. The idle timeout releases the row if this process is paused.
     async fn lock(&self, open: &mut OpenTransaction, key: &SinkKey) -> Result<Option<String>, DatabaseFailure> {
         let (millis, failed) =
             (open.timeout.as_millis(), |error| self.classify_failure(PostgresFailure::Statement(error)));
@@ -223,13 +237,14 @@ impl SinkDatabase for PositionTable {
         row.map(|row| Ok(self.decode_state(key, &row)?.text())).transpose()
     }
 
+    /// Saves `state` in the open transaction. It is sent to the server together with the `COMMIT`.
     async fn store(&self, open: &mut OpenTransaction, key: &SinkKey, state: &str) -> Result<(), DatabaseFailure> {
         let state = RowState::parse(state, key).map_err(|problem| unreadable_row_error(key, &problem))?;
         open.stage = TransactionStage::Stored(key.clone(), Box::new(state));
         Ok(())
     }
 
-    /// Advances the position and commits. If the former fails, the `COMMIT` rolls back.
+    /// Writes the saved state and commits, in one round trip. If the write fails, the `COMMIT` rolls back.
     async fn commit(&self, open: OpenTransaction) -> Result<(), DatabaseFailure> {
         let OpenTransaction { mut connection, stage, .. } = open;
         let commit = connection.begin_commit();
@@ -256,7 +271,7 @@ impl SinkDatabase for PositionTable {
     }
 }
 
-/// The values of [`KEY_CONDITION`].
+/// The parameter values for [`KEY_CONDITION`].
 struct KeyValues<'a>([&'a str; 3]);
 
 impl<'a> KeyValues<'a> {

@@ -1,7 +1,7 @@
-//! The connection of one transaction, and whether it may go back into the pool.
+//! The connection of one transaction, and whether it may return to the pool.
 //!
-//! **`BEGIN` is sent together with the lock, and `COMMIT` with the position.** So the sink adds two round trips to
-//! those of the function.
+//! **`BEGIN` is pipelined with the row lock, and `COMMIT` with the position write.** So the sink adds only two round
+//! trips to those of the user's function.
 
 use std::{error::Error, time::Duration};
 
@@ -19,33 +19,37 @@ use crate::{
     postgres::pool::ConnectionGuard,
 };
 
-/// A setting that lasts as long as the transaction that has locked a row.
+/// A transaction-local setting that is set when a row is locked. It shows whether the locking transaction is still
+/// open.
 pub(super) const LOCKED_SETTING: &str = "kinesis_stream.locked";
 
 pub(super) const TRANSACTION_ENDED_MESSAGE: &str = "its function has ended the transaction, so rows may be stored without their position; \
                                 remove COMMIT and ROLLBACK from it";
 
-/// How far a transaction has come.
+/// The progress of a transaction.
 pub(super) enum TransactionStage {
-    /// `BEGIN` is not sent yet.
+    /// `BEGIN` has not been sent yet.
     New,
     Begun,
     Locked,
-    /// The state is sent with the `COMMIT`.
+    /// The row's new state, which is sent together with the `COMMIT`.
     Stored(SinkKey, Box<RowState>),
 }
 
-/// Dropping it closes the connection, and cancels a statement that still runs.
+/// A transaction of the sink. Dropping it closes the connection, and cancels any running statement.
 pub(super) struct OpenTransaction {
     pub(super) connection: ConnectionGuard,
     pub(super) timeout: Duration,
     pub(super) stage: TransactionStage,
-    /// No failure has cast doubt on the connection.
+    /// Whether the connection may return to the pool. It is false after a failure that may have broken the connection.
     pub(super) is_reusable: bool,
 }
 
 impl OpenTransaction {
-    /// The transaction of the driver, and a future that begins it unless that is done. Poll the future first.
+    /// Returns the driver's transaction, and a future that sends `BEGIN` unless that has already been sent.
+    ///
+    /// Poll the future before any other statement. It can be joined with that statement, so that both share a round
+    /// trip.
     pub(super) async fn ensure_begun(
         &mut self,
     ) -> Result<(&Transaction<'_>, impl Future<Output = Result<(), tokio_postgres::Error>>), tokio_postgres::Error>
@@ -60,7 +64,8 @@ impl OpenTransaction {
         }))
     }
 
-    /// Calls the user's function.
+    /// Calls the user's `insert` function in this transaction, and classifies its error. If the function fails after it
+    /// has ended the transaction, the fault is `NotAtomic`.
     pub(super) async fn insert<T: Send + Sync, X: Into<Box<dyn Error + Send + Sync>>>(
         &mut self,
         rows: &[Delivery<T>],
@@ -80,7 +85,7 @@ impl OpenTransaction {
         Err(failed)
     }
 
-    /// Ends the transaction without effect.
+    /// Rolls the transaction back, and releases the connection.
     pub(super) async fn roll_back(mut self) -> Result<(), tokio_postgres::Error> {
         let rolled_back = async {
             let (transaction, begin) = self.ensure_begun().await?;
@@ -93,12 +98,14 @@ impl OpenTransaction {
     }
 }
 
-/// Whether the connection is used again after this fault. The search for a bad row keeps its connection.
+/// Returns whether the connection is reused after this fault. Row errors keep the connection, so that halving a batch
+/// to find a bad row does not reconnect at every step.
 pub(super) fn keeps_connection(fault: FaultKind) -> bool {
     fault.may_be_row_error() || matches!(fault, FaultKind::Conflict | FaultKind::Overloaded(_))
 }
 
-/// Whether the transaction that has locked the row has ended. One that has failed has not.
+/// Returns whether the transaction that locked the row has been committed or rolled back. A transaction in the aborted
+/// state counts as still open.
 async fn has_transaction_ended(transaction: &Transaction<'_>) -> bool {
     let is_open = format!("SELECT WHERE current_setting('{LOCKED_SETTING}', true) = 'on'");
     transaction.query_typed(&is_open, &[]).await.is_ok_and(|rows| rows.is_empty())

@@ -1,15 +1,17 @@
-//! Which records the position of a batch or a fold may cover (Z4).
+//! Decides which records the position of a batch or a fold may cover (Z4).
 //!
-//! A position claims that every earlier record of its shard is in the sink. The holder walks the unsettled records from
-//! the front, asks here whether the position may pass each, and then asks what follows from how far it got.
+//! A position asserts that every earlier record of its shard is in the sink. The caller scans the shard's unsettled
+//! records from the oldest, and uses this module to decide whether the position may pass each record, and then which
+//! position follows from where the scan ended.
 
-/// The deliveries of one shard and lease for which a position is wanted.
+/// The properties of a batch that determine its position. Its deliveries belong to one shard and one lease.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchFacts {
-    /// `in_order` has the deliveries, so they have waited for all that is [awaited](blocks_in_order).
+    /// Whether the deliveries have passed `in_order`, and so have waited for every record that [blocks
+    /// it](blocks_in_order).
     pub(crate) is_in_order: bool,
     pub(crate) shape: BatchShape,
-    /// The user stores the positions, in whatever order the batches are written.
+    /// Whether a custom sink stores the positions, in whatever order the batches are written.
     pub(crate) is_stored_by_user: bool,
 }
 
@@ -17,18 +19,18 @@ pub(crate) struct BatchFacts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BatchShape {
     Records,
-    /// Some are parts of records.
+    /// Some deliveries are parts of split records.
     Parts,
-    /// A key has taken some out of the order of their shard.
+    /// Grouping by key has taken some deliveries out of their shard's order.
     Regrouped,
 }
 
-/// An unsettled record, as seen from a batch.
+/// Where an unsettled record is, relative to a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UnsettledLocation {
-    /// The record is whole in the batch, and in no `AckSet`.
+    /// The batch contains the whole record, and no `AckSet` holds it.
     InBatch,
-    /// The record went to the sink before the batch, in the order of its shard.
+    /// The record was sent to the sink before this batch, in shard order.
     InEarlierBatch,
     /// The record is in an upstream step, was nacked, or has parts elsewhere.
     Missing,
@@ -36,61 +38,68 @@ pub(crate) enum UnsettledLocation {
     AfterBatch,
 }
 
-/// How far the walk has come.
+/// Where the scan of the unsettled records ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScanEnd {
-    /// The last record of the batch.
+    /// The scan reached the batch's last record.
     LastRecord,
     BeforeLast,
-    /// The generation is over, so nothing is known of other records.
+    /// The batch's generation has ended, so the state of the other records is unknown.
     Revoked,
 }
 
-/// The position of a batch.
+/// Which position a batch gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PositionCoverage {
     /// The position of the batch's last record.
     LastRecord,
-    /// The position of the last record that the walk has passed, if any.
+    /// The position of the last record that the scan passed, if any.
     LastScanned,
     Nothing,
 }
 
 impl BatchFacts {
-    /// Whether the position is that of the last record, without a walk.
+    /// Returns whether the batch's position is always that of its last record, so that no scan is needed. This holds
+    /// for whole records that have passed `in_order`.
     pub(crate) fn is_exact(self) -> bool {
         self.is_in_order && self.shape == BatchShape::Records
     }
 
-    /// Whole records in their order may go in several batches, which the sink writes one after another.
+    /// Returns whether the batch's position may pass an unsettled record at this location.
+    ///
+    /// A batch of whole records may also pass the records of earlier batches, because the sink writes such batches one
+    /// after another, in shard order.
     pub(crate) fn can_pass(self, record: UnsettledLocation) -> bool {
         record == UnsettledLocation::InBatch
             || record == UnsettledLocation::InEarlierBatch && self.shape == BatchShape::Records
     }
 
+    /// Returns which position the batch gets, given where the scan of the unsettled records ended.
     pub(crate) fn coverage(self, scan_end: ScanEnd) -> PositionCoverage {
         match (scan_end, self.shape) {
             _ if self.is_exact() => PositionCoverage::LastRecord,
-            // The sink takes the rows until the next claim. `in_order` has waited until its records were whole.
+            // The sink still accepts the rows until the next claim. A batch of parts keeps its position only after
+            // `in_order`, which has waited until its records were whole.
             (ScanEnd::Revoked, BatchShape::Records) => PositionCoverage::LastRecord,
             (ScanEnd::Revoked, BatchShape::Parts) if self.is_in_order => PositionCoverage::LastRecord,
             (ScanEnd::Revoked, _) => PositionCoverage::Nothing,
             (ScanEnd::LastRecord, _) if self.is_in_order || !self.is_stored_by_user => PositionCoverage::LastRecord,
-            // Records that have overtaken the batch are in the sink already, and a restart must not repeat them.
+            // The scan may also have passed records that overtook the batch. They are already in the sink, and a
+            // restart must not repeat them.
             (ScanEnd::LastRecord | ScanEnd::BeforeLast, _) => PositionCoverage::LastScanned,
         }
     }
 }
 
-/// Whether `in_order` holds a batch back until this record is settled.
+/// Returns whether `in_order` holds a batch back until an unsettled record at this location is settled.
 pub(crate) fn blocks_in_order(record: UnsettledLocation) -> bool {
     matches!(record, UnsettledLocation::InEarlierBatch | UnsettledLocation::Missing)
 }
 
-/// An unsettled record up to the last one of a sealed fold.
+/// The state of an unsettled record at or before the last record of a sealed fold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FoldPredecessor {
-    /// The record begins a fold of the same adapter.
+    /// The record is the first of a fold from the same adapter.
     InOwnSet,
     InOtherSet,
     InFlight,
@@ -103,13 +112,13 @@ pub(crate) enum FoldPredecessor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FoldWait {
     WithinGracePeriod,
-    /// Long enough for a fold whose position no sink stores.
+    /// The wait has timed out for a fold whose position no sink stores.
     StragglerTimeout,
-    /// The source has ended, and the wait for other tasks is over.
+    /// The source has ended, and the wait for other tasks has timed out.
     FinalTimeout,
 }
 
-/// What becomes of a sealed fold.
+/// The next action for a sealed fold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FoldDecision {
     Complete,
@@ -118,7 +127,11 @@ pub(crate) enum FoldDecision {
     Discard,
 }
 
-/// The fate of a fold that this record precedes. `is_stored`: a sink stores the position of the fold.
+/// Decides whether a sealed fold is complete, must wait or is discarded, given an unsettled `record` that precedes it.
+///
+/// `is_stored` is whether a sink stores the fold's position. That position must not skip the record, so such a fold
+/// waits for the record, and is discarded if the record will not arrive. Any other fold waits only briefly, and only
+/// for a record in flight.
 pub(crate) fn decide_fold(is_stored: bool, record: FoldPredecessor, waited: FoldWait) -> FoldDecision {
     match (is_stored, record, waited) {
         (_, FoldPredecessor::InOwnSet, _) => FoldDecision::Complete,

@@ -1,10 +1,12 @@
-//! Whether the sink has all that precedes a shard (Z1).
+//! Decides whether the sink has all records of a shard's ancestors (Z1).
 //!
-//! The lineage is judged by the lease rows, which may be newer than the sink, or lost. So a shard with which the sink
-//! has not begun is checked against its ancestors before it is read. Each of them is finished if its
-//! [place](ProgressSources::decide_start) is its end, or if the sink has begun with a shard below it.
+//! The coordinator evaluates the lineage from the lease rows, which may be newer than the sink, or may have been lost.
+//! So before a shard that the sink has not started is read, its ancestors are checked against the sink. An ancestor is
+//! finished if it [would open](ProgressSources::decide_start) at its end, or if the sink has started any of its
+//! descendants.
 //!
-//! **A function that lacks an answer of the sink returns the shard to ask about,** and is then called again.
+//! **These functions do no I/O.** A function that needs the sink's state for another shard returns [`NeedsSinkRead`].
+//! The caller adds that state to the [`SinkResponses`], and calls the function again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,10 +21,10 @@ use crate::{
     types::id::ShardId,
 };
 
-/// What the listing and the lease row say about a shard.
+/// A shard's state according to the listing and its lease row.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardSnapshot {
-    /// The stream lists the shard, so it can be read.
+    /// Whether the shard is in the stream's listing, so that it can be read.
     pub(crate) is_listed: bool,
     pub(crate) parents: Vec<ShardId>,
     /// The checkpoint, unless it is [tentative](Marks::is_tentative).
@@ -50,45 +52,46 @@ static UNKNOWN_SHARD: ShardSnapshot = ShardSnapshot {
     },
 };
 
-/// The shards of a stream as one pass over the lease rows saw them, before its takes.
+/// The shards of a stream as seen by one pass over the lease rows, before that pass took any lease.
 #[derive(Debug)]
 pub(crate) struct LineageSnapshot {
     pub(crate) shards: BTreeMap<ShardId, ShardSnapshot>,
     pub(crate) start: ResolvedStart,
-    /// When the stream was created.
+    /// When the stream was created, in Unix milliseconds.
     pub(crate) stream_created: Option<i64>,
-    /// `adopt_checkpoints`
+    /// Whether `adopt_checkpoints` is set.
     pub(crate) adopts_checkpoints: bool,
-    /// The sink is one of the library's, and stores beginnings and ends.
+    /// Whether the sink is built in, and so also stores where each shard started and whether it has ended.
     pub(crate) is_built_in_sink: bool,
 }
 
-/// What the sink has answered so far.
+/// The sink's state for the shards that have been queried so far.
 #[derive(Debug, Default)]
 pub(crate) struct SinkResponses {
     pub(crate) shards: BTreeMap<ShardId, SinkClaim>,
-    /// The sink has no epochs, and has a position in a shard without a lease row. So it may know any shard.
+    /// Whether the sink stores no epochs, and has a position for a shard without a lease row. Any shard may then have
+    /// been claimed before.
     pub(crate) has_outlived_leases: bool,
     /// See [`ShardStartContext::earlier_start`].
     pub(crate) earlier_start: Option<i64>,
 }
 
-/// The shard to ask the sink about.
+/// The shard whose sink state must be read before a decision is possible.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NeedsSinkRead(pub(crate) ShardId);
 
-/// What the sink has of the ancestors of a shard.
+/// The result of checking a shard's ancestors against the sink.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AncestorReport {
     /// See [`ShardStartContext::lineage_start`].
     pub(crate) lineage_start: Option<i64>,
-    /// The ancestors that have to be opened first, each with the epoch of its row.
+    /// The ancestors that must be opened first, each with the epoch of its lease row.
     pub(crate) unfinished: Vec<(ShardId, u64)>,
-    /// The ancestors whose end the sink lacks, and that the stream no longer has.
+    /// The ancestors that the sink has not finished, and that the stream no longer has.
     pub(crate) lost: Vec<ShardId>,
 }
 
-/// What an ancestor, or all parents together, mean for a child.
+/// How one ancestor, or all parents together, affect a child shard.
 #[derive(Clone, Copy, Default)]
 struct AncestorStatus {
     lineage_start: Option<i64>,
@@ -96,16 +99,18 @@ struct AncestorStatus {
 }
 
 impl LineageSnapshot {
+    /// Returns the snapshot of `shard`, or an empty snapshot if the shard is unknown.
     pub(crate) fn shard(&self, shard: &ShardId) -> &ShardSnapshot {
         self.shards.get(shard).unwrap_or(&UNKNOWN_SHARD)
     }
 
-    /// The shards without a checkpoint.
+    /// Returns the shards that have no checkpoint, or only a tentative checkpoint.
     pub(crate) fn shards_without_checkpoint(&self) -> impl Iterator<Item = &ShardId> {
         self.shards.iter().filter(|(_, snapshot)| snapshot.checkpoint.is_none()).map(|(shard, _)| shard)
     }
 
-    /// The setup of a shard of which nothing else is known.
+    /// Builds the start context of `shard` from the settings and the lease rows. `lineage_start` and `earlier_start`
+    /// depend on the sink, so they are left as `None`.
     pub(crate) fn start_context(&self, shard: &ShardId, ancestry: Ancestry) -> ShardStartContext {
         let initial_kind = match [ancestry, Ancestry::Root].map(|ancestry| self.start.is_relative(shard, ancestry)) {
             [true, _] => InitialKind::Relative,
@@ -128,6 +133,7 @@ impl LineageSnapshot {
         }
     }
 
+    /// Returns all descendants of `shard` in breadth-first order, each once, excluding `shard` itself.
     fn descendants<'a>(&'a self, shard: &'a ShardId) -> impl Iterator<Item = &'a ShardId> {
         let (mut queue, mut seen) = (VecDeque::from([shard]), BTreeSet::from([shard]));
         let next = move || {
@@ -139,10 +145,11 @@ impl LineageSnapshot {
         std::iter::from_fn(next).skip(1)
     }
 
-    /// Whether an earlier start has come to this shard, and nothing says any more where it began there.
+    /// Returns whether an earlier run reached `shard`, but neither the sink nor the lease row records where it started.
     ///
-    /// That holds also if the sink has begun with a child. Its sibling may never have been claimed, and would inherit
-    /// the time of this start. A sink without epochs makes that sibling itself count as claimed.
+    /// For a sink with epochs, this holds even if the sink has started a child of the shard: that child's sibling may
+    /// never have been claimed, and would inherit the start time of this run. For a sink without epochs, the sibling
+    /// itself counts as claimed, so a started descendant makes this false.
     pub(crate) fn is_start_lost(&self, shard: &ShardId, responses: &SinkResponses) -> Result<bool, NeedsSinkRead> {
         if !self.was_only_claimed(shard, responses)? {
             return Ok(false);
@@ -150,6 +157,8 @@ impl LineageSnapshot {
         Ok(responses.shards[shard].epoch.is_some() || !self.has_started_descendant(shard, responses)?)
     }
 
+    /// Walks the ancestors of `shard`, and reports which of them the sink has not finished, and from what time the sink
+    /// needs the lineage's records.
     pub(crate) fn check_ancestors(
         &self,
         shard: &ShardId,
@@ -161,6 +170,8 @@ impl LineageSnapshot {
         Ok(AncestorReport { lineage_start, ..walk.report })
     }
 
+    /// Combines the lease row's state for `shard` with the sink's. Fails if the sink has not been queried for the
+    /// shard.
     fn progress_sources<'a>(
         &'a self,
         shard: &ShardId,
@@ -171,12 +182,18 @@ impl LineageSnapshot {
         Ok(ProgressSources { checkpoint: snapshot.checkpoint.as_ref(), marks: &snapshot.marks, sink: &claim.progress })
     }
 
+    /// Returns whether `shard` has been claimed in the sink, but has neither a checkpoint nor any progress in the sink.
+    ///
+    /// A sink without epochs does not record claims, so every shard counts as claimed if the sink has outlived the
+    /// lease rows.
     fn was_only_claimed(&self, shard: &ShardId, responses: &SinkResponses) -> Result<bool, NeedsSinkRead> {
         let sources = self.progress_sources(shard, responses)?;
         let was_claimed = responses.shards[shard].epoch.map_or(responses.has_outlived_leases, |epoch| epoch > 0);
         Ok(was_claimed && sources.checkpoint.is_none() && !sources.has_started())
     }
 
+    /// Returns whether the consumer has started any descendant of `shard` for this sink, which implies that `shard` was
+    /// finished.
     pub(crate) fn has_started_descendant(
         &self,
         shard: &ShardId,
@@ -191,7 +208,7 @@ impl LineageSnapshot {
     }
 }
 
-/// The way up from one shard. It ends at the ancestors with which the sink has begun.
+/// A traversal of one shard's ancestors. It does not continue past an ancestor that the sink has started.
 struct AncestorWalk<'a> {
     lineage: &'a LineageSnapshot,
     responses: &'a SinkResponses,
@@ -200,11 +217,13 @@ struct AncestorWalk<'a> {
 }
 
 impl<'a> AncestorWalk<'a> {
+    /// Visits each parent of `shard` once, and combines their statuses: the earliest `lineage_start`, and whether any
+    /// parent blocks the child.
     fn visit_parents(&mut self, shard: &ShardId) -> Result<AncestorStatus, NeedsSinkRead> {
         let mut combined = AncestorStatus::default();
         for parent in &self.lineage.shard(shard).parents {
             if !self.visited.contains_key(parent) {
-                // This also ends a circle.
+                // Insert a placeholder first, so that a cycle in the lineage terminates.
                 self.visited.insert(parent, AncestorStatus::default());
                 let status = self.visit_ancestor(parent)?;
                 self.visited.insert(parent, status);
@@ -218,6 +237,10 @@ impl<'a> AncestorWalk<'a> {
         Ok(combined)
     }
 
+    /// Determines whether the sink has all records of the ancestor `shard`, and returns how that affects its children.
+    ///
+    /// An unfinished ancestor is added to the report: as `unfinished` if the stream still lists it, or as `lost` if it
+    /// is gone although the sink had started it and its row is ended or absent.
     fn visit_ancestor(&mut self, shard: &'a ShardId) -> Result<AncestorStatus, NeedsSinkRead> {
         let Self { lineage, responses, .. } = *self;
         let (snapshot, sources) = (lineage.shard(shard), lineage.progress_sources(shard, responses)?);
@@ -227,16 +250,17 @@ impl<'a> AncestorWalk<'a> {
             earlier_start: responses.earlier_start,
             ..lineage.start_context(shard, Ancestry::Root)
         };
-        // A shard without a row was passed over, unless the sink knows a shard above it.
+        // A shard without a checkpoint was skipped, unless the sink has state for any of its ancestors.
         if sources.checkpoint.is_none() && context.lineage_start.is_none() {
             context.initial = Checkpoint::ShardEnd;
         }
         let (start, reason) = sources.decide_start(&context);
-        // A shard is claimed only if some start has opened it.
+        // A claim proves that some run has opened the shard.
         let was_open = lineage.was_only_claimed(shard, responses)?;
         let lacks_end = match reason {
             _ if parents_status.blocks_child || !start.is_end() => true,
-            // Opening the shard stores the end, which then outlasts the setting, or says what the sink has lost.
+            // Open the shard even though it is at its end. That either stores the adopted end, which then no longer
+            // depends on `adopt_checkpoints`, or reports that the sink has lost rows.
             StartReason::AdoptedCheckpoint | StartReason::LostRows => true,
             _ => was_open && !lineage.is_built_in_sink,
         };

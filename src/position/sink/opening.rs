@@ -1,4 +1,4 @@
-//! What the two records of progress are owed once the place of a shard is decided (Z1).
+//! Determines what to write to the lease row and to the sink once a shard's start position is decided (Z1).
 
 use super::{
     progress::PositionUpdate,
@@ -21,16 +21,16 @@ pub(crate) struct OpeningDecision<'a> {
     pub(crate) reason: StartReason,
 }
 
-/// What the lease row is owed.
+/// The changes to make to the lease row when a shard resumes from a sink.
 #[derive(Debug)]
 pub(crate) struct ResumeLeaseUpdate {
-    /// None if the row stays as it is for now.
+    /// The new checkpoint, or `None` to leave the row's checkpoint unchanged for now.
     pub(crate) checkpoint: Option<Checkpoint>,
-    /// The row holds a checkpoint that this sink has never reached.
+    /// Whether the row holds a checkpoint that this sink has never reached.
     pub(crate) is_row_foreign: bool,
     /// The stamp of the sink's position.
     pub(crate) stamp: PositionOrder,
-    /// The last repositioning of the shard, if it still holds.
+    /// The shard's last reposition, unless the sink has a newer position.
     pub(crate) reposition: Option<RepositionMark>,
     /// See [`Marks::started_at`](crate::position::marks::Marks::started_at).
     pub(crate) started_at: Option<i64>,
@@ -44,15 +44,18 @@ impl<'a> OpeningDecision<'a> {
         Self { sources, context, start, reason }
     }
 
-    /// Whether the shard begins anew, although its consumer has read it without this sink. Both records then stay as
-    /// they are until a record is settled, so that `adopt_checkpoints` still works after a start that has failed.
+    /// Returns whether the shard starts over, although the consumer has already read it without this sink.
+    ///
+    /// The lease row and the sink are then left unchanged until a record is settled, so that `adopt_checkpoints` still
+    /// works after a failed start.
     fn is_row_foreign(&self) -> bool {
         self.starts_before_checkpoint()
             && self.reason != StartReason::FirstStart
             && self.sources.sink.started_at.is_none()
     }
 
-    /// Whether the sink has no position, and the shard opens before the place that its consumer has reached.
+    /// Returns whether the sink has no position, and the shard opens before the point that the consumer has already
+    /// reached.
     pub(crate) fn starts_before_checkpoint(&self) -> bool {
         let has_read = matches!(self.sources.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
         let starts_over = match self.reason {
@@ -63,20 +66,24 @@ impl<'a> OpeningDecision<'a> {
         starts_over && !self.start.is_end()
     }
 
+    /// Returns the time at which the shard opens, if it opens at a time, and otherwise the consumer's recorded start
+    /// time.
     fn started_at(&self) -> Option<i64> {
         self.start.time().or(self.sources.started_at())
     }
 
-    /// The place, if the sink has no position and nothing else would tell the next start where it began.
+    /// Returns the start checkpoint to remember in the lease row, if the sink has no position and the next run could
+    /// not otherwise determine where this run started.
     fn empty_sink_checkpoint(&self) -> Option<Checkpoint> {
         let is_unknown = self.context.initial_kind != InitialKind::Fixed && self.started_at().is_none();
         let is_needed = is_unknown && !self.context.adopts_checkpoints && self.sources.sink.position.is_none();
         (is_needed && !self.start.is_end()).then(|| self.start.clone())
     }
 
+    /// Returns the checkpoint and the marks that the lease row must store for this opening.
     pub(crate) fn lease_update(&self) -> ResumeLeaseUpdate {
         ResumeLeaseUpdate {
-            // The end goes to the row only once the sink has it.
+            // `ShardEnd` is written to the row only after the sink has stored the end.
             checkpoint: Some(self.start.clone()).filter(|place| !place.is_end() && !self.is_row_foreign()),
             is_row_foreign: self.is_row_foreign(),
             stamp: self.sources.sink.stamp(),
@@ -86,8 +93,11 @@ impl<'a> OpeningDecision<'a> {
         }
     }
 
-    /// What a sink of the library stores before the first record of this lease, if it has nothing of the shard yet, or
-    /// does not know that the shard is of the stream that was `created` then.
+    /// Returns the update that a built-in sink must store before the first record of this lease, or `None` if it needs
+    /// no update.
+    ///
+    /// If the sink has no progress for the shard, the update records where the shard starts. Otherwise it only records
+    /// `stream_created`, if the sink has no creation time or has that of a deleted stream.
     pub(crate) fn initial_position_update(
         &self,
         shard: &ShardId,
@@ -101,7 +111,7 @@ impl<'a> OpeningDecision<'a> {
         }
         let settled_position = match &self.start {
             place if place.is_end() || self.is_row_foreign() => return None,
-            // The position precedes every delivery of this lease.
+            // Use the previous epoch, so that this position orders before every delivery of this lease.
             Checkpoint::After(record) if self.sources.reposition().is_none() => {
                 Some(SinkPosition::for_delivery(shard.clone(), epoch.saturating_sub(1), 0, record.clone()))
             }

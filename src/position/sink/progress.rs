@@ -1,12 +1,13 @@
-//! What a sink holds for one shard: its position, and in the sinks of the library up to three marks.
+//! The progress that a sink stores for one shard: a position and, in a built-in sink, up to three marks.
 //!
-//! | mark | says |
+//! | mark | meaning |
 //! |---|---|
-//! | `began/1 MILLISECONDS` | The ancestors of the shard are finished, and its records are owed from this time on. |
-//! | `end/1 EPOCH.DELIVERY CREATED` | No row follows this position, in the stream that was created then (or `-`). |
-//! | `stream/1 CREATED` | The shard was last read in the stream that was created then. |
+//! | `began/1 MILLISECONDS` | The shard's ancestors are finished, and the sink needs its records from this time on. |
+//! | `end/1 EPOCH.DELIVERY CREATED` | No row follows this position. `CREATED` is the stream's creation time, or `-`. |
+//! | `stream/1 CREATED` | The shard was last read from the stream that was created at this time. |
 //!
-//! The marks share one text, separated by `; `. A release that does not know a mark ignores and drops it.
+//! The marks are stored in one string, separated by `; `. A release ignores and drops any mark that it does not
+//! support.
 
 use crate::types::sink_position::{PositionOrder, SinkPosition};
 
@@ -14,30 +15,30 @@ const BEGAN: &str = "began/1";
 const END: &str = "end/1";
 const STREAM: &str = "stream/1";
 
-/// See the module.
+/// A sink's position and decoded marks for one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SinkProgress {
     pub(crate) position: Option<SinkPosition>,
-    /// In Unix milliseconds; 0 is the oldest record.
+    /// The time from which the sink needs the shard's records, in Unix milliseconds. 0 means the oldest record.
     pub(crate) started_at: Option<i64>,
     pub(crate) end: Option<EndMark>,
-    /// When the stream was created in which the shard was last read.
+    /// The creation time of the stream from which the shard was last read.
     pub(crate) stream_created: Option<i64>,
-    /// That stream was deleted, and another one has its name (H7). This is not stored.
+    /// Whether that stream has since been deleted and recreated under the same name (H7). This flag is not stored.
     pub(crate) is_of_deleted_stream: bool,
 }
 
-/// The end of a shard.
+/// Records that a sink has reached the end of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EndMark {
-    /// The [stamp](SinkProgress::stamp) that the sink's position must have for this end to count.
+    /// The [stamp](SinkProgress::stamp) that the sink's position must have for this mark to be valid.
     stamp: PositionOrder,
-    /// When the stream was created. One that replaces it has shards with the same ids.
+    /// The stream's creation time. It is needed because a recreated stream reuses the shard ids.
     pub(crate) stream_created: Option<i64>,
 }
 
 impl SinkProgress {
-    /// A position, and the text of the marks.
+    /// Combines a position with the marks that are parsed from `marks`. Unknown and malformed marks are ignored.
     pub(crate) fn parse(position: Option<SinkPosition>, marks: &str) -> Self {
         let mut progress = Self { position, ..Self::default() };
         for mark in marks.split(';') {
@@ -54,7 +55,7 @@ impl SinkProgress {
         progress
     }
 
-    /// The text of the marks. It is empty if there are none.
+    /// Encodes the marks as one string, which is empty if there are no marks.
     pub(crate) fn encode_marks(&self) -> String {
         let end = |EndMark { stamp, stream_created }| match stream_created {
             Some(stream_created) => format!("{END} {stamp} {stream_created}"),
@@ -68,48 +69,54 @@ impl SinkProgress {
         marks.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
+    /// Returns the order of the sink's position, or `PositionOrder::NONE` if it has no position.
     pub(crate) fn order(&self) -> PositionOrder {
         self.position.as_ref().map_or(PositionOrder::NONE, SinkPosition::order)
     }
 
-    /// Tells the position from every other one of its shard.
+    /// Returns a fingerprint that distinguishes the sink's position from all other positions in its shard, or
+    /// `PositionOrder::NONE` if it has no position.
     pub(crate) fn stamp(&self) -> PositionOrder {
         self.position.as_ref().map_or(PositionOrder::NONE, SinkPosition::fingerprint)
     }
 
-    /// Whether the sink has begun with this shard of the present stream.
+    /// Returns whether the sink has a position, a start time or an end for this shard of the current stream.
     pub(crate) fn has_started(&self) -> bool {
         !self.is_of_deleted_stream && (self.position.is_some() || self.started_at.is_some() || self.has_end())
     }
 
+    /// Returns whether the sink has an end mark that is valid for its current position.
     pub(crate) fn has_end(&self) -> bool {
         self.end.is_some_and(|end| end.stamp == self.stamp())
     }
 }
 
-/// Progress that no rows carry into the sink.
+/// An update that stores progress in a sink without writing any rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PositionUpdate {
-    /// The epoch of the claim, which must still hold.
+    /// The epoch of this instance's claim, which must still be the sink's epoch.
     pub(crate) epoch: u64,
-    /// The sink is known to have held this position.
+    /// The order of a position that the sink is known to have stored.
     pub(crate) confirmed_order: PositionOrder,
-    /// All up to this position is settled.
+    /// The position up to which all records are settled.
     pub(crate) settled_position: Option<SinkPosition>,
     pub(crate) started_at: Option<i64>,
-    /// The front is the end of the shard.
+    /// Whether the shard is settled up to its end.
     pub(crate) is_end: bool,
-    /// When the stream was created.
+    /// When the stream was created, in Unix milliseconds.
     pub(crate) stream_created: Option<i64>,
 }
 
 impl PositionUpdate {
-    /// Whether the sink has lost transactions, as in a failover. The front would then pass their rows.
+    /// Returns whether `stored` is older than a position that the sink has already confirmed.
+    ///
+    /// The sink has then lost transactions, as in a failover, and storing the settled position would skip their rows.
     pub(crate) fn is_ahead_of(&self, stored: &SinkProgress) -> bool {
         stored.order() < self.confirmed_order
     }
 
-    /// What a sink holds after the note. None if the note [is ahead of it](Self::is_ahead_of).
+    /// Returns the sink's progress after this update, or `None` if the update [is ahead of](Self::is_ahead_of)
+    /// `stored`. The position never moves backwards, and an existing start time is kept.
     pub(crate) fn apply(&self, stored: &SinkProgress) -> Option<SinkProgress> {
         let settled_position = self
             .settled_position

@@ -1,4 +1,5 @@
-//! Where one shard begins or resumes under a sink: the table of Z1, from top to bottom.
+//! Decides where one shard starts or resumes when a sink stores the positions. This implements the table in Z1, from
+//! top to bottom.
 
 use super::progress::SinkProgress;
 use crate::{
@@ -9,43 +10,45 @@ use crate::{
     types::sink_position::PositionOrder,
 };
 
-/// What the two records of progress say about a shard.
+/// A shard's progress according to its lease row and according to the sink.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProgressSources<'a> {
-    /// The checkpoint of the lease row before its last take.
+    /// The lease row's checkpoint from before the lease was last taken.
     pub(crate) checkpoint: Option<&'a Checkpoint>,
     pub(crate) marks: &'a Marks,
     pub(crate) sink: &'a SinkProgress,
 }
 
-/// What decides if the sink has no position for the shard.
+/// The inputs that determine where a shard opens if the sink has no position for it.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardStartContext {
-    /// Where a new consumer opens the shard: at its end if it passes over it.
+    /// Where a new consumer would open the shard, or `ShardEnd` if it would skip the shard.
     pub(crate) initial: Checkpoint,
     pub(crate) initial_kind: InitialKind,
-    /// `adopt_checkpoints`
+    /// Whether `adopt_checkpoints` is set.
     pub(crate) adopts_checkpoints: bool,
-    /// A descendant has a checkpoint, so the consumer has finished this shard once, whatever its row says now.
+    /// Whether a descendant's checkpoint shows progress. The consumer has then finished this shard before, regardless
+    /// of the shard's own row.
     pub(crate) was_finished: bool,
-    /// From when on the ancestors of the shard are owed to the sink, if it knows one.
+    /// The earliest time from which the sink needs the records of the shard's ancestors, in Unix milliseconds, or
+    /// `None` if no ancestor has such state. It is 0 if the sink has a position for an ancestor.
     pub(crate) lineage_start: Option<i64>,
-    /// When the sink began with other shards, if that was at an earlier start.
+    /// The time at which the sink started other shards, if that was in an earlier run.
     pub(crate) earlier_start: Option<i64>,
 }
 
-/// What the initial position means for a shard.
+/// How the initial position applies to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InitialKind {
-    /// The shard begins at one fixed place at every start.
+    /// The shard starts at the same position in every run.
     Fixed,
-    /// The shard begins at another place at every start: `latest` or `ago`.
+    /// The shard starts at a different position in every run: `latest` or `ago`.
     Relative,
-    /// The oldest record, because the shard is a child under `latest`.
+    /// The shard starts at its oldest record, because it is a child shard and the initial position is `latest`.
     ChildAtLatest,
 }
 
-/// What has decided.
+/// The rule that determined where a shard opens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartReason {
     SettledPosition,
@@ -57,12 +60,12 @@ pub(crate) enum StartReason {
     FirstStart,
     Checkpoint,
     InitialPosition,
-    /// The checkpoint would decide, but the sink has lost rows from before it. The shard must not be read.
+    /// The checkpoint would apply, but the sink has lost rows from before it. The shard must not be read.
     LostRows,
 }
 
 impl StartReason {
-    /// For the log.
+    /// Returns a description of the reason for log messages.
     pub(crate) fn description(self) -> &'static str {
         match self {
             Self::SettledPosition => "the lease row, since the sink lacks nothing before that place",
@@ -80,7 +83,7 @@ impl StartReason {
 }
 
 impl<'a> ProgressSources<'a> {
-    /// The move of the row, unless the sink has a newer position.
+    /// Returns the lease row's reposition mark, unless the sink has a newer position.
     pub(crate) fn reposition(self) -> Option<&'a RepositionMark> {
         let outranks = |reposition: &&RepositionMark| {
             self.sink.position.as_ref().is_none_or(|at| reposition.outranks(at, self.checkpoint))
@@ -88,7 +91,9 @@ impl<'a> ProgressSources<'a> {
         self.marks.reposition.as_ref().filter(outranks)
     }
 
-    /// Whether the consumer has come to this shard for this sink, so that nothing above it is owed any more.
+    /// Returns whether the consumer has started this shard for this sink, so that its ancestors need no more reading.
+    ///
+    /// A reposition in effect overrides the sink's progress. It counts as a start unless it targets the oldest record.
     pub(crate) fn has_started(self) -> bool {
         match self.reposition() {
             Some(reposition) => !matches!(reposition.target, Checkpoint::Since(..=0)),
@@ -96,12 +101,15 @@ impl<'a> ProgressSources<'a> {
         }
     }
 
-    /// When the consumer began, if either record has kept that.
+    /// Returns the consumer's start time from the lease row or else from the sink, if either has stored it.
     pub(crate) fn started_at(self) -> Option<i64> {
         self.marks.started_at.or(self.sink.started_at)
     }
 
-    /// Where the shard opens. It is finished if that is its end.
+    /// Returns the checkpoint at which the shard opens, and the reason. `ShardEnd` means that the shard is finished.
+    ///
+    /// The reason is `LostRows` if the shard would open after the row's checkpoint although the row shows that a sink
+    /// has written rows, which the sink no longer has.
     pub(crate) fn decide_start(self, context: &ShardStartContext) -> (Checkpoint, StartReason) {
         let has_written = self.marks.settled_stamp > Some(PositionOrder::NONE);
         match self.resume_point().unwrap_or_else(|| self.initial_point(context)) {
@@ -110,7 +118,8 @@ impl<'a> ProgressSources<'a> {
                 StartReason::AdoptedCheckpoint | StartReason::Checkpoint,
             ) if has_written => {
                 match &self.marks.empty_sink_checkpoint {
-                    // The records since then had no rows, or the sink has lost them. Reading them again suits both.
+                    // Either the records since `first` produced no rows, or the sink has lost those rows. Reading the
+                    // records again is correct in both cases.
                     Some(first) if !context.adopts_checkpoints => (first.clone(), StartReason::FirstStart),
                     _ => (start, StartReason::LostRows),
                 }
@@ -119,9 +128,12 @@ impl<'a> ProgressSources<'a> {
         }
     }
 
+    /// Returns where the shard resumes according to the row's settled stamp, a reposition, or the sink's end or
+    /// position. Returns `None` if none of these applies.
     fn resume_point(self) -> Option<(Checkpoint, StartReason)> {
         let reposition = self.reposition();
-        // Any other position is older, as after a restore, or newer than the checkpoint, as after a crash.
+        // The stamp must match exactly. Any other sink position is either older, as after a restore, or newer than the
+        // checkpoint, as after a crash.
         let is_settled_in_sink =
             |stamp| stamp == self.sink.stamp() || stamp == PositionOrder::NONE && reposition.is_some();
         let position = self.sink.position.as_ref().map(|at| Checkpoint::After(at.extended_sequence_number().clone()));
@@ -130,7 +142,8 @@ impl<'a> ProgressSources<'a> {
             (Some(row), _) if self.marks.settled_stamp.is_some_and(is_settled_in_sink) => {
                 (row.clone(), StartReason::SettledPosition)
             }
-            // The row may be more exact: it names the first record that followed a time (R13).
+            // Prefer the row to the target: it may name the first record after the target time, which is more exact
+            // (R13).
             (Some(row), Some(reposition)) if reposition.has_no_progress(row) => (row.clone(), StartReason::Reposition),
             (_, Some(reposition)) => (reposition.target.clone(), StartReason::Reposition),
             _ if self.sink.has_end() => (Checkpoint::ShardEnd, StartReason::SinkEnd),
@@ -138,6 +151,8 @@ impl<'a> ProgressSources<'a> {
         })
     }
 
+    /// Returns where the shard opens if there is no progress to resume from: at an adopted checkpoint, at the initial
+    /// position, at the consumer's first start time, or at the row's checkpoint (the lower rows of the table in Z1).
     fn initial_point(
         self,
         ShardStartContext { initial, initial_kind, adopts_checkpoints, was_finished, lineage_start, earlier_start }: &ShardStartContext,
@@ -145,12 +160,12 @@ impl<'a> ProgressSources<'a> {
         use Checkpoint::{After, At, ShardEnd, Since};
         let adopts_checkpoints = *adopts_checkpoints && self.sink.started_at.or(*lineage_start).is_none();
         match (self.checkpoint, *initial_kind, self.started_at().or(*lineage_start)) {
-            // A start without the setting has opened the shard again.
+            // The shard was finished, and a run without `adopt_checkpoints` has reopened it.
             (Some(Since(_) | At(_)), ..) if adopts_checkpoints && *was_finished => {
                 (ShardEnd, StartReason::AdoptedCheckpoint)
             }
             (Some(row), ..) if adopts_checkpoints => (row.clone(), StartReason::AdoptedCheckpoint),
-            // A start under another initial position has left that time.
+            // A run with a different initial position left this time in the row, so use the lineage's earlier start.
             (Some(Since(time)), InitialKind::Fixed, Some(lineage_start))
                 if lineage_start < *time && self.started_at().is_none() =>
             {
