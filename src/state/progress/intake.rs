@@ -62,7 +62,7 @@ impl SinkIntakeWatch {
     /// Returns whether the sink is waiting for input, or has taken an item since its poll count was `earlier`.
     ///
     /// If the sink was dropped, returns whether the current task is the sink's task. Only in that case does the poll of
-    /// the subscription show that another consumer has replaced the sink.
+    /// the subscription show that the program has moved on to other code that takes the records.
     pub(crate) fn is_taking_input(&self, earlier: Option<u64>) -> bool {
         match self.poll_count() {
             None => self.task == task::try_id(),

@@ -97,7 +97,8 @@ pub(crate) struct Tracker {
     gap_cursors: Vec<(ResequenceStage, u64)>,
     /// The number of times that a record has reached a stage.
     arrivals: u64,
-    /// Records below this offset may be delivered as probes, even if the shard is at its bounds.
+    /// Records below this offset may be delivered even if the shard is at its bounds. These *probes* are for a step
+    /// that waits at a gap, and are unrelated to the probes during an outage.
     probes_until: u64,
     /// The offset after the last record that the sink or an `AckSet` has accepted.
     written_until: u64,
@@ -372,8 +373,8 @@ impl Tracker {
         !self.holds.is_empty()
     }
 
-    /// Returns how far a sink position may advance: up to the first unsettled record for which `can_pass` returns
-    /// `false`, or else over all delivered records.
+    /// Returns how far a sink position may advance: to just before the first unsettled record for which `can_pass`
+    /// returns `false`, or else over all delivered records.
     pub(crate) fn position_limit(&self, mut can_pass: impl FnMut(&BlockingRecord) -> bool) -> PositionLimit {
         let to_position = |(offset, number): (u64, &ExtendedSequenceNumber)| {
             (RecordId { generation: self.generation, offset }, number.clone())

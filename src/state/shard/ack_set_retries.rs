@@ -60,8 +60,9 @@ impl AckSetRetries {
     /// Records a nacked set, and schedules the retry: immediately after the first failure, and with backoff after later
     /// failures.
     ///
-    /// `other_commit_at` is when another shard last committed. Returns the streak once per `patience` while only this
-    /// shard fails. The caller then reports a lasting failure: the sink is not down, so waiting does not help (X2).
+    /// `other_commit_at` is when another shard last committed. Returns the streak once per `patience` while other
+    /// shards commit although this shard keeps failing. The caller then reports a lasting failure: the sink is not
+    /// down, so waiting does not help (X2).
     pub(super) fn on_failure(
         &mut self,
         set: FailedAckSet,

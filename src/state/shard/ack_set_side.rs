@@ -22,8 +22,8 @@ impl Shard {
         self.with_lock(|inner| inner.tracker.join_set(record_id, sink, hold))
     }
 
-    /// Releases the hold of a set of `records` records without marking them as written. The set was either merged into
-    /// another set, or is discarded while its records are still open.
+    /// Releases the hold of a set of `records` records without settling the set. The set was either merged into another
+    /// set, or is discarded while its records are still open.
     pub(crate) fn release_hold(&self, hold: CheckpointHold, records: usize) {
         self.settle(&[], |inner, _| inner.tracker.release_hold(hold, records));
     }

@@ -34,7 +34,7 @@ pub(crate) enum DeliveryDecision {
     Granted(RecordId, u64),
     /// The record must wait: the shard is paused or at its bounds, or its lease has expired but may still be renewed.
     NotNow,
-    /// The record is never delivered, because its generation has ended.
+    /// The record is not delivered in this generation, because the generation has ended or the shard is being left.
     Stale,
     /// The record was settled without a delivery, because an earlier owner had already settled it (A17). Applies only
     /// to first deliveries.

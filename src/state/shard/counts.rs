@@ -105,7 +105,8 @@ impl ShardCounts {
         }
     }
 
-    /// Records that a call was sent. `is_read` is true for a read, and false for a call that resolves a position.
+    /// Records that a call was sent. `is_read` is true for a read, and false for a call that opens a position in
+    /// Kinesis, claims the shard in the sink, or stores its end there.
     pub(crate) fn on_call_sent(&mut self, now: Instant, is_read: bool) {
         let unanswered =
             UnansweredCalls { since: now, has_read: false, is_logged: false, gave_up_at: None, last_throttle: None };

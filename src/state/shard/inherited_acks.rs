@@ -66,7 +66,8 @@ impl Shard {
         });
     }
 
-    /// Removes the remembered acks from the lease row, so that the next owner repeats all records after the checkpoint.
+    /// Schedules the removal of the remembered acks from the lease row, so that the next owner repeats all records
+    /// after the checkpoint.
     pub(crate) fn withdraw_acks(&self) {
         self.with_lock(|inner| {
             if let Some(term) = &mut inner.term {

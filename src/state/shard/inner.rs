@@ -162,7 +162,8 @@ pub(crate) struct ShardOpening {
     pub(crate) stop: CancellationToken,
 }
 
-/// The error for an operation on a generation that has ended. Work for that generation has no effect.
+/// The error for an operation on a generation that has ended. Operations that lead to a delivery also return it while
+/// the shard is being left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GenerationOver;
 

@@ -214,8 +214,9 @@ impl LeaseTerm {
         self.renew_at -= settings.renew_interval.mul_f64(fraction);
     }
 
-    /// Returns how long a due call may wait for the renewer's concurrency limit: until half a renew interval after the
-    /// renewal is due. Returns `None` if that time has passed, so that the call must be sent regardless of the limit.
+    /// Returns the time until which a due call may wait for the renewer's concurrency limit: half a renew interval
+    /// after the renewal is due. Returns `None` if that time has passed, so that the call must be sent regardless of
+    /// the limit.
     pub(crate) fn bounded_call_deadline(&self, now: Instant, settings: &Settings) -> Option<Instant> {
         Some(self.renew_at + settings.renew_interval / 2).filter(|until| now < *until)
     }
@@ -247,7 +248,7 @@ impl LeaseTerm {
         }
     }
 
-    /// Records that a bounded read has stopped at the tip, with no unread record before `time`. Has no effect once the
+    /// Records that a bounded read has reached its stop, with no unread record before `time`. Has no effect once the
     /// term is leaving.
     pub(crate) fn mark_at_tip(&mut self, time: Option<i64>) {
         if self.leave_at.is_none() {

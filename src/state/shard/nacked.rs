@@ -1,10 +1,10 @@
 //! Handles a record from its nack until it is redelivered or given up. [`decide`] chooses the disposition, and this
 //! module applies it.
 //!
-//! **Without a dead-letter stream, an exhausted or rejected record is reported like an aggregated record.** It counts
-//! as settled once the stream has yielded its error, or, where Z7 applies, once the program has handled that error.
-//! Under `reliable` it stays unsettled. Each such record gets a separate error that carries it, and a newer error never
-//! replaces that error.
+//! **Without a dead-letter stream, an exhausted or rejected record is yielded in an error,** like the record in
+//! `KinesisError::AggregatedRecord`. It counts as settled once the stream has yielded its error, or, where Z7 applies,
+//! once the program has handled that error. Under `reliable` it stays unsettled. Each such record gets a separate error
+//! that carries it, and a newer error never replaces that error.
 
 use tokio::time::{Duration, Instant};
 

@@ -99,7 +99,8 @@ impl Shard {
         });
     }
 
-    /// Records that a bounded read has stopped at the shard's tip, with no unread record before `time`.
+    /// Records that a bounded read has reached its stop, which is the shard's tip or the `stop_at` time, with no unread
+    /// record before `time`.
     pub(crate) fn mark_at_tip(&self, generation: u64, time: Option<i64>) {
         self.discard_unmatched_acks(generation);
         self.with_lock(|inner| {

@@ -198,8 +198,8 @@ impl Shard {
         }
     }
 
-    /// Logs and yields a failed request for the sink's position. The shard waits until a retry succeeds. `failures` is
-    /// the number of consecutive failures.
+    /// Logs and yields a failed claim, or a failed position update for the shard's end. The shard waits until a retry
+    /// succeeds. `failures` is the number of consecutive failures.
     pub(crate) fn report_resume_failure(&self, epoch: u64, failures: u32, source: SinkError) {
         // Only a `StoreError` indicates whether the failure may need an operator.
         let needs_person = source.downcast_ref().is_some_and(StoreError::may_need_operator);
@@ -231,8 +231,8 @@ impl Shard {
         self.with_lock(|inner| inner.set_retries.lasting_failure = None);
     }
 
-    /// Returns the sink failure that needs an operator, unless the shard has ended or moved to another instance. Falls
-    /// back to a recent claim conflict.
+    /// Returns the sink failure that needs an operator, unless the shard has moved to another instance, or has ended
+    /// and has a ready child. Falls back to a recent claim conflict.
     pub(crate) fn lasting_sink_failure(&self) -> Option<OngoingFailure> {
         let now = Instant::now();
         self.with_lock(|inner| {

@@ -65,7 +65,7 @@ impl ShardView {
     }
 
     /// Returns whether the lease counts toward this instance's maximum number of leases. It does not count if the shard
-    /// is not read, has stopped at the tip, or has its end stored.
+    /// is not read, has reached the stop of a bounded read, or has its end stored.
     pub(crate) fn counts_toward_max_leases(&self) -> bool {
         self.term.is_some_and(|term| term.reading.counts_toward_max_leases())
     }
@@ -75,8 +75,8 @@ impl ShardView {
         self.term.is_some_and(|term| term.reading.is_at_end())
     }
 
-    /// Returns whether the shard is held and reading has stopped at its tip. A shard that is being left does not count,
-    /// because its next owner has to read the remainder of the page.
+    /// Returns whether the shard is held and a bounded read has reached its stop. A shard that is being left does not
+    /// count, because its next owner has to read the remainder of the page.
     pub(crate) fn is_at_tip(&self) -> bool {
         self.term.is_some_and(|term| term.reading.is_at_tip() && !term.is_leaving)
     }

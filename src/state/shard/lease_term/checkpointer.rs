@@ -156,7 +156,8 @@ impl Checkpointer {
         watermark.is_some_and(|watermark| watermark.end_offset > self.stored_offset)
     }
 
-    /// Returns whether the next write is urgent, because the start is not stored yet or a commit is waiting.
+    /// Returns whether the next write is urgent, because the start checkpoint or changed marks are not stored yet, or
+    /// because a commit is waiting.
     pub(super) fn is_urgent(&self, watermark: Option<&Watermark>) -> bool {
         !self.is_start_stored() || self.requested_offset > self.stored_offset && self.has_unsaved(watermark)
     }

@@ -8,7 +8,7 @@ pub(crate) enum ReadingPhase {
     /// The shard is not read. The lease is held only to write its row.
     WriteOnly,
     Running,
-    /// The tip was reached, and reading stops there.
+    /// A bounded read has reached its stop: the tip, or the `stop_at` time.
     AtTip,
     /// Kinesis has no more records for the shard. Some records may not be delivered yet.
     AtEnd,
@@ -23,7 +23,7 @@ impl ReadingPhase {
     }
 
     /// Returns whether the lease counts toward this instance's maximum number of leases. It does not count if the shard
-    /// is not read, has stopped at the tip, or has its end stored.
+    /// is not read, has reached the stop of a bounded read, or has its end stored.
     pub(crate) fn counts_toward_max_leases(self) -> bool {
         matches!(self, Self::Running | Self::AtEnd)
     }
