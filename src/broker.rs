@@ -257,9 +257,9 @@ impl KinesisBroker {
     /// - **A close takes at most** [`drain_timeout`](KinesisStream::drain_timeout) plus 5 s, which is 25 s by default.
     /// - **A second signal ends the drain immediately.** Checkpoints are still stored and leases released, and the next
     ///   start delivers the records that were in flight. Signals that arrive within a second count as one signal.
-    /// - **The library never exits the process,** and these signals no longer terminate it by default. A signal that
-    ///   arrives while no subscription is open is logged as a warning. The program's own signal handlers keep working,
-    ///   and a program that only publishes needs its own handler to stop.
+    /// - **The library never exits the process,** and after this call, these signals do not terminate it either. A
+    ///   signal that arrives while no subscription is open is logged as a warning. The program's own signal handlers
+    ///   keep working, and a program that only publishes needs its own handler to stop.
     ///
     /// The first call in a process starts one thread, which listens for signals on behalf of all brokers. If the
     /// operating system refuses to install a signal handler, `connect` returns that error.

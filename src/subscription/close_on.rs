@@ -59,8 +59,8 @@ impl Subscription {
     /// }
     /// ```
     ///
-    /// After this call, these signals no longer terminate the process by default, even once the subscription has
-    /// closed, because tokio never removes a signal handler.
+    /// After this call, these signals do not terminate the process, even once the subscription has closed, because
+    /// tokio never removes a signal handler.
     ///
     /// # Errors
     ///

@@ -2,8 +2,8 @@
 //! to the runtime (B12).
 //!
 //! Time that the consumer spends awaiting between two items counts as busy time too, because a timeout around `next()`
-//! is only polled when the stream is pending. An idle timeout is polled in the same way, so a forced `Pending` can
-//! unavoidably trigger it.
+//! is only polled when the stream is pending. An idle timeout is polled in the same way, so a forced `Pending` can also
+//! trigger an idle timeout. This cannot be avoided.
 //!
 //! **A combinator such as `buffer_unordered` hides a single `Pending`,** because it has other results to yield. So if
 //! the task is starving other tasks, the subscription stays pending until the combinator runs out of results and yields

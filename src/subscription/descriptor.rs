@@ -279,8 +279,8 @@ impl KinesisStream {
     /// let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).adopt_checkpoints();
     /// ```
     ///
-    /// Stop the old instances first: if an old instance takes a shard back, the sink repeats the records that this
-    /// instance writes. Remove the setting at the next deploy. If the sink is later emptied, or restored to a state
+    /// Stop the old instances first: if an old instance takes a shard back and writes more records, the sink writes
+    /// those records again. Remove the setting at the next deploy. If the sink is later emptied, or restored to a state
     /// from before the migration, the subscription ends with [`Invalid`](KinesisError::Invalid), because the
     /// checkpoints would skip records.
     pub fn adopt_checkpoints(mut self) -> Self {
@@ -385,16 +385,22 @@ impl KinesisStream {
     }
 
     /// Ends the subscription once a shard has set aside this many records in a run, and leaves the remaining records
-    /// unsettled: at least 20. Off by default: the consumer continues, and the run is only reported in its log and
-    /// health.
+    /// unsettled. The limit must be at least 20. Off by default: the consumer continues, and the run is only reported
+    /// in its log and health.
     ///
     /// A run means that nearly all records are rejected or exhaust their attempts. That points to a bug or a changed
     /// schema more often than to bad data. The stream ends with [`KinesisError::Invalid`], which includes the last
     /// reason. Calls in flight may finish within the [`drain_timeout`](Self::drain_timeout).
     ///
-    /// A restart may stop at the same run, and write its dead letters again. If the records really are bad, raise the
-    /// limit until the consumer is past them. An exactly-once sink reads all records after its position again, so with
-    /// such a sink, do not redrive the run's dead letters.
+    /// Each start counts from zero. While the cause remains, each restart sets aside at least this many records again,
+    /// and may repeat dead letters. If the records really are bad, raise the limit until the consumer is past them.
+    /// Otherwise fix the cause, restart, and redrive the dead letters.
+    ///
+    /// With an exactly-once sink, a restart can deliver records that already have a dead letter, so **a redrive would
+    /// write them twice.** A custom sink's position may still lie before the rejected records. A built-in sink moves
+    /// past them, and repeats only records whose dead letters were still being written. Wait until the sink has caught
+    /// up, and redrive only the dead letters whose rows are still missing: see "When every record is rejected" in
+    /// `docs/failures.md`.
     ///
     /// With a custom [`resume_from`](Self::resume_from), delivery first pauses until the run's dead letters are
     /// written.
@@ -447,9 +453,9 @@ impl KinesisStream {
     /// | [`latest`](KinesisPosition::latest) | up to its tip, as with [`stop_at_tip`](Self::stop_at_tip) |
     ///
     /// Closed shards and their children are also read, up to the position. A time may be in the future: the stream ends
-    /// a second after the service's clock reaches it. A replay that stops at a time and a replay that starts at the
-    /// same time have no record in common, and together miss no record. An aggregated record is read completely or not
-    /// at all.
+    /// a second after the service's clock reaches it. A replay that stops at a time and a replay that starts from that
+    /// time have no record in common, and together miss no record. An aggregated record is read completely or not at
+    /// all.
     ///
     /// The subscription then closes as with `stop_at_tip`, and [`CloseReport::read`](crate::CloseReport::read) reports
     /// how far each shard was read. Give a replay its own [`consumer`](Self::consumer) name, so that it can run
@@ -783,7 +789,8 @@ impl KinesisStream {
     /// - For a shard at its tip: 1.2 MiB for each second since its last read, or the size of that read if it is larger.
     ///   1.2 MiB per second is the most that a shard accepts: 1 MiB, as 1,000 records. The rate is lower if reads of
     ///   such shards returned less within the last five seconds, down to 1/64 if all are idle.
-    /// - For a lagging shard: the number of requested records, times the size of its latest records.
+    /// - For a lagging shard: the number of requested records, times the size of its latest records. Small records
+    ///   reserve more than that, in case a producer turns on aggregation.
     /// - For a shard that has not been read yet: a third of the limit and at most 10.2 MiB, until the first such reads
     ///   show their actual size. Each small response lowers this reservation, down to 1 MiB.
     ///
@@ -825,7 +832,8 @@ impl KinesisStream {
     /// one [`checkpoint_interval`](Self::checkpoint_interval). This is not exactly-once delivery. Settled records are
     /// also repeated:
     ///
-    /// - if they do not fit into the lease row: after about 900 gaps of unsettled records, or 90 gaps after a crash;
+    /// - if they do not fit into the lease row: the row holds about 900 gaps of unsettled records after a close or a
+    ///   hand-over, and about 90 after a crash;
     /// - if they follow the first record of an open [`AckSet`](crate::AckSet) or fold, or a record that is set aside
     ///   without a written dead letter;
     /// - after a seek, a `reset` or `release` with the command-line tool, an expiry, a change of

@@ -26,8 +26,8 @@ use crate::{
 
 /// The condition that must be met next before an error counts as handled.
 enum ErrorHandlingPhase {
-    /// Waiting for the program to drop the error. Only the error holds a strong reference to this string, so the strong
-    /// count shows whether it was dropped.
+    /// Waiting for the program to drop the error, or to keep it for `RETAINED_ERROR_WAIT`. Only the error holds a
+    /// strong reference to this string, so the strong count shows whether it was dropped.
     AwaitingProgram(Weak<str>),
     /// Waiting for the records delivered up to this time to pass through the program's steps.
     InSteps(Instant),

@@ -156,7 +156,7 @@ async fn prepare_streams(
     context.retention.at_start.get_or_init(|| retention);
     let present = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
     context.service_clock.calibrate(present.at_least, Instant::now());
-    // Check `initial_position` only for bounded reads: a long-running consumer outlives its initial position.
+    // Warn of an expired `initial_position` only in a bounded read: a long-running consumer outlives that position.
     let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
     if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
         && let Some(expired) = present.expired_duration(start.clone(), created_at.unwrap_or(0), retention)
@@ -231,8 +231,8 @@ async fn read_leases_with_retry(context: &SubscriptionContext, stream: &str) -> 
     }
 }
 
-/// Describes the dead-letter stream, and creates it first if the settings allow it. Returns `None`, with a warning, if
-/// it could not be described.
+/// Describes the dead-letter stream, and creates it if it is missing and the settings allow that. Returns `None`, with
+/// a warning, if it could not be described.
 ///
 /// The credentials may allow only writes, and an outage may end before the stream is needed. So this fails only if the
 /// stream is missing, is not ready, or cannot be created.

@@ -268,7 +268,8 @@ impl Subscription {
     /// Handles a poll that found nothing to yield, and closes a bounded read that is done.
     ///
     /// Returns `Pending` once the waker and the timer are registered, and `Ready(None)` if the caller should check for
-    /// items again. Before it closes a bounded read, returns each error in `final_losses` as `Ready(Some(_))`.
+    /// items again. Before it closes a bounded read whose records are all settled, returns each error in `final_losses`
+    /// as `Ready(Some(_))`.
     fn poll_idle(
         &mut self,
         cx: &mut Context<'_>,
@@ -299,7 +300,7 @@ impl Subscription {
             None => None,
         };
         self.context.events.register(cx.waker());
-        // Check again after registering the waker: an event or the end of an outage just before that woke no task.
+        // Check again: if an event arrived or an outage ended just before the waker was registered, no task was woken.
         if self.context.events.has_changed() || admitted != self.context.breaker.delivery_filter(now) {
             return Poll::Ready(None);
         }
@@ -381,8 +382,8 @@ impl Subscription {
                 // A hidden error was already logged when it occurred.
                 SubscriptionEvent::Error(error) | SubscriptionEvent::DeferredError(_, error) if hides(&error) => {}
                 SubscriptionEvent::DeferredError(at, error) => self.deferred_losses.push_back((at, error)),
-                // A bounded read yields these two losses after its records. `StreamRecreated` is not postponed, because
-                // a program may clear its state on that error, so it must precede the records.
+                // A bounded read without `start_at` yields these two losses after its records. `StreamRecreated` is not
+                // postponed, because a program may clear its state on that error, so it must precede the records.
                 SubscriptionEvent::Error(
                     ref lost @ (KinesisError::CheckpointLost { ref shard, .. }
                     | KinesisError::ShardGone { ref shard, .. }),
@@ -488,7 +489,7 @@ impl FusedStream for Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.context.pipeline.abandonment.on_subscription_drop(self.end);
-        // A combinator dropped the subscription while `handle` or a chunk-writing step polled it. That step keeps
+        // If a combinator drops the subscription while `handle` or a chunk-writing step polls it, that step keeps
         // working on the last deliveries, so close with a drain.
         let cause = if self.registration.is_polled_by_terminal_step() {
             CloseCause::InputMovedOn
