@@ -117,7 +117,7 @@ pub(crate) struct SubscriptionContext {
     pub(crate) breaker: SharedBreaker,
     pub(crate) failing_shard: Mutex<FailingShardDetector>,
     /// Caches `SinkResponses::has_outlived_leases` for all shards: whether a sink without epochs has a position for a
-    /// shard that has no lease row.
+    /// shard that has no checkpoint in the lease store.
     pub(crate) sink_outlived_leases: OnceCell<bool>,
     /// Whether the sink has progress for any shard under the stream identifier (name or ARN) that this subscription
     /// uses (S2).
@@ -126,7 +126,7 @@ pub(crate) struct SubscriptionContext {
     pub(crate) watchdog: SubscriptionWatchdogState,
     /// The number of leases taken so far.
     leases_taken: AtomicU32,
-    /// The user's record limit for the next read of any shard, or 0 for no limit (R7).
+    /// The user's record limit for the next read of any shard, or 0 if the user has set none (R7).
     read_limit: AtomicU32,
     lease_read_limit: LeaseReadTimeout,
     failures: Mutex<FailureTracker>,
@@ -315,7 +315,7 @@ impl SubscriptionContext {
     /// Records an error in the failure tracker, and queues it for the stream to yield. `shard` is `None` if the error
     /// concerns the whole stream.
     ///
-    /// If the tracker escalates the error to the class `Lasting`, it is also logged at ERROR level.
+    /// An error that has the class `Lasting`, or that the tracker escalates to it, is also logged at ERROR level.
     pub(crate) fn report(&self, shard: Option<ShardId>, error: KinesisError) {
         let error = lock(&self.failures).on_failure(error, Instant::now());
         if error.class() == ErrorClass::Lasting {
@@ -488,7 +488,8 @@ impl SubscriptionContext {
     /// Returns whether a delivery that is dropped at this moment counts as acknowledged (A2).
     ///
     /// That requires `ack_on_drop()`. During a close, it also requires that the drain has not ended and that the
-    /// delivery is not being dropped along with its pipeline. The latter case logs a warning.
+    /// delivery is not being dropped along with its pipeline. A drop along with the pipeline logs a warning, unless the
+    /// pipeline ends in `handle`.
     pub(crate) fn acks_on_drop(&self) -> bool {
         if self.settings.on_drop != OnDrop::Ack {
             return false;
@@ -500,7 +501,7 @@ impl SubscriptionContext {
             return false;
         }
         let is_abandoned = self.pipeline.abandonment.is_drop_abandoned();
-        // `handle` reports the records that it leaves unsettled itself.
+        // `handle` has its own report of the records that it leaves unsettled.
         if is_abandoned && !self.pipeline.ends_in_handle.load(Ordering::Relaxed) {
             self.warn_of_abandoned_delivery();
         }
@@ -658,7 +659,7 @@ impl SubscriptionContext {
     }
 
     /// Marks a record taken from the dead-letter queue as done. Wakes the stream if the queue is now idle, because the
-    /// stream may be waiting for that to end.
+    /// stream may have finished reading, and be waiting only for its dead letters.
     pub(crate) fn on_dead_letter_done(&self) {
         self.dead_letter_queue.mark_done();
         if self.dead_letter_queue.is_idle() {

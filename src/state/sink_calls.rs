@@ -75,7 +75,7 @@ impl SinkCalls {
         }
     }
 
-    /// Reads the sink's state for this shard, which has no lease row.
+    /// Reads the sink's state for this shard, which has no checkpoint in the lease store.
     ///
     /// A sink without epochs cannot show that a shard was claimed before. For such a sink, the subscription's first
     /// call also checks whether any shard without a checkpoint has a position, and caches that as

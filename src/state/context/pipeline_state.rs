@@ -50,8 +50,8 @@ pub(crate) struct PipelineState {
     pub(super) intake: Mutex<Option<SinkIntakeWatch>>,
     /// The serial number of the stream's last flush request.
     pub(crate) flush_request: AtomicU64,
-    /// The serial number of the shard whose `AckSet` most recently advanced a checkpoint, and the time of that. `None`
-    /// if that shard has failed since.
+    /// The serial number of the shard whose `AckSet` most recently advanced a checkpoint, and when it did. `None` if an
+    /// `AckSet` of that shard has failed since.
     pub(crate) last_commit: Mutex<Option<(usize, Instant)>>,
 }
 

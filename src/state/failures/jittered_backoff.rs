@@ -1,8 +1,9 @@
 //! The retry delays that `handle` uses between the attempts of a record (A7). The logic is pure: callers pass the time
 //! in.
 //!
-//! **Without jitter, records that failed together are retried together,** and overload their sink again. With
-//! `max_attempts` there is still no jitter, because the delays then determine how long an outage a record survives.
+//! **Without jitter, records that failed together are retried together,** and overload their sink again. Even so,
+//! delays are not jittered if `max_attempts` is set, because they then determine the longest outage that a record
+//! survives.
 //!
 //! **Records that never succeed are synchronized again, and retried in rounds.** Otherwise some redelivery would always
 //! be due soon, and a program that exits once its stream is idle would never exit.

@@ -45,7 +45,8 @@ pub(crate) enum Nack {
 }
 
 impl Nack {
-    /// Returns the retry delay that the user requested, if any.
+    /// Returns the explicit retry delay, if any. It comes from the user, or from the circuit breaker for an exempt
+    /// attempt.
     pub(crate) fn requested_delay(self) -> Option<Duration> {
         if let Self::Retry(delay) = self { delay } else { None }
     }

@@ -22,7 +22,8 @@ pub(crate) struct PanickedCall<'a> {
     pub(crate) first: ExtendedSequenceNumber,
     /// The last record passed to the call, or `None` if the call had a single record.
     pub(crate) last: Option<ExtendedSequenceNumber>,
-    /// Whether the circuit breaker has found that the function panics for every record.
+    /// Whether the function panics for every record, as determined by the circuit breaker or, for a dead-letter
+    /// function, by the dead-letter writer.
     pub(crate) panics_for_every_record: bool,
 }
 

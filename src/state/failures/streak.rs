@@ -159,8 +159,8 @@ impl FunctionFailureStreak {
             || matches!(self.last_symptom, FailureSymptom::Unavailable | FailureSymptom::Timeout)
     }
 
-    /// Returns whether the records being tried have failed for too long to tell poison from an outage, so that the
-    /// records skipped through remembered acks are needed to test the sink (A17).
+    /// Returns whether the records skipped through remembered acks are needed to distinguish poison from an outage
+    /// (A17). That is the case once the same records have kept failing for a while, and no other record has been tried.
     pub(super) fn needs_other_records(&self) -> bool {
         // If ten new records have failed too, this is probably an outage, which redelivering the skipped records would
         // not end. So wait for the full grace period.

@@ -36,7 +36,8 @@ impl DeadLetterQueue {
         self.notify.notify_one();
     }
 
-    /// Queues a record without waking the writer. The writer calls this itself, and checks the queue afterwards.
+    /// Adds a record to the back of the queue without waking the writer. The writer calls this itself, and checks the
+    /// queue afterwards.
     pub(crate) fn requeue(&self, record: NackedRecord) {
         let mut state = lock(&self.state);
         state.last_sequence += 1;

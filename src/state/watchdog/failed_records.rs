@@ -155,8 +155,8 @@ pub(crate) struct FailedRecords {
     /// The histories of the current generation, by record and then by part.
     open: BTreeMap<(RecordId, Option<u64>), AttemptHistory>,
     carried_over: Option<CarriedOverFailure>,
-    /// When the first failed record was last settled, or the shard was last paused. Failure timers count from this time
-    /// at the earliest, because records that have not failed since may only be queued for their retry.
+    /// When the first failed record was last settled, or the shard was last paused. A record that has not failed since
+    /// then is timed from this instant, because it may only be queued for its retry.
     timers_reset_at: Option<Instant>,
     /// The history of the most recently given-up record, if it had failed repeatedly, and the last record that the sink
     /// had accepted at that time.
@@ -166,8 +166,8 @@ pub(crate) struct FailedRecords {
 impl FailedRecords {
     /// Records a failed attempt of an open record, under the lease with `epoch`.
     ///
-    /// A record's first failure continues an earlier history if the same record failed under an earlier lease, or if
-    /// another record was just given up and nothing has succeeded since.
+    /// A record's first failure continues an earlier history if the same record failed under an earlier lease, or if a
+    /// repeatedly failing record was given up less than `STALL_LIMIT` ago and the sink has accepted nothing since.
     pub(crate) fn on_failure(
         &mut self,
         (record_id, epoch): (RecordId, u64),
@@ -270,7 +270,7 @@ impl FailedRecords {
         }
     }
 
-    /// Clears the failure from an earlier lease, because the shard has advanced past it.
+    /// Clears the failure from an earlier lease, because the shard has advanced or was repositioned.
     pub(crate) fn clear_carried_over(&mut self) {
         self.carried_over = None;
     }
@@ -297,7 +297,8 @@ impl FailedRecords {
         });
     }
 
-    /// Restarts the timers of all failures, so that the time before `now` does not count towards a stall.
+    /// Restarts the timers of the current generation's failures. For a record that is being retried, the reset lasts
+    /// only until its next failure, after which it is timed from its first failure again.
     pub(super) fn reset_timers(&mut self, now: Instant) {
         self.timers_reset_at = Some(now);
     }
@@ -342,7 +343,8 @@ impl FailedRecords {
     }
 
     /// Returns the record's last failure, or `None` if it has no history. If the record keeps failing, the result
-    /// includes for how long, counted from the last timer reset at the earliest.
+    /// includes for how long: since its first failure, or since the last timer reset if it has not failed after that
+    /// reset.
     pub(crate) fn last_failure(&self, record_id: RecordId, now: Instant) -> Option<LastFailure> {
         let (_, history) = self.worst_history(record_id)?;
         let since =

@@ -41,8 +41,8 @@ impl RetryRecoveries {
     /// Records that a record exhausted its attempts, `elapsed` after its delivery. Returns whether the recent pattern
     /// of failures suggests an overloaded sink.
     pub(crate) fn record_exhausted(&mut self, elapsed: Duration, now: Instant) -> bool {
-        // Require a recovery in the last two thirds of the record's attempts. When a run of poison records starts,
-        // earlier records with stray errors still recover for a short time.
+        // Require a recovery in the last two thirds of the time since the record's delivery. When a run of poison
+        // records starts, earlier records with stray errors still recover for a short time.
         let is_current = self.recent.back().is_some_and(|at| now - *at <= elapsed * 2 / 3);
         if is_current && self.recent.len() == MIN_RECOVERIES && now - self.recent[0] <= RECOVERY_WINDOW {
             self.exhausted_in_a_row += 1;
