@@ -1,8 +1,8 @@
 //! Test suites for implementations of [`LeaseStore`](crate::LeaseStore) and [`SinkDatabase`](crate::SinkDatabase).
 //!
 //! Enable the cargo feature `contract` in your dev-dependencies, and call [`run`] or [`run_database`] from a test. The
-//! suites grow with what the library relies on, so a new minor version may fail an implementation that passed with an
-//! older one.
+//! suites are extended as the library comes to rely on more behavior, so an implementation that passes with one minor
+//! version may fail with a later version.
 //!
 //! ```
 //! use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The parsers of bytes that others wrote, for the fuzz targets in `fuzz/`. A build without `--cfg fuzzing` has none of
-//! it.
+//! Entry points for the fuzz targets in `fuzz/`, which exercise the parsers of external input. This module is only
+//! compiled with `--cfg fuzzing`.
 //!
-//! Each function panics where a promise is broken.
+//! Each function panics if the property that it checks is violated.
 
 use bytes::Bytes;
 
@@ -13,11 +13,11 @@ use crate::{
     },
 };
 
-/// S5: an envelope that was opened and packed again opens to the same headers and the same payload.
+/// Checks that an envelope that is decoded and then encoded again decodes to the same headers and payload (S5).
 ///
 /// # Panics
 ///
-/// If it does not.
+/// Panics if the round trip changes the headers or the payload.
 pub fn envelope(blob: &[u8]) {
     let (headers, payload) = envelope::decode(Bytes::copy_from_slice(blob));
     let named: Vec<_> = headers.iter().map(|(name, value)| (name.to_owned(), value.clone())).collect();
@@ -25,38 +25,40 @@ pub fn envelope(blob: &[u8]) {
     assert_eq!(envelope::decode(packed), (headers, payload));
 }
 
-/// A7: a dead letter that was read reads the same after it was written again.
+/// Checks that a parsed dead letter is unchanged after it is written and parsed again (A7).
 ///
 /// # Panics
 ///
-/// If it does not.
+/// Panics if the round trip changes the dead letter.
 pub fn dead_letter(data: &[u8]) {
     dead_letters::fuzz(data);
 }
 
-/// R1: a response of GetRecords of any content, in CBOR, is an error or has records that can be read.
+/// Checks that an arbitrary CBOR `GetRecords` response decodes either to an error or to readable records (R1).
 ///
 /// # Panics
 ///
-/// If a record lies outside of the response.
+/// Panics if a record lies outside the response body.
 pub fn get_records(body: &[u8]) {
     kinesis::fuzz_get_records(body);
 }
 
-/// R1, R11: the library reads a response or an event in JSON as the SDK does.
+/// Checks that the library parses a JSON response or event in the same way as the SDK (R1, R11).
 ///
 /// # Panics
 ///
-/// If both accept it, and read different things.
+/// Panics if both parsers accept the input but produce different results.
 pub fn json_page(body: &[u8]) {
     kinesis::compare_json_parsers(body);
 }
 
-/// Each decoder of [`payload`](crate::payload) returns values or an error, and they agree with each other.
+/// Checks that each [`payload`](crate::payload) decoder returns either values or an error, and that the decoders agree
+/// with each other.
 ///
 /// # Panics
 ///
-/// If one exceeds its limit or contradicts another, or if a change has no plain form.
+/// Panics if a decoder exceeds its size limit or contradicts another decoder, or if a DynamoDB change cannot be
+/// serialized as plain JSON.
 #[cfg(all(feature = "cloudwatch-logs", feature = "dynamodb-changes", feature = "glue"))]
 pub fn payload(bytes: &[u8]) {
     use serde_json::Value;
@@ -81,28 +83,30 @@ pub fn payload(bytes: &[u8]) {
     drop(payload::cloudwatch_logs(bytes).map(|events| serde_json::to_vec(&events).expect("events serialize")));
     if let Ok(change) = payload::table_change(&plain) {
         change.clone().typed::<Value>().expect("any item is a value");
-        // RFC 3339 ends with the year 9999.
+        // RFC 3339 cannot represent times after the year 9999.
         if change.changed_at < std::time::UNIX_EPOCH + std::time::Duration::from_secs(253_402_300_800) {
             serde_json::to_vec(&change.plain()).expect("it has a plain form");
         }
     }
 }
 
-/// P3: a response of PutRecord or PutRecords in CBOR, of any content, is an error or has results.
+/// Checks that an arbitrary CBOR `PutRecord` or `PutRecords` response decodes either to an error or to results (P3).
 ///
 /// # Panics
 ///
-/// If it has more results than bytes.
+/// Panics if the response has more results than bytes.
 pub fn put_records(body: &[u8]) {
     kinesis::fuzz_put_records(body);
 }
 
-/// R12: an aggregated record holds as many user records as its check says, or is a plain one. The bytes are its
-/// message; the magic and the MD5 are added.
+/// Checks that an aggregated record either yields the number of user records that `aggregate::contents` counted, or is
+/// treated as a plain record (R12).
+///
+/// `message` is the Protobuf message. This function adds the magic bytes and the MD5 checksum.
 ///
 /// # Panics
 ///
-/// If it holds more or fewer.
+/// Panics if the two counts differ.
 pub fn aggregate(message: &[u8]) {
     let blob = aggregate::seal(message);
     if let Some(contents) = aggregate::contents(&blob).filter(|contents| contents.has_all_keys) {
@@ -110,46 +114,47 @@ pub fn aggregate(message: &[u8]) {
     }
 }
 
-/// A row of the lease file either cannot be read, or survives being written and read again.
+/// Checks that a row of the embedded lease file either fails to decode, or survives an encode and decode round trip.
 ///
 /// # Panics
 ///
-/// If it changes.
+/// Panics if the round trip changes the row.
 #[cfg(feature = "embedded")]
 pub fn embedded_row(row: &[u8]) {
     crate::lease::fuzz_embedded_row(row);
 }
 
-/// A row of the lease table of any content is a lease or an error.
+/// Checks that an arbitrary row of the DynamoDB lease table decodes either to a lease or to an error.
 #[cfg(feature = "dynamodb")]
 pub fn dynamodb_row(attributes: &[u8]) {
     crate::lease::fuzz_dynamodb_row(attributes);
 }
 
-/// A17: a mark of acks either cannot be read, or lists the same records after it was passed on. The bytes are its
-/// groups; the checksum is added.
+/// Checks that an ack mark either fails to decode, or lists the same records after it is encoded again (A17).
+///
+/// `groups` is the part of the mark that lists the records. This function adds the checksum.
 ///
 /// # Panics
 ///
-/// If it lists others.
+/// Panics if the re-encoded mark lists different records.
 pub fn ack_mark(groups: &[u8]) {
     crate::state::progress::ack_mark::fuzz::check(&String::from_utf8_lossy(groups));
 }
 
-/// Z6: the state of a sink either cannot be read, or survives being written and read again.
+/// Checks that a sink's stored state either fails to parse, or survives a write and parse round trip (Z6).
 ///
 /// # Panics
 ///
-/// If it changes.
+/// Panics if the round trip changes the state.
 pub fn sink_state(state: &[u8]) {
     crate::database::row_state::fuzz(&String::from_utf8_lossy(state));
 }
 
-/// A connection string of PostgreSQL of any content is refused, or names a host.
+/// Checks that an arbitrary PostgreSQL connection string is either rejected or names a host.
 ///
 /// # Panics
 ///
-/// If it is accepted without one.
+/// Panics if a connection string without a host is accepted.
 #[cfg(feature = "postgres")]
 pub fn connection_string(connection: &[u8]) {
     crate::postgres::connector::fuzz(&String::from_utf8_lossy(connection));

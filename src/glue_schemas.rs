@@ -1,12 +1,12 @@
-//! [`GlueSchemas`]: lookups in the Glue Schema Registry, and what their failures mean for a record.
+//! [`GlueSchemas`] caches lookups in the Glue Schema Registry, and maps lookup failures to handler errors.
 //!
-//! **A failed lookup is an outage.** Records with cached schemas go on succeeding, so after a plain error the sink
-//! would look healthy, and each record of a new version would become a dead letter.
+//! **A failed lookup is reported as an outage.** Records with cached schemas continue to succeed, so with a plain error
+//! the sink would appear healthy, and every record with a new schema version would become a dead letter.
 //!
-//! **An unknown id is a plain error,** and no rejection. In the wrong region every id is unknown, and
-//! `pause_on_outage` can notice that only if records are retried.
+//! **An unknown id is a plain error,** not a rejection. In the wrong region every id is unknown, and `pause_on_outage`
+//! can only detect that if the records are retried.
 //!
-//! **A lookup is a task,** so that it depends on no caller, who may be cancelled or not be polled.
+//! **Each lookup runs in a spawned task,** so that it makes progress even if its callers are cancelled or not polled.
 
 use std::{
     collections::HashMap,
@@ -32,24 +32,27 @@ use crate::{
 
 mod cache;
 
-/// How long after the start of a lookup, or of their own call, callers report an outage: before the usual timeout of a
-/// step, which would spend an attempt.
+/// How long a caller waits before it reports an outage, measured from the start of the lookup or of the call, whichever
+/// is earlier. This is shorter than a typical step timeout, which would use up one of the record's attempts.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// When a lookup is cancelled. This exceeds [`CALLER_TIMEOUT`], or a slow registry would never deliver a schema.
+/// How long a lookup may run before it is cancelled. This must exceed [`CALLER_TIMEOUT`], or lookups in a slow registry
+/// would never complete.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Bounds the tasks that cancelled callers leave behind.
+/// The maximum number of concurrent lookup tasks. This bounds the tasks that outlive their cancelled callers.
 const MAX_CONCURRENT_LOOKUPS: usize = 1_000;
 
 type BoxedLookupError = Box<dyn Error + Send + Sync>;
 type LookupFn<T> = dyn Fn(SchemaVersionId) -> BoxFuture<'static, Result<Option<T>, BoxedLookupError>> + Send + Sync;
 
-/// A cache for the schemas of the AWS Glue Schema Registry, in whatever form `T` your lookup gives them. Clones share
-/// the cache. `examples/glue.rs` is a whole consumer of Avro.
+/// A cache for schemas from the AWS Glue Schema Registry.
 ///
-/// The cache keeps the 1,000 schemas that were used last. They do not expire, because a version never changes. Unknown
-/// ids and failed lookups displace none of them.
+/// `T` is the form in which your lookup function returns a schema. Clones share the same cache. See `examples/glue.rs`
+/// for a complete Avro consumer.
+///
+/// The cache holds the 1,000 most recently used schemas. They do not expire, because a schema version never changes.
+/// Unknown ids and failed lookups never evict a schema.
 ///
 /// ```
 /// use kinesis_stream::{GlueSchemas, payload, prelude::*};
@@ -79,18 +82,20 @@ struct SchemaLookupState<T> {
     in_flight: HashMap<SchemaVersionId, InFlightSchemaLookup<T>>,
 }
 
-/// Where the answer of a lookup arrives, and until when callers wait for it.
+/// The receiver for a running lookup's result, and the deadline until which callers wait for that result.
 type InFlightSchemaLookup<T> = (watch::Receiver<Option<SchemaLookupResult<T>>>, Instant);
 
 impl<T: Send + Sync + 'static> GlueSchemas<T> {
-    /// An empty cache. `lookup` usually calls Glue's `GetSchemaVersion`, and parses the definition. It returns:
+    /// Creates an empty cache.
     ///
-    /// - `Ok(Some(schema))` for a schema;
-    /// - `Ok(None)` if Glue does not know the id (`EntityNotFoundException`);
-    /// - [`HandlerError::reject`] for a schema that your program can never use, such as one of another format;
-    /// - any other error if Glue is down, throttles or denies the call.
+    /// `lookup` typically calls Glue's `GetSchemaVersion` and parses the definition. It returns:
     ///
-    /// To give it a client, pass a plain closure such as `move |id| look_up(client.clone(), id)`.
+    /// - `Ok(Some(schema))` if the schema was found;
+    /// - `Ok(None)` if the id does not exist in Glue (`EntityNotFoundException`);
+    /// - [`HandlerError::reject`] for a schema that your program can never use, such as a schema in another format;
+    /// - any other error if Glue is down, or throttles or denies the call.
+    ///
+    /// To use a client in the lookup, pass a plain closure such as `move |id| look_up(client.clone(), id)`.
     pub fn new<F, Fut, E>(lookup: F) -> Self
     where
         F: Fn(SchemaVersionId) -> Fut + Send + Sync + 'static,
@@ -104,52 +109,58 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         }))
     }
 
-    /// The schema with this id. Callers that miss the same id share one lookup, and its failure for 2 s.
+    /// Returns the schema with the given id, looking it up if it is not cached.
+    ///
+    /// Concurrent cache misses for the same id share a single lookup. A failed lookup is cached for 2 s.
     ///
     /// # Errors
     ///
-    /// Pass the error on with `?` in `handle`, `map_retrying` or `process`. Its source names Glue and the cause.
-    /// In `process`, return this error, a `Box` or an `anyhow::Error`: another type can [hide it](HandlerError).
-    /// Elsewhere it is an ordinary error that ends the pipeline, so before chunks, call this in `map_retrying`.
+    /// Propagate the error with `?` in `handle`, `map_retrying` or `process`. The error's source names Glue and the
+    /// cause. In `process`, return this error, a `Box` or an `anyhow::Error`, because another error type can [hide
+    /// it](HandlerError). Anywhere else it is an ordinary error that ends the pipeline, so in a pipeline that collects
+    /// chunks, call this method in an upstream `map_retrying`.
     ///
     /// | the lookup | the error |
     /// |---|---|
     /// | fails, panics, or has run for 3 s | is [`unavailable`](HandlerError::unavailable): delivery pauses |
-    /// | returns `None` | spends an attempt, as a plain error does |
+    /// | returns `None` | uses an attempt, like any plain error |
     /// | rejects the schema | [rejects](HandlerError::reject) the record |
     ///
-    /// At most 1,000 lookups run at a time. A call waits for at most 3 s, including any wait for its lookup to start.
+    /// At most 1,000 lookups run concurrently. A call waits for at most 3 s, including any wait for its lookup to
+    /// start.
     ///
-    /// Keep the `timeout` of the step above 3 s, or a hung lookup spends attempts. If an earlier lookup of the id has
-    /// failed, callers get that failure after the 3 s. `map_retrying` spends five attempts in about 3 s, so it soon
-    /// gives up the records of an unknown id.
+    /// Keep the step's `timeout` above 3 s, or a hung lookup uses up attempts. If the 3 s elapse and an earlier lookup
+    /// of the id has failed, callers get that earlier failure. `map_retrying` uses five attempts in about 3 s, so
+    /// records with an unknown id are soon set aside.
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe. The lookup runs as a task of tokio for up to 15 s, and its result is cached even if
-    /// nobody waits for it any more.
+    /// This method is cancel safe. The lookup runs in a tokio task for up to 15 s, and its result is cached even if no
+    /// caller is still waiting for it.
     pub async fn get(&self, id: SchemaVersionId) -> Result<Arc<T>, HandlerError> {
         let cached = lock(&self.0.state).cache.get(id, Instant::now);
         let result = match cached {
             Some(result) => result,
-            // The box keeps the future of a hit small.
+            // Box the slow path to keep the future small for cache hits.
             None => Box::pin(self.wait_for_lookup(id)).await,
         };
         result.map_err(|failure| to_handler_error(&failure, id))
     }
 
-    /// Joins the running lookup of this id, or starts one. Waits for at most [`CALLER_TIMEOUT`] in total.
+    /// Joins the in-flight lookup for `id`, or starts a lookup. Waits for at most [`CALLER_TIMEOUT`] in total.
     async fn wait_for_lookup(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
         let caller_deadline = Instant::now() + CALLER_TIMEOUT;
         let mut permit = None;
-        // Only starting a lookup needs a permit. The state can change during that wait, so check it again.
+        // Only starting a lookup needs a permit. The state can change while waiting for the permit, so check it again
+        // afterwards.
         let (mut receiver, lookup_deadline) = loop {
             {
                 let mut state = lock(&self.0.state);
                 if let Some(result) = state.cache.get(id, Instant::now) {
                     return result;
                 }
-                // A closed channel is left of a task whose runtime has shut down.
+                // A closed channel means that the lookup task was dropped when its runtime shut down, so ignore the
+                // entry.
                 if let Some(in_flight) = state.in_flight.get(&id).filter(|(receiver, _)| receiver.has_changed().is_ok())
                 {
                     break in_flight.clone();
@@ -173,14 +184,19 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         result.unwrap_or_else(|| self.result_after_timeout(id))
     }
 
-    /// The result for a caller whose deadline has passed. Another caller's lookup may have filled the cache meanwhile.
+    /// Returns the result for a caller whose deadline has passed: the cached result if another caller's lookup has
+    /// finished in the meantime, otherwise the last failure for `id`, or else a timeout error.
     fn result_after_timeout(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
         let cache = &mut lock(&self.0.state).cache;
         let cached = cache.get(id, Instant::now);
-        // The failure of a slow lookup expires between two probes, so no caller might ever see it otherwise.
+        // Use the last failure even if it has expired. A slow lookup fails after its callers have timed out, and the
+        // failure expires before the next probe, so otherwise no caller might ever see it.
         cached.unwrap_or_else(|| Err(cache.last_failure(id).unwrap_or_else(|| timeout_failure(CALLER_TIMEOUT))))
     }
 
+    /// Runs the user's lookup function for `id`, caches the result, and sends it to the waiting callers.
+    ///
+    /// A panic, a run longer than [`LOOKUP_TIMEOUT`], and any error other than a rejection all count as `Unavailable`.
     async fn run_lookup(self, id: SchemaVersionId, result_tx: watch::Sender<Option<SchemaLookupResult<T>>>) {
         let lookup = AssertUnwindSafe(async { (self.0.lookup)(id).await }).catch_unwind();
         let result = match timeout(LOOKUP_TIMEOUT, lookup).await {
@@ -203,6 +219,8 @@ fn timeout_failure(limit: Duration) -> SchemaLookupError {
     SchemaLookupError::Unavailable(format!("no answer within {limit:?}"))
 }
 
+/// Converts a lookup failure into the [`HandlerError`] that decides the record's outcome: a plain failure for an
+/// unknown id, a rejection for an unusable schema, and an outage otherwise.
 fn to_handler_error(failure: &SchemaLookupError, id: SchemaVersionId) -> HandlerError {
     let schema = format!("the schema version {id} in the Glue Schema Registry");
     match failure {

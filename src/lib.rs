@@ -8,7 +8,7 @@
 //! # A loop over batches
 //!
 //! This program prints a stream until Ctrl-C or SIGTERM. The size of the [`Batches`] is also the limit of each
-//! `GetRecords`, and [`Batch`] says how to settle one, or a part of it.
+//! `GetRecords` call. See [`Batch`] for how to settle all or part of a batch.
 //!
 //! ```no_run
 //! use std::io::Write;
@@ -32,15 +32,15 @@
 //! }
 //! ```
 //!
-//! [`ack`](Delivery::ack) returns at once, and [`commit`](Delivery::commit) waits until the checkpoint is stored. A
-//! delivery that you drop is delivered again, unless you set [`ack_on_drop`](KinesisStream::ack_on_drop). With that
-//! setting, a `?` or a cancellation acknowledges too, and so can lose a record.
+//! [`ack`](Delivery::ack) returns immediately, while [`commit`](Delivery::commit) waits until the checkpoint is stored.
+//! A delivery that you drop is redelivered, unless you set [`ack_on_drop`](KinesisStream::ack_on_drop). With that
+//! setting, a `?` or a cancellation also acknowledges the delivery, and so can lose a record.
 //!
 //! # A pipeline
 //!
-//! Chain the combinators that you know, and end in [`process_chunks`](TryChunksTimeout::process_chunks), which keeps
-//! the lookups running during a write. It acknowledges a chunk that is written, and halves one that fails to find the
-//! bad row. A failed lookup ends this pipeline:
+//! Chain the usual stream combinators, and end with [`process_chunks`](TryChunksTimeout::process_chunks), which keeps
+//! the upstream lookups running during a write. It acknowledges each chunk that is written, and halves a failed chunk
+//! to find the bad row. In this example, a failed lookup ends the pipeline:
 //!
 //! ```no_run
 //! use std::io::Write;
@@ -82,7 +82,7 @@
 //!
 //! # A function for each record
 //!
-//! [`handle`](DeliveryStreamExt::handle) settles each record by the result of your function:
+//! [`handle`](DeliveryStreamExt::handle) settles each record according to the result of your function:
 //!
 //! ```no_run
 //! # use std::time::Duration;
@@ -99,21 +99,22 @@
 //! # }
 //! ```
 //!
-//! If your sink refuses a call at its rate limit, return [`HandlerError::overloaded`]. The consumer then slows down,
-//! and the record uses no attempt.
+//! If your sink refuses a call because of its rate limit, return [`HandlerError::overloaded`]. The consumer then slows
+//! down, and the call does not count against the record's attempts.
 //!
-//! A pipeline runs in one task, and so on one core. If your function computes, add [`parallel`](Handle::parallel) to
-//! use every core. `map_retrying`, `decode_each` and `split_each` have that method too.
+//! A pipeline runs in one task, and therefore on one core. If your function is CPU-bound, add
+//! [`parallel`](Handle::parallel) to use every core. `map_retrying`, `decode_each` and `split_each` also have that
+//! method.
 //!
 //! # Pages
 //!
-//! The package and the repository have a manual, whose pages the README lists. Begin with these:
+//! The package and the repository include a manual, whose pages are listed in the README. Start with these:
 //!
 //! - `docs/cookbook.md`: recipes for a handler with a client, two streams, batches and per-key order;
 //! - `docs/production.md`: a whole service, with a lease store, graceful shutdown and a health check;
 //! - `docs/semantics.md`: what the library guarantees, rule by rule.
 //!
-//! The [`prelude`] says which combinator to use for which job.
+//! The [`prelude`] lists which combinator to use for which job.
 //!
 //! # How it works
 //!
@@ -129,24 +130,24 @@
 //!                      +-- the end of a shard, read back from the store
 //! ```
 //!
-//! - The *coordinator* lists the shards, decides by their lineage which ones are ready (a child waits for its parents),
-//!   and takes their leases.
-//! - One *reader* per shard reads one page ahead, within the limits of the service and of the subscription.
+//! - The *coordinator* lists the shards, uses their lineage to decide which shards are ready (a child waits for its
+//!   parents), and takes their leases.
+//! - One *reader* per shard reads one page ahead, within the service's and the subscription's limits.
 //! - The *renewer* is the only task that writes to the lease store for leases that the instance holds: renewals,
-//!   checkpoints and releases. Settling only marks a record and wakes the renewer. So it needs no I/O and no runtime,
-//!   and neither leases nor checkpoints depend on polling the stream.
-//! - If the descriptor names a stream of dead letters, a separate task writes them.
+//!   checkpoints and releases. Settling a record only marks it and wakes the renewer. Settling therefore needs no I/O
+//!   and no runtime, and neither leases nor checkpoints depend on the stream being polled.
+//! - If the [`KinesisStream`] names a dead-letter stream, a separate task writes the dead letters.
 //!
 //! # Where to look
 //!
-//! | for | begin at |
+//! | for | start at |
 //! |---|---|
 //! | the connection, credentials and signals | [`KinesisBroker`] |
 //! | what to read, attempts, dead letters and limits | [`KinesisStream`] |
 //! | closing, pausing, seeking and statistics | [`Subscription`] |
 //! | the steps of a pipeline | [`DeliveryStreamExt`] |
 //! | leases and checkpoints | [`LeaseStore`] |
-//! | exactly once into a database | [`DatabaseSink`] |
+//! | exactly-once writes to a database | [`DatabaseSink`] |
 //! | publishing | [`Publisher`] |
 //! | errors | [`KinesisError`] |
 //!
@@ -154,33 +155,36 @@
 //!
 //! On by default:
 //!
-//! - `default-https-client`, `sso`, `credentials-process`: what the SDK needs to reach AWS by its standard chain. A
-//!   program that passes its own `SdkConfig` to [`KinesisBroker::from_config`] can switch them off and compile less.
+//! - `default-https-client`, `sso`, `credentials-process`: the SDK features needed to reach AWS with its default
+//!   provider chain. A program that passes its own `SdkConfig` to [`KinesisBroker::from_config`] can disable them to
+//!   compile less code.
 //!
 //! Off by default:
 //!
-//! - `embedded`: `EmbeddedLeaseStore`, leases in a file on this host, for one instance without DynamoDB. It adds the
-//!   database redb.
-//! - `dynamodb`: `DynamoDbLeaseStore`, leases in a DynamoDB table, which all instances of a consumer share and which
-//!   outlives them.
-//! - `postgres`: `PostgresLeaseStore`, the same in a PostgreSQL table, and `PostgresSink`, rows exactly once.
-//!   `postgres-tls` adds TLS, which Amazon RDS demands.
-//! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the module `payload`.
-//! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the module `payload`. `zstd` compiles C.
-//! - `glue`: `payload::glue` and `GlueSchemas`, for records of the AWS Glue Schema Registry.
-//! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3,
-//!   and `parquet` Parquet files.
-//! - `metrics`: metrics of subscriptions and sinks through the facade of the crate `metrics`, such as to Prometheus.
-//! - `cloudwatch-metrics`: `CloudWatchMetrics`, log lines from which Amazon CloudWatch extracts metrics.
+//! - `embedded`: `EmbeddedLeaseStore`, which stores leases in a local file, for a single instance without DynamoDB. It
+//!   adds a dependency on the redb database.
+//! - `dynamodb`: `DynamoDbLeaseStore`, which stores leases in a DynamoDB table. All instances of a consumer share the
+//!   table, and it outlives them.
+//! - `postgres`: `PostgresLeaseStore`, which does the same with a PostgreSQL table, and `PostgresSink`, which writes
+//!   rows exactly once. `postgres-tls` adds TLS, which Amazon RDS requires.
+//! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the `payload` module.
+//! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the `payload` module. `zstd` compiles C
+//!   code.
+//! - `glue`: `payload::glue` and `GlueSchemas`, for records in the AWS Glue Schema Registry format.
+//! - `object-store`: the `archive` module, which writes files to object storage. `object-store-aws` adds the Amazon S3
+//!   client, and `parquet` adds Parquet files.
+//! - `metrics`: exports subscription and sink metrics through the `metrics` crate's facade, for example to Prometheus.
+//! - `cloudwatch-metrics`: `CloudWatchMetrics`, which writes log lines from which Amazon CloudWatch extracts metrics.
 //! - `serde`: `Serialize` for statistics, health, reports, ids and positions, and `Deserialize` for ids and positions.
-//! - `kpl`: `PublishTo::aggregate`, which packs many small records of a key into one, in the format of the Kinesis
-//!   Producer Library.
-//! - `testing`: the module `testing`, to test your handlers and pipelines without a network. For dev-dependencies.
-//! - `contract`: the module `contract`, test suites for your own [`LeaseStore`] or [`SinkDatabase`].
+//! - `kpl`: `PublishTo::aggregate`, which packs many small records with the same key into one record, in the Kinesis
+//!   Producer Library format.
+//! - `testing`: the `testing` module, for testing your handlers and pipelines without a network. For dev-dependencies.
+//! - `contract`: the `contract` module, with test suites for your own [`LeaseStore`] or [`SinkDatabase`].
 //!
 //! # Types of other crates
 //!
-//! The API shows these types of other crates. A major version of one of these crates is a major version of this one.
+//! The public API exposes these types from other crates. Moving to a new major version of any of these crates means a
+//! new major version of this crate.
 //!
 //! | type | crate | re-exported as |
 //! |---|---|---|
@@ -337,7 +341,7 @@ compile_error!(
      or add `--all-features`"
 );
 
-/// The programs in the manual, as tests. They need the features that `cargo test --workspace` has.
+/// Includes the manual's code examples as doctests. They need the features that `cargo test --workspace` enables.
 #[cfg(all(doctest, feature = "dynamodb", feature = "postgres"))]
 mod manual {
     #[doc = include_str!("../README.md")]

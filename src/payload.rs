@@ -5,13 +5,13 @@
 //! | `json` | `json` | one value |
 //! | `json_lines` | `json` | any number of values |
 //! | `decompress`, `decompress_at_most` | `gzip`, `zstd` | bytes |
-//! | `cloudwatch_logs` | `cloudwatch-logs` | the events of a subscription filter |
-//! | `table_change` | `dynamodb-changes` | one change of a table |
-//! | `glue`, `glue_at_most` | `glue` | the schema version and the body of a record of the Glue Schema Registry |
+//! | `cloudwatch_logs` | `cloudwatch-logs` | the log events from a subscription filter |
+//! | `table_change` | `dynamodb-changes` | one change to a table |
+//! | `glue`, `glue_at_most` | `glue` | the schema version and body of a Glue Schema Registry record |
 //!
-//! Pass a decoder of many values to [`split_each`](crate::DeliveryStreamExt::split_each), and a decoder of one to
-//! [`decode_each`](crate::DeliveryStreamExt::decode_each). A payload decodes whole or not at all. `docs/payloads.md`
-//! has recipes.
+//! Pass a decoder that returns many values to [`split_each`](crate::DeliveryStreamExt::split_each), and a decoder that
+//! returns a single value to [`decode_each`](crate::DeliveryStreamExt::decode_each). A payload is decoded either
+//! completely or not at all. See `docs/payloads.md` for recipes.
 
 #[cfg(feature = "cloudwatch-logs")]
 mod cloudwatch;

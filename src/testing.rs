@@ -1,5 +1,7 @@
-//! Test a consumer without a network: deliveries, batches and whole subscriptions made by hand, and what your code
-//! decided about each record. Feature `testing`, for dev-dependencies.
+//! Utilities for testing a consumer without a network.
+//!
+//! Build deliveries, batches and whole subscriptions from test data, and check the outcome that your code reported for
+//! each record. Enable the `testing` feature in your dev-dependencies.
 //!
 //! | to test | use |
 //! |---|---|
@@ -28,10 +30,10 @@
 //! }
 //! ```
 //!
-//! Everything works under tokio's paused clock (`#[tokio::test(start_paused = true)]`), where pauses take no time. It
-//! all runs on the code that runs in production, with leases in memory, so that `commit` and redeliveries behave in the
-//! same way. For splits, throttling and lost answers, run your consumer against the emulator of the crate
-//! `kinesis-stream-testing`. The page `docs/testing.md` of the repository has whole tests.
+//! Everything works with tokio's paused clock (`#[tokio::test(start_paused = true)]`), where delays take no real time.
+//! These utilities run the production code with an in-memory lease store, so `commit` and redeliveries behave as they
+//! do in production. To test shard splits, throttling and lost responses, run your consumer against the emulator in the
+//! `kinesis-stream-testing` crate. See `docs/testing.md` in the repository for complete tests.
 
 pub use self::{
     item::TestItem,
@@ -49,7 +51,7 @@ mod record;
 mod subscription;
 mod verdicts;
 
-/// A record with this payload, to [build](TestRecord::build) a delivery of.
+/// Creates a test record with the given payload. Call [`build`](TestRecord::build) to turn it into a delivery.
 ///
 /// ```
 /// use kinesis_stream::testing::{self, Verdict};
@@ -69,7 +71,8 @@ pub fn delivery(payload: impl Into<Bytes>) -> TestRecord {
     TestRecord::new(payload.into())
 }
 
-/// A batch of these records: payloads, or records made by [`delivery`].
+/// Creates a batch of the given records, and returns it with a handle to their outcomes. Each record is either a
+/// payload or a record created by [`delivery`].
 ///
 /// ```
 /// use kinesis_stream::testing::{self, Verdict};
@@ -85,16 +88,16 @@ pub fn delivery(payload: impl Into<Bytes>) -> TestRecord {
 ///
 /// # Panics
 ///
-/// Outside of a tokio runtime, or if two records of one shard have the same sequence number.
+/// Panics if called outside a tokio runtime, or if two records in the same shard have the same sequence number.
 pub fn batch<R: Into<TestRecord>>(records: impl IntoIterator<Item = R>) -> (Batch, Verdicts) {
     let (deliveries, verdicts) = deliveries::deliver_all(records.into_iter().map(Into::into).collect());
     (deliveries.into_iter().collect(), verdicts)
 }
 
-/// A subscription that yields these records, and errors if there are any. Await it to start it.
+/// Creates a subscription that yields the given records and errors. Await it to start it.
 ///
-/// The result is a real [`Subscription`](crate::Subscription), so every combinator works. It redelivers what is nacked,
-/// and it ends once every record is settled or given up.
+/// The result is a real [`Subscription`](crate::Subscription), so every combinator works. It redelivers nacked records,
+/// and ends once every record is settled or set aside.
 ///
 /// ```
 /// use kinesis_stream::{KinesisStream, prelude::*, testing::{self, Verdict}};
@@ -123,9 +126,9 @@ pub fn batch<R: Into<TestRecord>>(records: impl IntoIterator<Item = R>) -> (Batc
 /// # }
 /// ```
 ///
-/// A test whose handler never settles a record does not end, as the consumer would not in production. Set
-/// [`max_attempts`](crate::KinesisStream::max_attempts), or put a `tokio::time::timeout` around the pipeline: under the
-/// paused clock it takes no time.
+/// If the handler never settles a record, the test never ends, just like the consumer in production. Set
+/// [`max_attempts`](crate::KinesisStream::max_attempts), or wrap the pipeline in `tokio::time::timeout`, which takes no
+/// real time with the paused clock.
 pub fn subscription<I: Into<TestItem>>(items: impl IntoIterator<Item = I>) -> TestSubscription {
     TestSubscription::new(items.into_iter().map(Into::into).collect())
 }

@@ -1,15 +1,16 @@
-//! The values that nearly every other folder speaks about.
+//! Value types that are used throughout the crate.
 //!
-//! - `id`: the names that Kinesis gives, [`ShardId`](id::ShardId) and [`SequenceNumber`](id::SequenceNumber).
+//! - `id`: the identifiers that Kinesis assigns, [`ShardId`](id::ShardId) and [`SequenceNumber`](id::SequenceNumber).
 //! - `extended_sequence_number`: the position of a user record, which may be one of several in a Kinesis record.
-//! - `record`: a [`Record`](record::Record) with its [`Headers`](record::Headers), and [`Kept`](record::Kept), the part
-//!   of a record that is kept for a redelivery.
-//! - `dead_letter`: a record that was given up, and why.
+//! - `record`: a [`Record`](record::Record) with its [`Headers`](record::Headers), and
+//!   [`RetainedRecord`](record::RetainedRecord), the part of a record that is retained for redelivery.
+//! - `dead_letter`: a record that was set aside, with the reason.
 //! - `sink_position`: the position that a sink stores together with its rows.
-//! - `commit`: what a commit achieved. `close_report`: what closing left open.
+//! - `commit`: the result of a commit.
+//! - `close_report`: the work that a closed subscription left unfinished.
 //!
-//! The values have no behaviour besides access: they read no clock and do no I/O. Every folder except `util` may use
-//! them. Most of them are public; the crate root re-exports those. Read `id` first.
+//! These types are plain data with accessors: they read no clock and do no I/O. Every folder except `util` may use
+//! them. Most of them are public, and are re-exported from the crate root. Read `id` first.
 
 pub(crate) mod close_report;
 pub(crate) mod commit;

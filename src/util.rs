@@ -1,22 +1,22 @@
-//! Small tools that know nothing about Kinesis.
+//! Small utilities that are independent of Kinesis.
 //!
-//! - `atomics`: the atomics that the interleaving tests replace.
-//! - `backoff`: pauses that double, and jitter.
-//! - `circuit`: a circuit breaker, which lets fewer calls through after failures.
-//! - `clock`: wall time. Every other part measures time with tokio's monotonic clock.
-//! - `cut`: shortens texts that come from outside.
-//! - `mutex`: how this crate locks a mutex.
-//! - `queued`: how a call that is abandoned tells that it waited for a pool.
-//! - `redacted`: what `Debug` shows of payloads and keys, and what errors and logs show of a reason.
-//! - `serialized`: how shared texts are serialized, with the feature `serde`.
-//! - `signals`: Ctrl-C and SIGTERM, and their like on Windows.
-//! - `starvation`: whether the current task has gone on for long without a yield.
-//! - `stopwatch`: the total time for which any of several holders was in some state.
-//! - `surrogates`: mends JSON that has half a surrogate pair.
-//! - `coop_snapshot`: whether the current task has yielded since an earlier moment.
+//! - `atomics`: the atomic types, which the interleaving tests replace.
+//! - `backoff`: exponential backoff and jitter.
+//! - `circuit`: a circuit breaker, which holds back calls after failures.
+//! - `clock`: wall-clock time. All other code measures time with tokio's monotonic clock.
+//! - `coop_snapshot`: detects whether the current task has yielded since a snapshot was taken.
+//! - `mutex`: locks a mutex, ignoring poisoning.
+//! - `pool_wait`: lets a timeout report that the call was waiting for a pooled connection.
+//! - `redacted`: hides payloads and keys in `Debug` output, and removes quoted values from reasons in errors and logs.
+//! - `serialized`: serializes `Arc<str>` fields, with the `serde` feature.
+//! - `signals`: listens for Ctrl-C and SIGTERM, and their Windows equivalents.
+//! - `starvation`: detects whether the current task has run for a long time without yielding.
+//! - `stopwatch`: measures the total time during which at least one guard is held.
+//! - `surrogates`: repairs JSON that contains unpaired surrogates.
 //! - `timer`: a timer for hand-written streams.
-//! - `watched`: a shared value. Tasks can wait for a change; the first to wait wakes first.
-//! - `yielding`: how a loop that always has work lets others run.
+//! - `truncate`: truncates text from external sources.
+//! - `watched`: a shared value whose changes tasks can wait for. Waiters are woken in FIFO order.
+//! - `yielding`: makes a loop that always has work yield to other futures and tasks.
 //!
 //! This is the lowest folder: it imports nothing from this crate, and every folder may use it.
 

@@ -1,7 +1,7 @@
-//! Which answers of the registry are kept, and for how long. Pure.
+//! The cache of schema lookup results, with its eviction and expiry rules. The logic is pure: callers pass the time in.
 //!
-//! **Ids come from payloads,** so there can be any number of unknown ones. Failures therefore have a bound of their
-//! own, and never displace a schema.
+//! **Ids come from payloads,** so the number of unknown ids is unbounded. Failures are therefore cached separately,
+//! with their own size limit, and never evict a schema.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -12,11 +12,12 @@ use crate::payload::SchemaVersionId;
 const MAX_CACHED_SCHEMAS: usize = 1_000;
 const MAX_CACHED_FAILURES: usize = 1_000;
 
-/// How long a failure answers for its id, so that a burst of records makes one lookup.
+/// How long a failure is served from the cache, so that a burst of records with the same id causes only one lookup.
 const FAILURE_TTL: Duration = Duration::from_secs(2);
 
 pub(super) type SchemaLookupResult<T> = Result<Arc<T>, SchemaLookupError>;
 
+/// The reason why a schema lookup failed. The strings describe the cause.
 #[derive(Clone)]
 pub(super) enum SchemaLookupError {
     NotFound,
@@ -24,11 +25,12 @@ pub(super) enum SchemaLookupError {
     Unavailable(String),
 }
 
+/// An LRU cache of schemas, and a separate short-lived cache of lookup failures.
 pub(super) struct SchemaCache<T> {
-    /// Each schema with the value of `uses` at its last use.
+    /// Each schema, with the value of `use_counter` at its last use.
     schemas: HashMap<SchemaVersionId, (Arc<T>, u64)>,
     use_counter: u64,
-    /// Each failure with the time at which it expires.
+    /// Each failure, with its expiry time.
     failures: HashMap<SchemaVersionId, (SchemaLookupError, Instant)>,
 }
 
@@ -37,7 +39,8 @@ impl<T> SchemaCache<T> {
         Self { schemas: HashMap::new(), use_counter: 0, failures: HashMap::new() }
     }
 
-    /// The kept answer. `now` is a function so that a hit does not pay for reading the clock.
+    /// Returns the cached schema or unexpired failure for `id`, or `None` on a miss. `now` is a closure so that a
+    /// schema hit does not read the clock.
     pub(super) fn get(&mut self, id: SchemaVersionId, now: impl FnOnce() -> Instant) -> Option<SchemaLookupResult<T>> {
         if let Some((schema, last_use)) = self.schemas.get_mut(&id) {
             self.use_counter += 1;
@@ -48,11 +51,13 @@ impl<T> SchemaCache<T> {
         (now() < *expiry).then(|| Err(failure.clone()))
     }
 
-    /// The last failure for this id, even if it has expired.
+    /// Returns the last failure for `id`, even if it has expired.
     pub(super) fn last_failure(&self, id: SchemaVersionId) -> Option<SchemaLookupError> {
         self.failures.get(&id).map(|(failure, _)| failure.clone())
     }
 
+    /// Caches a lookup result. If the cache is full, a new schema evicts the least recently used schema, and a new
+    /// failure evicts all failures.
     pub(super) fn insert(&mut self, id: SchemaVersionId, result: SchemaLookupResult<T>, now: Instant) {
         match result {
             Ok(schema) => {
@@ -64,7 +69,7 @@ impl<T> SchemaCache<T> {
                 self.schemas.insert(id, (schema, self.use_counter));
             }
             Err(failure) => {
-                // Forgetting a failure only brings its next lookup forward.
+                // Clearing all failures is harmless: their ids are just looked up again sooner.
                 if self.failures.len() == MAX_CACHED_FAILURES {
                     self.failures.clear();
                 }

@@ -1,4 +1,4 @@
-//! The records that a CloudWatch Logs subscription filter writes.
+//! Decodes the records that a CloudWatch Logs subscription filter writes.
 
 use std::{
     sync::Arc,
@@ -12,10 +12,13 @@ use super::{compressed::decompress, error::PayloadError, json_text::parse_values
 
 const FORMAT: &str = "CloudWatch Logs data";
 
-/// The most bytes of arrays and objects inside extracted fields. Parsed, they can take a hundred times their size.
+/// The maximum total size of the arrays and objects nested inside extracted fields. Once parsed, they can take a
+/// hundred times as much memory as their JSON text.
 const MAX_NESTED_BYTES: usize = 1 << 20;
 
-/// A log event with its origin. It serializes as one flat object with the field names of CloudWatch Logs.
+/// A log event, with the account, log group and log stream that it came from.
+///
+/// It serializes as one flat object, using the CloudWatch Logs field names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
@@ -41,6 +44,7 @@ pub struct LogEvent {
     pub extracted_fields: Map<String, Value>,
 }
 
+/// The wire format of a subscription filter message.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Message {
@@ -68,9 +72,10 @@ struct Event {
     extracted_fields: Option<Map<String, Value>>,
 }
 
-/// Decodes the events of a subscription filter, compressed or not. A control message, with which CloudWatch Logs
-/// probes the stream, has no events. Unknown fields are ignored. A payload may hold several messages and be compressed
-/// twice, as a file of Firehose is.
+/// Decodes the log events from a CloudWatch Logs subscription filter, whether compressed or not.
+///
+/// A control message, which CloudWatch Logs sends to check the stream, has no events. Unknown fields are ignored. A
+/// payload may contain several messages and may be compressed twice, as Firehose files are.
 ///
 /// ```
 /// use kinesis_stream::{payload, prelude::*};
@@ -82,9 +87,9 @@ struct Event {
 ///
 /// # Errors
 ///
-/// Returns the errors of [`decompress`], and [`PayloadError::Malformed`] if the content has another format, or if
-/// the values inside `extractedFields` or unknown fields hold over 1 MiB of arrays and objects in all. CloudWatch Logs
-/// sends strings.
+/// Returns the same errors as [`decompress`]. Returns [`PayloadError::Malformed`] if the content has another format, or
+/// if the values inside `extractedFields` or unknown fields contain more than 1 MiB of arrays and objects in total.
+/// CloudWatch Logs itself sends strings there.
 pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogEvent>, PayloadError> {
     let mut text = decompress(payload)?;
     if Codec::detect(&text).is_some() {
@@ -107,7 +112,8 @@ pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogE
     Ok(events)
 }
 
-/// How many bytes lie deeper than the four levels of a message, its events, one event, and its extracted fields.
+/// Counts the bytes of `json` that are nested more than four levels deep, without parsing it. The four expected levels
+/// are the message, its event array, an event, and the event's extracted fields.
 fn nested_bytes(json: &[u8]) -> usize {
     let mut depth = 0_usize;
     let mut is_in_string = false;
@@ -126,6 +132,8 @@ fn nested_bytes(json: &[u8]) -> usize {
     nested
 }
 
+/// Converts a message into one [`LogEvent`] per event, which share the message's owner, log group and log stream.
+/// Yields an error for an event whose timestamp is out of range.
 fn into_log_events(message: Message) -> impl Iterator<Item = Result<LogEvent, PayloadError>> {
     let Message { owner, log_group, log_stream, log_events, .. } = message;
     let [owner, log_group, log_stream] = [owner, log_group, log_stream].map(Arc::<str>::from);

@@ -1,4 +1,4 @@
-//! Decompression with a limit.
+//! Decompression with a limit on the output size.
 
 use std::io::{self, Read};
 
@@ -9,15 +9,16 @@ use super::{
     magic::{Codec, skip_padding},
 };
 
-/// The most bytes to which [`decompress`] expands a payload: 32 MiB.
+/// The maximum size to which [`decompress`] expands a payload: 32 MiB.
 pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
 
-/// Decompresses gzip, zlib or zstd, recognized by the first bytes, including concatenated members or frames. Zeros and
-/// whitespace after each are skipped. Any other payload is returned unchanged, so producers can turn compression on one
-/// at a time.
+/// Decompresses a gzip, zlib or zstd payload, detecting the format from its first bytes.
 ///
-/// zlib needs the feature `gzip`. Ordinary text can begin with a zlib header, so truncated or corrupt zlib is returned
-/// unchanged, too.
+/// Concatenated members or frames are supported, and zeros and whitespace after each are skipped. Any other payload is
+/// returned unchanged, so producers can enable compression one at a time.
+///
+/// zlib requires the `gzip` feature. Ordinary text can start with a valid zlib header, so truncated or corrupt zlib
+/// data is also returned unchanged.
 ///
 /// ```
 /// use std::io::Write;
@@ -33,17 +34,18 @@ pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
 ///
 /// # Errors
 ///
-/// [`PayloadError::TooLarge`] as soon as the output exceeds [`DECOMPRESSION_LIMIT`]. [`PayloadError::Malformed`] if
-/// gzip or zstd data is truncated or corrupt, or if the feature for its format is off.
+/// Returns [`PayloadError::TooLarge`] as soon as the output exceeds [`DECOMPRESSION_LIMIT`]. Returns
+/// [`PayloadError::Malformed`] if gzip or zstd data is truncated or corrupt, or if the feature for its format is
+/// disabled.
 pub fn decompress(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Bytes, PayloadError> {
     decompress_at_most(payload, DECOMPRESSION_LIMIT)
 }
 
-/// Like [`decompress`], with a limit of `limit` bytes. The limit does not apply to an uncompressed payload.
+/// Like [`decompress`], but limits the output to `limit` bytes. The limit does not apply to an uncompressed payload.
 ///
 /// # Errors
 ///
-/// This function fails as [`decompress`] does, with `limit` in place of [`DECOMPRESSION_LIMIT`].
+/// Returns the same errors as [`decompress`], with `limit` in place of [`DECOMPRESSION_LIMIT`].
 pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -> Result<Bytes, PayloadError> {
     let mut rest = payload.as_ref();
     #[cfg(feature = "gzip")]
@@ -64,7 +66,8 @@ pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -
     Ok(plain.into())
 }
 
-/// Takes one member or frame off the front, and appends at most so many bytes of its content.
+/// Decompresses one gzip member or zstd frame from the start of `rest`, and advances `rest`. Appends at most
+/// `max_bytes` of output to `plain`, and returns the number of bytes appended.
 fn decompress_frame(codec: Codec, rest: &mut &[u8], max_bytes: u64, plain: &mut Vec<u8>) -> io::Result<usize> {
     match codec {
         #[cfg(feature = "gzip")]

@@ -1,4 +1,4 @@
-//! The records that DynamoDB writes to a Kinesis data stream.
+//! Decodes the change records that DynamoDB writes to a Kinesis data stream.
 
 use std::{
     collections::HashMap,
@@ -18,10 +18,10 @@ use self::number::Decimal;
 pub use self::plain::PlainChange;
 use super::{error::PayloadError, json_text::parse_single_value};
 
-/// A change of one item, whose images are of type `T`. [`table_change`] decodes one.
+/// A change to one DynamoDB item, with images of type `T`. Returned by [`table_change`].
 ///
-/// DynamoDB may write a change twice or out of order. Each copy is a record of its own, so compare
-/// [`changed_at`](Self::changed_at) before you apply it.
+/// DynamoDB may write a change twice or out of order. Each copy is a separate record, so compare
+/// [`changed_at`](Self::changed_at) before you apply a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct TableChange<T> {
@@ -31,7 +31,7 @@ pub struct TableChange<T> {
     pub region: String,
     /// The name of the table.
     pub table: String,
-    /// What happened to the item.
+    /// Whether the item was inserted, modified or removed.
     pub kind: ChangeKind,
     /// Whether DynamoDB removed the item because its time to live expired.
     pub is_expiry: bool,
@@ -45,7 +45,7 @@ pub struct TableChange<T> {
     pub new_image: Option<T>,
 }
 
-/// What happened to an item.
+/// The kind of change to an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ChangeKind {
@@ -57,6 +57,7 @@ pub enum ChangeKind {
     Remove,
 }
 
+/// The wire format of a change record.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Envelope {
@@ -94,8 +95,10 @@ enum Unit {
     Microsecond,
 }
 
-/// Decodes a change of a DynamoDB table, exactly. The images are raw [`Item`]s: a number is its decimal text, and a
-/// binary attribute its bytes, without the second layer of Base64 that they have in Kinesis. Convert the images with
+/// Decodes a change to a DynamoDB table, without loss of precision.
+///
+/// The images are raw [`Item`]s. A number is kept as its decimal text. A binary attribute is decoded to its bytes,
+/// which removes the second layer of Base64 that it has in Kinesis. Convert the images with
 /// [`typed`](TableChange::typed), or archive the change as [`plain`](TableChange::plain) JSON.
 ///
 /// ```
@@ -114,7 +117,8 @@ enum Unit {
 ///
 /// # Errors
 ///
-/// [`PayloadError::Malformed`] if the payload has another format, or a binary attribute has one layer of Base64 only.
+/// Returns [`PayloadError::Malformed`] if the payload has another format, or if a binary attribute has only one layer
+/// of Base64.
 pub fn table_change(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<TableChange<Item>, PayloadError> {
     let mut change = parse(payload.as_ref())?;
     let items = [
@@ -129,12 +133,13 @@ pub fn table_change(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<TableChange
     Ok(change)
 }
 
-/// Decodes a change of a DynamoDB table, and has [`serde_dynamo`] convert the images to `T`. Binary attributes keep one
-/// layer of Base64. A number that is no 64-bit integer is rounded to an `f64`.
+/// Decodes a change to a DynamoDB table, and converts the images to `T` with [`serde_dynamo`].
+///
+/// Binary attributes keep one layer of Base64. A number that is not a 64-bit integer is rounded to an `f64`.
 ///
 /// # Errors
 ///
-/// [`PayloadError::Malformed`] if the payload has another format, or an image does not fit `T`.
+/// Returns [`PayloadError::Malformed`] if the payload has another format, or if an image cannot be converted to `T`.
 #[deprecated(note = "it rounds numbers and leaves binary attributes in Base64; use `table_change(payload)?.typed()`, \
                      and do not decode binary attributes again")]
 pub fn dynamodb_change<T: DeserializeOwned>(
@@ -148,23 +153,25 @@ impl TableChange<Item> {
     ///
     /// | attribute | converts to |
     /// |---|---|
-    /// | number | an integer that it fits, up to `u128` and `i128`; a `String` with all digits; the nearest `f64` or `f32` |
+    /// | number | any integer type that can hold it, up to `u128` and `i128`; a `String` with all digits; the nearest `f64` or `f32` |
     /// | binary | `Vec<u8>`, an array, or a type that deserializes from bytes |
     /// | set, list | any sequence |
     ///
-    /// Nothing is rounded for a type that takes any value, such as `serde_json::Value`: a number with more digits than
-    /// an `f64` keeps arrives as a string, and any other as a number. Serde reads the fields of a tagged or untagged
-    /// enum, and flattened ones, in this way too, so no single type fits all fractions there. For items of several
-    /// kinds, look at the raw image, and convert to the struct of its kind.
+    /// Numbers are never rounded for a type that accepts any value, such as `serde_json::Value`. A number with more
+    /// digits than an `f64` preserves is passed as a string, and any other number as a number. Serde also reads
+    /// flattened fields and the fields of a tagged or untagged enum in this way, so in those fields no single type
+    /// accepts every fractional number. If a table holds several kinds of item, inspect the raw image first, and then
+    /// convert it to the struct for its kind.
     ///
     /// # Errors
     ///
-    /// [`PayloadError::Malformed`], with the name of the attribute that does not fit, unless serde has buffered it.
+    /// Returns [`PayloadError::Malformed`] if an attribute cannot be converted. The error names the attribute, unless
+    /// serde has buffered it.
     pub fn typed<T: DeserializeOwned>(self) -> Result<TableChange<T>, PayloadError> {
         self.convert(|item| typed::from_item(&item))
     }
 
-    /// The change in a form that serializes as plain JSON, with exact numbers.
+    /// Converts the change into a form that serializes as plain JSON, with exact numbers.
     ///
     /// ```
     /// use kinesis_stream::{payload, prelude::*};
@@ -178,6 +185,7 @@ impl TableChange<Item> {
         PlainChange(self)
     }
 
+    /// Converts the old and new images with `image`. An error names the image that failed to convert.
     fn convert<T, E: fmt::Display>(self, image: impl Fn(Item) -> Result<T, E>) -> Result<TableChange<T>, PayloadError> {
         let Self { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image } = self;
         let image = |name: &str, item: Option<Item>| {
@@ -192,7 +200,8 @@ fn malformed(cause: impl fmt::Display) -> PayloadError {
     PayloadError::malformed("a DynamoDB change", cause)
 }
 
-/// The change with its attributes as they are written.
+/// Parses a change record, leaving its attributes as DynamoDB wrote them: numbers are not validated, and binary values
+/// still have their second layer of Base64.
 fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
     let envelope: Envelope = parse_single_value(payload).map_err(malformed)?;
     let Body { time, unit, keys, old_image, new_image } = envelope.dynamodb;
@@ -212,13 +221,14 @@ fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
     })
 }
 
+/// Applies [`normalize_attribute`] to every attribute of an item or map. An error names the attribute that failed.
 fn normalize_attributes(members: &mut HashMap<String, AttributeValue>) -> Result<(), String> {
     members
         .iter_mut()
         .try_for_each(|(name, value)| normalize_attribute(value).map_err(|cause| format!("{name:?}: {cause}")))
 }
 
-/// Removes the second layer of Base64 from each binary, and checks each number.
+/// Removes the second layer of Base64 from each binary value and validates each number, recursing into maps and lists.
 fn normalize_attribute(value: &mut AttributeValue) -> Result<(), String> {
     let decode = |bytes: &mut Vec<u8>| {
         let decoded = str::from_utf8(bytes).ok().and_then(|text| base64::decode(text).ok());
@@ -238,7 +248,10 @@ fn normalize_attribute(value: &mut AttributeValue) -> Result<(), String> {
     }
 }
 
-/// Without a unit the number of digits decides, which is unambiguous from 1973 to 5138.
+/// Converts a change's `ApproximateCreationDateTime` to a `SystemTime`, or returns `None` if it is not a valid time.
+///
+/// If the record gives no `unit`, the unit is inferred from the number of digits, which is unambiguous for the years
+/// 1973 to 5138.
 fn parse_change_time(time: &serde_json::Number, unit: Option<Unit>) -> Option<SystemTime> {
     // LocalStack writes seconds.
     if let Some(seconds) = time.as_f64().filter(|seconds| unit.is_none() && (1e8..1e11).contains(seconds)) {

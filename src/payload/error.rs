@@ -1,10 +1,12 @@
-//! The error of all decoders.
+//! The error type shared by all decoders.
 
 use std::fmt;
 
 use crate::util::truncate::truncate;
 
-/// Why a payload cannot be decoded. Retrying does not help, so reject the record. The message includes the cause.
+/// The reason why a payload cannot be decoded.
+///
+/// Retrying does not help, so reject the record. The message includes the cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PayloadError {
@@ -14,7 +16,7 @@ pub enum PayloadError {
     Malformed {
         /// The expected format, such as `JSON Lines`.
         format: &'static str,
-        /// What is wrong, and where.
+        /// A description of the problem and its location.
         cause: String,
     },
     /// The payload exceeds the decompression limit.
@@ -27,6 +29,7 @@ pub enum PayloadError {
 }
 
 impl PayloadError {
+    /// Creates a `Malformed` error. The cause is truncated, because it may quote the payload.
     pub(super) fn malformed(format: &'static str, cause: impl fmt::Display) -> Self {
         Self::Malformed { format, cause: truncate(&cause.to_string()).into_owned() }
     }

@@ -1,4 +1,4 @@
-//! The record format of the AWS Glue Schema Registry: a pure codec.
+//! Encodes and decodes the record format of the AWS Glue Schema Registry, without any I/O.
 //!
 //! ```text
 //! 3 | 0 for a plain body, or 5 for zlib | the UUID of the schema version, 16 bytes | body
@@ -18,11 +18,12 @@ const COMPRESSION_NONE: u8 = 0;
 const COMPRESSION_ZLIB: u8 = 5;
 const HEADER_BYTES: usize = 18;
 
-/// The longest varint of a 32-bit number.
+/// The maximum length of a varint that encodes a 32-bit message index.
 const MAX_INDEX_VARINT_BYTES: usize = 5;
 
-/// The id of one version of a schema in the Glue Schema Registry. Its text is a UUID, as in Glue's API. Parsing any
-/// other text fails with [`KinesisError::Invalid`].
+/// The id of a schema version in the Glue Schema Registry.
+///
+/// Its text form is a UUID, as in Glue's API. Parsing any other text fails with [`KinesisError::Invalid`].
 ///
 /// ```
 /// let id: kinesis_stream::payload::SchemaVersionId = "735680ff-09ea-4944-87a4-8a7346c6bcf9".parse()?;
@@ -47,7 +48,7 @@ impl FromStr for SchemaVersionId {
     }
 }
 
-/// A record in the format of the Glue Schema Registry. [`glue`] reads one, and [`encode`](Self::encode) writes one:
+/// A record in the Glue Schema Registry format. Decode it with [`glue`], and encode it with [`encode`](Self::encode):
 ///
 /// ```
 /// use kinesis_stream::payload::{self, GlueRecord};
@@ -62,12 +63,15 @@ impl FromStr for SchemaVersionId {
 pub struct GlueRecord {
     /// The schema version with which the body was written.
     pub schema_version_id: SchemaVersionId,
-    /// JSON, an Avro datum or a Protobuf message with any index, uncompressed. Only the schema says which.
+    /// The uncompressed body: JSON, an Avro datum, or a Protobuf message including its message index, if any. Only the
+    /// schema identifies the format.
     pub body: Bytes,
 }
 
-/// Decodes the header of the Glue Schema Registry, and decompresses the body if the header says so. A plain body shares
-/// the payload's memory. This calls no service: [`GlueSchemas`](crate::GlueSchemas) looks up the schema.
+/// Decodes a Glue Schema Registry record, and decompresses the body if the header marks it as compressed.
+///
+/// An uncompressed body shares the payload's memory. This function calls no service: use
+/// [`GlueSchemas`](crate::GlueSchemas) to look up the schema.
 ///
 /// ```
 /// use kinesis_stream::{payload, prelude::*};
@@ -79,18 +83,18 @@ pub struct GlueRecord {
 ///
 /// # Errors
 ///
-/// [`PayloadError::Malformed`] if the header is missing, truncated or unknown, or a compressed body is damaged.
-/// [`PayloadError::TooLarge`] as soon as the body expands beyond [`DECOMPRESSION_LIMIT`]. [`glue_at_most`] takes
-/// another limit.
+/// Returns [`PayloadError::Malformed`] if the header is missing, truncated or unknown, or if a compressed body is
+/// corrupt. Returns [`PayloadError::TooLarge`] as soon as the body expands beyond [`DECOMPRESSION_LIMIT`]. Use
+/// [`glue_at_most`] to set a different limit.
 pub fn glue(payload: &Bytes) -> Result<GlueRecord, PayloadError> {
     glue_at_most(payload, DECOMPRESSION_LIMIT)
 }
 
-/// Like [`glue`], with a limit of `limit` bytes for the decompressed body. The limit does not apply to a plain body.
+/// Like [`glue`], but limits the decompressed body to `limit` bytes. The limit does not apply to an uncompressed body.
 ///
-/// The limit is for one record. To bound the memory of a consumer, call this function in the handler: 32 concurrent
-/// calls then hold at most 32 bodies. After `decode_each`, the records that wait for a call hold their bodies too, but
-/// count only with their compressed size.
+/// The limit applies to each record. To bound a consumer's memory, call this function in the handler: 32 concurrent
+/// calls then hold at most 32 bodies. With `decode_each`, records that are waiting for a call also hold their
+/// decompressed bodies, but only their compressed size is counted.
 ///
 /// ```
 /// use kinesis_stream::payload::{self, GlueRecord, PayloadError};
@@ -104,7 +108,7 @@ pub fn glue(payload: &Bytes) -> Result<GlueRecord, PayloadError> {
 ///
 /// # Errors
 ///
-/// This function fails as [`glue`] does, with `limit` in place of [`DECOMPRESSION_LIMIT`].
+/// Returns the same errors as [`glue`], with `limit` in place of [`DECOMPRESSION_LIMIT`].
 pub fn glue_at_most(payload: &Bytes, limit: usize) -> Result<GlueRecord, PayloadError> {
     if let Some(first) = payload.first().filter(|first| **first != HEADER_VERSION) {
         let advice = "does its producer use the registry's serializer?";
@@ -131,19 +135,22 @@ pub fn glue_at_most(payload: &Bytes, limit: usize) -> Result<GlueRecord, Payload
 }
 
 impl GlueRecord {
-    /// A record to publish. Nothing checks that the version is registered, or that the body fits it.
+    /// Creates a record to publish. This does not check that the schema version is registered, or that the body matches
+    /// the schema.
     pub fn new(schema_version_id: SchemaVersionId, body: impl Into<Bytes>) -> Self {
         Self { schema_version_id, body: body.into() }
     }
 
-    /// Splits a Protobuf body into its message index and its message, without copying. The index is the place of the
-    /// message's type among all types of the schema, sorted by full name, so it can differ between versions.
+    /// Splits a Protobuf body into its message index and its message, without copying.
+    ///
+    /// The index is the position of the message's type among all types in the schema, sorted by full name, so it can
+    /// differ between schema versions.
     ///
     /// **Check the index before you decode the message,** because a message of another type can decode to wrong values
-    /// without an error. `docs/payloads.md` has a recipe.
+    /// without an error. See `docs/payloads.md` for a recipe.
     ///
-    /// AWS's serializer writes an index, but the Kinesis Producer Library does not add one. The bytes do not show
-    /// whether there is one, so call this only if your producer writes it.
+    /// AWS's serializer writes an index, but the Kinesis Producer Library does not add an index. Its presence cannot be
+    /// detected from the bytes, so call this method only if your producer writes an index.
     ///
     /// ```
     /// # let id = "735680ff-09ea-4944-87a4-8a7346c6bcf9".parse()?;
@@ -154,7 +161,7 @@ impl GlueRecord {
     ///
     /// # Errors
     ///
-    /// [`PayloadError::Malformed`] if the body does not begin with a varint of at most 32 bits.
+    /// Returns [`PayloadError::Malformed`] if the body does not start with a varint of at most 32 bits.
     pub fn split_message_index(&self) -> Result<(u32, Bytes), PayloadError> {
         let missing = || malformed("the body does not begin with a message index (does its producer write one?)");
         let last = self.body.iter().take(MAX_INDEX_VARINT_BYTES).position(|byte| *byte < 0x80).ok_or_else(missing)?;
@@ -162,7 +169,7 @@ impl GlueRecord {
         Ok((u32::try_from(index).map_err(|_| missing())?, self.body.slice(last + 1..)))
     }
 
-    /// Puts a [message index](Self::split_message_index) before a Protobuf body. AWS's deserializer needs one.
+    /// Prepends a [message index](Self::split_message_index) to a Protobuf body. AWS's deserializer requires the index.
     #[must_use]
     pub fn with_message_index(self, mut index: u32) -> Self {
         let mut body = Vec::with_capacity(MAX_INDEX_VARINT_BYTES + self.body.len());
@@ -175,13 +182,13 @@ impl GlueRecord {
         Self::new(self.schema_version_id, body)
     }
 
-    /// The payload to publish: the header and the plain body.
+    /// Returns the payload to publish: the header, followed by the uncompressed body.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         [&[HEADER_VERSION, COMPRESSION_NONE][..], self.schema_version_id.0.as_bytes(), &self.body].concat().into()
     }
 
-    /// Like [`encode`](Self::encode), with the body compressed by zlib. That can make a small record larger.
+    /// Like [`encode`](Self::encode), but compresses the body with zlib. Compression can make a small record larger.
     #[must_use]
     #[expect(clippy::missing_panics_doc, reason = "compression in memory cannot fail")]
     pub fn encode_compressed(&self) -> Bytes {

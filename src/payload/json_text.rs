@@ -1,4 +1,4 @@
-//! JSON and JSON Lines, with errors that say what the payload is instead.
+//! Decodes JSON and JSON Lines. If a payload is not valid JSON, the error includes a hint about its actual format.
 
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde_json::{Deserializer, Error};
@@ -9,9 +9,11 @@ use super::{
 };
 use crate::util::surrogates::parse_with_lone_surrogates;
 
-/// Decodes one JSON value in UTF-8. Skips a byte order mark. An escape for half a surrogate pair becomes U+FFFD.
+/// Decodes a single JSON value from UTF-8.
 ///
-/// The last digit of an `f64` can change unless your program enables the feature `float_roundtrip` of `serde_json`.
+/// A leading byte order mark is skipped. An escaped unpaired surrogate becomes U+FFFD.
+///
+/// The last digit of an `f64` can change unless your program enables `serde_json`'s `float_roundtrip` feature.
 ///
 /// ```
 /// assert_eq!(kinesis_stream::payload::json("[4, 2]"), Ok([4, 2]));
@@ -19,14 +21,16 @@ use crate::util::surrogates::parse_with_lone_surrogates;
 ///
 /// # Errors
 ///
-/// [`PayloadError::Malformed`]. It says so if the payload is compressed, is not UTF-8, or holds several values.
+/// Returns [`PayloadError::Malformed`] if the payload cannot be decoded. The message points out if the payload is
+/// compressed, is not UTF-8, or contains several values.
 pub fn json<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<T, PayloadError> {
     parse_single_value(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON", cause))
 }
 
-/// Decodes any number of JSON values in UTF-8. Accepts LF and CRLF, blank lines, a missing final line end, values that
-/// span lines or have no separator, and a leading byte order mark. An empty payload has no values. Strings are read as
-/// by [`json`].
+/// Decodes any number of JSON values from UTF-8.
+///
+/// Accepts LF and CRLF, blank lines, a missing final newline, values that span lines or have no separator, and a
+/// leading byte order mark. An empty payload has no values. Strings are decoded in the same way as by [`json`].
 ///
 /// ```
 /// assert_eq!(kinesis_stream::payload::json_lines("[1]\r\n\r\n[2][3]"), Ok(vec![[1], [2], [3]]));
@@ -34,12 +38,12 @@ pub fn json<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Resul
 ///
 /// # Errors
 ///
-/// [`PayloadError::Malformed`], with the line and column of the first malformed value.
+/// Returns [`PayloadError::Malformed`], with the line and column of the first malformed value.
 pub fn json_lines<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<T>, PayloadError> {
     parse_values(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON Lines", cause))
 }
 
-/// [`json_lines`], with the error type of `serde_json`.
+/// Like [`json_lines`], but returns a `serde_json` error.
 pub(super) fn parse_values<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>, Error> {
     let text = without_bom(payload);
     parse_with_lone_surrogates(text, |text| Deserializer::from_slice(text).into_iter().collect()).map_err(|error| {
@@ -47,7 +51,7 @@ pub(super) fn parse_values<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>
     })
 }
 
-/// [`json`], with the error type of `serde_json`.
+/// Like [`json`], but returns a `serde_json` error.
 pub(crate) fn parse_single_value<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Error> {
     let text = without_bom(payload);
     parse_with_lone_surrogates(text, |text| serde_json::from_slice(text))
@@ -58,7 +62,9 @@ fn without_bom(payload: &[u8]) -> &[u8] {
     payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload)
 }
 
-/// Puts the cause of a syntax error before its message, from whose end `serde_json` recovers line and column.
+/// Prefixes a syntax error's message with the hint that `cause` returns, if any. Other errors are returned unchanged.
+///
+/// The hint must come first, because `serde_json` recovers the line and column from the end of a custom message.
 fn with_syntax_hint(error: Error, cause: impl FnOnce(&Error) -> Option<String>) -> Error {
     match error.is_syntax().then(|| cause(&error)).flatten() {
         Some(cause) => Error::custom(format_args!("{cause}: {error}")),
@@ -66,6 +72,8 @@ fn with_syntax_hint(error: Error, cause: impl FnOnce(&Error) -> Option<String>) 
     }
 }
 
+/// Returns an error hint if `text` is not plain UTF-8 JSON because it is compressed, Base64-encoded, behind a known
+/// binary header, or in another encoding. Returns `None` if none of these is detected.
 fn encoding_hint(text: &[u8]) -> Option<String> {
     if let Some(codec) = Codec::detect(text) {
         return Some(format!("the payload is compressed with {} (use `payload::decompress` first)", codec.name()));
@@ -81,7 +89,8 @@ fn encoding_hint(text: &[u8]) -> Option<String> {
         [b'H', b'4', b's', b'I', ..] => {
             return Some("the payload is gzip in Base64 (decode it, then use `payload::decompress`)".into());
         }
-        // A version, whether the body is compressed with zlib, and the 16 bytes of the schema's id.
+        // The Glue header: a version byte, a compression byte (0 for none, 5 for zlib), and a 16-byte schema version
+        // id.
         [3, 0 | 5, ..] if text.len() > 18 => {
             let advice = "use `payload::glue` with the feature `glue` first";
             return Some(format!("the payload has the header of the Glue Schema Registry ({advice})"));
@@ -94,7 +103,8 @@ fn encoding_hint(text: &[u8]) -> Option<String> {
     Some(format!("the payload is {encoding} (the producer must write UTF-8)"))
 }
 
-/// Names the header or the Base64 around a JSON object or array.
+/// Returns an error hint if `text` is a JSON object or array that is Base64-encoded, or that follows a Spring Cloud
+/// Stream or Confluent binary header.
 fn wrapped_json_hint(text: &[u8]) -> Option<String> {
     let header_hint = |header: &str, body: &[u8]| {
         let length = text.len() - body.len();
@@ -104,7 +114,7 @@ fn wrapped_json_hint(text: &[u8]) -> Option<String> {
         return header_hint("Spring Cloud Stream", body);
     }
     match text {
-        // The four bytes are the schema's id.
+        // Confluent's header: a zero byte, followed by a 4-byte schema id.
         [0, _, _, _, _, body @ ..] => header_hint("Confluent's Schema Registry", body),
         [0xff, count, headers @ ..] => {
             header_hint("Spring Cloud Stream", (0..*count).try_fold(headers, |rest, _| skip_spring_header(rest))?)
@@ -114,7 +124,8 @@ fn wrapped_json_hint(text: &[u8]) -> Option<String> {
     }
 }
 
-/// Returns the body of Spring's newer framing: a JSON object of headers and the body, each behind its length.
+/// Returns the body of a payload in Spring Cloud Stream's newer framing: a JSON object of headers and then the body,
+/// each prefixed with its length. Returns `None` if `bytes` has another format.
 fn skip_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
     let (headers, rest) = split_length_prefixed(bytes)?;
     let (body, trailing) = split_length_prefixed(rest)?;
@@ -122,25 +133,29 @@ fn skip_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
         .then_some(body)
 }
 
-/// Skips one header of Spring's older framing: a name and a value, each behind its length.
+/// Skips one header in Spring Cloud Stream's older framing: a name and a value, each prefixed with its length. Returns
+/// the remaining bytes, or `None` if the header is truncated.
 fn skip_spring_header(bytes: &[u8]) -> Option<&[u8]> {
     let (name_length, rest) = bytes.split_first()?;
     let (_value, rest) = split_length_prefixed(rest.get(usize::from(*name_length)..)?)?;
     Some(rest)
 }
 
-/// Splits off a field that follows its 4-byte big-endian length. Returns the field and the remaining bytes.
+/// Splits off a field that is prefixed with its 4-byte big-endian length. Returns the field and the remaining bytes, or
+/// `None` if `bytes` is too short.
 fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }
 
+/// Returns whether `text` starts with a complete, valid JSON object or array, ignoring leading whitespace.
 fn begins_with_json(text: &[u8]) -> bool {
     matches!(text.trim_ascii_start(), [b'{' | b'[', ..])
         && matches!(Deserializer::from_slice(text).into_iter::<IgnoredAny>().next(), Some(Ok(_)))
 }
 
-/// Names what lenient encoders and people write, and JSON lacks.
+/// Returns an error hint if the token at the error's position is a common extension that JSON does not allow, such as
+/// `NaN`, a comment or a single quote. Lenient encoders and people who write JSON by hand produce these.
 fn invalid_token_hint(text: &[u8], error: &Error) -> Option<String> {
     let line = text.split(|byte| *byte == b'\n').nth(error.line().checked_sub(1)?)?;
     let token = match line.get(error.column().checked_sub(1)?..)? {
@@ -153,6 +168,7 @@ fn invalid_token_hint(text: &[u8], error: &Error) -> Option<String> {
     Some(format!("JSON does not allow {token}"))
 }
 
+/// Returns an error hint that suggests `json_lines` if `text` starts with at least two valid JSON values.
 fn multiple_values_hint(text: &[u8]) -> Option<String> {
     let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     matches!((values.next(), values.next()), (Some(Ok(_)), Some(Ok(_))))

@@ -1,5 +1,6 @@
-//! Recognizes a compressed payload by its first bytes.
+//! Detects a payload's compression format from its magic bytes.
 
+/// A compression format that magic bytes identify reliably. For zlib, see `has_zlib_header`.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Codec {
     Gzip,
@@ -7,16 +8,17 @@ pub(super) enum Codec {
 }
 
 impl Codec {
+    /// Returns the format whose magic bytes start `payload`, or `None` if there is no match.
     pub(super) fn detect(payload: &[u8]) -> Option<Self> {
         match payload {
             [0x1f, 0x8b, ..] => Some(Self::Gzip),
-            // The second is a skippable frame, which parallel compressors write first.
+            // The second pattern is a skippable frame, which parallel compressors write first.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Self::Zstd),
             _ => None,
         }
     }
 
-    /// The name of the format, and of its feature.
+    /// Returns the name of the format, which is also the name of its cargo feature.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Gzip => "gzip",
@@ -25,7 +27,8 @@ impl Codec {
     }
 }
 
-/// Whether a payload begins with a zlib header that needs no dictionary (RFC 1950). Text such as `x^2` does, too.
+/// Returns whether `payload` starts with a zlib header that needs no preset dictionary (RFC 1950). Some ordinary text,
+/// such as `x^2`, also matches.
 #[cfg(any(feature = "gzip", feature = "json"))]
 pub(super) fn has_zlib_header(payload: &[u8]) -> bool {
     let &[method, flags, ..] = payload else { return false };
@@ -34,7 +37,7 @@ pub(super) fn has_zlib_header(payload: &[u8]) -> bool {
     is_deflate && !needs_dictionary && u16::from_be_bytes([method, flags]).is_multiple_of(31)
 }
 
-/// Skips the zeros and whitespace that may follow a member or frame.
+/// Skips the zeros and whitespace that may follow a compressed member or frame.
 #[cfg(any(feature = "gzip", feature = "zstd"))]
 pub(super) fn skip_padding(rest: &[u8]) -> &[u8] {
     &rest[rest.iter().take_while(|byte| **byte == 0 || byte.is_ascii_whitespace()).count()..]

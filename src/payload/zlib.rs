@@ -1,8 +1,8 @@
 //! Decompresses zlib.
 //!
-//! **A header of two bytes proves nothing,** so a payload is zlib only if all of it decodes and its checksums match.
-//! Output beyond a small limit is therefore decoded and discarded. To bound that work, a payload that is still valid
-//! after `most_checked` bytes of output counts as zlib.
+//! **A two-byte header is too short to identify zlib,** so a payload counts as zlib only if all of it decodes and its
+//! checksums match. Output beyond a small `limit` is therefore still decoded, and then discarded. To bound that work, a
+//! payload that is still valid after `max_validated_bytes` of output counts as zlib.
 
 use flate2::{Decompress, FlushDecompress, Status};
 
@@ -11,7 +11,10 @@ use super::{
     magic::{has_zlib_header, skip_padding},
 };
 
-/// The content of one or more zlib streams. None if the payload is anything else.
+/// Decompresses one or more concatenated zlib streams.
+///
+/// Returns `None` if the payload is not valid zlib, and a `TooLarge` error if the output exceeds `limit`. To
+/// distinguish the two cases, decoding continues past `limit`, until the output also exceeds `max_validated_bytes`.
 pub(super) fn decompress(
     mut rest: &[u8],
     limit: usize,
@@ -42,7 +45,7 @@ pub(super) fn decompress(
             }
             decoder.reset(true);
         } else if read == 0 && written == 0 {
-            // The payload ends before its checksum.
+            // No progress: the payload is truncated before the end of its checksum.
             return None;
         }
     }

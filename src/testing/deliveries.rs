@@ -1,4 +1,5 @@
-//! Deliveries without a subscription: the state of their shards, and the renewer, which makes `commit` work.
+//! Builds test deliveries without a subscription. Sets up the state of their shards, and runs the renewer so that
+//! `commit` works.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
@@ -23,29 +24,31 @@ use crate::{
     },
 };
 
-/// The names that deliveries and subscriptions of tests have where the test gives none.
+/// Returns the identity of a test delivery or subscription on `stream`. The consumer and the owner are both `test`.
 pub(super) fn identity(stream: &str) -> SubscriptionIdentity {
     SubscriptionIdentity { consumer: "test".into(), stream: stream.into(), owner: "test".into() }
 }
 
 impl TestRecord {
-    /// The delivery, and a handle that tells what became of it. It holds a lease of its own in memory, until the
-    /// runtime ends.
+    /// Builds the delivery, and returns it with a handle to its outcome.
+    ///
+    /// The delivery has its own in-memory lease, which is held until the runtime shuts down.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn build(self) -> (Delivery, VerdictHandle) {
         let (mut deliveries, verdicts) = deliver_all(vec![self]);
         (deliveries.remove(0), verdicts.into_handle(0))
     }
 }
 
-/// Delivers these records.
+/// Builds a delivery for each record, backed by an in-memory lease for each shard and a running renewer. Returns the
+/// deliveries in order, and a handle to their outcomes.
 ///
 /// # Panics
 ///
-/// Outside of a tokio runtime, or if two records have the same place.
+/// Panics if called outside a tokio runtime, or if two records have the same shard and sequence number.
 pub(super) fn deliver_all(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts) {
     let keys = record_keys(&records);
     let settings = Settings { max_in_flight: records.len().max(1), ..Settings::default() };
@@ -65,7 +68,7 @@ pub(super) fn deliver_all(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts)
     (deliveries, Verdicts::new(context, kinesis, keys))
 }
 
-/// Opens the shard, and returns its generation.
+/// Takes the shard's lease in `store`, opens the shard, and returns the new generation.
 fn take_lease(shard: &Shard, store: &MemoryLeaseStore) -> u64 {
     let context = &shard.context;
     let take = Take::new(context.lease_key(&shard.id), Arc::clone(&context.owner)).with_since(Some(0));
@@ -76,6 +79,8 @@ fn take_lease(shard: &Shard, store: &MemoryLeaseStore) -> u64 {
     opened.map_or_else(|| unreachable!("the lease was just taken"), |opening| opening.generation)
 }
 
+/// Registers `record` with the shard as delivered, and wraps it in a `Delivery`. `index` is the record's position in
+/// the test's list, which determines its default sequence number.
 fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize) -> Delivery {
     let (attempt, record) = (record.attempt, record.into_kept(index));
     let now = ClockReading::New(Instant::now());
@@ -85,18 +90,21 @@ fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize)
     }
 }
 
-/// Starts the renewer, which stores the checkpoints of commits. It works until the runtime ends.
+/// Spawns the renewer, which stores the checkpoints for commits, and a stub coordinator task for it. The renewer runs
+/// until the runtime shuts down.
 fn spawn_renewer(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
     let lifecycle = Arc::clone(&context.lifecycle);
     let coordinator = tokio::spawn(async move { _ = lifecycle.wait_closing().await });
     tokio::spawn(async move {
         let renewer = pin!(renewer::run(Arc::clone(&context), shards, coordinator));
-        // Declared last, so it is dropped first: the end of a test is no failure that the renewer should report.
+        // Declared after the renewer so that it is dropped first. The subscription is then already closing when the
+        // renewer is dropped, so the end of a test is not reported as a failure.
         let _closes = CloseOnDrop(context);
         renewer.await;
     });
 }
 
+/// A guard that closes the subscription when it is dropped.
 struct CloseOnDrop(Arc<SubscriptionContext>);
 
 impl Drop for CloseOnDrop {

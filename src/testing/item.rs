@@ -1,11 +1,11 @@
-//! What a subscription of a test yields.
+//! The items that a test subscription yields.
 
 use bytes::Bytes;
 
 use super::record::TestRecord;
 use crate::error::KinesisError;
 
-/// An item of a [`subscription`](fn@super::subscription): a record, its payload alone, or a `Result` with an
+/// An item of a [`subscription`](fn@super::subscription): a record, a bare payload, or a `Result` that may hold an
 /// [error](super::error()).
 #[derive(Debug)]
 pub struct TestItem(pub(super) Result<TestRecord, KinesisError>);

@@ -1,11 +1,10 @@
-//! A Kinesis that holds the records and the errors of one test. Everything above it is the library as it runs in
-//! production.
+//! An in-memory Kinesis service that serves one test's records and errors. All layers above it are the production code.
 //!
-//! **All shards are closed,** so that `stop_at_tip` ends the stream once their ends are stored: the library stores the
-//! end of a shard only after every record is settled or given up.
+//! **All shards are closed,** so that `stop_at_tip` ends the stream once every shard's end is stored. The library
+//! stores a shard's end only after every record is settled or set aside.
 //!
-//! **An error takes its place in the order of its shard.** A reader is one page ahead of the stream, so the error waits
-//! until the record before it was delivered.
+//! **Errors are yielded in order with their shard's records.** A reader runs one page ahead of the stream, so an error
+//! is held back until the preceding record has been delivered.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -34,19 +33,19 @@ use crate::{
     util::{clock, mutex::lock},
 };
 
-/// See the module.
+/// A fake Kinesis service that serves a fixed script of records and errors, and stores the records that are put to it.
 #[derive(Debug)]
 pub(super) struct ScriptedKinesis {
     shards: BTreeMap<ShardId, Vec<ScriptEntry>>,
-    /// The subscription that reads it.
+    /// The subscription that reads from this service. Scripted errors are reported directly to it.
     subscription: OnceLock<Weak<SubscriptionContext>>,
-    /// The records that were put, with their streams.
+    /// The records that were put, each with the name of its stream.
     written: Mutex<Vec<(String, PutEntry)>>,
     started_at: Instant,
     started_millis: i64,
 }
 
-/// What stands in a shard.
+/// One entry in a shard's script.
 #[derive(Debug)]
 enum ScriptEntry {
     Record(RawRecord),
@@ -54,11 +53,13 @@ enum ScriptEntry {
 }
 
 impl ScriptedKinesis {
-    /// Holds these items. Also returns the places of the records.
+    /// Creates a service that serves `items`. Also returns each record's shard and sequence number, in order.
+    ///
+    /// An error goes into the shard of the preceding record, or into the default shard if no record precedes it.
     ///
     /// # Panics
     ///
-    /// Two records have the same place, or a record has an attempt.
+    /// Panics if two records have the same shard and sequence number, or if a record's attempt is not 1.
     pub(super) fn new(items: Vec<TestItem>) -> (Self, Vec<VerdictKey>) {
         let keys = record_keys(items.iter().filter_map(|item| item.0.as_ref().ok()));
         let mut shards: BTreeMap<ShardId, Vec<ScriptEntry>> = BTreeMap::new();
@@ -84,24 +85,25 @@ impl ScriptedKinesis {
         (Self { shards, subscription, written, started_at, started_millis }, keys)
     }
 
-    /// Names the subscription that gets the errors.
+    /// Sets the subscription to which scripted errors are reported.
     pub(super) fn attach(&self, context: &Arc<SubscriptionContext>) {
         self.subscription.get_or_init(|| Arc::downgrade(context));
     }
 
-    /// The dead letters among the records that were put.
+    /// Returns the records that were put and that parse as dead letters.
     pub(super) fn dead_letters(&self) -> Vec<DeadLetter> {
         let parse = |(_, entry): &(String, PutEntry)| DeadLetter::parse(&entry.partition_key, entry.data.clone()).ok();
         lock(&self.written).iter().filter_map(parse).collect()
     }
 
-    /// The service's clock, which a paused clock moves as well.
+    /// Returns the service's current time. It follows tokio's clock, so it also advances with a paused clock.
     fn now(&self) -> ServiceTime {
         let elapsed = i64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(i64::MAX);
         ServiceTime(self.started_millis.saturating_add(elapsed))
     }
 
-    /// The index of the first entry to read.
+    /// Returns the index of the first script entry to read from `origin`. Fails if the shard or the sequence number is
+    /// not in the script.
     fn start_index(&self, shard: &ShardId, origin: &Origin) -> Result<usize, ServiceFailure> {
         let failed = |kind| ServiceFailure::new(Action::GetShardIterator, kind, "the test has no such place");
         let entries = self.shards.get(shard).ok_or_else(|| failed(FailureKind::NotFound))?;
@@ -120,7 +122,8 @@ impl ScriptedKinesis {
         start.ok_or_else(|| failed(FailureKind::InvalidPosition))
     }
 
-    /// Yields the errors that stand at this index, and returns the index behind them.
+    /// Reports the consecutive errors that start at `index` to the subscription, once the preceding record has been
+    /// delivered. Returns the index of the first entry after the errors.
     async fn emit_errors(&self, shard: &ShardId, entries: &[ScriptEntry], mut index: usize) -> usize {
         while let Some(ScriptEntry::Error(error)) = entries.get(index) {
             let Some(context) = self.subscription.get().and_then(Weak::upgrade) else { return index };
@@ -131,7 +134,8 @@ impl ScriptedKinesis {
             if error.class() == ErrorClass::Fatal {
                 context.fail(error.clone());
             } else {
-                // Untaken errors of one shard replace each other, so each one is reported for a shard of its own.
+                // The event queue keeps only one pending error per shard and priority. Report each error under a unique
+                // fake shard id, so that no error is lost.
                 context.report(Some(format!("{shard}/{index:09}").into()), error.clone());
             }
             index += 1;
@@ -139,6 +143,8 @@ impl ScriptedKinesis {
         index
     }
 
+    /// Serves a `GetRecords` call. Reports any scripted errors at the iterator's position, and then returns up to
+    /// `limit` records, stopping before the next error.
     async fn fetch(&self, iterator: &str, limit: u32) -> Result<FetchedPage, ServiceFailure> {
         let parsed = iterator.split_once(' ').and_then(|(index, shard)| Some((index.parse().ok()?, shard.into())));
         let found =
@@ -159,7 +165,7 @@ impl ScriptedKinesis {
         })
     }
 
-    /// Takes a record into another stream.
+    /// Stores a record that was put to `stream`, and returns a receipt with a generated sequence number.
     fn write(&self, stream: &str, entry: PutEntry) -> PutReceipt {
         let mut written = lock(&self.written);
         written.push((stream.to_owned(), entry));
@@ -177,11 +183,11 @@ impl ScriptEntry {
     }
 }
 
-/// The places of these records.
+/// Returns each record's shard and sequence number, in order.
 ///
 /// # Panics
 ///
-/// Two of them have the same place.
+/// Panics if two records have the same shard and sequence number.
 pub(super) fn record_keys<'a>(records: impl IntoIterator<Item = &'a TestRecord>) -> Vec<VerdictKey> {
     let key = |(index, record): (usize, &TestRecord)| (record.shard.clone(), record.sequence_number_at(index));
     let keys: Vec<_> = records.into_iter().enumerate().map(key).collect();
@@ -192,11 +198,12 @@ pub(super) fn record_keys<'a>(records: impl IntoIterator<Item = &'a TestRecord>)
     keys
 }
 
+/// Encodes a shard iterator that points at the script entry with this `index`.
 fn iterator_at(index: usize, shard: &ShardId) -> String {
     format!("{index} {shard}")
 }
 
-/// A test hands its records out by polling, which costs it no time.
+/// Fails an enhanced fan-out call. Test subscriptions always poll, which adds no delay in a test.
 fn no_fan_out<'a, T: Send + 'a>(action: Action) -> ServiceFuture<'a, T> {
     async move { Err(ServiceFailure::new(action, FailureKind::Rejected, "a test has no enhanced fan-out")) }.boxed()
 }

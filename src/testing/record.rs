@@ -1,4 +1,4 @@
-//! A record as a test describes it.
+//! The builder for test records.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,13 +14,14 @@ use crate::{
     wire::envelope,
 };
 
-/// The shard of a record that names none.
+/// The shard of a record for which the test sets no shard.
 const DEFAULT_SHARD: &str = "shardId-000000000000";
 
-/// The partition key of a record that names none.
+/// The partition key of a record for which the test sets no key.
 const DEFAULT_PARTITION_KEY: &str = "key";
 
-/// A record that a test makes: see [`delivery`](super::delivery). What is not set has a plausible value.
+/// A builder for a test record, created by [`delivery`](super::delivery). Fields that you do not set have plausible
+/// defaults.
 #[derive(Clone, Debug)]
 #[must_use = "it does nothing until it is built or given to a subscription"]
 pub struct TestRecord {
@@ -46,44 +47,46 @@ impl TestRecord {
         }
     }
 
-    /// The partition key: `key` by default.
+    /// Sets the partition key. The default is `key`.
     pub fn partition_key(self, key: impl Into<String>) -> Self {
         Self { partition_key: key.into(), ..self }
     }
 
-    /// Adds a header. A name may occur more than once; the order is kept.
+    /// Adds a header. A name may occur more than once, and the order is preserved.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push((name.into(), value.into()));
         self
     }
 
-    /// How often the record was delivered, this delivery included: 1 by default. A
-    /// [`subscription`](fn@super::subscription) counts the attempts itself and refuses another number.
+    /// Sets how many times the record has been delivered, including this delivery. The default is 1.
+    ///
+    /// A [`subscription`](fn@super::subscription) counts the attempts itself, and panics on any other value.
     pub fn attempt(self, attempt: u32) -> Self {
         Self { attempt, ..self }
     }
 
-    /// The shard: `shardId-000000000000` by default.
+    /// Sets the shard. The default is `shardId-000000000000`.
     pub fn shard(self, shard: impl Into<ShardId>) -> Self {
         Self { shard: shard.into(), ..self }
     }
 
-    /// The sequence number. By default a number of 56 digits that grows with each record.
+    /// Sets the sequence number. The default is a 56-digit number that increases with each record.
     pub fn sequence_number(self, number: impl Into<SequenceNumber>) -> Self {
         Self { sequence_number: Some(number.into()), ..self }
     }
 
-    /// When Kinesis received the record: now by default, by this host's clock.
+    /// Sets the time at which Kinesis received the record. The default is the current time on this host's clock.
     pub fn arrived_at(self, time: SystemTime) -> Self {
         Self { arrived_at: Some(time), ..self }
     }
 
-    /// Its sequence number, if it is the record at this index of a list.
+    /// Returns the explicit sequence number, or else a default that is derived from `index`, the record's position in
+    /// the test's list.
     pub(super) fn sequence_number_at(&self, index: usize) -> SequenceNumber {
         self.sequence_number.clone().unwrap_or_else(|| format!("49{index:054}").into())
     }
 
-    /// The record as a delivery keeps it.
+    /// Converts the record into the form that a delivery retains. `index` determines the default sequence number.
     pub(super) fn into_kept(self, index: usize) -> RetainedRecord {
         RetainedRecord {
             sequence_number: self.sequence_number_at(index),
@@ -95,11 +98,12 @@ impl TestRecord {
         }
     }
 
-    /// The record as the service returns it.
+    /// Converts the record into the form that Kinesis returns, with its headers in an envelope. `index` determines the
+    /// default sequence number.
     ///
     /// # Panics
     ///
-    /// The headers are over a limit.
+    /// Panics if the headers exceed a limit of the envelope format.
     pub(super) fn into_raw(self, index: usize) -> RawRecord {
         let (sequence_number, arrived_at) = (self.sequence_number_at(index).to_string(), Some(self.unix_millis()));
         let data = envelope::encode(&self.headers, self.payload);
@@ -107,6 +111,7 @@ impl TestRecord {
         RawRecord { data, partition_key: Some(self.partition_key), sequence_number, arrived_at }
     }
 
+    /// Returns the arrival time in milliseconds since the Unix epoch, or the current time if no arrival time is set.
     fn unix_millis(&self) -> i64 {
         let Some(time) = self.arrived_at else { return clock::unix_millis() };
         let millis = |distance: std::time::Duration| i64::try_from(distance.as_millis()).unwrap_or(i64::MAX);

@@ -1,4 +1,4 @@
-//! A subscription to the records of a test.
+//! A subscription that yields a test's records and errors.
 
 use std::{fmt, future::IntoFuture, sync::Arc, time::Duration};
 
@@ -19,7 +19,8 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A subscription that a test describes: see [`subscription`](fn@super::subscription). Awaiting it starts it.
+/// A builder for a test subscription, created by [`subscription`](fn@super::subscription). Await it to start the
+/// subscription.
 #[must_use = "await it to start it"]
 pub struct TestSubscription {
     items: Vec<TestItem>,
@@ -31,19 +32,21 @@ impl TestSubscription {
         Self { items, stream: KinesisStream::new("test") }
     }
 
-    /// The stream as your program subscribes to it, with its name and settings: retries, dead letters, what a drop
-    /// means. By default a stream `test` with default settings.
+    /// Sets the stream's name and settings, such as retries, dead letters and the effect of a drop. Pass the value that
+    /// your program subscribes with. The default is a stream named `test` with default settings.
     ///
-    /// Settings of where to begin and where to stop do not apply: the subscription yields every record from the first
-    /// on, and it ends after the last one. It polls, even if the stream has [`fan_out`](KinesisStream::fan_out).
-    /// Dead-letter streams need not exist: [`Verdicts::dead_letters`] has what is written.
+    /// Start and stop positions are ignored: the subscription yields every record, starting with the first, and ends
+    /// after the last. It always polls, even if the stream has [`fan_out`](KinesisStream::fan_out). Dead-letter streams
+    /// need not exist: [`Verdicts::dead_letters`] returns the dead letters that were written.
     ///
-    /// Since the subscription ends, it counts as a bounded read. So under [`reliable`](KinesisStream::reliable), an
-    /// outage that you do not report with `unavailable` uses attempts after 2 min.
+    /// Because the subscription ends, it counts as a bounded read. With [`reliable`](KinesisStream::reliable), an
+    /// outage that you do not report with `unavailable` therefore starts to use attempts after 2 min.
     pub fn stream(self, stream: impl Into<KinesisStream>) -> Self {
         Self { stream: stream.into(), ..self }
     }
 
+    /// Starts a real subscription against a `ScriptedKinesis` and an in-memory lease store. Overrides the stream's
+    /// positions so that it reads every record and then ends. Panics if the subscription cannot start.
     async fn start(self) -> (Subscription, Verdicts) {
         let fail =
             |error: KinesisError| -> ! { panic!("the test subscription does not start: {}", ErrorChain(&error)) };
@@ -74,8 +77,8 @@ impl IntoFuture for TestSubscription {
     ///
     /// # Panics
     ///
-    /// The future panics outside of a tokio runtime, if a setting of the stream or a record is outside its limits, if
-    /// two records of one shard have the same sequence number, or if a record has an attempt.
+    /// The future panics if it is polled outside a tokio runtime, if a stream setting or a record is outside its
+    /// limits, if two records in the same shard have the same sequence number, or if a record's attempt is not 1.
     fn into_future(self) -> Self::IntoFuture {
         self.start().boxed()
     }
@@ -87,7 +90,8 @@ impl fmt::Debug for TestSubscription {
     }
 }
 
-/// An error of this class as a subscription yields it, to test what your pipeline does with it.
+/// Creates an error of the given class, as a subscription would yield it. Use it to test how your pipeline handles
+/// errors.
 ///
 /// ```
 /// use kinesis_stream::{ErrorClass, prelude::*, testing};
@@ -107,9 +111,10 @@ impl fmt::Debug for TestSubscription {
 /// # }
 /// ```
 ///
-/// An error of class [`Record`](ErrorClass::Record) that carries one of your records comes by itself: after
-/// [`reject`](crate::Delivery::reject) or [`max_attempts`](KinesisStream::max_attempts), without a dead-letter stream.
-/// A subscription ends after an error of class [`Fatal`](ErrorClass::Fatal).
+/// To get an error of class [`Record`](ErrorClass::Record) that carries one of your records, you do not need this
+/// function. Without a dead-letter stream, the subscription yields that error after a
+/// [`reject`](crate::Delivery::reject) or after [`max_attempts`](KinesisStream::max_attempts). A subscription ends
+/// after an error of class [`Fatal`](ErrorClass::Fatal).
 #[must_use]
 pub fn error(class: ErrorClass) -> KinesisError {
     let (stream, shard): (Arc<str>, ShardId) = ("test".into(), "shardId-000000000000".into());

@@ -1,4 +1,4 @@
-//! The handles that tell a test what became of its records.
+//! Handles through which a test reads the outcomes of its records.
 
 use std::{fmt, sync::Arc};
 
@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// Tells what became of one delivery. Made by [`TestRecord::build`](super::TestRecord::build).
+/// A handle to the outcome of one delivery. Created by [`TestRecord::build`](super::TestRecord::build).
 #[derive(Clone)]
 pub struct VerdictHandle {
     context: Arc<SubscriptionContext>,
@@ -19,8 +19,8 @@ pub struct VerdictHandle {
 }
 
 impl VerdictHandle {
-    /// The outcome of the delivery so far: an ack, a nack, a reject or a drop, or [`Verdict::Open`] if there is none
-    /// yet.
+    /// Returns the delivery's current outcome: an ack, a nack, a reject or a drop, or [`Verdict::Open`] if it has no
+    /// outcome yet.
     #[must_use]
     pub fn get(&self) -> Verdict {
         self.context.verdicts.verdicts_for(&self.key).pop().unwrap_or(Verdict::Open)
@@ -33,8 +33,8 @@ impl fmt::Debug for VerdictHandle {
     }
 }
 
-/// Tells what became of many records, in the order in which the test gave them. Made by [`batch`](super::batch()) and
-/// [`subscription`](fn@super::subscription).
+/// A handle to the outcomes of several records, in the order in which the test listed them. Created by
+/// [`batch`](super::batch()) and [`subscription`](fn@super::subscription).
 #[derive(Clone)]
 pub struct Verdicts {
     context: Arc<SubscriptionContext>,
@@ -47,34 +47,36 @@ impl Verdicts {
         Self { context, kinesis, keys }
     }
 
-    /// The last outcome of each record.
+    /// Returns the latest outcome of each record.
     #[must_use]
     pub fn all(&self) -> Vec<Verdict> {
         (0..self.keys.len()).map(|index| self.get(index)).collect()
     }
 
-    /// The last outcome of the record at this index. Errors in the list of a subscription do not count.
+    /// Returns the latest outcome of the record at `index`. The index counts only records, not the errors in a
+    /// subscription's list of items.
     ///
     /// # Panics
     ///
-    /// There is no such record.
+    /// Panics if there is no record at `index`.
     #[must_use]
     pub fn get(&self, index: usize) -> Verdict {
         self.attempts(index).pop().unwrap_or(Verdict::Open)
     }
 
-    /// The outcomes of the record at this index, one for each time it was delivered.
+    /// Returns the outcome of each delivery of the record at `index`.
     ///
     /// # Panics
     ///
-    /// There is no such record.
+    /// Panics if there is no record at `index`.
     #[must_use]
     pub fn attempts(&self, index: usize) -> Vec<Verdict> {
         self.context.verdicts.verdicts_for(&self.keys[index])
     }
 
-    /// The dead letters that were written, in order. There are none unless the stream of a
-    /// [`subscription`](fn@super::subscription) has a [`dead_letter`](crate::KinesisStream::dead_letter) stream.
+    /// Returns the dead letters that were written, in order. The list is empty unless a
+    /// [`dead_letter`](crate::KinesisStream::dead_letter) stream is configured for the
+    /// [`subscription`](fn@super::subscription).
     #[must_use]
     pub fn dead_letters(&self) -> Vec<DeadLetter> {
         self.kinesis.dead_letters()

@@ -1,4 +1,4 @@
-//! What a subscription reports when it has closed.
+//! The report that a subscription produces when it has closed.
 
 use std::{fmt, sync::Arc};
 
@@ -7,36 +7,36 @@ use crate::types::{
     id::{SequenceNumber, ShardId},
 };
 
-/// What a closed subscription left unsettled or unsaved.
+/// A report of the records and checkpoints that a closed subscription left unsettled or unsaved.
 ///
-/// The text of the report is one line for a log: `stream quakes, consumer archive: closed`, and what was left behind,
-/// if anything.
+/// The `Display` output is a single log line, such as `stream quakes, consumer archive: closed`, followed by any work
+/// that was left behind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct CloseReport {
-    /// The stream.
+    /// The name of the stream.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub stream: Arc<str>,
     /// The consumer that read the stream.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub consumer: Arc<str>,
-    /// The shards with deliveries that were still in hand when their leases were released: a handler is stuck, or takes
-    /// longer than the [`drain_timeout`](crate::KinesisStream::drain_timeout). These records are redelivered. Empty
-    /// after a clean close.
+    /// The shards that still had deliveries in flight when their leases were released. This means that a handler is
+    /// stuck, or takes longer than the [`drain_timeout`](crate::KinesisStream::drain_timeout). These records are
+    /// redelivered. Empty after a clean close.
     pub open: Vec<OpenShard>,
-    /// The shards with records that were nacked, and that waited for their redelivery or their dead letter. The next
-    /// start delivers them. They are no sign of a problem, except in a bounded read.
+    /// The shards with nacked records that were still waiting to be redelivered or written as dead letters. These
+    /// records are delivered after the next start. They do not indicate a problem, except in a bounded read.
     pub given_back: Vec<OpenShard>,
     /// The shards whose last checkpoint or release the lease store did not accept. Their leases expire, and the records
     /// settled since the last stored checkpoint are redelivered. Empty after a clean close.
     pub unsaved: Vec<ShardId>,
-    /// Up to where each shard was read that this subscription opened, in the order of their ids.
+    /// How far each shard that this subscription opened was read, ordered by shard id.
     pub read: Vec<ReadShard>,
-    /// In a [bounded read](crate::KinesisStream::stop_at), the shards with work left: records that are unsettled, or
-    /// were not read up to the stop. Empty after a clean close.
+    /// In a [bounded read](crate::KinesisStream::stop_at), the shards with work left: they have unsettled records, or
+    /// were not read up to the stop position. Empty after a clean close.
     pub unfinished: Vec<ShardId>,
-    /// Whether the stream ended by itself, at the stop of a bounded read.
+    /// Whether the stream ended because a bounded read reached its stop position.
     pub reached_stop: bool,
 }
 
@@ -45,15 +45,18 @@ impl CloseReport {
         Self { stream: Arc::clone(stream), consumer: Arc::clone(consumer), ..Self::default() }
     }
 
-    /// Whether no delivery was left in hand, every checkpoint is stored, and a bounded read has no work left.
+    /// Returns whether the close was clean: no delivery was still in flight, every checkpoint is stored, and a bounded
+    /// read has no work left.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.open.is_empty() && self.unsaved.is_empty() && self.unfinished.is_empty()
     }
 
-    /// Whether a [bounded read](crate::KinesisStream::stop_at) is done: it reached its stop, and the close is
-    /// [clean](Self::is_clean). This says nothing of the shards of other instances, and ignores records that expired
-    /// unread: [`ErrorCounts::loss`](crate::ErrorCounts::loss) counts those losses.
+    /// Returns whether a [bounded read](crate::KinesisStream::stop_at) is done: it reached its stop position, and the
+    /// close was [clean](Self::is_clean).
+    ///
+    /// This does not cover the shards of other instances. It also ignores records that expired before they were read,
+    /// which [`ErrorCounts::loss`](crate::ErrorCounts::loss) counts.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.reached_stop && self.is_clean()
@@ -73,25 +76,26 @@ impl fmt::Display for CloseReport {
     }
 }
 
-/// Up to where a subscription read a shard.
+/// How far a subscription read a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ReadShard {
-    /// The shard.
+    /// The id of the shard.
     pub shard: ShardId,
-    /// The last record that is settled together with all before it. None if this subscription settled none.
+    /// The last record that is settled along with all earlier records. `None` if this subscription settled no such
+    /// record.
     pub last: Option<ExtendedSequenceNumber>,
-    /// Whether the shard was read to its end, which is stored. Only a closed shard has an end.
+    /// Whether the shard was read to its end, and the end is stored. Only a closed shard has an end.
     pub ended: bool,
 }
 
-/// A shard with deliveries that stayed unsettled.
+/// A shard with deliveries that remained unsettled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct OpenShard {
-    /// The shard.
+    /// The id of the shard.
     pub shard: ShardId,
     /// The number of unsettled deliveries.
     pub deliveries: usize,

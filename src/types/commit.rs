@@ -6,10 +6,12 @@
 pub enum Commit {
     /// The lease store holds a checkpoint that covers the record, so the record is not redelivered.
     Stored,
-    /// The record is settled, but an earlier record of its shard is still unsettled. A checkpoint covers this record
-    /// once the earlier one is settled; if the shard passes to another instance before that, the record is redelivered.
+    /// The record is settled, but an earlier record in its shard is still unsettled. A checkpoint covers this record
+    /// once the earlier record is settled. If the shard moves to another instance before then, the record is
+    /// redelivered.
     Deferred,
-    /// The lease or the generation of the shard under which the record was delivered is over. Nothing was written, and
-    /// the record is redelivered, here or by the instance that now holds the shard.
+    /// The lease or the shard generation under which the record was delivered has ended: the shard was lost or
+    /// repositioned. Nothing was written, and the record is redelivered, either by this instance or by the shard's new
+    /// owner.
     Superseded,
 }

@@ -1,21 +1,22 @@
-//! A dead letter: a record that was given up, and why.
+//! The dead letter type: a record that was set aside, with the reason.
 
 use std::sync::Arc;
 
 use crate::types::record::Record;
 
-/// A record that was given up, where it came from, and why: what the library writes to a
-/// [`dead_letter`](crate::KinesisStream::dead_letter) stream, or passes to the function of
-/// [`dead_letter_with`](crate::KinesisStream::dead_letter_with).
+/// A record that was set aside, with its origin and the reason.
 ///
-/// Make one from a delivery or a record of that stream with `DeadLetter::try_from`, or from the bytes that another
-/// program read with [`parse`](Self::parse). Each [format](crate::DeadLetterFormat) is recognized.
-/// [`original`](Self::original) is the record to publish again:
+/// The library writes dead letters to a [`dead_letter`](crate::KinesisStream::dead_letter) stream, or passes them to
+/// the [`dead_letter_with`](crate::KinesisStream::dead_letter_with) function.
+///
+/// Use `DeadLetter::try_from` to convert a delivery or a record from the dead-letter stream, or [`parse`](Self::parse)
+/// for bytes that another program has read. Every [format](crate::DeadLetterFormat) is recognized.
+/// [`original`](Self::original) returns the record to publish again:
 ///
 /// ```
 /// use kinesis_stream::{DeadLetter, prelude::*};
 ///
-/// /// Publishes the records of one reason again, to the streams from which they came.
+/// /// Republishes the records that timed out to their original streams.
 /// async fn redrive(letters: Subscription, publisher: Publisher) -> Result<(), KinesisError> {
 ///     let mut letters = letters.tolerant();
 ///     while let Some(delivery) = letters.try_next().await? {
@@ -42,21 +43,23 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
-    /// The original record: its payload, headers and partition key, and where it stood. Payload and headers are empty
-    /// unless the letter [has them](Self::has_payload).
+    /// Returns the original record: its payload, headers, partition key and position. The payload and headers are empty
+    /// unless the dead letter [includes them](Self::has_payload).
     #[must_use]
     pub fn record(&self) -> &Record {
         &self.record
     }
 
-    /// Whether the letter holds the payload and the headers of its record. A letter that would be too large for the
-    /// dead-letter stream only names the record, which you can read from its stream until it expires there. A function
-    /// of [`dead_letter_with`](crate::KinesisStream::dead_letter_with) always gets the whole record.
+    /// Returns whether the dead letter includes the record's payload and headers.
+    ///
+    /// A dead letter that would be too large for the dead-letter stream only identifies the record, which you can read
+    /// from its original stream until it expires there. A [`dead_letter_with`](crate::KinesisStream::dead_letter_with)
+    /// function always receives the whole record.
     ///
     /// ```
     /// use kinesis_stream::{DeadLetter, KinesisPosition};
     ///
-    /// /// Where to read the record of a letter that lacks it.
+    /// /// Returns the position from which to read the record, if the dead letter omits its payload.
     /// fn to_fetch(letter: &DeadLetter) -> Option<KinesisPosition> {
     ///     (!letter.has_payload()).then(|| letter.record().position())
     /// }
@@ -66,29 +69,31 @@ impl DeadLetter {
         self.has_payload
     }
 
-    /// The consumer that gave the record up.
+    /// Returns the name of the consumer that set the record aside.
     #[must_use]
     pub fn consumer(&self) -> &str {
         &self.consumer
     }
 
-    /// How often the instance that gave the record up had delivered it. 0 if it was [too
-    /// old](crate::KinesisStream::max_age) from the beginning.
+    /// Returns how many times the record was delivered by the instance that set it aside. This is 0 if the record was
+    /// already [too old](crate::KinesisStream::max_age) before its first delivery.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.attempts
     }
 
-    /// Whether the record was [rejected](crate::Delivery::reject). False if it used up its attempts, or was [too
-    /// old](crate::KinesisStream::max_age).
+    /// Returns whether the record was [rejected](crate::Delivery::reject). Returns `false` if it exhausted its
+    /// attempts, or was [too old](crate::KinesisStream::max_age).
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         self.rejected
     }
 
-    /// Why the record was nacked the last time: the text of [`nack_because`](crate::Delivery::nack_because) or
-    /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`, or `panicked: ` and
-    /// the message of the panic.
+    /// Returns the reason for the record's last nack.
+    ///
+    /// This is the text passed to [`nack_because`](crate::Delivery::nack_because) or
+    /// [`reject`](crate::Delivery::reject), or one of `given back`, `dropped`, `dropped by a panic`, and `panicked: `
+    /// followed by the panic message.
     #[must_use]
     pub fn reason(&self) -> &str {
         &self.reason

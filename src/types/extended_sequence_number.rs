@@ -7,14 +7,14 @@ use crate::types::id::SequenceNumber;
 /// The position of a user record in its shard: the sequence number of the Kinesis record that holds it, and its
 /// *sub-sequence number*, which is its index in that record. Cheap to clone.
 ///
-/// A plain record is its own only user record, with sub-sequence number 0. A record that the Kinesis Producer Library
-/// aggregated holds several user records: 0, 1, 2 and so on. The Kinesis Client Library has the same type under the
-/// same name, and stores it in its lease table.
+/// A plain record contains a single user record, with sub-sequence number 0. A record that the Kinesis Producer Library
+/// aggregated contains several user records, numbered 0, 1, 2 and so on. The Kinesis Client Library has a type with the
+/// same name and meaning, and stores it in its lease table.
 ///
 /// Positions can be compared for equality, but deliberately not ordered: see [`SequenceNumber`].
 ///
 /// The text form is the sequence number alone, or `number:sub` if the sub-sequence number is not 0. It can be parsed
-/// again, so a position fits into one text column:
+/// back, so a position can be stored in a single text column:
 ///
 /// ```
 /// use kinesis_stream::{ExtendedSequenceNumber, SequenceNumber};
@@ -34,18 +34,18 @@ pub struct ExtendedSequenceNumber {
 }
 
 impl ExtendedSequenceNumber {
-    /// The user record with this index in this Kinesis record.
+    /// Creates the position of the user record at index `sub_sequence_number` in the given Kinesis record.
     pub fn new(sequence_number: impl Into<SequenceNumber>, sub_sequence_number: u64) -> Self {
         Self { sequence_number: sequence_number.into(), sub_sequence_number }
     }
 
-    /// The sequence number of the Kinesis record.
+    /// Returns the sequence number of the Kinesis record.
     #[must_use]
     pub fn sequence_number(&self) -> &SequenceNumber {
         &self.sequence_number
     }
 
-    /// The index of the user record in the Kinesis record; 0 for a plain record.
+    /// Returns the index of the user record in the Kinesis record, or 0 for a plain record.
     #[must_use]
     pub fn sub_sequence_number(&self) -> u64 {
         self.sub_sequence_number
@@ -57,21 +57,22 @@ impl ExtendedSequenceNumber {
 }
 
 impl From<SequenceNumber> for ExtendedSequenceNumber {
-    /// The position of a plain record, or of the first user record in an aggregated one.
+    /// Returns the position of a plain record, or of the first user record in an aggregated record.
     fn from(sequence_number: SequenceNumber) -> Self {
         Self { sequence_number, sub_sequence_number: 0 }
     }
 }
 
 impl From<&str> for ExtendedSequenceNumber {
-    /// Reads the text form. A text that [`FromStr`] refuses becomes the sequence number, whole and unchecked.
+    /// Parses the text form. If [`FromStr`] rejects the text, the whole text becomes the sequence number, without
+    /// validation.
     fn from(text: &str) -> Self {
         text.parse().unwrap_or_else(|_| Self::new(text, 0))
     }
 }
 
 impl From<String> for ExtendedSequenceNumber {
-    /// Reads the text form, as the conversion from a `&str` does.
+    /// Parses the text form, in the same way as the conversion from `&str`.
     fn from(text: String) -> Self {
         text.as_str().into()
     }
@@ -80,7 +81,7 @@ impl From<String> for ExtendedSequenceNumber {
 impl FromStr for ExtendedSequenceNumber {
     type Err = ParseIntError;
 
-    /// Reads the text form. Like [`SequenceNumber::new`], it takes the sequence number unchecked.
+    /// Parses the text form. As with [`SequenceNumber::new`], the sequence number is not validated.
     fn from_str(text: &str) -> Result<Self, ParseIntError> {
         let (number, sub) = text.split_once(':').unwrap_or((text, "0"));
         Ok(Self::new(number, sub.parse()?))

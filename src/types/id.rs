@@ -1,4 +1,4 @@
-//! The names that Kinesis gives: ids of shards, and sequence numbers of records.
+//! The identifiers that Kinesis assigns: shard ids and sequence numbers.
 
 use std::{convert::Infallible, fmt, str::FromStr, sync::Arc};
 
@@ -8,12 +8,13 @@ macro_rules! name {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Takes the text unchanged and unchecked, since only the service knows which values are valid.
+            /// Wraps the text unchanged. It is not validated, because only the service can determine which values are
+            /// valid.
             pub fn new(text: impl Into<Arc<str>>) -> Self {
                 Self(text.into())
             }
 
-            /// The text as Kinesis writes it.
+            /// Returns the text in the form that Kinesis uses.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -76,7 +77,7 @@ macro_rules! name {
 }
 
 name! {
-    /// A shard's id, as in `shardId-000000000000`. Cheap to clone.
+    /// A shard's id, such as `shardId-000000000000`. Cheap to clone.
     ///
     /// Ids are ordered as text, so that a map of shards has the same order on every run.
     #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,9 +87,9 @@ name! {
 name! {
     /// The position of a record in its shard: a decimal number of up to 128 digits. Cheap to clone.
     ///
-    /// Sequence numbers can be compared for equality, but deliberately not ordered. The order of a shard is the order
-    /// in which it delivered its records. The ending number of a closed shard, and the numbers of some servers, do not
-    /// sort that way.
+    /// Sequence numbers can be compared for equality, but are deliberately not ordered. A shard's order is the order in
+    /// which it delivered its records. The ending sequence number of a closed shard, and the sequence numbers from some
+    /// servers, do not sort in that order.
     ///
     /// ```
     /// use kinesis_stream::SequenceNumber;

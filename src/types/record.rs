@@ -1,4 +1,4 @@
-//! A record as it is kept and as it is delivered: values only.
+//! The plain data types for a record, both as it is delivered and as it is retained for redelivery.
 
 use std::{
     fmt, iter, slice,
@@ -17,16 +17,17 @@ use crate::{
     util::redacted::{ByteCount, HiddenPayload},
 };
 
-/// The headers of a record: names and values in the order in which the producer put them. Cheap to clone.
+/// A record's headers: name-value pairs, in the order in which the producer added them. Cheap to clone.
 ///
-/// Kinesis has no headers; a small envelope in front of the payload carries them. A name may occur more than once.
+/// Kinesis has no native headers, so they are stored in a small envelope in front of the payload. A name may occur more
+/// than once.
 ///
 /// ```text
 /// "RSK2" | u32 length of the block | block: { u32 length | name | u32 length | value }* | payload
 /// ```
 ///
-/// Numbers are big-endian, names are UTF-8. [`parse`](Self::parse) reads the envelope in records that another program
-/// read. A record without headers has no envelope.
+/// Numbers are big-endian, and names are UTF-8. Use [`parse`](Self::parse) to decode the envelope of a record that
+/// another program has read. A record without headers has no envelope.
 ///
 /// ```
 /// use kinesis_stream::Headers;
@@ -46,35 +47,35 @@ impl Headers {
         Self((!headers.is_empty()).then(|| headers.into()))
     }
 
-    /// A copy that shares no memory with the page.
+    /// Returns a deep copy that shares no memory with the page from which the record was read.
     fn detached(&self) -> Self {
         Self::new(self.iter().map(|(name, value)| (name.to_owned(), Bytes::copy_from_slice(value))).collect())
     }
 
-    /// The first value under this name.
+    /// Returns the first value with the given name, if any.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Bytes> {
         self.iter().find_map(|(n, value)| (n == name).then_some(value))
     }
 
-    /// All values under this name, in order.
+    /// Returns all values with the given name, in order.
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Bytes> {
         self.iter().filter(move |(n, _)| *n == name).map(|(_, value)| value)
     }
 
-    /// Names and values, in order.
+    /// Returns an iterator over the names and values, in order.
     #[must_use]
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &Bytes)> {
         self.into_iter()
     }
 
-    /// The number of headers.
+    /// Returns the number of headers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.as_deref().map_or(0, <[_]>::len)
     }
 
-    /// Whether the record has no headers.
+    /// Returns `true` if there are no headers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
@@ -111,10 +112,10 @@ impl fmt::Debug for Headers {
     }
 }
 
-/// A record and its position in the stream. `T` is the payload: its bytes, or the value that they were decoded to.
+/// A record and its position in the stream. `T` is the payload type: the raw bytes, or a value decoded from them.
 ///
-/// `Debug` shows no payload, no header values and no partition key, so that they do not end up in logs. `{:#?}` shows
-/// the beginning of the payload.
+/// The `Debug` output omits the payload, the header values and the partition key, so that they do not end up in logs.
+/// `{:#?}` shows the start of the payload.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record<T = Bytes> {
     pub(crate) payload: T,
@@ -127,76 +128,80 @@ pub struct Record<T = Bytes> {
     pub(crate) aggregated: Option<Box<AggregateInfo>>,
 }
 
-/// What a user record has that came in an aggregated record of the Kinesis Producer Library.
+/// The extra fields of a user record that came from a Kinesis Producer Library aggregated record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AggregateInfo {
     /// The index of the user record in the aggregated record.
     pub(crate) sub_sequence_number: u64,
-    /// The hash that the record's producer set in place of that of the partition key: a decimal number, if the producer
-    /// is in order.
+    /// The hash key that the producer set to override the partition key's hash. A well-behaved producer writes a
+    /// decimal number.
     pub(crate) explicit_hash_key: Option<Box<str>>,
 }
 
 impl<T> Record<T> {
-    /// The payload, without the envelope of its headers.
+    /// Returns the payload, without the header envelope.
     pub fn payload(&self) -> &T {
         &self.payload
     }
 
-    /// The payload alone.
+    /// Consumes the record and returns its payload.
     pub fn into_payload(self) -> T {
         self.payload
     }
 
-    /// The headers; empty if the producer set none.
+    /// Returns the headers, which are empty if the producer set none.
     pub fn headers(&self) -> &Headers {
         &self.headers
     }
 
-    /// The partition key. `None` if the stream itself distributes records over its shards and the producer set no key.
+    /// Returns the partition key. Returns `None` if the stream itself distributes records over its shards and the
+    /// producer set no key.
     pub fn partition_key(&self) -> Option<&str> {
         self.partition_key.as_deref()
     }
 
-    /// The name of the stream.
+    /// Returns the name of the stream.
     pub fn stream(&self) -> &str {
         &self.stream
     }
 
-    /// The id of the shard that the record was read from.
+    /// Returns the id of the shard that the record was read from.
     pub fn shard(&self) -> &ShardId {
         &self.shard
     }
 
-    /// The position of the record in its shard. The user records of one aggregated record share it.
+    /// Returns the record's sequence number, which is its position in its shard. All user records in an aggregated
+    /// record have the same sequence number.
     pub fn sequence_number(&self) -> &SequenceNumber {
         &self.sequence_number
     }
 
-    /// The index of the record in its aggregated record, from 0. None for a plain record: see
+    /// Returns the record's zero-based index in its aggregated record, or `None` for a plain record. See
     /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate).
     pub fn sub_sequence_number(&self) -> Option<u64> {
         Some(self.aggregated.as_ref()?.sub_sequence_number)
     }
 
-    /// The sequence number and the sub-sequence number: the position that no other user record has.
+    /// Returns the sequence number and the sub-sequence number, which together form the user record's unique position.
     pub fn extended_sequence_number(&self) -> ExtendedSequenceNumber {
         extended(&self.sequence_number, self.aggregated.as_deref())
     }
 
-    /// The explicit hash key that the producer set for this record in an aggregated one: a decimal number of 128 bits.
-    /// Kinesis does not return that of a plain record.
+    /// Returns the explicit hash key that the producer set for this user record in an aggregated record, as a 128-bit
+    /// decimal number. Kinesis does not return the explicit hash key of a plain record.
     pub fn explicit_hash_key(&self) -> Option<&str> {
         self.aggregated.as_ref()?.explicit_hash_key.as_deref()
     }
 
-    /// Whether the record came in an aggregated record.
+    /// Returns whether the record came from an aggregated record.
     pub fn is_aggregated(&self) -> bool {
         self.aggregated.is_some()
     }
 
-    /// Roughly when the service received the record: in milliseconds at best, and neither accurate nor in order
-    /// ([`ApproximateArrivalTimestamp`](https://docs.aws.amazon.com/kinesis/latest/APIReference/API_Record.html)).
+    /// Returns the approximate time at which the service received the record.
+    ///
+    /// The time has millisecond precision at best, and is not guaranteed to be accurate or in order. See
+    /// [`ApproximateArrivalTimestamp`](https://docs.aws.amazon.com/kinesis/latest/APIReference/API_Record.html).
     pub fn arrived_at(&self) -> Option<SystemTime> {
         system_time(self.arrived_at?)
     }
@@ -216,17 +221,17 @@ impl<T: fmt::Debug> fmt::Debug for Record<T> {
     }
 }
 
-/// The part of a record that is kept for as long as the record may be redelivered. The stream and the shard are not
-/// in it: the state of the shard knows them.
+/// The part of a record that is retained for as long as the record may be redelivered. It omits the stream name and the
+/// shard id, which are available from the shard's state.
 #[derive(Clone)]
 pub(crate) struct RetainedRecord {
     pub(crate) payload: Bytes,
     pub(crate) headers: Headers,
-    /// Valid text, and like the payload a slice of the page.
+    /// The partition key, which is valid UTF-8. Like the payload, it is a slice of the page.
     pub(crate) partition_key: Option<Bytes>,
     pub(crate) sequence_number: SequenceNumber,
     pub(crate) arrived_at: Option<i64>,
-    /// Set for a user record of an aggregated record. Boxed, so that a plain record pays for one empty pointer.
+    /// Set for a user record from an aggregated record. Boxed, so that it costs a plain record only one null pointer.
     pub(crate) aggregated: Option<Box<AggregateInfo>>,
 }
 
@@ -245,7 +250,7 @@ impl RetainedRecord {
         str::from_utf8(self.partition_key.as_ref()?).ok()
     }
 
-    /// The bytes of the record's payload, key and headers.
+    /// Returns the total size in bytes of the record's payload, partition key and headers.
     pub(crate) fn bytes(&self) -> usize {
         let key = self.partition_key.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
@@ -256,8 +261,8 @@ impl RetainedRecord {
         extended(&self.sequence_number, self.aggregated.as_deref())
     }
 
-    /// A copy for a record that waits, perhaps for long. The payload of a delivery is a slice of its page and holds all
-    /// of it in memory.
+    /// Returns a copy that shares no memory with its page, for a record that may wait for a long time. A delivery's
+    /// payload is a slice of its page, and so keeps the whole page in memory.
     pub(crate) fn detached(&self) -> Self {
         Self {
             payload: Bytes::copy_from_slice(&self.payload),
@@ -267,7 +272,7 @@ impl RetainedRecord {
         }
     }
 
-    /// The whole record, as it is delivered.
+    /// Adds the stream name and the shard id to build the [`Record`] that is delivered.
     pub(crate) fn into_record(self, stream: Arc<str>, shard: ShardId) -> Record {
         let partition_key = self.partition_key().map(Box::from);
         let Self { payload, headers, sequence_number, arrived_at, aggregated, .. } = self;
@@ -275,11 +280,13 @@ impl RetainedRecord {
     }
 }
 
+/// Builds a record's extended sequence number. The sub-sequence number is 0 for a plain record.
 fn extended(number: &SequenceNumber, aggregated: Option<&AggregateInfo>) -> ExtendedSequenceNumber {
     ExtendedSequenceNumber::new(number.clone(), aggregated.map_or(0, |aggregated| aggregated.sub_sequence_number))
 }
 
-/// The time that is this many milliseconds after 1970 (UTC); none if the platform cannot represent it.
+/// Converts milliseconds since the Unix epoch to a `SystemTime`. Returns `None` if the platform cannot represent the
+/// time.
 pub(crate) fn system_time(unix_millis: i64) -> Option<SystemTime> {
     let distance = Duration::from_millis(unix_millis.unsigned_abs());
     if unix_millis < 0 {

@@ -4,16 +4,19 @@ use std::{cmp::Ordering, fmt, str::FromStr};
 
 use crate::types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId};
 
-/// The last record of a shard that took effect in a sink. The sink stores it in the transaction that writes the rows,
-/// and [`resume_from`](crate::KinesisStream::resume_from) returns it to the library. Cheap to clone.
+/// The position of the last record from a shard that took effect in a sink. Cheap to clone.
 ///
-/// [`Delivery::sink_position`](crate::Delivery::sink_position) and
-/// [`Batch::sink_positions`](crate::Batch::sink_positions) make it.
+/// The sink stores the position in the same transaction that writes the rows, and
+/// [`resume_from`](crate::KinesisStream::resume_from) returns it to the library.
 ///
-/// Positions of one shard are ordered by the epoch of the lease, and under one epoch by the order of delivery. The
-/// library never compares sequence numbers. Positions of different shards have no order.
+/// Get a position from [`Delivery::sink_position`](crate::Delivery::sink_position) or
+/// [`Batch::sink_positions`](crate::Batch::sink_positions).
 ///
-/// The text has only letters, digits, `-`, `_` and `.`, so it fits into a column and into the name of a file or object:
+/// Positions in the same shard are ordered by lease epoch, and within an epoch by delivery order. The library never
+/// compares sequence numbers. Positions in different shards are unordered.
+///
+/// The text form contains only letters, digits, `-`, `_` and `.`, so it can be stored in a column or used in a file or
+/// object name:
 ///
 /// ```
 /// use kinesis_stream::SinkPosition;
@@ -29,12 +32,12 @@ use crate::types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId
 pub struct SinkPosition {
     shard: ShardId,
     epoch: u64,
-    /// Grows with each record that the shard delivers under one epoch.
+    /// A counter that increases with each record that the shard delivers within one epoch.
     delivery: u64,
     record: ExtendedSequenceNumber,
 }
 
-/// The place of a position among those of its shard. Its text is `EPOCH.DELIVERY`.
+/// The sort key that orders the positions of one shard. Its text form is `EPOCH.DELIVERY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PositionOrder {
     pub(crate) epoch: u64,
@@ -42,13 +45,14 @@ pub(crate) struct PositionOrder {
 }
 
 impl PositionOrder {
-    /// Before every delivery.
+    /// The order that sorts before every delivery.
     pub(crate) const NONE: Self = Self::first_in_epoch(0);
 
     pub(crate) const fn first_in_epoch(epoch: u64) -> Self {
         Self { epoch, delivery: 0 }
     }
 
+    /// Parses the text form `EPOCH.DELIVERY`. Returns `None` if `text` is malformed.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (epoch, delivery) = text.split_once('.')?;
         Some(Self { epoch: epoch.parse().ok()?, delivery: delivery.parse().ok()? })
@@ -62,8 +66,8 @@ impl fmt::Display for PositionOrder {
 }
 
 impl SinkPosition {
-    /// The position of a record that another program wrote to the sink, so that its lease is unknown. It comes before
-    /// every position that a delivery has.
+    /// Creates the position of a record that another program wrote to the sink, and whose lease epoch is therefore
+    /// unknown. It sorts before the position of every delivery.
     pub fn new(shard: impl Into<ShardId>, record: impl Into<ExtendedSequenceNumber>) -> Self {
         Self { shard: shard.into(), epoch: 0, delivery: 0, record: record.into() }
     }
@@ -76,8 +80,10 @@ impl SinkPosition {
         PositionOrder { epoch: self.epoch, delivery: self.delivery }
     }
 
-    /// Equal for equal positions of a shard, and else different. A position without an epoch has no order, so its stamp
-    /// is the FNV-1a hash of its record. Lease rows store it.
+    /// Returns a compact value that identifies this position within its shard, for storage in lease rows.
+    ///
+    /// This is normally the position's order. Positions with epoch 0 (see [`new`](Self::new)) have no order that
+    /// distinguishes them, so their `delivery` is replaced with the FNV-1a hash of the extended sequence number.
     pub(crate) fn fingerprint(&self) -> PositionOrder {
         let hash = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         match self.epoch {
@@ -88,26 +94,26 @@ impl SinkPosition {
         }
     }
 
-    /// The shard.
+    /// Returns the id of the shard.
     #[must_use]
     pub fn shard(&self) -> &ShardId {
         &self.shard
     }
 
-    /// The epoch of the lease under which the record was delivered.
+    /// Returns the epoch of the lease under which the record was delivered.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The sequence number and the sub-sequence number of the record.
+    /// Returns the record's sequence number and sub-sequence number.
     #[must_use]
     pub fn extended_sequence_number(&self) -> &ExtendedSequenceNumber {
         &self.record
     }
 
-    /// Whether a sink with this position holds the effect of the other record: it is from the same shard, and was
-    /// delivered before this one or is the same.
+    /// Returns whether a sink at this position already includes the effect of the record at `other`. That is the case
+    /// if `other` is in the same shard, and either is the same position or was delivered earlier.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         other <= self
@@ -133,7 +139,7 @@ impl fmt::Display for SinkPosition {
     }
 }
 
-/// A text that is no [`SinkPosition`].
+/// The error returned when a string is not a valid [`SinkPosition`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a position in a sink is SHARD.EPOCH.DELIVERY.NUMBER.SUB; given: {given:?}")]
 pub struct ParseSinkPositionError {
@@ -143,10 +149,10 @@ pub struct ParseSinkPositionError {
 impl FromStr for SinkPosition {
     type Err = ParseSinkPositionError;
 
-    /// Reads the text form. Like [`SequenceNumber::new`](crate::SequenceNumber::new), it takes shard and sequence
-    /// number unchecked, except that neither is empty.
+    /// Parses the text form. The shard id and the sequence number must not be empty. As with
+    /// [`SequenceNumber::new`](crate::SequenceNumber::new), they are not validated further.
     fn from_str(text: &str) -> Result<Self, ParseSinkPositionError> {
-        // The id of a shard may hold dots.
+        // Split from the right, because a shard id may contain dots.
         let mut parts = text.rsplitn(5, '.');
         let mut position = || {
             let sub = parts.next()?.parse().ok()?;

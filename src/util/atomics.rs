@@ -1,4 +1,5 @@
-//! The atomics that stand outside a lock. In tests, shuttle can switch threads at each access.
+//! The atomic types for state that is accessed outside a lock. In tests, they are replaced with wrappers that let
+//! shuttle switch threads at each access.
 
 #[cfg(not(test))]
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicU8};

@@ -1,46 +1,50 @@
-//! A circuit breaker: after a failed call it stops further calls for a pause. Pure, with the time passed in.
+//! A circuit breaker that blocks further calls for a backoff period after a failed call. The logic is pure: callers
+//! pass the time in.
 //!
-//! The caller decides which failures count and how long each pause is, because that depends on the calls.
+//! The caller decides which failures count and how long each backoff is, because both depend on the kind of call.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// See the module. It starts closed: calls may go out.
+/// A circuit breaker that tracks consecutive failures and the time of the next retry. It starts closed, which allows
+/// calls.
 #[derive(Debug, Default)]
 pub(crate) struct Circuit(Option<OpenCircuit>);
 
-/// The last counted failure, with no success after it.
+/// The state of an open circuit: a failure was recorded, and no call has succeeded since.
 #[derive(Clone, Copy, Debug)]
 struct OpenCircuit {
     since: Instant,
     retry_at: Instant,
-    /// Failures in a row.
+    /// The number of consecutive failures.
     failures: u32,
 }
 
 impl Circuit {
-    /// Whether the last outcome was a success, or there is none yet.
+    /// Returns whether the circuit is closed: the last call succeeded, or no failure has been recorded yet.
     pub(crate) fn is_closed(&self) -> bool {
         self.0.is_none()
     }
 
-    /// When the next call may go out. None if nothing holds it back. The time may have passed.
+    /// Returns the earliest time for the next call, which may be in the past. Returns `None` if the circuit is closed.
     pub(crate) fn retry_at(&self) -> Option<Instant> {
         self.0.map(|open| open.retry_at)
     }
 
-    /// Until when no call may go out. None if a call may go out now.
+    /// Returns the end of the current backoff, or `None` if a call is allowed at `now`.
     pub(crate) fn open_until(&self, now: Instant) -> Option<Instant> {
         self.retry_at().filter(|retry_at| now < *retry_at)
     }
 
-    /// Whether a failure was counted after this time.
+    /// Returns whether the circuit is open and its last failure was recorded after `sent_at`. This lets a caller count
+    /// the failures of concurrent calls only once.
     pub(crate) fn failed_since(&self, sent_at: Instant) -> bool {
         self.0.is_some_and(|open| sent_at < open.since)
     }
 
-    /// Counts a failure. `pause` gets the number of failures in a row, this one included.
+    /// Records a failure and opens the circuit. `backoff` receives the number of consecutive failures, including this
+    /// failure, and returns the delay before the next call.
     pub(crate) fn on_failure(&mut self, now: Instant, backoff: impl FnOnce(u32) -> Duration) {
         let failures = self.0.map_or(0, |open| open.failures).saturating_add(1);
         self.0 = Some(OpenCircuit { since: now, retry_at: now + backoff(failures), failures });

@@ -1,25 +1,27 @@
-//! Wall time. Only this file reads it, for two uses that the monotonic clock cannot serve: as a last resort if the
-//! service does not report its own time, and to notice that the host was suspended. It can only make a lease end
-//! earlier, never later.
+//! Wall-clock time, which only this file reads.
+//!
+//! It is used where the monotonic clock is not enough: as a fallback if the service does not report its own time, to
+//! detect that the host was suspended, and for the expiry of credentials and the timestamps of metrics. Wall time can
+//! only make a lease end earlier, never later.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 
-/// Wall time that is ahead of the monotonic clock by less than this is no suspension: a wall clock that is being
-/// corrected runs a little faster.
+/// The minimum amount by which the wall clock must run ahead of the monotonic clock to count as a host suspension.
+/// Smaller differences are normal, because a wall clock runs slightly faster while it is being corrected.
 const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Milliseconds since 1970 (UTC) by this host's clock, which may be wrong.
+/// Returns the milliseconds since the Unix epoch according to this host's clock, which may be wrong.
 #[expect(clippy::disallowed_methods, reason = "the one place that reads wall time")]
 pub(crate) fn unix_millis() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // Without the 128-bit division of `as_millis`: this is read once per delivery.
+    // Avoid the 128-bit division in `as_millis`, because this runs once per delivery.
     i64::try_from(since.as_secs())
         .map_or(i64::MAX, |seconds| seconds.saturating_mul(1_000).saturating_add(i64::from(since.subsec_millis())))
 }
 
-/// A time in milliseconds since 1970 (UTC), rounded down.
+/// Converts `time` to milliseconds since the Unix epoch, discarding any fraction of a millisecond.
 pub(crate) fn to_unix_millis(time: SystemTime) -> i64 {
     let millis = |distance: Duration| i64::try_from(distance.as_millis()).unwrap_or(i64::MAX);
     match time.duration_since(UNIX_EPOCH) {
@@ -28,8 +30,10 @@ pub(crate) fn to_unix_millis(time: SystemTime) -> i64 {
     }
 }
 
-/// The monotonic clock and the wall clock, read at one time. While a host is suspended, the monotonic clock of most
-/// systems stands still, and wall time continues. A wall clock that is set forward looks the same.
+/// A simultaneous reading of the monotonic clock and the wall clock, used to detect that the host was suspended.
+///
+/// On most systems, the monotonic clock stops while the host is suspended, and the wall clock continues. A wall clock
+/// that is set forward is indistinguishable from a suspension.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DualInstant {
     monotonic: Instant,
@@ -41,7 +45,7 @@ impl DualInstant {
         Self::at(Instant::now())
     }
 
-    /// The wall clock, read right after the monotonic clock.
+    /// Pairs `monotonic`, which the caller has just read, with the current wall time.
     pub(crate) fn at(monotonic: Instant) -> Self {
         Self { monotonic, wall_millis: wall_millis(monotonic) }
     }
@@ -50,12 +54,12 @@ impl DualInstant {
         self.monotonic
     }
 
-    /// How long the host was suspended between an earlier reading and this one. Zero if it was not.
+    /// Returns how long the host was suspended between `earlier` and this reading, or zero if it was not suspended.
     #[inline]
     pub(crate) fn suspended_since(self, earlier: Self) -> Duration {
         let wall = u64::try_from(self.wall_millis.saturating_sub(earlier.wall_millis)).unwrap_or_default();
         let wall = Duration::from_millis(wall);
-        // This is asked once per delivery.
+        // Fast path, because this runs once per delivery.
         if wall < SUSPENSION_THRESHOLD {
             return Duration::ZERO;
         }
@@ -63,13 +67,16 @@ impl DualInstant {
         if gap >= SUSPENSION_THRESHOLD { gap } else { Duration::ZERO }
     }
 
-    /// This time on the monotonic clock, moved back by how long the host was suspended since.
+    /// Returns this reading's monotonic time, moved back by how long the host has been suspended since the reading.
+    /// Time elapsed since the returned instant therefore includes the suspension.
     pub(crate) fn adjusted_for_suspension(self) -> Instant {
         let gap = Self::now().suspended_since(self);
         self.monotonic.checked_sub(gap).unwrap_or(self.monotonic)
     }
 }
 
+/// Returns the wall time in milliseconds since the Unix epoch. Only the test version uses the monotonic time, from
+/// which it simulates wall time.
 #[cfg(not(test))]
 pub(crate) fn wall_millis(_monotonic: Instant) -> i64 {
     unix_millis()

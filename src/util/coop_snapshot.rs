@@ -1,44 +1,51 @@
-//! Tells whether the current task has yielded, or has done anything, since an earlier moment.
+//! Detects whether the current task has yielded or completed a tokio operation since a snapshot was taken.
 //!
-//! Tokio's cooperative budget shows that: only a new poll of the task refills it, and each operation of tokio that
-//! completes spends some.
+//! This uses tokio's cooperative scheduling budget. The budget is only refilled when the task is polled again, and each
+//! tokio operation that completes consumes part of it.
 
 use std::task::{Context, Poll, Waker};
 
 use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed};
 
-/// Where counting stops, because the budget may be unlimited. Tokio gives a task 128 units.
+/// The limit at which counting the budget stops, because the budget may be unlimited. Tokio gives a task 128 units.
 const MAX_COUNTED_BUDGET: u32 = 256;
 
-/// The budget that the task had left at one moment.
+/// A snapshot of the current task's remaining cooperative budget.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CoopSnapshot(u32);
 
 impl CoopSnapshot {
-    /// Spends an eighth of the budget, so that a refill shows even after a few operations of the next poll.
+    /// Takes a snapshot of the current task's budget. If the budget is unlimited, the snapshot always stays current.
+    ///
+    /// This consumes an eighth of the budget, so that a refill is detectable even after the next poll has completed a
+    /// few operations.
     pub(crate) fn capture() -> Self {
         Self::try_capture().unwrap_or(Self(MAX_COUNTED_BUDGET))
     }
 
-    /// Like [`set`](Self::capture). None in a task without a budget, where a mark would stay current for ever.
+    /// Like [`capture`](Self::capture), but returns `None` if the budget is unlimited, because the snapshot would then
+    /// stay current forever.
     pub(crate) fn try_capture() -> Option<Self> {
         let budget = remaining_budget();
         (budget < MAX_COUNTED_BUDGET).then(|| Self(budget - spend_budget(budget / 8)))
     }
 
-    /// Whether the task shows no yield and no operation since the mark.
+    /// Returns whether the budget is unchanged since the snapshot, which indicates that the task has neither yielded
+    /// nor completed a tokio operation.
     pub(crate) fn is_current(self) -> bool {
         remaining_budget() == self.0
     }
 }
 
-/// Counts the budget by spending it. Dropping the first unit restores the budget to what it was before.
+/// Returns the task's remaining cooperative budget, up to [`MAX_COUNTED_BUDGET`], and leaves the budget unchanged.
+///
+/// The budget is counted by consuming it. Dropping the guard for the first unit then restores the original budget.
 fn remaining_budget() -> u32 {
     let Some(_restores) = take_unit() else { return 0 };
     1 + spend_budget(MAX_COUNTED_BUDGET - 1)
 }
 
-/// Spends up to so many units, and returns their number.
+/// Consumes up to `max_units` of the task's cooperative budget, and returns the number of units consumed.
 fn spend_budget(max_units: u32) -> u32 {
     let mut spent = 0;
     while spent < max_units
@@ -50,8 +57,10 @@ fn spend_budget(max_units: u32) -> u32 {
     spent
 }
 
+/// Takes one unit of the task's cooperative budget, or returns `None` if the budget is exhausted. Dropping the returned
+/// guard restores the budget, unless `made_progress` was called on it.
 fn take_unit() -> Option<RestoreOnPending> {
-    // A refused request would queue a wake in the scheduler.
+    // Check first, because `poll_proceed` would queue a wakeup in the scheduler if the budget is exhausted.
     if !has_budget_remaining() {
         return None;
     }

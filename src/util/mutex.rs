@@ -1,9 +1,9 @@
-//! How this crate locks a mutex.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks the mutex, also if it is poisoned. No code of this crate panics half-way while it holds a lock, so the value
-/// behind a free lock is always consistent.
+/// Locks the mutex, even if it is poisoned. No code in this crate panics partway through an update while it holds a
+/// lock, so the value in an unlocked mutex is always consistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,6 @@
-//! Lets a call say that it waits for a connection, so that a caller who abandons it can name the cause. The public
-//! trait of a lease store stands between the two, and has no place for this.
+//! Tracks how long a call waits for a pooled connection, so that a caller that times the call out can report the cause.
+//! The wait is passed through a task-local, because the public `LeaseStore` trait sits between the pool and the caller,
+//! and has no way to carry it.
 
 use std::cell::Cell;
 
@@ -10,34 +11,36 @@ tokio::task_local! {
     static POOL_WAIT: Cell<PoolWaitTime>;
 }
 
-/// The time that a call has waited in the queue of a pool.
+/// The time that a call has spent waiting for a pooled connection: the `total` of its finished waits, and the start of
+/// the current wait, if any.
 #[derive(Clone, Copy, Debug, Default)]
 struct PoolWaitTime {
     total: Duration,
     since: Option<Instant>,
 }
 
-/// A call took too long.
+/// The error for a call that exceeded its time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CallTimedOut {
     pub(crate) limit: Duration,
-    /// A third of the time or more went into waiting for a pool.
+    /// Whether the call spent at least a third of `limit` waiting for a pooled connection.
     was_queued: bool,
 }
 
 impl CallTimedOut {
-    /// What to add to the text of an error.
+    /// Returns a hint to append to the error message if the call was delayed by the pool, or else an empty string.
     pub(crate) fn advice(self) -> &'static str {
         if self.was_queued { ", while the call waited for a free connection: raise max_connections()" } else { "" }
     }
 }
 
-/// Abandons a call after this time.
+/// Runs `call` with a timeout of `limit`. On a timeout, the error records whether at least a third of that time was
+/// spent waiting for a pooled connection, as measured by `track_pool_wait`.
 pub(crate) fn timeout_with_pool_wait<T>(
     limit: Duration,
     call: impl Future<Output = T> + Send,
 ) -> impl Future<Output = Result<T, CallTimedOut>> + Send {
-    // Without the box, each future around the call would reserve room for it.
+    // Box the call, or its size would be added to every future that wraps it.
     let call = Box::pin(call);
     let timed_call = async move {
         timeout(limit, call).await.map_err(|_| {
@@ -48,7 +51,8 @@ pub(crate) fn timeout_with_pool_wait<T>(
             }
         })
     };
-    // The store has a limit of its own inside that of its caller, and both need to know of the wait.
+    // The store's own timeout is nested inside its caller's timeout, and both need the wait time, so reuse an existing
+    // scope.
     if POOL_WAIT.try_with(|_| ()).is_ok() {
         Either::Left(timed_call)
     } else {
@@ -56,7 +60,8 @@ pub(crate) fn timeout_with_pool_wait<T>(
     }
 }
 
-/// Counts the time of this future as a wait for a pool.
+/// Awaits `wait`, and records its duration as time spent waiting for a pooled connection, for any enclosing
+/// [`timeout_with_pool_wait`].
 #[cfg(any(test, feature = "postgres"))]
 pub(crate) async fn track_pool_wait<T>(wait: impl Future<Output = T> + Send) -> T {
     let since = Instant::now();

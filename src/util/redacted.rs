@@ -1,11 +1,12 @@
-//! What `Debug` shows of data that must not end up in logs: lengths, and in the alternate form a short beginning.
+//! Keeps sensitive data out of logs. `Debug` output shows only lengths, or a short preview in the alternate form, and
+//! quoted values are removed from error reasons.
 
 use std::fmt::{self, Debug, Write};
 
-/// How many characters of a payload the alternate form shows.
+/// The number of payload characters that `{:#?}` shows.
 const PREVIEW_CHARS: usize = 64;
 
-/// A number of bytes.
+/// Formats a length as `<n bytes>`, in place of the data itself.
 pub(crate) struct ByteCount(pub(crate) usize);
 
 impl Debug for ByteCount {
@@ -14,7 +15,7 @@ impl Debug for ByteCount {
     }
 }
 
-/// A payload: nothing of it with `{:?}`, its beginning with `{:#?}`.
+/// Formats a payload as `..` with `{:?}`, and as a short preview with `{:#?}`.
 pub(crate) struct HiddenPayload<'a, T>(pub(crate) &'a T);
 
 impl<T: Debug> Debug for HiddenPayload<'_, T> {
@@ -30,7 +31,8 @@ impl<T: Debug> Debug for HiddenPayload<'_, T> {
     }
 }
 
-/// Writes some characters, and then fails so that the rest is not even formatted.
+/// A writer that forwards up to `remaining` characters and then fails, so that the rest of the value is never
+/// formatted.
 struct PreviewWriter<'a, 'b> {
     f: &'a mut fmt::Formatter<'b>,
     remaining: usize,
@@ -46,7 +48,8 @@ impl Write for PreviewWriter<'_, '_> {
     }
 }
 
-/// What stands before and after a value in the messages of serde and of PostgreSQL, whose class 22 is about data.
+/// The text before and after a quoted value in serde and PostgreSQL error messages. An empty prefix matches from the
+/// start of the message. SQLSTATE class 22 covers PostgreSQL's data exceptions.
 const QUOTED_VALUES: [(&str, &str); 9] = [
     ("invalid type: ", ", expected "),
     ("invalid value: ", ", expected "),
@@ -60,10 +63,11 @@ const QUOTED_VALUES: [(&str, &str); 9] = [
 ];
 const QUOTES: [char; 2] = ['"', '`'];
 
-/// What stands directly before and after a value in the messages of MySQL.
+/// The text immediately before and after a quoted value in MySQL error messages.
 const MYSQL_VALUES: [(&str, &str); 2] = [("Duplicate entry '", "' for key"), (" value: '", "' for column")];
 
-/// A reason without the values that serde, PostgreSQL and MySQL quote from a payload (X3).
+/// Returns `reason` with the payload values that serde, PostgreSQL and MySQL quote in their messages replaced by `..`,
+/// so that the values do not end up in errors or logs (X3).
 pub(crate) fn redact_values(reason: &str) -> String {
     let mut text = reason.to_owned();
     for (before, after) in MYSQL_VALUES {
@@ -77,7 +81,7 @@ pub(crate) fn redact_values(reason: &str) -> String {
         let end = text.rfind(after).filter(|end| start < *end);
         let quoted = &text[start..end.unwrap_or(text.len())];
         if let Some((first, last)) = quoted.find(QUOTES).zip(quoted.rfind(QUOTES)) {
-            // A text that was cut may end inside of the value.
+            // A truncated message may end inside the value, so if `after` is missing, redact up to the end.
             text.replace_range(start + first..end.map_or(text.len(), |_| start + last + 1), "..");
         }
     }

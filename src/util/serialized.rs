@@ -1,5 +1,5 @@
-//! How shared texts are serialized, with the feature `serde`. The feature `rc` of serde would do it too, but it makes
-//! every program that uses serde compile it again.
+//! Serializes `Arc<str>` fields, with the `serde` feature. Serde's `rc` feature would also work, but enabling it would
+//! make every program that uses serde recompile serde.
 
 use std::sync::Arc;
 

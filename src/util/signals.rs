@@ -1,14 +1,18 @@
-//! The signals with which a terminal or a supervisor asks a process to end.
+//! Listens for the shutdown signals that a terminal or a supervisor sends to a process.
 
 use std::{future::ready, io, sync::mpsc, thread};
 
 use futures::{Stream, StreamExt, stream};
 use tokio::runtime::{Builder, Runtime};
 
-/// Calls `hear` at each signal that comes after this has returned, on a thread that lasts as long as the process.
+/// Calls `on_signal` for each shutdown signal that arrives after this function returns. The callback runs on a
+/// dedicated thread that lives as long as the process.
+///
+/// Blocks until the signal handlers are installed, and returns an error if the thread or the handlers cannot be set up.
 pub(crate) fn listen(on_signal: fn()) -> io::Result<()> {
     let (started, outcome) = mpsc::channel();
-    // The thread makes its runtime itself: dropping one after an error would panic in the caller's task.
+    // Build the runtime on the new thread, because dropping a runtime after an error would panic inside the caller's
+    // task.
     thread::Builder::new().name("kinesis-signals".into()).spawn(move || match register() {
         Ok((runtime, signals)) => {
             _ = started.send(Ok(()));
@@ -22,6 +26,8 @@ pub(crate) fn listen(on_signal: fn()) -> io::Result<()> {
     outcome.recv().map_err(io::Error::other)?
 }
 
+/// Builds a single-threaded runtime and installs the shutdown signal handlers on it. Returns the runtime and the stream
+/// of signals, which the runtime must drive.
 fn register() -> io::Result<(Runtime, impl Stream<Item = ()>)> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let signals = {
@@ -31,7 +37,7 @@ fn register() -> io::Result<(Runtime, impl Stream<Item = ()>)> {
     Ok((runtime, signals))
 }
 
-/// Yields at each Ctrl-C and SIGTERM.
+/// Returns a stream that yields on each Ctrl-C and SIGTERM.
 #[cfg(unix)]
 fn shutdown_signals() -> io::Result<impl Stream<Item = ()>> {
     use tokio::signal::unix::{SignalKind, signal};
@@ -40,7 +46,8 @@ fn shutdown_signals() -> io::Result<impl Stream<Item = ()>> {
     Ok(stream::select(listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?))
 }
 
-/// Yields at each Ctrl-C and Ctrl-Break, when the console closes, and when the system or the container shuts down.
+/// Returns a stream that yields on each Ctrl-C and Ctrl-Break, when the console closes, and when the system or the
+/// container shuts down.
 #[cfg(windows)]
 fn shutdown_signals() -> io::Result<impl Stream<Item = ()>> {
     use tokio::signal::windows::{ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown};

@@ -1,7 +1,8 @@
-//! Whether the current task has gone on for long without a yield (B12).
+//! Detects whether the current task has run for a long time without yielding (B12).
 //!
-//! A stream sees time pass between its items, but not whether its consumer has computed or awaited. A needless
-//! `Pending` would cut a chunk of `ready_chunks` short, or fire an idle timeout. So this asks a [`CoopSnapshot`].
+//! A stream can measure the time between its items, but that does not show whether its consumer was computing or
+//! awaiting. An unnecessary `Pending` would cut a `ready_chunks` chunk short, or trigger an idle timeout. This module
+//! therefore uses a [`CoopSnapshot`] to check whether the task has yielded.
 
 use std::cell::Cell;
 
@@ -12,14 +13,16 @@ use tokio::{
 
 use super::coop_snapshot::CoopSnapshot;
 
-/// The time between two checks, each of which costs some microseconds.
+/// The interval between checks. Each check costs a few microseconds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
-    /// Setting a mark outdates all others of its task, so the watches share one.
+    /// Taking a snapshot consumes budget, which invalidates the task's other snapshots, so all watches share a single
+    /// snapshot.
     static SHARED_SNAPSHOT: Cell<Option<SharedCoopSnapshot>> = const { Cell::new(None) };
 }
 
+/// The thread's latest [`CoopSnapshot`], with the task that took it and the time at which it was taken.
 #[derive(Clone, Copy)]
 struct SharedCoopSnapshot {
     snapshot: CoopSnapshot,
@@ -27,7 +30,10 @@ struct SharedCoopSnapshot {
     taken_at: Instant,
 }
 
-/// Since when the task has surely not yielded. None if it has no budget that would show that.
+/// Returns a time since which the current task has definitely not yielded. That is the time of the shared snapshot if
+/// it is still current. Otherwise this takes a new snapshot and returns `now`.
+///
+/// Returns `None` if the task's cooperative budget is unlimited, in which case yields cannot be detected.
 fn running_since(now: Instant) -> Option<Instant> {
     let task = try_id();
     let shared = match SHARED_SNAPSHOT.get() {
@@ -38,16 +44,19 @@ fn running_since(now: Instant) -> Option<Instant> {
     Some(shared.taken_at)
 }
 
-/// Watches the task that polls one stream.
+/// Detects when the task that polls a stream keeps running without yielding.
 #[derive(Debug, Default)]
 pub(crate) struct StarvationWatch {
     check_at: Option<Instant>,
-    /// What the last check has found.
+    /// The result of `running_since` at the last check.
     running_since: Option<Instant>,
 }
 
 impl StarvationWatch {
-    /// True from the check that finds no yield since the one before, until the task has yielded.
+    /// Returns whether the task has run for a whole [`CHECK_INTERVAL`] without yielding.
+    ///
+    /// Returns `false` until the next check is due. Once a check finds no yield since the previous check, this keeps
+    /// returning `true` until the task yields.
     pub(crate) fn is_starving(&mut self, now: Instant) -> bool {
         if now < *self.check_at.get_or_insert_with(|| now + CHECK_INTERVAL) {
             return false;

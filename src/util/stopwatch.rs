@@ -1,4 +1,4 @@
-//! The total time for which any of several holders was in some state.
+//! Measures the total time during which at least one of several guards is held.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant};
 
 use super::mutex::lock;
 
-/// Runs while at least one [`StopwatchGuard`] lives.
+/// A stopwatch that runs while at least one [`StopwatchGuard`] exists.
 #[derive(Debug, Default)]
 pub(crate) struct Stopwatch(Arc<Mutex<StopwatchState>>);
 
@@ -24,6 +24,7 @@ impl StopwatchState {
 }
 
 impl Stopwatch {
+    /// Starts the stopwatch if it is not already running, and returns a guard that keeps it running.
     pub(crate) fn start(&self) -> StopwatchGuard {
         let mut state = lock(&self.0);
         state.guards += 1;
@@ -31,6 +32,7 @@ impl Stopwatch {
         StopwatchGuard(Arc::clone(&self.0))
     }
 
+    /// Returns the total running time, including the current period.
     pub(crate) fn total(&self) -> Duration {
         lock(&self.0).total()
     }

@@ -1,15 +1,16 @@
-//! Half a surrogate pair in JSON. Producers in Java and JavaScript write one where they cut a text, and Rust's parsers
-//! refuse it.
+//! Repairs unpaired UTF-16 surrogates in JSON. Java and JavaScript producers write them when they truncate a string in
+//! the middle of a surrogate pair, and Rust's parsers reject them.
 
-/// Parses JSON, and once more [without half pairs](replace_lone_surrogates) if that fails and it has any.
+/// Parses `json` with `parse`. If that fails and the input contains unpaired surrogates, [replaces
+/// them](replace_lone_surrogates) and parses again.
 #[cfg(feature = "json")]
 #[inline]
 pub(crate) fn parse_with_lone_surrogates<T, E>(json: &[u8], parse: impl Fn(&[u8]) -> Result<T, E>) -> Result<T, E> {
     parse(json).or_else(|error| replace_lone_surrogates(json).map_or(Err(error), |repaired| parse(&repaired)))
 }
 
-/// JSON in which each escape for half a pair is that for a replacement character, which is as long. None if there is
-/// no such escape.
+/// Returns a copy of `json` in which each escaped unpaired surrogate is replaced with `\ufffd`, the replacement
+/// character. Both escapes have the same length. Returns `None` if there is no unpaired surrogate.
 pub(crate) fn replace_lone_surrogates(json: &[u8]) -> Option<Vec<u8>> {
     let unit = |index: usize| {
         let digits = json.get(index..index + 6)?.strip_prefix(br"\u")?;

@@ -1,4 +1,4 @@
-//! Timers: one that a stream sets anew with each poll, one for an optional time, and one for a late future.
+//! Timer helpers: a reusable timer for streams, a sleep with an optional deadline, and a callback for slow futures.
 
 use std::{
     future::pending,
@@ -11,18 +11,21 @@ use tokio::{
     time::{Duration, Instant, Sleep, sleep_until, timeout},
 };
 
-/// A timer that a stream sets to a time whenever it is polled. The first poll on a runtime allocates; later ones do
-/// not. A timer of tokio belongs to one runtime, and the stream may be polled on several.
+/// A reusable timer whose deadline a stream sets on each poll.
+///
+/// The first poll on a runtime allocates, and later polls do not. A tokio timer is bound to one runtime, and the stream
+/// may be polled on several, so the timer is recreated when the runtime changes.
 #[derive(Debug, Default)]
 pub(crate) struct Timer(Option<(runtime::Id, Pin<Box<Sleep>>)>);
 
 impl Timer {
-    /// Ready once the time has come. Until then the timer wakes the task at that time.
+    /// Returns `Ready` once `at` has been reached. Otherwise schedules the task to be woken at `at`.
     pub(crate) fn poll(&mut self, at: Instant, cx: &mut Context<'_>) -> Poll<()> {
         self.set(at).poll(cx)
     }
 
-    /// A sleep until this time. Moving a running timer to a later time takes no lock of the runtime.
+    /// Sets the deadline to `at`, and returns the underlying sleep. Moving a running timer to a later deadline takes no
+    /// lock in the runtime.
     pub(crate) fn set(&mut self, at: Instant) -> Pin<&mut Sleep> {
         let current_runtime = Handle::current().id();
         self.0.take_if(|(runtime, _)| *runtime != current_runtime);
@@ -34,11 +37,11 @@ impl Timer {
     }
 }
 
-/// Waits until this time; never returns if there is none.
+/// Sleeps until `at`, or forever if `at` is `None`.
 ///
 /// # Cancel safety
 ///
-/// Cancel safe.
+/// This function is cancel safe.
 pub(crate) async fn sleep_until_some(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,
@@ -46,7 +49,7 @@ pub(crate) async fn sleep_until_some(at: Option<Instant>) {
     }
 }
 
-/// Awaits a future to its end, and calls `late` once if that takes longer than `limit`.
+/// Awaits `future` to completion, and calls `on_slow` once if it is still running after `limit`.
 pub(crate) async fn notify_if_slow<T: Send>(
     limit: Duration,
     mut future: impl Future<Output = T> + Send + Unpin,

@@ -1,17 +1,18 @@
-//! Cuts texts that come from outside: a message of the service, an attribute of a row, a cause. An error or a log line
-//! that holds one stays short.
+//! Truncates text from external sources, such as a service's message, a row's attribute or an error's cause. This keeps
+//! errors and log lines short.
 
 use std::borrow::Cow;
 
-/// The longest text from outside, in bytes.
+/// The maximum number of bytes of external text to keep.
 pub(crate) const MAX_EXTERNAL_TEXT_BYTES: usize = 600;
 
-/// The text, or its beginning and its length.
+/// Returns `text` unchanged if it has at most [`MAX_EXTERNAL_TEXT_BYTES`]. Otherwise returns its start, followed by its
+/// full length.
 pub(crate) fn truncate(text: &str) -> Cow<'_, str> {
     truncate_to(text, MAX_EXTERNAL_TEXT_BYTES)
 }
 
-/// Like [`cut`], at this many bytes.
+/// Like [`truncate`], but keeps at most `max_bytes` of the text, cut at a character boundary.
 pub(crate) fn truncate_to(text: &str, max_bytes: usize) -> Cow<'_, str> {
     if text.len() <= max_bytes {
         return text.into();

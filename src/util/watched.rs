@@ -1,7 +1,7 @@
-//! A shared value. Some tasks change it, others wait until it meets a condition.
+//! A shared value that some tasks modify, while other tasks wait until it meets a condition.
 //!
-//! **Why not a tokio watch channel.** Waiters are woken first in, first out. A watch channel wakes them in random
-//! order, so a simulation under a paused clock would not replay exactly from its seed.
+//! **Why not a tokio watch channel.** `Watched` wakes its waiters in FIFO order. A watch channel wakes them in random
+//! order, so a simulation with a paused clock would not replay exactly from its seed.
 
 use std::sync::{Arc, Mutex};
 
@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use crate::util::mutex::lock;
 
-/// The shared value; see the module. Clones share the same value.
+/// A shared value whose changes tasks can wait for. Clones share the same value.
 #[derive(Debug)]
 pub(crate) struct Watched<T>(Arc<WatchedInner<T>>);
 
@@ -39,32 +39,33 @@ impl<T> Watched<T> {
         }))
     }
 
-    /// Reads the value.
+    /// Calls `read` with the value while holding the lock, and returns the result.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         read(&lock(&self.0.state).value)
     }
 
-    /// Changes the value.
+    /// Calls `modify` with the value while holding the lock, and then wakes all waiters.
     pub(crate) fn modify(&self, modify: impl FnOnce(&mut T)) {
         modify(&mut lock(&self.0.state).value);
         self.0.changed.notify_waiters();
     }
 
-    /// Declares that the value will not change any more, and wakes all waiters.
+    /// Marks the value as final, and wakes all waiters.
     pub(crate) fn close(&self) {
         lock(&self.0.state).closed = true;
         self.0.changed.notify_waiters();
     }
 
-    /// Waits until `find` returns something for the value, and returns that. Returns `None` if the value is
-    /// [closed](Self::close) and `find` still returns nothing.
+    /// Waits until `find` returns `Some` for the value, and returns that result. Returns `None` if the value is
+    /// [closed](Self::close) and `find` still returns `None`.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: it only reads the value.
+    /// This method is cancel safe, because it only reads the value.
     pub(crate) async fn wait_for<R>(&self, find: impl Fn(&T) -> Option<R>) -> Option<R> {
         loop {
-            // It sees each `notify_waiters` from now on, also before it is polled.
+            // Create the future before checking the value. It receives every later `notify_waiters` call even before it
+            // is polled, so no change is missed.
             let notified = self.0.changed.notified();
             {
                 let state = lock(&self.0.state);

@@ -1,4 +1,4 @@
-//! How a loop that always has work lets the other futures of its task, and other tasks, run (B12).
+//! Makes a loop that always has work yield, so that other futures in its task and other tasks can run (B12).
 
 use std::{
     pin::pin,
@@ -12,24 +12,27 @@ use tokio::{
 
 use super::starvation::StarvationWatch;
 
-/// The longest time for which a subscription, or one poll of a step, works without being pending.
+/// The maximum time that a subscription, or a single poll of a step, keeps working without returning `Pending`.
 pub(crate) const MAX_BUSY_TIME: Duration = Duration::from_millis(10);
 
-/// Wakes the task once its thread has served timers and sockets. After a plain wake, tokio would first poll the task
-/// up to 61 more times.
+/// Schedules the task to be woken after its worker thread has processed timers and sockets. After a plain wake, tokio
+/// would first poll the task up to 61 more times.
 pub(crate) fn wake_after_others(cx: &mut Context<'_>) {
     _ = pin!(yield_now()).poll(cx);
 }
 
-/// Makes a busy loop pending now and then. A step needs its own, because it goes on with the items that it holds while
-/// its source is pending.
+/// Makes a busy loop return `Pending` periodically.
+///
+/// Each step needs a separate `YieldPoint`, because it continues to process the items that it holds while its source is
+/// pending.
 #[derive(Debug)]
 pub(crate) struct YieldPoint {
-    /// The rounds of the loop since it was last pending.
+    /// The number of loop iterations since the loop last returned `Pending`.
     rounds: u32,
     rule: YieldRule,
 }
 
+/// The rule that decides when a [`YieldPoint`] yields.
 #[derive(Debug)]
 enum YieldRule {
     WithinPoll { due_at: Option<Instant> },
@@ -37,23 +40,26 @@ enum YieldRule {
 }
 
 impl YieldPoint {
-    /// For a loop that runs within one poll. It is pending after [`MAX_BUSY_TIME`].
+    /// Creates a yield point for a loop that runs within a single poll. It yields after [`MAX_BUSY_TIME`].
     #[inline]
     pub(crate) fn within_poll() -> Self {
         Self { rounds: 0, rule: YieldRule::WithinPoll { due_at: None } }
     }
 
-    /// For a stream that returns an item in each round. It is pending only if its consumer does not yield either.
+    /// Creates a yield point for a stream that returns an item in each iteration. It yields only if the stream's
+    /// consumer does not yield either.
     #[inline]
     pub(crate) fn between_items() -> Self {
         Self { rounds: 0, rule: YieldRule::BetweenItems(StarvationWatch::default()) }
     }
 
-    /// Call this in each round of the loop. If it is pending, it wakes the task.
+    /// Counts one loop iteration, and returns `Pending` if the loop should yield. In that case it also schedules a
+    /// wakeup for the task. Call this in every iteration.
     #[inline]
     pub(crate) fn poll_proceed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.rounds = self.rounds.wrapping_add(1);
-        // The clock costs as much as a short round, so only the first rounds, which may be long, read it often.
+        // Reading the clock costs as much as a short iteration. Read it often only in the first iterations, in case
+        // they are slow.
         if matches!(self.rounds, 2 | 4 | 8) || self.rounds.is_multiple_of(32) {
             self.poll_clock(cx)
         } else {
@@ -61,7 +67,7 @@ impl YieldPoint {
         }
     }
 
-    /// Notes that the loop is pending because it has nothing to do.
+    /// Resets the iteration count and the timing. Call this when the loop returns `Pending` because it has no work.
     #[inline]
     pub(crate) fn reset(&mut self) {
         *self = match self.rule {
@@ -70,6 +76,8 @@ impl YieldPoint {
         };
     }
 
+    /// Reads the clock and applies the yield rule. If a yield is due, resets the state, schedules a wakeup and returns
+    /// `Pending`.
     #[cold]
     fn poll_clock(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let now = Instant::now();

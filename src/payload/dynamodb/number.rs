@@ -1,30 +1,32 @@
-//! The numbers of DynamoDB: decimals of up to 38 digits, which no primitive type holds.
+//! DynamoDB numbers: decimals of up to 38 digits, which no primitive type can hold.
 
 use std::fmt;
 
-/// Beyond the 10^±130 of DynamoDB. It bounds the length of a number without an exponent.
+/// The maximum absolute exponent, well beyond DynamoDB's range of 10^±130. This bounds the length of a number that is
+/// formatted without an exponent.
 const MAX_EXPONENT: i64 = 400;
 
-/// `digits` × 10^`exponent`. Equal numbers have equal fields.
+/// An exact decimal number, `digits` × 10^`exponent`. It is normalized, so equal numbers have equal fields.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Decimal {
     is_negative: bool,
-    /// Without leading and trailing zeros.
+    /// The significant digits, without leading or trailing zeros. Empty for zero.
     digits: String,
     exponent: i64,
 }
 
-/// The primitive that holds a number without loss.
+/// A primitive value that represents a [`Decimal`] without loss.
 #[derive(Debug, PartialEq)]
 pub(super) enum Primitive {
     Unsigned(u64),
     Signed(i64),
-    /// It prints as the same number.
+    /// A float that formats as the same decimal number.
     Float(f64),
 }
 
 impl Decimal {
-    /// None if the text is no number.
+    /// Parses a decimal number with an optional sign, fraction and exponent. Returns `None` if `text` is not a number,
+    /// or if the normalized exponent exceeds [`MAX_EXPONENT`] in magnitude.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let unsigned = mantissa.strip_prefix(['-', '+']).unwrap_or(mantissa);
@@ -43,6 +45,8 @@ impl Decimal {
         (exponent.abs() <= MAX_EXPONENT).then(|| Self { is_negative: text.starts_with('-'), digits, exponent })
     }
 
+    /// Converts the number to the first of `u64`, `i64` and `f64` that represents it without loss. Returns `None` if
+    /// all three would lose digits.
     pub(super) fn to_primitive(&self) -> Option<Primitive> {
         let text = self.to_string();
         let whole = text.parse().map(Primitive::Unsigned).or_else(|_| text.parse().map(Primitive::Signed));
@@ -51,7 +55,7 @@ impl Decimal {
     }
 }
 
-/// A number of JSON, without an exponent.
+/// Formats the number as a JSON number without an exponent.
 impl fmt::Display for Decimal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (sign, digits) = (if self.is_negative { "-" } else { "" }, &self.digits);

@@ -1,4 +1,4 @@
-//! A change as plain JSON, without the type tags of DynamoDB.
+//! Serializes a change as plain JSON, without DynamoDB's type tags.
 
 use std::{
     any::type_name,
@@ -19,20 +19,22 @@ use super::{
     number::{Decimal, Primitive},
 };
 
-/// A change that serializes as plain JSON, for an archive. [`TableChange::plain`] makes one, and it derefs to its
-/// change.
+/// A change that serializes as plain JSON, for use in an archive.
 ///
-/// The JSON has the fields of a [`TableChange`]. `changed_at` is in RFC 3339 with microseconds, and attributes have no
-/// type tags:
+/// It is created by [`TableChange::plain`], and dereferences to the underlying change.
 ///
-/// | attribute | JSON | column of Parquet |
+/// The JSON has the same fields as a [`TableChange`]. `changed_at` is in RFC 3339 format with microseconds, and
+/// attributes have no type tags:
+///
+/// | attribute | JSON | Parquet column |
 /// |---|---|---|
-/// | number | a number with all its digits | an integer or a `DECIMAL` that it fits; `float` and `double` round |
+/// | number | a number with all its digits | an integer or a `DECIMAL` that can hold it; `float` and `double` round it |
 /// | binary | an array of bytes | `binary` |
 /// | set | an array | `LIST` |
 ///
-/// In a `serde_json::Value`, as `json!` makes one, a number with more digits than an `f64` keeps is a string. Formats
-/// other than JSON and the archive's encoders show how `serde_json` wraps a number.
+/// When the change is converted to a `serde_json::Value`, for example by `json!`, a number with more digits than an
+/// `f64` preserves becomes a string. Serializers other than JSON and the archive's encoders output the internal wrapper
+/// that `serde_json` puts around a raw number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlainChange(pub(super) TableChange<Item>);
 
@@ -64,10 +66,12 @@ impl Serialize for PlainChange {
     }
 }
 
+/// Wraps a map's attributes for serialization as plain JSON, sorted by name.
 fn sorted_attributes(members: &HashMap<String, AttributeValue>) -> BTreeMap<&str, PlainAttribute<'_>> {
     members.iter().map(|(name, value)| (name.as_str(), PlainAttribute(value))).collect()
 }
 
+/// Serializes an attribute value without its DynamoDB type tag.
 struct PlainAttribute<'a>(&'a AttributeValue);
 
 impl Serialize for PlainAttribute<'_> {
@@ -87,13 +91,15 @@ impl Serialize for PlainAttribute<'_> {
     }
 }
 
+/// Serializes the text of a DynamoDB number as a JSON number, without rounding it.
 struct ExactJsonNumber<'a>(&'a str);
 
 impl Serialize for ExactJsonNumber<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let number =
             Decimal::parse(self.0).ok_or_else(|| S::Error::custom(format_args!("{:?} is not a number", self.0)))?;
-        // A `Value` would parse the text of a `RawValue` again, into an `f64`.
+        // Serializing into a `Value` would parse a `RawValue`'s text again and round it to an `f64`. Use a lossless
+        // primitive there instead, or else a string.
         if type_name::<S>() == type_name::<serde_json::value::Serializer>() {
             return match number.to_primitive() {
                 Some(Primitive::Unsigned(number)) => serializer.serialize_u64(number),

@@ -1,7 +1,7 @@
 //! Converts an item to the user's type without loss.
 //!
-//! `serde_dynamo`'s own conversion rounds a number for which a type has no wish, and gives neither a number to a
-//! `String` or a `u128`, nor bytes to a `Vec<u8>` or a `Value`.
+//! `serde_dynamo`'s own conversion rounds numbers when the target type accepts any value (`deserialize_any`). It also
+//! cannot convert a number to a `String` or a `u128`, or bytes to a `Vec<u8>` or a `Value`.
 
 use std::collections::{HashMap, hash_map};
 
@@ -20,11 +20,11 @@ pub(super) fn from_item<T: DeserializeOwned>(item: &Item) -> Result<T, Error> {
     T::deserialize(AttributeDeserializer::Map(item))
 }
 
-/// An attribute, a member of a set, or a name.
+/// A serde deserializer for an attribute value, a member of a set, or an attribute name.
 #[derive(Clone, Copy)]
 enum AttributeDeserializer<'a> {
     Text(&'a str),
-    /// As in JSON, the key of a map may be read as a number.
+    /// An attribute name. As in JSON, a map key can be deserialized as a number.
     Name(&'a str),
     Number(&'a str),
     Bytes(&'a [u8]),
@@ -65,7 +65,8 @@ fn visit_sequence<'de, V: Visitor<'de>>(
     SeqDeserializer::new(items).deserialize_any(visitor)
 }
 
-/// The methods for the types of numbers, each with its method of the visitor.
+/// Implements the numeric `deserialize_*` methods. Each entry gives the method, the matching visitor method, the
+/// numeric type, and a predicate that the parsed value must satisfy.
 macro_rules! numbers {
     ($($method:ident $visit:ident $kind:ty: $fits:expr,)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -170,7 +171,7 @@ impl IntoDeserializer<'_> for AttributeDeserializer<'_> {
     }
 }
 
-/// The members of a map. An error names its member.
+/// A `MapAccess` over the attributes of an item or map. It prefixes a value's error with the attribute's name.
 struct ItemAccess<'a> {
     rest: hash_map::Iter<'a, String, AttributeValue>,
     current: Option<(&'a String, &'a AttributeValue)>,
