@@ -70,8 +70,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// add a [`timeout`](Handle::timeout). They share one core unless you add [`parallel`](Handle::parallel).
     ///
     /// The shards share the `n` calls. If there are several shards, a single shard gets at most about seven eighths of
-    /// the calls, so a shard whose calls hang cannot block the other shards. While `n` calls are running, the calls of
-    /// upstream steps continue, so they may use the same pool or lock as `f`.
+    /// the calls, so a shard whose calls hang leaves some slots to the other shards. While `n` calls are running, the
+    /// calls of upstream steps continue, so they may use the same pool or lock as `f`.
     ///
     /// # The end
     ///
@@ -239,7 +239,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// therefore blocks its key, and eventually, through [`max_in_flight`](crate::KinesisStream::max_in_flight), its
     /// shard. There are three ways to prevent that:
     ///
-    /// - [Reject](Delivery::reject) a record for which no attempt can succeed. Its key continues immediately.
+    /// - [Reject](Delivery::reject) a record for which no attempt can succeed. Its key continues immediately. Under
+    ///   [`resume_from`](crate::KinesisStream::resume_from), the key instead waits until the record is settled.
     /// - Set [`max_attempts`](crate::KinesisStream::max_attempts). The key continues once the [dead
     ///   letter](crate::KinesisStream::dead_letter) is written, or once the stream has yielded
     ///   [`AttemptsSpent`](crate::KinesisError::AttemptsSpent).
@@ -474,7 +475,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// arrived for a second. A fold whose lease was lost is discarded. Errors are passed through immediately.
     ///
     /// Under `resume_from`, the position of a fold is exact. The fold is yielded only once every record up to that
-    /// position is in a fold or settled, including records that are in other `AckSet`s or are becoming dead letters.
+    /// position is in a fold or settled. It therefore also waits for records in other `AckSet`s, and for dead letters
+    /// that are not written yet.
     ///
     /// `add` receives the deliveries in the order in which they arrive. Put [`resequence`](Self::resequence) before
     /// this adapter if `add` needs them in shard order, or if a step nacks [parts](Delivery::split). Otherwise the

@@ -61,8 +61,8 @@ impl<T, E> ChunkBuffer<T, E> {
         self.input.keep_reads_open(is_busy);
     }
 
-    /// Moves all ready items from the source into the buffer. Returns `Pending` only to yield to other tasks, not when
-    /// the source has no item ready.
+    /// Moves ready items from the source into the buffer, until `next_ready_item` returns `None`. Returns `Pending`
+    /// only to yield to other tasks, not when the source has no item ready.
     #[inline]
     pub(in crate::adapters) fn poll_fill<S: Stream>(
         &mut self,

@@ -18,9 +18,9 @@ use super::congestion::{CongestionControl, MAX_GROWTH, SentCall};
 /// The number of consecutive large calls that must be refused entirely before each further fallback is halved.
 const REFUSALS_BEFORE_HALVING: u32 = 3;
 
-/// After every this many refusals, a batch sends a single item, provided that the sink has accepted
-/// `ACCEPTED_PER_SINGLE_CALL` calls of other batches meanwhile. The refused batch may have heavier items, and the other
-/// batches' successes prevent the congestion timeout that would shrink its calls.
+/// The number of consecutive refusals after which a batch sends a single item, and again at each multiple. This
+/// requires that the sink has accepted `ACCEPTED_PER_SINGLE_CALL` calls of other batches meanwhile. The refused batch
+/// may have heavier items, and the other batches' successes prevent the congestion timeout that would shrink its calls.
 const REFUSALS_PER_SINGLE_CALL: u32 = 16;
 /// The number of accepted calls of other batches after which a refused batch counts as starved.
 const ACCEPTED_PER_SINGLE_CALL: u64 = 8;
@@ -196,8 +196,9 @@ impl CallSize {
             return NextCallSize::Large;
         }
         self.halved_size = Some(halved);
-        // Do not go below half the refused size. A sink that counts refused calls towards its limit has capacity for a
-        // tiny call even directly after a refusal, and that success would lift the spacing that such a sink needs.
+        // While retries are spaced, do not go below half the refused size. A sink that counts refused calls towards its
+        // limit has capacity for a tiny call even directly after a refusal, and that success would lift the spacing
+        // that such a sink needs.
         if was_spaced {
             halved = halved.max(refused.div_ceil(2));
         }

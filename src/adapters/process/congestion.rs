@@ -65,9 +65,9 @@ enum CongestionPhase {
     /// Trying a larger window than the `confirmed` window.
     ProbingWindow {
         confirmed: usize,
-        /// Set if the probe tries the window from before a timeout, to the time for which no call was accepted. The
-        /// call that ended the backoff may have succeeded because of that wait and not because it was smaller, so the
-        /// old window is given the same time.
+        /// Set if the probe tries the window from before a timeout. Holds how long no call was accepted. The call that
+        /// ended the backoff may have succeeded because of that wait and not because it was smaller, so the old window
+        /// is given the same time.
         wait_to_match: Option<Duration>,
     },
     /// Trying a shorter spacing than the `confirmed` spacing.
@@ -312,8 +312,8 @@ impl CongestionControl {
         self.retry_at = self.spaces_retries().then(|| now + self.spacing(retry_after));
     }
 
-    /// Resets the spacing and the timer after an overload that ended long ago. The window is kept, because a size limit
-    /// is permanent.
+    /// Resets the spacing and the timer after an overload that ended long ago. The window is not lifted, because a size
+    /// limit does not end with the overload. An unfinished backoff or an ordinary window probe is reverted.
     fn reset_timing(&mut self) {
         match self.phase {
             CongestionPhase::BackingOff { before } => self.limits.window = before.window,

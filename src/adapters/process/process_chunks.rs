@@ -85,8 +85,8 @@ where
     /// At a close or a hand-over, the open chunk is flushed, and the handler is still called for the delivered rows.
     /// Rows that would have to wait for a backoff or delay are left to the next owner instead. A close cancels a call
     /// that outlasts [`drain_timeout`](crate::KinesisStream::drain_timeout), and the future completes. If `take_until`
-    /// or `take_while` ends the source of an unbounded read, the call is cancelled once no call has succeeded for
-    /// `drain_timeout`.
+    /// or `take_while` ends the source of an unbounded read, the call is cancelled and the future completes once no
+    /// call has succeeded for `drain_timeout`.
     ///
     /// The rows of a [paused](crate::Pauser) shard, or of a shard whose lease is in doubt, wait while the other rows
     /// continue.

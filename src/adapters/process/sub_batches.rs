@@ -277,8 +277,8 @@ impl<T> SubBatches<T> {
         SubBatchStep::Call(Arc::clone(&self.in_flight))
     }
 
-    /// Returns the record of a finished trial to the queue. If the trial succeeded, this reports that the sink works,
-    /// and cancels the backoff so that the failed record is retried immediately.
+    /// Puts the record of a finished trial back into the queue. If the trial succeeded, this reports that the sink
+    /// works, and cancels the backoff so that the failed record is retried immediately.
     fn end_trial(&mut self, trial: Batch<T>, outcome: TrialOutcome) {
         let retry = self.retry.as_mut().filter(|_| outcome == TrialOutcome::Succeeded);
         if let Some((_, delay)) = retry {
@@ -458,8 +458,8 @@ impl<T> SubBatches<T> {
     ///
     /// - The call failed under `in_order`, so later records must not start.
     /// - The sink refused items, and dropping them would use an attempt.
-    /// - The call timed out. A blocking write outlives its call, and when it dropped the rows, that would use an
-    ///   attempt of every row, or acknowledge them.
+    /// - The call timed out. A blocking write outlives its call, and letting it drop the rows would use an attempt of
+    ///   every row, or acknowledge them under `ack_on_drop`.
     pub(super) fn settle_call(&mut self) -> Option<Duration> {
         let (action, until) = self.pending_action.take()?;
         self.acceptance = Some(SinkAcceptance::Unknown);
@@ -657,8 +657,9 @@ impl<T> SubBatches<T> {
 }
 
 impl<T> Drop for SubBatches<T> {
-    /// Nacks all unsettled records. A call that has not returned does not count as an attempt. Simply dropping its
-    /// sub-batch would use an attempt, or acknowledge the records under `ack_on_drop`.
+    /// Applies the result of a finished call, and nacks the remaining records. A call that has not returned does not
+    /// count as an attempt. Simply dropping its sub-batch would use an attempt, or acknowledge the records under
+    /// `ack_on_drop`.
     fn drop(&mut self) {
         self.settle_call();
         if let Some((failed, _)) = self.retry.take() {
