@@ -49,8 +49,8 @@ pub(crate) struct HeldShard<'a> {
 pub(crate) enum HandOverRequest<'a> {
     None,
     By(&'a str),
-    /// The shard cannot move to this instance: its owner did not release it on request, or this instance could not read
-    /// it at present.
+    /// The shard cannot move to this instance: its owner did not release it on request, its owner is another client
+    /// such as the KCL, or this instance would not take it if it were free.
     Unmovable,
 }
 
@@ -117,8 +117,8 @@ impl<'a> Balance<'a> {
         to_request
     }
 
-    /// Returns the owner and id of the next shard to request, or `None` if this instance has its fair share or has
-    /// reached `max_leases`.
+    /// Returns the owner and id of the next shard to request, or `None` if this instance has reached `max_leases` or
+    /// no movable shard would improve the balance.
     pub(crate) fn next_move(&self, measure: BalanceBy, max_leases: usize) -> Option<(&'a str, &'a ShardId)> {
         match measure {
             _ if self.shares[self.me].leases >= max_leases => None,

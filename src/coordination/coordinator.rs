@@ -86,6 +86,7 @@ struct Coordinator {
 
 impl Drop for Coordinator {
     fn drop(&mut self) {
+        // Remove this stream's shares, so that the sibling subscriptions stop counting them (E7).
         self.context.siblings().with_shares(&self.context.stream, |_| None);
     }
 }

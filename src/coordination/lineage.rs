@@ -87,8 +87,9 @@ impl InitialShards {
         Self { skip_if_unread: shards.collect(), new_lineages: BTreeSet::new(), has_unlisted_rows: false }
     }
 
-    /// Determines which shards start a new lineage. `first_listing` must contain only listed shards, no inferred
-    /// shards. `rows` is the set of shards that had lease rows at that time.
+    /// Determines which shards belong to a new lineage, because none of their ancestors had a lease row.
+    ///
+    /// `first_listing` must not contain inferred shards. `rows` is the set of shards that had lease rows at that time.
     pub(crate) fn with_rows(mut self, first_listing: &[ListedShard], rows: &BTreeSet<&ShardId>) -> Self {
         let listed: BTreeSet<&ShardId> = first_listing.iter().map(|shard| &shard.id).collect();
         self.has_unlisted_rows = !rows.is_subset(&listed);

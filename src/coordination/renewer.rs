@@ -153,8 +153,7 @@ impl LeaseRenewer {
         let until = self.context.lifecycle.wait_closing().await;
         if !coordinator.is_terminated() {
             self.drain_all(until);
-            // The coordinator may still take leases until it exits, for whatever reason. So wait for it, and then drain
-            // again.
+            // The coordinator may still take leases. Wait until it has exited, normally or not, and then drain again.
             select! {
                 biased;
                 _ = coordinator => {}

@@ -31,7 +31,8 @@ const READ_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 enum ReadProbeOutcome {
     /// A read succeeded.
     ReadSucceeded,
-    /// The service would accept a subscription. This does not prove that the subscription's events would arrive.
+    /// The service is reachable: it would accept a subscription, throttled the probe, or served the polling fallback of
+    /// enhanced fan-out. This does not prove that a reader would receive records.
     RequestAccepted,
 }
 

@@ -178,7 +178,7 @@ pub(crate) struct OpenStep {
 pub(crate) enum OpenPurpose {
     /// The shard continues at the checkpoint in its row.
     Resume,
-    /// The shard's row has no checkpoint, so the shard opens at the initial position.
+    /// The shard has no checkpoint, so the initial position and the shard's ancestry determine where it opens (R5).
     Initial,
     /// The shard's row has no checkpoint, and the initial position is relative to this start. A custom sink may hold a
     /// position for the shard from an earlier start, so the take stores no checkpoint, and the first write stores a

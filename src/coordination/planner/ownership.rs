@@ -121,8 +121,8 @@ impl EpochOwnership {
         self.rows_with_my_id = alive.iter().map(|row| (row.key.shard.clone(), (row.epoch, since(row)))).collect();
         let shard = |row: &&'a Lease| &row.key.shard;
         // Count only rows that kept their epoch for two TTLs, which excludes leases that the two processes keep taking
-        // from each other. This process's own rows count slightly earlier, so that both processes never yield at the
-        // same time.
+        // from each other. This process's own rows count slightly earlier, so that the two processes never yield to
+        // each other.
         let is_renewed = |row: &&Lease| {
             let (ttl, (_, since)) = (effective_ttl(row.ttl, ttl), self.rows_with_my_id[&row.key.shard]);
             let head_start = if self.owns(row) { ttl / 3 } else { Duration::ZERO };

@@ -54,8 +54,11 @@ pub(super) fn defers_losses(ctx: PassContext<'_>, resets: &PendingResets) -> boo
     ready.any(|shard| !shard.parents.iter().any(|parent| lost.contains(parent)))
 }
 
-/// Returns the actions for a shard that was removed from the stream: stop reading it, and report `ShardGone` if it was
-/// opened but not read to its end. With `defers_loss`, the report may be delayed.
+/// Returns the actions for a shard that was removed from the stream: stop reading it, and report `ShardGone` if its row
+/// is unfinished. With `defers_loss`, the report may be delayed.
+///
+/// The loss is reported only if this instance opened the shard, never saw it listed, or finds another owner's expired
+/// lease in its row.
 ///
 /// Returns `None` if another instance holds the lease and it is not yet known whether that instance is alive. A later
 /// pass then decides.

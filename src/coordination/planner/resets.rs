@@ -382,8 +382,9 @@ impl RowReset {
     /// Decides whether to write this row now, wait, skip it or fail, based on who holds the lease and on what has
     /// happened to the row since the reset was planned.
     ///
-    /// A forced start waits only until its deadline, and then skips the row. A seek keeps waiting, and its deadline is
-    /// enforced by `take_seek_result`.
+    /// A forced start waits for a peer or a malformed row only until its deadline, and then skips the row. It waits
+    /// without limit for an inferred shard to be confirmed or removed. A seek keeps waiting in any case, and
+    /// `take_seek_result` enforces its deadline.
     fn next_step(&self, shard: &ShardId, PassContext { stream, table, local, .. }: PassContext<'_>) -> RowResetStep {
         let (ResetCause::ForcedStart(deadline) | ResetCause::Seek(deadline)) = self.cause;
         let is_start = matches!(self.cause, ResetCause::ForcedStart(_));

@@ -122,8 +122,8 @@ impl ListingSchedule {
         self.ended_since_pass = true;
     }
 
-    /// Returns whether the eager period is active: a shard ended so recently that listings may not show its children
-    /// yet.
+    /// Returns whether the eager period is active: a shard ended, or a listing was requested, within the last listing
+    /// interval. Listings may not show the children of an ended shard yet.
     pub(super) fn is_eager(&self, now: Instant) -> bool {
         now < self.eager_until
     }

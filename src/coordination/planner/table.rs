@@ -207,8 +207,8 @@ impl LeaseTable {
 
     /// Returns how long a lease must have been free before this instance takes it (R10).
     ///
-    /// Returns `None` if this instance can read, or if there is no other instance that it would keep from reading the
-    /// shard.
+    /// Returns `None` if this instance can read, or if no other instance holds or requests an unexpired lease. The
+    /// delay only serves to let healthy peers take a lease first.
     pub(super) fn take_delay(&self, local: &LocalState) -> Option<Duration> {
         let names_peer = |row: &Lease| {
             self.has_other_owner(row) || row.wanted_by.as_ref().is_some_and(|requester| *requester != self.me)

@@ -164,7 +164,9 @@ impl TakePlan {
     }
 }
 
-/// Builds the candidate that takes a ready shard, and opens it at its checkpoint or else at the initial position.
+/// Builds the candidate that takes a ready shard, and opens it at its checkpoint. Without a checkpoint, the initial
+/// position and `ancestry` determine where the shard opens (R5).
+///
 /// `family` is evaluated only if the sink decides where the shard resumes.
 fn ready_candidate(
     ctx: PassContext<'_>,
