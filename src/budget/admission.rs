@@ -17,8 +17,8 @@
 //!   one page beyond the limit.
 //!
 //! If a read does not fit within the limit while pages are stalled, it is [capped](ReadGrant::byte_cap) at its page
-//! share. Otherwise each further shard that stalls would add a full page to memory, and use up the capacity of the
-//! other shards.
+//! share or [`MAX_CAPPED_READ_BYTES`], whichever is smaller. Otherwise each further shard that stalls would add a full
+//! page to memory, and use up the capacity of the other shards. A fan-out event has a fixed size, and is never capped.
 //!
 //! The held bytes are therefore bounded by the limit plus an excess: the bytes by which in-flight reads exceed their
 //! reservations, and the pages that were admitted without capacity. A [`Forecast`] determines how much to reserve at

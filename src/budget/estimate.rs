@@ -105,7 +105,8 @@ fn max_bytes_written(since: Instant, now: Instant) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ResponseSizeStats {
     /// The expected size of a shard's first response. It starts high, so that the first reads of a thousand shards are
-    /// not all in flight before any response shows their size. It falls quickly if the first responses are small.
+    /// not all in flight before any response shows their size. Each smaller first response lowers it by up to a
+    /// sixteenth.
     first_read_bytes: usize,
     /// The growth fraction, in units of 1 / [`GROWTH_SCALE`], and when it was measured. This is the amount by which a
     /// response at the tip exceeded the shard's previous response, divided by the most bytes that can have been written

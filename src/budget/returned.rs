@@ -20,8 +20,8 @@ use crate::types::record::RetainedRecord;
 /// `memory` benchmark.
 const WAITING_RECORD_OVERHEAD: usize = 700;
 
-/// All blocked shards are woken each time another 1 / `WAKE_STEPS` of the limit is freed. A shard that gains capacity
-/// between two steps notices at its next lease renewal.
+/// All blocked shards are woken each time another 1 / `WAKE_STEPS` of the limit is freed. Between two steps, only the
+/// shard whose bytes were freed is woken. Any other shard that gains capacity notices at its next lease renewal.
 const WAKE_STEPS: usize = 64;
 
 /// The byte count of a subscription's waiting records. Clones share the count.

@@ -57,9 +57,9 @@ pub(crate) struct ExpiredPositionDetector {
     /// The time up to which all records are known to have been read. `None` after a new start, and after opening at a
     /// checkpoint, which has no time.
     read_until: Option<i64>,
-    /// When the reader started or a recheck last found its record, and the age of the reader's position at that time.
-    /// If a reader starts at the edge of the retention period, records expire just ahead of it until it gains ground,
-    /// so it gets a grace period.
+    /// When the reader started, was last at the tip, or last found its record in a recheck, and the age of the reader's
+    /// position at that time. If a reader starts at the edge of the retention period, records expire just ahead of it
+    /// until it gains ground, so it gets a grace period.
     start_time_and_age: Option<(i64, i64)>,
     /// The record at which the shard was reopened for a recheck.
     rechecked_record: Option<SequenceNumber>,
@@ -106,7 +106,8 @@ impl ExpiredPositionDetector {
     /// Checks whether records may have expired between `resume` and `page`, the page that was read from there.
     /// `retention` is in milliseconds.
     ///
-    /// The stop time of an earlier bounded read can rule out a loss, or reduce it to a warning.
+    /// The stop time of an earlier bounded read can rule out a loss, or reduce it to a warning. It can also cause a
+    /// warning, if that time has expired and the reader has no position whose expiry would reveal a loss.
     pub(crate) fn check_continuity(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
         let continuity = self.classify_page(resume, page, retention);
         let horizon = page.now.saturating_sub(retention);
@@ -179,9 +180,9 @@ impl ExpiredPositionDetector {
     }
 }
 
-/// Returns whether a bounded read with no record of its previous run could receive this page without having lost
-/// anything. That is the case if its stop time has since expired, or if records are so rare that the last one it read
-/// has expired.
+/// Returns whether a bounded read that does not know when its previous run stopped could receive this page without
+/// having lost anything. That is the case if its stop time is before the horizon, or if records are so rare that the
+/// last record of the previous run can have expired with no unread record expiring.
 pub(crate) fn is_expected_for_bounded_read(page: PageTimes<'_>, stop: &StopPoint, retention: i64) -> bool {
     let horizon = page.now.saturating_sub(retention);
     matches!(stop, StopPoint::Time(end) if *end < horizon) || mean_gap(page, horizon) > RETENTION_EDGE_MILLIS

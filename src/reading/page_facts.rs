@@ -108,9 +108,10 @@ impl PageFacts {
 
     /// Decides whether the reader continues, reopens the shard, stops at `stop`, or has reached the end of the shard.
     ///
-    /// An end without children is accepted only for a shard that is listed as closed; otherwise the reader reopens. It
-    /// also reopens a fan-out subscription that started before a stop time which has since passed, because that
-    /// subscription's events cannot show a late enough tip.
+    /// An end without children is accepted only if the shard is listed as closed, and the page is at the tip or is
+    /// empty and repeats an earlier end; otherwise the reader reopens. It also reopens a fan-out subscription that
+    /// started before a stop time which has since passed, because that subscription's events cannot show a late enough
+    /// tip.
     pub(crate) fn next_action(&self, stop: Option<&StopPoint>) -> AfterPage {
         let stops_at = |time| stop.is_some_and(|stop| stop.stops_at_tip(time));
         match self.link {

@@ -73,8 +73,9 @@ impl ReadSize {
     /// Returns the record limit for a read when the user has set no limit.
     ///
     /// A read at the tip, or without a known record size, uses the default. Otherwise the limit aims at a page of
-    /// [`TARGET_PAGE_BYTES`], or at a fifth of the quota if the user has lowered the read rate, and stays within the
-    /// page's share of the budget.
+    /// [`TARGET_PAGE_BYTES`]. If the user has lowered the read rate, it aims at a fifth of the quota, or at more if
+    /// that is needed to keep up with the producers. The page stays within its share of the budget, and only a shard
+    /// that is known to lag requests more than the default.
     fn limit_from_record_size(self) -> u32 {
         let max_records = match self.forecast {
             Forecast::AtTip { .. } | Forecast::Exactly(_) => return DEFAULT_READ_RECORDS,

@@ -66,7 +66,7 @@ const LATE_READ_THRESHOLD: Duration = Duration::from_secs(5);
 const ITERATOR_TTL: Duration = Duration::from_secs(290);
 
 /// Awaits `call`, and marks `grant` as late if the call takes longer than [`LATE_READ_THRESHOLD`], so that a hanging
-/// call cannot block the reads of other shards. The call is never cancelled.
+/// call cannot block the reads of other shards. The threshold does not cancel the call.
 async fn await_with_grant<T>(grant: Option<&mut ReadGrant>, call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     if let Some(grant) = grant {
@@ -222,17 +222,17 @@ impl ShardReader {
         self.quiet = QuietStretch::from_mark(until);
     }
 
-    /// Sets the time at which an earlier bounded read stopped at this reader's origin. Records that expired before that
-    /// time are not a loss (H7).
+    /// Sets the time at which an earlier bounded read stopped at this reader's origin. That read has covered the
+    /// records that arrived before that time, so their expiry is not a loss (H7).
     pub(crate) fn set_previous_stop(&mut self, stopped_at: Option<i64>) {
         self.expired_position.set_previous_stop(stopped_at, self.context.stop_point.get());
     }
 
     /// Records that the origin was stored by an earlier start of the consumer, and not by a reset.
     ///
-    /// If that start was at `latest`, the consumer must receive every record since then, so an expiry after the
-    /// origin's time is a loss. Any other initial position may have been older than the retention period from the
-    /// outset (H7).
+    /// If that start was at `latest`, the consumer must receive every record since then, so it is a loss if a record
+    /// that arrived after the origin's time expires unread. Any other initial position may have been older than the
+    /// retention period from the outset (H7).
     pub(crate) fn mark_resuming_earlier_start(&mut self) {
         let settings = &self.context.settings;
         let mut positions = settings.start_at.iter().chain(&settings.initial_position);

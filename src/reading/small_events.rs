@@ -1,8 +1,9 @@
 //! Keeps the small fan-out events of a quiet shard flowing while other shards receive the large events of a backlog
 //! (B10).
 //!
-//! **Queued events are joined into one page.** A shard delivers one page per turn. The service sends about ten events
-//! per second, so with one page per event, a shard would fall behind whenever its turns are less frequent than that.
+//! **Queued events are joined into one page.** A shard delivers one page per turn in the merged stream. The service
+//! sends about ten events per second, so with one page per event, a shard would fall behind whenever its turns are less
+//! frequent than that.
 //!
 //! **Small events have a separate budget.** Unlike a read, an event cannot be capped, so a few large events fill the
 //! main budget for as long as the sink takes to process one of them.

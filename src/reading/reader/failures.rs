@@ -141,8 +141,9 @@ impl ShardReader {
         {
             self.context.wakeups.request_stream_check_now();
         }
-        // Do not report the first such failure. Before the next attempt, a listing shows whether the shard or the whole
-        // stream is gone, and the attempt itself shows whether the checkpoint is gone.
+        // The first `NotFound` or `InvalidPosition` in a streak is not reported. Before the next attempt, a listing
+        // shows whether the shard or the whole stream is gone, and the attempt itself shows whether the checkpoint is
+        // gone.
         let may_be_transient = matches!(kind, FailureKind::NotFound | FailureKind::InvalidPosition);
         // Retry the first lost connection immediately and silently: the next attempt opens a new connection.
         let reconnects = failure.is_lost_connection() && is_first;
@@ -167,8 +168,8 @@ impl ShardReader {
 
     /// Restarts at the oldest record, because the position is refused or its iterator is stuck.
     ///
-    /// Reports a lost checkpoint, unless the previous bounded read had already read every expired record. In that case,
-    /// only warns.
+    /// Reports a lost checkpoint, unless this reader has read no record yet and the previous bounded read had already
+    /// read every expired record. In that case, only warns.
     fn recover_from_invalid_position(&mut self, source: Option<ServiceFailure>) {
         let now = self.context.service_clock.lower_bound(Instant::now());
         let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(MIN_RETENTION);

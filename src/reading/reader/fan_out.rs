@@ -177,7 +177,7 @@ impl ShardReader {
         Some(grant)
     }
 
-    /// Advances the shard's watermark if `pushed` is a fresh heartbeat, an empty event at the tip (B8).
+    /// Advances the shard's time-based watermarks if `pushed` is a fresh heartbeat, an empty event at the tip (B8).
     ///
     /// An event for which the reader had to wait cannot have been sitting in a buffer, so it shows the tip as of
     /// `waited_since`.

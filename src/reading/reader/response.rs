@@ -139,7 +139,7 @@ impl ShardReader {
         }
     }
 
-    /// Advances the watermark (B8) and the quiet stretch (R14) after an empty response at the tip.
+    /// Advances the time-based watermarks (B8) and the quiet stretch (R14) after an empty response at the tip.
     fn record_idle(&mut self, facts: &PageFacts) {
         if facts.behind != Some(Duration::ZERO) {
             return;
@@ -240,8 +240,8 @@ impl ShardReader {
     ) -> Result<(), GenerationOver> {
         self.shard.on_fetched(self.opening.generation, count)?;
         if !self.has_read {
-            // After a loss, do not name the oldest record: it is about to expire, and the next start would lose its
-            // checkpoint again.
+            // After a loss, do not store the oldest record's sequence number: that record is about to expire, and the
+            // next start would lose its checkpoint again.
             let checkpoint = match self.checkpoint_loss {
                 CheckpointLoss::None => Checkpoint::before(&ExtendedSequenceNumber::new(first, settled)),
                 CheckpointLoss::Unreported(_) | CheckpointLoss::Reported => Checkpoint::Since(0),

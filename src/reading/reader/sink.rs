@@ -49,7 +49,8 @@ pub(crate) enum SinkClaimMode {
 pub(super) struct PendingSinkClaim {
     mode: SinkClaimMode,
     /// Whether the sink has seen the shard before, but the original start position is recorded nowhere. A claim would
-    /// hide this, so it is queried first and kept across retries. `None` until then.
+    /// hide this, so the sink is queried before the claim, and the result is kept across retries. `None` until that
+    /// query has succeeded.
     is_start_lost: Option<bool>,
     /// The number of consecutive failed attempts.
     failures: u32,
