@@ -15,8 +15,8 @@
 //! - [`shared`]: the state that all handles of a sink share with its sender task.
 //! - [`pending_record`]: a record inside a sink, and the pool that reuses its memory. `prepared` holds the record's
 //!   bytes, and `sink_record` the sink's bookkeeping for it.
-//! - [`relays`]: holds back a record with an `Acker` if its lease is not valid, or if an earlier record of its key has
-//!   failed.
+//! - [`relays`]: decides whether a record with an `Acker` is sent, held back or given back, depending on its lease and
+//!   on earlier failures of its key.
 //! - [`admission`]: the pure logic that limits the bytes in a sink, so that no key or shard takes all the capacity.
 //! - [`accumulator`]: the pure logic of sending. It chooses the entries of the next request, decides after each
 //!   response whether to settle, retry, back off or split, and paces throttled shards.

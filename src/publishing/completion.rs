@@ -11,8 +11,8 @@ pub(super) enum Completion {
     /// The sink reports a failure. A success is not reported.
     #[default]
     Sink,
-    /// The result settles the delivery that the record was made from. The sink also reports a failure, unless the
-    /// delivery becomes a dead letter.
+    /// The result acks, nacks or rejects the delivery that the record was made from. The sink also reports a failure,
+    /// unless the delivery becomes a dead letter.
     Acker(Acker),
     /// The result goes to the caller that awaits this record.
     Caller(oneshot::Sender<Result<Published, PublishError>>),
@@ -28,7 +28,7 @@ impl Completion {
         }
     }
 
-    /// Gives up an unsent record: nacks its delivery, if any, without counting an attempt.
+    /// Gives back an unsent record: nacks its delivery, if any, without counting an attempt.
     pub(super) fn give_back(self) {
         if let Self::Acker(acker) = self {
             acker.nack_unseen();

@@ -21,7 +21,7 @@ pub(super) struct MissingStream {
 }
 
 impl MissingStream {
-    /// Records a successful call, which ends the grace period.
+    /// Records a successful call, so that the next "not found" response starts a new grace period.
     pub(super) fn on_found(&mut self) {
         self.missing = None;
     }

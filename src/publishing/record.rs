@@ -49,7 +49,9 @@ impl fmt::Debug for Outgoing {
 }
 
 impl Outgoing {
-    /// Creates a record without headers. Its payload is sent unchanged, so any consumer can read it.
+    /// Creates a record without headers. Its payload is sent unchanged, so any consumer can read it. The exception is a
+    /// payload that a reader would mistake for a [header](Self::header) envelope or an aggregated record: it is wrapped
+    /// in an envelope without headers.
     ///
     /// Records with the same partition key go to the same shard, unless the stream's record distribution strategy is
     /// `AUTO`. The shard orders them by arrival, so publish each record after the previous record was acknowledged. AWS

@@ -70,7 +70,8 @@ pub(super) struct Route {
 pub(super) struct LearnedShardMap {
     /// The known ranges, keyed by their first hash. They do not overlap.
     ranges: BTreeMap<u64, KnownRange>,
-    /// A cache of the range that contained the last stored record, which usually saves the lookup in `ranges`.
+    /// A cache of the range that contained the last stored record, which saves the lookup in `ranges` if the next
+    /// record falls into the same range.
     last_confirmed: Option<KnownRange>,
     names: BTreeMap<ShardKey, ShardId>,
 }

@@ -98,8 +98,8 @@ impl SinkShared {
         handle: HandleId,
     ) -> Result<Submitted, PublishError> {
         completion.detach();
-        // Prepare other records before taking the lock. Only a plain record is copied under the lock, into a recycled
-        // buffer.
+        // Only a plain record is copied under the lock, into a recycled buffer. Any other record is prepared here,
+        // before the lock is taken.
         let prepared = match (!PreparedRecord::is_plain(&record)).then(|| PreparedRecord::new(&record)).transpose() {
             Ok(prepared) => prepared,
             Err(cause) => {
@@ -204,8 +204,8 @@ impl SinkShared {
         self.state().failures.forget_handle(handle);
     }
 
-    /// Marks the sink as closed after its last handle is dropped. The sender sends the remaining records without
-    /// lingering and then stops. Failures that were not reported yet are logged.
+    /// Marks the sink as closed, once its last handle is dropped or `publish_all` has submitted all records. The sender
+    /// sends the remaining records without lingering and then stops. Failures that were not reported yet are logged.
     pub(super) fn close(&self) {
         let mut state = self.state();
         state.is_closed = true;

@@ -1,8 +1,9 @@
 //! Queues the entries that wait for one throttled shard, and chooses which is sent next. The logic is pure.
 //!
-//! **Quiet keys and busy keys take turns,** and each group sends its oldest entry. A key with a single record therefore
-//! does not wait behind the backlog of a hot key. An entry that has failed twice skips the rotation, because it may be
-//! so large that it fits into the quota only if nothing is sent before it.
+//! **Quiet keys and busy keys take turns,** and each group sends its oldest entry. An entry counts as quiet if its key
+//! had no other unsettled record when the entry was accepted. So a key with a single record does not wait behind the
+//! backlog of a hot key. An entry that has failed twice skips the rotation, because it may be so large that it fits
+//! into the quota only if nothing is sent before it.
 //!
 //! **Waiting here does not count towards the delivery timeout while the shard stores records.** The sink has already
 //! accepted many records by the time the first response shows how slow the shard is.

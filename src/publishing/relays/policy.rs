@@ -68,7 +68,8 @@ pub(super) fn send_policy(facts: SourceStatus, input_state: SinkInputState) -> S
 /// Returns how to treat the later records of a key whose record has failed.
 ///
 /// They wait if the failed record will be redelivered in this generation, and are given back if the shard's next reader
-/// will read them again. Otherwise they are sent out of order, because they would be lost.
+/// will read them again. If neither holds, they are sent without the failed record, because giving them back would lose
+/// them.
 pub(super) fn key_failure_policy(facts: SourceStatus) -> KeyFailurePolicy {
     if facts.redelivers {
         KeyFailurePolicy::Wait

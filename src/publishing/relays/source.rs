@@ -155,6 +155,9 @@ impl RelaySource {
 
     /// Dispatches the held-back records again under the current policies, so that records with nothing left to wait for
     /// move to `outbox`.
+    ///
+    /// If the sink is closing and no later start would read the records again, they stop waiting for the failed records
+    /// of their keys, because they would otherwise be lost (P6).
     pub(super) fn release_unblocked(&mut self, outbox: &mut RelayOutbox) {
         if self.policy == SendPolicy::Suspend {
             return;

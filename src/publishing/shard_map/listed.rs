@@ -166,8 +166,8 @@ impl ListedShardMap {
     /// Applies the result of a listing, and schedules the next listing: after `REFRESH_INTERVAL` if the map is complete
     /// or the stream ignores keys, and otherwise with backoff.
     ///
-    /// A permanent failure ends the wait for a listing and raises a warning. So does any failure after that wait is
-    /// over.
+    /// A permanent failure ends the wait for a listing and raises a warning. A transient failure raises the warning
+    /// only if the sink is not waiting.
     pub(in crate::publishing) fn on_response(
         &mut self,
         ListResponse { shards, ignores_keys }: ListResponse,

@@ -23,7 +23,7 @@ pub(super) struct SinkState {
     /// How many held-back relayed records were queued again, with new serials. A flush repeats if this changes.
     pub(super) readmitted: u64,
     pub(super) failures: UnreportedFailures,
-    /// Whether all handles were dropped.
+    /// Whether no further records can arrive: all handles were dropped, or `publish_all` has submitted all records.
     pub(super) is_closed: bool,
     /// Whether the sender has stopped, so that no further record can be sent.
     pub(super) is_sender_stopped: bool,
