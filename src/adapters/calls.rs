@@ -373,8 +373,9 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         }
     }
 
-    /// Restarts the calls of all refused and failed deliveries whose backoff has elapsed, and releases the key queues
-    /// of deliveries that were nacked instead.
+    /// Restarts the calls of refused and failed deliveries whose backoff has elapsed, and releases the key queues of
+    /// deliveries that were nacked instead. A failed delivery keeps waiting while no slot is free, or while the circuit
+    /// breaker does not admit its retry.
     fn restart_due(&mut self) {
         let now = Instant::now();
         let limit = self.work.input.drain_policy.call_timeout;

@@ -158,7 +158,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.input.has_ended && self.running.is_empty() && self.waiting_count() == 0
     }
 
-    /// Returns an upper bound on the number of futures that may still finish, or `None` if `source` has no upper bound.
+    /// Returns an upper bound on the number of futures that may still finish, or `None` if `source` is still open and
+    /// has no upper bound.
     pub(super) fn max_remaining(&self, source: &impl Stream) -> Option<usize> {
         let buffered = self.running.len() + self.waiting_count() + self.keys.resequencer.len();
         let has_source = self.keys.resequencer.is_source_open() && !self.input.has_ended;
@@ -391,7 +392,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Marks the keyless deliveries and the retries that wait for a slot as started, after an error of the source.
+    /// After an error of the source, advances `frontiers` past the keyless deliveries and the retries that wait for a
+    /// slot, so that they may still start during a drain (B1).
     ///
     /// The error may close the subscription. Deliveries that arrived before it must still run during that close, or the
     /// next start would hit the same error.
@@ -404,8 +406,9 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Returns whether items wait for an event that wakes no task. Such an event is the end of a shard's suspension, or
-    /// the failure of a sibling part in another step, which may in turn wait for the items' record.
+    /// Returns whether items wait for an event that wakes no task. There are two such events: a shard's suspension
+    /// ends, or a sibling of a waiting part fails in another step. That step may then wait for the record's redelivery,
+    /// which cannot happen until this step nacks its waiting part.
     fn needs_recheck_timer(&self) -> bool {
         self.slots.has_suspended()
             || self.keys.split_parts != SplitPartsState::NotSeen && self.keys.queues.is_awaiting_redelivery()

@@ -83,8 +83,8 @@ impl<Fut> CallSpawner<Fut> {
     }
 }
 
-/// Spawns a task that runs `call` on the `scheduler`, in the current span. The task cancels the call once the drain of
-/// a close has expired, and is aborted when the returned handle is dropped.
+/// Spawns a task that runs `call` on the `scheduler`, in the current span. Once the drain of a close has expired, the
+/// task's next poll cancels the call. Dropping the returned handle aborts the task.
 fn spawn<Fut>(
     call: Fut,
     shard: ShardHandle,

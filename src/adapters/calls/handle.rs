@@ -1,9 +1,10 @@
 //! The terminal step `handle`: calls a function for each delivery, settles the delivery according to the result, and
 //! closes the subscriptions gracefully (B9).
 //!
-//! **An error of the source causes a normal close.** The source then ends once the upstream steps have passed on the
-//! items that they hold, and the future returns the first error. If the source ends while a subscription is still
-//! running, as after `take_until`, the close starts once the remaining items are finished.
+//! **An error of the source causes a normal close,** unless the library handles that error itself. The source then ends
+//! once the upstream steps have passed on the items that they hold, and the future returns the first error. If the
+//! source ends while a subscription is still running, as after `take_until`, the close starts once the remaining items
+//! are finished.
 
 use std::{
     fmt, mem,

@@ -1,8 +1,8 @@
 //! Preserves per-key order in a step with slots. Assigns each delivery to a key queue, and reports to [`KeyQueues`] how
 //! the work on the delivery ended. Later changes to the record's outcome arrive through its [`TrackedOutcome`].
 //!
-//! **A split record is redelivered only once all its parts are settled.** So the waiting parts of a failed record are
-//! nacked immediately, and each part leaves a placeholder that preserves the order of its key.
+//! **A split record is redelivered only once all its parts have an outcome.** So the waiting parts of a failed record
+//! are nacked immediately, and each part leaves a placeholder that preserves the order of its key.
 
 use std::{collections::HashMap, hash::BuildHasher, sync::Arc, task::Context};
 
@@ -130,7 +130,8 @@ impl<T> KeyOrder<T> {
     /// Updates a key queue after the work on a delivery has ended and its future was dropped.
     ///
     /// The queue advances unless the record was nacked. In that case the queue waits for the redelivery or, if there
-    /// will be none, nacks the deliveries behind the record.
+    /// will be none, nacks the deliveries behind the record. After a part has succeeded, the queue also keeps waiting
+    /// if a later part of the same record has yet to be redelivered to it.
     pub(super) fn on_work_finished(&mut self, settlement: &Arc<TrackedOutcome>) {
         // No redelivery can arrive after the end of the input.
         let (record, has_ended) = (settlement.record_key, self.blocked_at_end.is_some());

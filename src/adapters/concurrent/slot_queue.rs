@@ -81,7 +81,7 @@ impl<I> SlotQueue<I> {
     /// Applies backpressure to the shard once more than `prefetch() + held_slots` new items are waiting, and lifts it
     /// once at most `prefetch()` are left.
     ///
-    /// The two thresholds differ to avoid frequent stops, each of which makes the subscription put a page aside.
+    /// The two thresholds differ to avoid frequent stops, each of which makes the subscription park the rest of a page.
     #[inline]
     pub(super) fn update_backpressure(
         &mut self,

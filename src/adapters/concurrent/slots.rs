@@ -139,7 +139,7 @@ impl<I> Slots<I> {
     }
 
     /// Makes `shard` the most recently registered shard, inserting it if necessary, and returns its index. Removes the
-    /// previous shard if it is idle.
+    /// previous shard if it holds no slot and has no waiting items.
     fn switch_to(&mut self, shard: &ShardHandle) -> ShardIndex {
         let serial = shard.key().shard;
         let index = self.by_serial.get(&serial).copied().unwrap_or_else(|| self.insert_shard(shard));
@@ -290,7 +290,8 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Returns the shard's latest record that has held a slot since the shard was last idle.
+    /// Returns the shard's latest record that has held a slot. [`remove_if_idle`](Self::remove_if_idle) discards this
+    /// value with the shard's entry.
     pub(super) fn last_started(&self, index: ShardIndex) -> Option<RecordKey> {
         let shard = self.shards[index.0].as_ref()?;
         Some(RecordKey { record_id: shard.last_started, ..shard.shard.key() })

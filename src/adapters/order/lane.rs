@@ -47,7 +47,7 @@ impl<T> ResequencerLane<T> {
         record.parts.push(delivery);
     }
 
-    /// Nacks the held parts of a record, which cannot be redelivered until all its parts are nacked.
+    /// Nacks the held parts of a record. The record cannot be redelivered while the lane holds any of its parts.
     pub(super) fn nack_record(&mut self, record_id: RecordId) {
         self.held.remove(&record_id);
     }

@@ -66,9 +66,10 @@ pub(super) struct HeldParts<U> {
     /// The prefetch target. It is tracked here because the split hides from downstream steps that the upstream steps
     /// need time to yield again.
     prefetch: Prefetch,
-    /// The maximum prefetch beyond one record, in bytes as stored in the stream.
+    /// The maximum prefetch, in bytes as stored in the stream. The parts of one record may exceed this limit.
     pub(super) max_prefetch_bytes: Option<usize>,
-    /// `max_prefetch_bytes` as a number of parts, at the size of the latest parts.
+    /// `max_prefetch_bytes` as a number of parts, at the size of the latest parts. At least the number of parts in the
+    /// latest record.
     max_prefetch_parts: usize,
     recheck_at: Option<Instant>,
     timer: Timer,
@@ -141,8 +142,8 @@ impl<U> HeldParts<U> {
         let Some(shard) = parts.as_slice().first().map(|first| first.handle().clone()) else { return };
         self.len += parts.len();
         // Always count the parts as late. A download before the split may have a single slot and so never yield late,
-        // but with a prefetch of one record it still overlaps with the work on the parts. The cap keeps a single large
-        // record from making the step overfull.
+        // but with a prefetch of one record it still overlaps with the work on the parts. Counting at most `MAX_ITEMS`
+        // parts keeps a single large record from triggering `is_overfull`.
         self.prefetch.record_arrival(parts.len().min(prefetch::MAX_ITEMS), true);
         if let Some(bytes) = self.max_prefetch_bytes {
             self.max_prefetch_parts = (bytes / parts.as_slice()[0].bytes().max(1)).max(parts.len());
