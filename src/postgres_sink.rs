@@ -88,7 +88,8 @@ impl PostgresSink {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an unsupported option, or a part of the table name is not 1 to 63 bytes long.
+    /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an unsupported option, or a
+    /// part of the table name is not 1 to 63 bytes long.
     pub fn new(connection: &str, positions: &str) -> Result<Self, KinesisError> {
         Self::from_address(Address::parse(connection)?, positions)
     }

@@ -34,8 +34,8 @@ pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 /// timeout of the other waits for a record, even if `patience` is shorter.
 pub(crate) const ACK_SET_WAIT_LIMIT: Duration = Duration::from_secs(10);
 
-/// The maximum time between two reports of a waiting adapter that counts towards its wait. While the adapter is not
-/// polled, its upstream steps cannot make progress either.
+/// The most that the time between two reports from a waiting adapter can add to the adapter's measured wait. While the
+/// adapter is not polled, its upstream steps cannot make progress either.
 pub(crate) const MAX_WAIT_REPORT_GAP: Duration = Duration::from_secs(1);
 
 /// How long a failure is still reported after this instance can no longer observe it, because no record is left to
@@ -114,8 +114,8 @@ pub(crate) const FOLD_RECHECK: Duration = Duration::from_millis(100);
 /// and to any adapter whose source the user has cut off.
 pub(crate) const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
-/// If records of a shard are redelivered twice within this window, the shard gets a separate fold for each record,
-/// until a whole window passes without a redelivery.
+/// If records that a shard has already folded are redelivered twice within this window, the shard gets a separate fold
+/// for each record, until a whole window passes without such a redelivery.
 pub(crate) const FOLD_REPEAT_WINDOW: Duration = Duration::from_mins(2);
 
 // Batches and their handlers (A8, B1)

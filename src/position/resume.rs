@@ -128,10 +128,11 @@ pub(crate) trait ProgressStore: Send + Sync {
         self.claim(key, epoch)
     }
 
-    /// Stores a position update, and returns the sink's resulting progress. Returns `None` if another owner has claimed
-    /// the shard, or if the sink has lost a position that it had confirmed.
+    /// Stores a position update, and returns the sink's resulting progress. Returns `None` if the sink no longer holds
+    /// this instance's claim, or has lost a position that it had confirmed.
     ///
-    /// The default implementation stores no position, and only checks those two conditions with a claim.
+    /// The default implementation stores no position, and only claims again, to detect a higher epoch or a lost
+    /// position.
     fn update_position<'a>(
         &'a self,
         key: &'a SinkKey,

@@ -36,7 +36,8 @@ pub(crate) struct ServiceNow {
     pub(crate) at_least: i64,
     /// The best estimate of the service's time.
     estimate: i64,
-    /// The latest timestamp that a caller waits for. Later timestamps are clamped to it.
+    /// The latest timestamp that a caller waits for: the end of the second that the service reported, or `at_least` if
+    /// it reported no time. Later timestamps are clamped to it.
     max_awaitable: i64,
 }
 
@@ -83,8 +84,8 @@ impl ServiceNow {
         positions.map(|position| self.time_until(position)).max().unwrap_or(Duration::ZERO)
     }
 
-    /// Clamps a timestamp that is slightly in the future to the service's current time, and rejects a timestamp that is
-    /// a minute or more in the future. Other positions are returned unchanged.
+    /// Rejects a timestamp that is a minute or more in the future, and clamps any other timestamp to `max_awaitable`.
+    /// Other positions are returned unchanged.
     ///
     /// The caller must wait for [`time_until`](Self::time_until) before it uses the result. `setting` is the setting's
     /// public name, for the error message.
@@ -165,7 +166,8 @@ impl KinesisPosition {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the time is before December 2013, when Kinesis launched, or is a minute or more ahead of `now`.
+    /// [`KinesisError::Invalid`]: the time is before December 2013, when Kinesis launched, or is a minute or more ahead
+    /// of `now`.
     pub fn checkpoint(&self, shard: &ShardId, now: i64) -> Result<Option<Checkpoint>, KinesisError> {
         let alone = self.checkpoints(&[StreamShard::new(shard, &[], false)], now)?;
         Ok(alone.into_iter().next().map(|(_, checkpoint)| checkpoint))

@@ -194,7 +194,8 @@ impl LoginConfig {
         }
     }
 
-    /// Connects and logs in to a single host, within its connect timeout.
+    /// Connects and logs in to `host`, within its connect timeout. If there is no other host, the timeout is at least
+    /// [`LOGIN_TIMEOUT`].
     ///
     /// If the TLS negotiation fails and `sslmode` has a fallback, this retries once with TLS switched on or off. If a
     /// fallback to plain text is refused for the same kind of reason, the error of the TLS attempt is returned.
@@ -284,8 +285,8 @@ fn split_by_host(config: &Config) -> Result<Vec<Config>, &'static str> {
     Ok((0..count).map(one).collect())
 }
 
-/// Returns a copy of `config` without its hosts, addresses and ports, and with the default connect timeout if it has
-/// none. `Config` cannot remove a host, so the other settings are copied individually.
+/// Returns a copy of `config` without its hosts, addresses, ports and SSL mode, and with the default connect timeout if
+/// it has none. `Config` cannot remove a host, so the other settings are copied individually.
 fn without_hosts(config: &Config) -> Config {
     let mut copy = Config::new();
     config.get_user().map(|user| copy.user(user));

@@ -187,7 +187,7 @@ impl ConnectionGuard {
     }
 }
 
-/// Closes the connection, and first cancels any running statement in a background task, unless a commit has started.
+/// Closes the connection. Unless a commit has started, a background task first cancels any running statement.
 ///
 /// A server process that is waiting for a lock does not notice a closed connection. Without the cancellation, each
 /// retry would leave one more process waiting.

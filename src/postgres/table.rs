@@ -1,7 +1,8 @@
 //! A table that the library manages, and statements on it that each run in a separate transaction.
 //!
 //! **A write is pipelined with its `BEGIN` and its `COMMIT`,** in one round trip. Its server-side timeouts are set
-//! before it requests any lock, so it always terminates, and is never [cancelled](super::pool).
+//! before it requests any lock, so the server ends any wait for a lock, and the write is never
+//! [cancelled](super::pool).
 
 use std::{
     sync::{

@@ -140,7 +140,7 @@ impl PositionTable {
         stage: &TransactionStage,
     ) -> Result<(), tokio_postgres::Error> {
         let TransactionStage::Stored(key, stored) = stage else {
-            // There is no state to write, but an empty statement still fails if the user's function has ignored an
+            // There is no state to write, but this bare `SELECT` still fails if the user's function has ignored an
             // error.
             return transaction.batch_execute("SELECT").await;
         };

@@ -96,7 +96,8 @@ pub(crate) fn blocks_in_order(record: UnsettledLocation) -> bool {
     matches!(record, UnsettledLocation::InEarlierBatch | UnsettledLocation::Missing)
 }
 
-/// The state of an unsettled record at or before the last record of a sealed fold.
+/// The state of an unsettled record that a sealed fold's position would have to pass. The position may extend beyond
+/// the fold's last record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FoldPredecessor {
     /// The record is the first of a fold from the same adapter.
@@ -131,7 +132,7 @@ pub(crate) enum FoldDecision {
 ///
 /// `is_stored` is whether a sink stores the fold's position. That position must not skip the record, so such a fold
 /// waits for the record, and is discarded if the record will not arrive. Any other fold waits only briefly, and only
-/// for a record in flight.
+/// for a record in flight. No fold waits for an `InOwnSet` record.
 pub(crate) fn decide_fold(is_stored: bool, record: FoldPredecessor, waited: FoldWait) -> FoldDecision {
     match (is_stored, record, waited) {
         (_, FoldPredecessor::InOwnSet, _) => FoldDecision::Complete,

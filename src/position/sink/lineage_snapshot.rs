@@ -69,8 +69,8 @@ pub(crate) struct LineageSnapshot {
 #[derive(Debug, Default)]
 pub(crate) struct SinkResponses {
     pub(crate) shards: BTreeMap<ShardId, SinkClaim>,
-    /// Whether the sink stores no epochs, and has a position for a shard without a lease row. Any shard may then have
-    /// been claimed before.
+    /// Whether the sink stores no epochs, and has a position for a shard that has no checkpoint, or only a tentative
+    /// checkpoint. Any shard may then have been claimed before.
     pub(crate) has_outlived_leases: bool,
     /// See [`ShardStartContext::earlier_start`].
     pub(crate) earlier_start: Option<i64>,
@@ -240,7 +240,7 @@ impl<'a> AncestorWalk<'a> {
     /// Determines whether the sink has all records of the ancestor `shard`, and returns how that affects its children.
     ///
     /// An unfinished ancestor is added to the report: as `unfinished` if the stream still lists it, or as `lost` if it
-    /// is gone although the sink had started it and its row is ended or absent.
+    /// is gone although the sink has a start time for it, and its checkpoint is `ShardEnd` or missing.
     fn visit_ancestor(&mut self, shard: &'a ShardId) -> Result<AncestorStatus, NeedsSinkRead> {
         let Self { lineage, responses, .. } = *self;
         let (snapshot, sources) = (lineage.shard(shard), lineage.progress_sources(shard, responses)?);

@@ -24,7 +24,8 @@ pub(crate) struct SinkProgress {
     pub(crate) end: Option<EndMark>,
     /// The creation time of the stream from which the shard was last read.
     pub(crate) stream_created: Option<i64>,
-    /// Whether that stream has since been deleted and recreated under the same name (H7). This flag is not stored.
+    /// Whether `stream_created` belongs to a stream that has since been deleted and recreated under the same name (H7).
+    /// This flag is not stored.
     pub(crate) is_of_deleted_stream: bool,
 }
 

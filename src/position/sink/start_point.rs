@@ -109,7 +109,8 @@ impl<'a> ProgressSources<'a> {
     /// Returns the checkpoint at which the shard opens, and the reason. `ShardEnd` means that the shard is finished.
     ///
     /// The reason is `LostRows` if the shard would open after the row's checkpoint although the row shows that a sink
-    /// has written rows, which the sink no longer has.
+    /// has written rows, which the sink no longer has. If the row has an `empty_sink_checkpoint` and
+    /// `adopt_checkpoints` is not set, the shard reopens at that checkpoint instead.
     pub(crate) fn decide_start(self, context: &ShardStartContext) -> (Checkpoint, StartReason) {
         let has_written = self.marks.settled_stamp > Some(PositionOrder::NONE);
         match self.resume_point().unwrap_or_else(|| self.initial_point(context)) {
@@ -132,8 +133,8 @@ impl<'a> ProgressSources<'a> {
     /// position. Returns `None` if none of these applies.
     fn resume_point(self) -> Option<(Checkpoint, StartReason)> {
         let reposition = self.reposition();
-        // The stamp must match exactly. Any other sink position is either older, as after a restore, or newer than the
-        // checkpoint, as after a crash.
+        // The stamp must match exactly, except that `NONE` also matches while a reposition overrides the sink. Any
+        // other sink position is either older, as after a restore, or newer than the checkpoint, as after a crash.
         let is_settled_in_sink =
             |stamp| stamp == self.sink.stamp() || stamp == PositionOrder::NONE && reposition.is_some();
         let position = self.sink.position.as_ref().map(|at| Checkpoint::After(at.extended_sequence_number().clone()));
