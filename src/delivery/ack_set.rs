@@ -309,7 +309,8 @@ impl AckSet {
         self.settle();
     }
 
-    /// Settles all deliveries, and waits until their checkpoints are stored.
+    /// Settles all deliveries, and waits for their checkpoints. The returned [`Commit`] indicates whether stored
+    /// checkpoints cover all records.
     ///
     /// # Errors
     ///

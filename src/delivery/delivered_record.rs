@@ -169,7 +169,7 @@ impl DeliveredRecord {
         self.mark_settled();
     }
 
-    /// Marks this delivery as settled, without calling the shard.
+    /// Marks this delivery as settled, but does not settle the record in its shard.
     ///
     /// A part is removed from its record's open parts. If a whole record has failed before, its recovery is reported to
     /// the breaker and the watchdog. A keyed step that tracks the outcome is notified.
@@ -404,7 +404,8 @@ impl DeliveredRecord {
             context.breaker.on_skipping_acked_records();
         }
         let is_last_attempt = !decided.is_retry();
-        // Without `max_attempts`, counting the attempts would only lengthen the backoff.
+        // An outage exempts a record that keeps its shard or a bounded read from ending only for a grace period (L12).
+        // This needs `max_attempts`: without a limit, counting the attempts would only lengthen the backoff.
         let blocks_end = settings.is_reliable && settings.retries.max_attempts.is_some() && shard.is_ending();
         let mut attempt = FailedAttempt {
             function,

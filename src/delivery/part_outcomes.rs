@@ -15,7 +15,8 @@ use crate::{
 /// A part that was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FailedPart {
-    /// The part's attempt count, excluding the last attempt if that attempt was exempt.
+    /// The part's attempt count. Excludes the last attempt if it does not count, for example because it was exempt or
+    /// no handler received the part.
     pub(super) attempts: u32,
     pub(super) nack: Nack,
     /// The disposition that this part's failure implies for the whole record.

@@ -46,8 +46,9 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
     if batch.is_exact() {
         return Some((last, Some(last.unchecked_position())));
     }
-    // An unsettled record is in an earlier batch if it has passed the same resequencer. Without a resequencer, it is in
-    // an earlier batch if it is at or before the last exact position that the sink was given.
+    // An unsettled record is in an earlier batch if it has reached this batch's stage, and its stage was never reset.
+    // If the user stores positions without a resequencer, the stage proves nothing, so the record must instead be at or
+    // before the last exact position that the sink was given.
     let last_given = last.bypasses_resequencer().then(|| shard.last_exact_position());
     let is_ahead = |obstacle: &BlockingRecord| {
         let has_passed =

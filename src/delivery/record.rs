@@ -582,8 +582,9 @@ impl<T> Delivery<T> {
         &self.acker.delivered.handle
     }
 
-    /// Returns the delivery's [position](Self::sink_position) without checking whether the record is late, for example
-    /// for comparisons.
+    /// Returns the delivery's [position](Self::sink_position) without checking whether the record is late.
+    ///
+    /// Use it only for comparisons, or after checking separately that the position skips no earlier record.
     pub(crate) fn unchecked_position(&self) -> SinkPosition {
         let delivered = &self.acker.delivered;
         delivered.handle.state.sink_position(

@@ -159,8 +159,8 @@ impl SourceLease {
         Some(Arc::clone(&self.state.upgrade()?.context))
     }
 
-    /// Returns `true` if the record is settled. Returns `false` once the generation has ended, because that does not
-    /// settle a record.
+    /// Returns `true` if the record is settled and this instance still delivers its generation. The end of a generation
+    /// does not settle a record.
     pub(crate) fn is_settled(&self, record_id: RecordId) -> bool {
         // Check the assignment last: `is_open` is also false once the generation has ended, which may happen between
         // the two checks.

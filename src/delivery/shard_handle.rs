@@ -342,7 +342,8 @@ impl ShardHandle {
         self.on_position_stored(position);
     }
 
-    /// Clears the failure that [`on_sink_denied`](Self::on_sink_denied) reported, because a write has succeeded.
+    /// Clears the failure that [`on_sink_denied`](Self::on_sink_denied) reported. Call this once the sink is known to
+    /// work: a write has succeeded, or has failed only because of the record's data.
     pub(crate) fn on_sink_success(&self) {
         self.state.clear_lasting_sink_failure();
     }

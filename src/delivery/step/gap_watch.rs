@@ -46,8 +46,8 @@ struct GapProbes {
 }
 
 impl GapWatch {
-    /// Reports to the watchdog that the adapter is still waiting for `gap`. If a probe is due and a bound has stopped
-    /// the shard, lets the shard deliver extra records.
+    /// Reports to the watchdog that the adapter is still waiting for `gap`. If a probe is due and a bound or
+    /// backpressure has stopped the shard, lets the shard deliver extra records.
     ///
     /// The probe size doubles each time, up to `MAX_PROBE_RECORDS`. At most `max_in_flight` extra records are admitted
     /// per gap.

@@ -80,8 +80,8 @@ pub(crate) fn panic_reason<T>(first: &Delivery<T>, last: Option<&Delivery<T>>, p
     handle_panic_in_shard(first.handle(), first.extended_sequence_number(), last, panic)
 }
 
-/// Passes a caught panic to `handle_panic`, which logs it and returns a nack reason, or rethrows it if it is fatal.
-/// `first` and `last` identify the call's records, and `last` is `None` for a single record.
+/// Passes a caught panic to `handle_panic`, which returns a nack reason, or rethrows the panic if it is fatal. `first`
+/// and `last` identify the call's records, and `last` is `None` for a single record.
 fn handle_panic_in_shard(
     shard: &ShardHandle,
     first: ExtendedSequenceNumber,

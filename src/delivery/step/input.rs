@@ -411,9 +411,9 @@ impl StepInput {
 
     /// Returns `Ready` once the step must cancel its work and end (L9).
     ///
-    /// This is the case when all subscriptions have closed [past their drain](Self::is_drain_expired), and either this
-    /// step `has_calls` running or some step still held deliveries. An idle step ends only after a signal, because
-    /// otherwise another subscription may follow.
+    /// This is the case when all subscriptions have closed [past their drain](Self::is_drain_expired), and this step
+    /// `has_calls` running, some step still held deliveries, or a signal requested the close. Otherwise the idle step
+    /// continues, because another subscription may follow.
     pub(crate) fn poll_drain_expired(&mut self, has_calls: bool, cx: &mut Context<'_>) -> Poll<()> {
         let is_registered = self.close_waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
         if is_registered && self.contexts().all(|context| context.lifecycle.is_running()) {
