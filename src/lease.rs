@@ -14,8 +14,8 @@
 //! - `contract` (a cargo feature) tests that a store meets the requirements of the trait.
 //!
 //! Most store calls come from `coordination`. In addition, a subscription reads the leases at startup if its stream is
-//! given by ARN. Other modules only use the types. Read the trait first, then `memory`, which is the shortest
-//! implementation.
+//! given by ARN, and `publishing/relays/successors` reads them too. Other modules only use the types. Read the trait
+//! first, then `memory`, which is the shortest implementation.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -445,7 +445,8 @@ impl Lease {
         is_same_stream(self.stream_created, created)
     }
 
-    /// Returns a time before which no record arrived after the checkpoint, in Unix milliseconds by the service's clock.
+    /// Returns the time until which the shard is known to have been idle: no record arrived between the checkpoint and
+    /// this time. The time is in Unix milliseconds by the service's clock.
     ///
     /// Returns `None` unless [`quiet`](Self#structfield.quiet) was stored with the row's current epoch and checkpoint.
     #[must_use]
@@ -565,7 +566,7 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
         self.read_streams(consumer, streams)
     }
 
-    /// Makes `take.owner` the holder, increases the epoch by one, and returns the new row.
+    /// Makes `take.owner` the holder, sets the epoch to one above [`Take::epoch_before`], and returns the new row.
     ///
     /// The write is conditional on the row matching `take.seen`, or on the row being absent if `take.seen` is `None`.
     /// It makes no difference whether the lease was held or free.

@@ -186,9 +186,9 @@ impl DynamoDbLeaseStore {
 
     /// Creates a store for `table` that uses `client`.
     ///
-    /// Set the client's attempt timeout to about 1 s, because the library abandons a call after one `renew_interval` (3
-    /// s by default). If the client has adaptive retries and no retry partition, the store uses a copy of the client
-    /// with a separate rate limiter.
+    /// Set the client's attempt timeout to about 1 s, because the library abandons a call after one `renew_interval`,
+    /// which is 3 s by default. If the client has adaptive retries and no retry partition, the store uses a copy of the
+    /// client with a separate rate limiter.
     ///
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials) take
     /// precedence over the client's settings.

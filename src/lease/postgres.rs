@@ -220,8 +220,8 @@ impl PostgresLeaseStore {
         self
     }
 
-    /// Verifies the server's certificate in every mode, against the system's roots unless `sslrootcert` names other
-    /// roots. This exists for the command-line tool. Applications should set `sslmode=verify-full` instead.
+    /// Verifies the server's certificate in every mode that uses TLS, against the system's roots unless `sslrootcert`
+    /// names other roots. This exists for the command-line tool. Applications should set `sslmode=verify-full` instead.
     #[cfg(feature = "postgres-tls")]
     #[doc(hidden)]
     pub fn always_verify(mut self) -> Self {

@@ -132,7 +132,8 @@ pub(crate) fn marks(row: &Lease) -> Marks {
     row.quiet.as_ref().and_then(|mark| parse(&mark.0, row)).unwrap_or_default()
 }
 
-/// Parses the mark `text` of `row`, and skips the parts that were written for another epoch or checkpoint.
+/// Parses the mark `text` of `row`, and skips the parts that do not match the row's checkpoint. A quiet time and its
+/// `sink/1` must also match the row's epoch. `move/1` and `began/1` apply regardless of both.
 ///
 /// Returns `None` if a part is malformed or unknown, because an unknown part may change the meaning of the other parts.
 fn parse(text: &str, row: &Lease) -> Option<Marks> {

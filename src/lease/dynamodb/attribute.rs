@@ -67,7 +67,7 @@ pub(super) const WEIGHT_EPOCH: &str = "weightEpoch";
 /// The value of [`ENTITY_TYPE`] for leases.
 pub(super) const LEASE: &str = "LEASE";
 
-/// The first of the KCL's sentinels, which [`CHECKPOINT`] can hold instead of a sequence number.
+/// A KCL sentinel, like the next three constants. [`CHECKPOINT`] can hold a sentinel instead of a sequence number.
 pub(super) const TRIM_HORIZON: &str = "TRIM_HORIZON";
 pub(super) const LATEST: &str = "LATEST";
 pub(super) const AT_TIMESTAMP: &str = "AT_TIMESTAMP";

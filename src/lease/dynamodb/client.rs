@@ -37,7 +37,7 @@ use crate::{
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a call waits for credentials to load. The library abandons a call after one renewal interval (3 s by
-/// default). This timeout is shorter, so that the call fails with an error that names the missing credentials.
+/// default). This timeout is shorter, so that the call fails with an error that says that there are no credentials.
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The upper bound of the SDK's first, jittered backoff between attempts. It is short because DynamoDB recovers faster

@@ -41,8 +41,8 @@ impl CounterCache {
         lock(&self.0).insert(held.key.clone(), cached);
     }
 
-    /// Caches the counter from a response, unless the row's entry belongs to another holder with the same or a later
-    /// epoch.
+    /// Caches the counter from a response, unless the row's entry has a later epoch than `held`, or the same epoch and
+    /// another owner.
     pub(super) fn update(&self, held: &Held, counter: u64) {
         if lock(&self.0).get(&held.key).is_none_or(|cached| cached.belongs_to(held) || cached.epoch < held.epoch) {
             self.insert(held, counter);

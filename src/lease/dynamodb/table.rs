@@ -31,8 +31,8 @@ use crate::{
     },
 };
 
-/// How long one call waits for a table that is being created. The library abandons a call after one renewal interval (3
-/// s by default). This timeout is shorter, so that the call fails with an error that explains the wait.
+/// How long one call waits for a table that is being created. The library abandons a call after one renewal interval,
+/// which is 3 s by default. This timeout is shorter, so that the call fails with an error that explains the wait.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval between status checks on a table that is being created.

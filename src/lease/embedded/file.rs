@@ -1,10 +1,10 @@
 //! Opens the lease file, and runs groups of calls in one transaction each.
 //!
-//! **Renewals are not synced, unless they store a checkpoint.** A crash can roll back only the counter and a mark that
-//! such a renewal stored. A take is synced, because its epoch fences the previous owner. Losing the counter is
-//! harmless, because all its observers were in the one process that had the file open, and ended with that process.
-//! Within the process, the counter can move back only after a failed transaction. An observer then either waits longer,
-//! or takes the lease, in which case the new epoch fences the previous holder.
+//! **Renewals are not synced, unless they store a checkpoint.** A crash can roll back only what an unsynced renewal
+//! wrote: the counter, and possibly a mark. A take is synced, because its epoch fences the previous owner. Losing the
+//! counter is harmless, because all its observers were in the one process that had the file open, and ended with that
+//! process. Within the process, the counter can move back only after a failed transaction. An observer then either
+//! waits longer, or takes the lease, in which case the new epoch fences the previous holder.
 //!
 //! **The file is created atomically.** It is created under a temporary name and then hard-linked to its final name. So
 //! a process that is killed in between leaves no partial file that the next process would have to refuse as damaged.
@@ -94,8 +94,8 @@ impl LeaseFile {
 
     /// Runs `calls` in one transaction, after reopening the database if the previous transaction failed.
     ///
-    /// On success, the transaction is on disk, unless it contained only renewals. On error, none of the calls has
-    /// changed anything, except that a transaction whose `fsync` failed may still be on disk.
+    /// On success, the transaction is on disk, unless its only writes were renewals without a checkpoint. On error,
+    /// none of the calls has changed anything, except that a transaction whose `fsync` failed may still be on disk.
     pub(super) fn run_calls(&mut self, calls: &mut [Box<dyn Call>]) -> Result<(), StoreError> {
         let database = match self.database.take() {
             Some(database) => database,
@@ -262,9 +262,9 @@ fn check_or_init_format(database: &Database) -> Result<FileFormat, redb::Error> 
 /// Runs `calls` in one write transaction, and commits their changes, if any. Returns whether the transaction was synced
 /// to disk.
 ///
-/// If `may_defer_sync` is set, a transaction that contains only renewals is not synced. A crash then rolls back the
-/// rows' counters. That is harmless, because only this process has the file open, so every observer of the counters
-/// ends with it.
+/// If `may_defer_sync` is set, a transaction whose only writes are renewals without a checkpoint is not synced. A crash
+/// then rolls back the counters and marks that they wrote. Losing the counters is harmless, because only this process
+/// has the file open, so every observer of the counters ends with it.
 fn run_transaction(
     path: &Path,
     database: &Database,
