@@ -26,8 +26,8 @@ pub(crate) const DYNAMODB: &str = "DynamoDB";
 /// The region used with test credentials if neither the user nor the environment sets a region.
 pub(crate) const TEST_REGION: &str = "us-east-1";
 
-/// The maximum timeout or backoff accepted in an SDK configuration. The SDK adds some durations as floating-point
-/// seconds and panics on overflow, which happens if `Duration::MAX` is used to mean "never".
+/// The upper limit for the SDK timeouts and backoffs that [`check_durations`] validates. The SDK adds some durations as
+/// floating-point seconds and panics on overflow, which happens if `Duration::MAX` is used to mean "never".
 const MAX_SDK_DURATION: Duration = Duration::from_hours(365 * 24);
 
 /// The user's overrides for connecting to Kinesis. Unset values come from the SDK's default provider chain.
@@ -254,7 +254,8 @@ fn check_region(region: Option<&Region>) -> Result<(), KinesisError> {
     Err(KinesisError::invalid("region", format!("1 to 63 letters, digits and hyphens are needed; given: {region:?}")))
 }
 
-/// Rejects timeouts and backoffs above [`MAX_SDK_DURATION`], which could make the SDK panic on overflow.
+/// Rejects a connect timeout, attempt timeout or backoff above [`MAX_SDK_DURATION`], which could make the SDK panic on
+/// overflow.
 fn check_durations(config: &SdkConfig) -> Result<(), KinesisError> {
     let timeouts = config.timeout_config();
     let retries = config.retry_config();

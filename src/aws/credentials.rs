@@ -42,7 +42,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long before their expiry credentials are refreshed. Capped at a quarter of their lifetime.
 const REFRESH_AHEAD: Duration = Duration::from_mins(5);
 
-/// How long before their expiry credentials stop being used, to allow for request latency and clock skew.
+/// How long before their expiry credentials stop being used, to allow for request latency and clock skew. Capped at an
+/// eighth of their lifetime.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
 /// The initial backoff after a refresh that failed or did not return longer-lived credentials. It doubles while
@@ -162,7 +163,8 @@ impl LoadError {
         Self(text.into().into())
     }
 
-    /// Returns whether the credential source reported a permanent error instead of an outage, such as an expired login.
+    /// Returns whether the credential source reported a permanent error, such as an expired login, rather than an
+    /// outage.
     fn is_unrecoverable(&self) -> bool {
         let causes = iter::successors(Some::<&(dyn Error + 'static)>(&*self.0), |cause| (*cause).source());
         let mut errors = causes.filter_map(<dyn Error>::downcast_ref::<CredentialsError>);

@@ -1,8 +1,8 @@
 //! Reads the time of a response according to the service's clock.
 //!
 //! **Why the service's clock.** A shard that was opened at LATEST and has yielded no record yet is reopened at the time
-//! when it was first opened. That time is the response's `Date` header minus one second, because the local clock may
-//! run ahead. Reopening can repeat records from that second, but loses none.
+//! when it was first opened. The local clock may run ahead, so that time is taken from the response's `Date` header,
+//! minus one second. Reopening can repeat records from that second, but loses none.
 
 use std::sync::{Arc, Mutex};
 

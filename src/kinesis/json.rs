@@ -3,7 +3,8 @@
 //!
 //! The SDK's parser makes three allocations per record and processes base64 byte by byte, so the library parses
 //! *ordinary* pages itself. Everything else is passed to the SDK unchanged: errors, a shard's last page if it lists
-//! child shards, and [`malformed`](crate::kinesis::malformed) pages.
+//! child shards, [`malformed`](crate::kinesis::malformed) pages, and unusual JSON, such as duplicate members or escapes
+//! in member names, data or sequence numbers.
 //!
 //! - `page`: parses an ordinary page.
 //! - `object`: the JSON deserialization helpers for `page`.

@@ -60,8 +60,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a call waits for credentials that are being loaded.
 const CREDENTIALS_WAIT: Duration = Duration::from_secs(30);
 
-/// How long DescribeStreamSummary may wait for a response before a warning is logged. It is the first call when a
-/// subscription starts, and takes 90 s to fail (L4).
+/// How long DescribeStreamSummary may wait for a response before a warning is logged. A subscription starts with this
+/// call, which by default takes 90 s to fail if no response arrives (L4).
 const DESCRIBE_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// The maximum number of shards that `ListShards` returns per page.

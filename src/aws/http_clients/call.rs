@@ -197,8 +197,8 @@ impl Body for WatchedBody {
 /// length, so the request must already have a `Content-Length` header.
 ///
 /// Over HTTP/1.1, hyper sends everything that it has taken from a body, even after the call has timed out. An unsplit
-/// body would keep occupying a slow link, and its records would be stored in addition to the retried records. With a
-/// chunked body, hyper takes only 16 chunks ahead.
+/// body would keep occupying a slow link, and its records would be stored in addition to the retried records. If the
+/// body is split, hyper buffers only 16 chunks ahead.
 pub(super) fn into_chunked_body(body: SdkBody) -> SdkBody {
     let split = |mut rest: Bytes| {
         let chunks = (0..rest.len().div_ceil(UPLOAD_CHUNK_BYTES))

@@ -25,7 +25,7 @@ pub(super) struct PoolLatencyTracker {
     min_threshold: Duration,
     /// The length of the last silence that ended in a slow response, and when that response arrived.
     last_slow_response: Mutex<Option<(Duration, Instant)>>,
-    /// When an upload was last slow or aborted.
+    /// When an upload was last slow, or was aborted because its client was evicted.
     slow_upload_at: Mutex<Option<Instant>>,
     /// When a hedged read last showed that the service is slow.
     slow_read_at: Mutex<Option<Instant>>,

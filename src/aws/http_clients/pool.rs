@@ -74,7 +74,8 @@ const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// cause of that silence.
 const PROVEN_ALIVE_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a read may wait for a response before it is hedged. A liveness check has finished by then.
+/// How long a read may wait for a response before it is hedged. A liveness check that can detect the dead connection
+/// normally does so sooner.
 const HEDGE_DELAY: Duration = Duration::from_secs(8);
 
 /// An HTTP client that spreads calls over a growing set of inner clients, and evicts clients with dead connections.
@@ -171,7 +172,8 @@ impl PoolConnector {
     }
 
     /// Waits for the response to the read `first`. If none arrives within [`HEDGE_DELAY`], sends `request`, a copy of
-    /// the read, on a new client, and returns the response that arrives first.
+    /// the read, on a new client, and returns whichever arrives first: the result of `first`, or a successful response
+    /// to the copy.
     ///
     /// The copy is not sent if reads were recently slow, because it would only add load.
     async fn hedge_if_silent(
@@ -346,7 +348,8 @@ impl fmt::Debug for PoolConnector {
 }
 
 /// Returns the scheme and authority of `uri`. Clients are pooled per origin because, given a stream ARN, the SDK uses
-/// one host for the calls that carry records and another host for all other calls.
+/// one host for data calls, such as GetRecords and GetShardIterator, and another host for control calls, such as
+/// ListShards.
 fn origin(uri: &str) -> &str {
     let host = uri.find("//").map_or(0, |index| index + 2);
     uri[host..].find(['/', '?']).map_or(uri, |end| &uri[..host + end])

@@ -26,7 +26,7 @@ pub(super) struct PooledClient {
     receive_notify: Notify,
 }
 
-/// A snapshot of a pooled client's calls in flight and the data that it last received.
+/// A snapshot of a pooled client's calls in flight, and of when it last received data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientActivity {
     pub(super) calls: usize,
@@ -122,7 +122,8 @@ impl Drop for ClientCallGuard {
     }
 }
 
-/// Marks a client as being checked until it is dropped, so that only one liveness check runs at a time.
+/// Marks a client as being checked until this guard is dropped, so that the client has at most one liveness check at a
+/// time.
 #[derive(Debug)]
 pub(super) struct LivenessCheckGuard(pub(super) Arc<PooledClient>);
 

@@ -10,8 +10,8 @@ use crate::kinesis::{
     sdk::unix_millis,
 };
 
-/// Parses a GetRecords response. Returns `None` if the page is malformed or lists child shards, in which case the SDK
-/// must parse it.
+/// Parses a GetRecords response. Returns `None` if the page is malformed, lists child shards or uses unusual JSON, such
+/// as escaped member names. In that case, the SDK must parse it.
 pub(in crate::kinesis) fn parse_page(body: &[u8]) -> Option<FetchedPage> {
     let page = JsonPage::parse(body)?;
     let (records, next_iterator) = (page.records()?, page.iterator.map(|next_iterator| next_iterator.0.into_owned()));
@@ -23,8 +23,7 @@ pub(in crate::kinesis) fn parse_page(body: &[u8]) -> Option<FetchedPage> {
     })
 }
 
-/// Parses a subscription event. Returns `None` if the event is malformed or lists child shards, in which case the SDK
-/// must parse it.
+/// Parses a subscription event. Returns `None` in the same cases as [`parse_page`], and then the SDK must parse it.
 pub(in crate::kinesis) fn parse_event(payload: &[u8]) -> Option<FanOutEvent> {
     let page = JsonPage::parse(payload)?;
     Some(FanOutEvent {

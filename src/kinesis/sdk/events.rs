@@ -144,7 +144,7 @@ impl EventReader {
     /// Decodes one frame into an event, or returns `None` for an event type that carries no records.
     ///
     /// Tries the library's JSON parser first, and then the SDK's parser. If the SDK returns an error, the stream ends
-    /// after this frame, which is recovered if only its record fields are malformed (R1).
+    /// after this frame. The frame's event is still returned if only its record fields are malformed (R1).
     async fn decode_message(&mut self, message: &Message) -> Result<Option<FanOutEvent>, ServiceFailure> {
         if let Ok(headers) = parse_response_headers(message)
             && headers.message_type.as_str() == "event"
