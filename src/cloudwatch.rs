@@ -73,7 +73,7 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 ///
 /// [`shutdown`](crate::ConnectedKinesisBroker::shutdown) and the shutdown of the runtime wait for the last lines to be
 /// written, for at most a second in total. `std::process::exit` does not wait, so await `shutdown` before you call it.
-/// Records that are still unpublished at that point are counted only by the shutdown of the runtime.
+/// `PublishFailed` counts the records that are still unpublished only when the runtime shuts down, not at `shutdown`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct CloudWatchMetrics {

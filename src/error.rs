@@ -329,9 +329,9 @@ pub enum KinesisError {
     /// With [`new`](crate::KinesisStream::new), whether the error settles the record depends on the pipeline. The error
     /// message says which case applies:
     ///
-    /// - If the pipeline leads to [`handle`](crate::DeliveryStreamExt::handle) or to a sink that stores positions, the
-    ///   record is settled only once your program has handled the error and polls the stream again. If the error ends
-    ///   the program instead, the next start delivers the record again.
+    /// - If the pipeline leads to [`handle`](crate::DeliveryStreamExt::handle), `process_chunks` or a sink that stores
+    ///   positions, the record is settled only once your program has handled the error and polls the stream again. If
+    ///   the error ends the program instead, the next start delivers the record again.
     /// - In any other pipeline, yielding the error settles the record, so a restart does not deliver it again once the
     ///   checkpoint has passed it.
     #[error(

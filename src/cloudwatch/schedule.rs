@@ -16,7 +16,8 @@ pub(super) enum ReportTrigger {
     Tick,
     /// A broker is shutting down.
     Shutdown,
-    /// The runtime is shutting down, which ends every subscription and cancels every record in flight.
+    /// The collector's task is being dropped, either because it is not needed any more or because the runtime is
+    /// shutting down. A runtime shutdown ends every subscription and cancels every record in flight.
     Exit,
 }
 

@@ -20,8 +20,8 @@ impl fmt::Display for ErrorChain<'_> {
     }
 }
 
-/// Returns the message of the innermost cause, or of `error` if it has no cause. That message names no shard or
-/// attempt, so it can be used to group repeated warnings.
+/// Returns the message of the innermost cause, or of `error` if it has no cause. A cause lacks the shard and the
+/// attempt count that the outer errors add, so its message can be used to group repeated warnings.
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     causes(error).last().unwrap_or(error).to_string()
 }

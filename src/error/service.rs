@@ -144,7 +144,7 @@ impl ServiceFailure {
         Self { target: Some(Arc::clone(target)), ..self }
     }
 
-    /// Appends the proxy that the call was routed through to the message.
+    /// Extends the message with the proxy through which the call was routed.
     pub(crate) fn with_proxy(self, proxy: &str) -> Self {
         Self { detail: format!("{} through the proxy {proxy}", self.detail).into(), ..self }
     }

@@ -1,5 +1,5 @@
-//! Helpers for both metrics exporters, which compute the increase in the shard counters and find the held shards in a
-//! snapshot.
+//! Computes the increase in the shard counters between snapshots, and finds the held shards. Both metrics exporters use
+//! this module.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 

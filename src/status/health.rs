@@ -159,7 +159,7 @@ pub enum Stall {
         /// The time since the first failure.
         lasted: Duration,
     },
-    /// A shard's reads get no response: they are throttled, hang or fail, or the sink passed to
+    /// A shard's reads get no response: they are throttled, hang or fail, or the function passed to
     /// [`resume_from`](crate::KinesisStream::resume_from) does not return a resume position.
     #[non_exhaustive]
     Unanswered {
@@ -297,8 +297,8 @@ impl SubscriptionStats {
     /// if no record exceeds `limits`.
     ///
     /// The record that the watchdog assessed is checked first, against the short limit
-    /// (`limits.unsettled / STALL_DIVISOR`). Otherwise the oldest record is checked against the full limit, not
-    /// counting its time in a queue that made progress.
+    /// (`limits.unsettled / STALL_DIVISOR`, and at least `limits.sink` if the record keeps failing). Otherwise the
+    /// oldest record is checked against the full limit, not counting its time in a queue that made progress.
     fn unsettled_stall(&self, shard: &ShardStats, limits: &HealthLimits) -> Option<(Duration, Stall)> {
         let stalled = shard.judgement.as_ref().filter(|assessment| {
             let tolerated = if assessment.keeps_failing() { limits.sink } else { Duration::ZERO };

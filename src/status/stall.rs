@@ -38,10 +38,13 @@ pub(crate) enum OutageKind {
 /// and suggests a fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeldBy {
-    /// A step or a handler, in a pipeline whose resequencing stages do not locate the record more precisely.
+    /// A step or a handler. The library cannot tell which, because the pipeline has no resequencing stage downstream of
+    /// the record.
     UserCode,
-    /// Like `UserCode`, but the calls appear to hang. Either calls without a timeout are running for the shard, none of
-    /// them finishes, and some shard cannot deliver, or a call for a chunk does not finish.
+    /// Like `UserCode`, but the calls appear to hang. There are two cases:
+    ///
+    /// - The shard's calls without a timeout have stopped finishing, and some shard cannot deliver.
+    /// - A call for a chunk does not finish.
     HungCall,
     /// A step upstream of a resequencer, a fold or an exactly-once sink.
     Step,
@@ -115,7 +118,9 @@ pub(crate) struct WatchedRecord {
 #[derive(Clone, Debug)]
 pub(crate) struct LastFailure {
     pub(crate) reason: NackReason,
-    /// How long the record has kept failing. `None` if it has failed only once.
+    /// How long the record has kept failing. `None` until it has failed twice, or three times if deferrals by
+    /// `nack_after` are included. Also `None` once a given-up record is reported as [`HeldBy::DeadLetter`] or
+    /// [`HeldBy::Error`].
     pub(crate) repeated_for: Option<Duration>,
     /// Whether the record failed together with its whole batch.
     pub(crate) is_in_batch: bool,

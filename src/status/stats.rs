@@ -316,11 +316,12 @@ pub struct ShardStats {
     /// The oldest unsettled record, and the time since its first delivery.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub oldest: Option<(SequenceNumber, Duration)>,
-    /// The part of the age in `oldest` that the record spent queued behind older records that made progress. This time
-    /// does not count as a stall (L10).
+    /// The part of the age in `oldest` that the record spent queued behind older records that made progress, or in a
+    /// paused shard. This time does not count as a stall (L10).
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) oldest_queued_for: Duration,
-    /// The watchdog's most severe assessment of the shard's unsettled records.
+    /// The watchdog's assessment of the record that holds up the shard. This is the most severe assessment, except that
+    /// a record yielded in an error (L12) takes precedence over any assessment that only warns.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) judgement: Option<StallAssessment>,
     /// The length of the current run of rejections, or zero.

@@ -51,7 +51,7 @@ struct WarningKey {
 }
 
 impl<'a> WarningCause<'a> {
-    /// Creates a cause that is identified by `message` alone, for a general problem of the consumer. Its first
+    /// Creates a cause that is identified by `message` alone, without an error variant or a failure kind. Its first
     /// occurrence is logged at WARN.
     pub(crate) fn for_consumer(message: &'static str) -> Self {
         Self {
