@@ -9,7 +9,7 @@
 //!
 //! Which combinator to use:
 //!
-//! | to | use | an error from the stream |
+//! | to | use | an error from the stream or the handler |
 //! |---|---|---|
 //! | call a function for each record, and settle the record automatically | [`handle`](DeliveryStreamExt::handle) | ends the pipeline; an error from the function retries the record |
 //! | map through a function that can fail | [`map_retrying`](DeliveryStreamExt::map_retrying) | is passed on; an error from the function retries the item |

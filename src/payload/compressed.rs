@@ -14,8 +14,8 @@ pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
 
 /// Decompresses a gzip, zlib or zstd payload, detecting the format from its first bytes.
 ///
-/// Concatenated members or frames are supported, and zeros and whitespace after each are skipped. Any other payload is
-/// returned unchanged, so producers can enable compression one at a time.
+/// Concatenated members or frames are supported, and zeros and whitespace after each are skipped. A payload in none of
+/// these formats is returned unchanged, so producers can enable compression one at a time.
 ///
 /// zlib requires the `gzip` feature. Ordinary text can start with a valid zlib header, so truncated or corrupt zlib
 /// data is also returned unchanged.

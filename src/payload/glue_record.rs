@@ -94,7 +94,8 @@ pub fn glue(payload: &Bytes) -> Result<GlueRecord, PayloadError> {
 ///
 /// The limit applies to each record. To bound a consumer's memory, call this function in the handler: 32 concurrent
 /// calls then hold at most 32 bodies. With `decode_each`, records that are waiting for a call also hold their
-/// decompressed bodies, but only their compressed size is counted.
+/// decompressed bodies, but only their compressed size counts towards
+/// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
 ///
 /// ```
 /// use kinesis_stream::payload::{self, GlueRecord, PayloadError};

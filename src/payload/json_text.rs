@@ -1,4 +1,4 @@
-//! Decodes JSON and JSON Lines. If a payload is not valid JSON, the error includes a hint about its actual format.
+//! Decodes JSON and JSON Lines. If a payload has another recognizable format, the error names that format.
 
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde_json::{Deserializer, Error};

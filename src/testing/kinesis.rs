@@ -96,7 +96,7 @@ impl ScriptedKinesis {
         lock(&self.written).iter().filter_map(parse).collect()
     }
 
-    /// Returns the service's current time. It follows tokio's clock, so it also advances with a paused clock.
+    /// Returns the service's current time. It follows tokio's clock, so it moves when a paused clock is advanced.
     fn now(&self) -> ServiceTime {
         let elapsed = i64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(i64::MAX);
         ServiceTime(self.started_millis.saturating_add(elapsed))
@@ -203,7 +203,7 @@ fn iterator_at(index: usize, shard: &ShardId) -> String {
     format!("{index} {shard}")
 }
 
-/// Fails an enhanced fan-out call. Test subscriptions always poll, which adds no delay in a test.
+/// Fails an enhanced fan-out call. Test subscriptions always poll, which takes no real time with a paused clock.
 fn no_fan_out<'a, T: Send + 'a>(action: Action) -> ServiceFuture<'a, T> {
     async move { Err(ServiceFailure::new(action, FailureKind::Rejected, "a test has no enhanced fan-out")) }.boxed()
 }

@@ -60,7 +60,7 @@ impl TestRecord {
 
     /// Sets how many times the record has been delivered, including this delivery. The default is 1.
     ///
-    /// A [`subscription`](fn@super::subscription) counts the attempts itself, and panics on any other value.
+    /// A [`subscription`](fn@super::subscription) counts the attempts itself, and panics if this is not 1.
     pub fn attempt(self, attempt: u32) -> Self {
         Self { attempt, ..self }
     }

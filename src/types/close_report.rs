@@ -55,8 +55,8 @@ impl CloseReport {
     /// Returns whether a [bounded read](crate::KinesisStream::stop_at) is done: it reached its stop position, and the
     /// close was [clean](Self::is_clean).
     ///
-    /// This does not cover the shards of other instances. It also ignores records that expired before they were read,
-    /// which [`ErrorCounts::loss`](crate::ErrorCounts::loss) counts.
+    /// This does not cover the shards of other instances. It also ignores records that expired before they were read:
+    /// [`ErrorCounts::loss`](crate::ErrorCounts::loss) counts the errors that report such losses.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.reached_stop && self.is_clean()

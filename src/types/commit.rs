@@ -10,8 +10,7 @@ pub enum Commit {
     /// once the earlier record is settled. If the shard moves to another instance before then, the record is
     /// redelivered.
     Deferred,
-    /// The lease or the shard generation under which the record was delivered has ended: the shard was lost or
-    /// repositioned. Nothing was written, and the record is redelivered, either by this instance or by the shard's new
-    /// owner.
+    /// The lease has ended or the shard was repositioned since the record was delivered. Nothing was written. Unless a
+    /// seek has skipped the record, it is redelivered, either by this instance or by the shard's new owner.
     Superseded,
 }

@@ -93,7 +93,8 @@ impl DeadLetter {
     ///
     /// This is the text passed to [`nack_because`](crate::Delivery::nack_because) or
     /// [`reject`](crate::Delivery::reject), or one of `given back`, `dropped`, `dropped by a panic`, and `panicked: `
-    /// followed by the panic message.
+    /// followed by the panic message. It can also be the error that your function returned, or a message from the
+    /// library, for example for a call that timed out or a record that was too old.
     #[must_use]
     pub fn reason(&self) -> &str {
         &self.reason

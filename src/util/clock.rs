@@ -82,7 +82,8 @@ pub(crate) fn wall_millis(_monotonic: Instant) -> i64 {
     unix_millis()
 }
 
-/// In tests, wall time follows the clock of the runtime, which they pause, and [`suspended::for_millis`].
+/// Simulates wall time for tests. It follows tokio's paused clock, plus any suspension that a test adds with
+/// [`suspended::for_millis`].
 #[cfg(test)]
 pub(crate) fn wall_millis(monotonic: Instant) -> i64 {
     suspended::wall_millis(monotonic)
