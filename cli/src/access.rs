@@ -20,7 +20,8 @@ use crate::{
     stream_client::StreamClient,
 };
 
-/// The region used for a local (plain HTTP) endpoint, unless `--region` or `--profile` yields a region.
+/// The region for a local (plain HTTP) endpoint without `--region`. With `--profile`, a region from the environment or
+/// the profile takes precedence.
 pub(crate) const LOCAL_REGION: &str = "us-east-1";
 
 /// The timeout for each attempt of an AWS call, so that a dead connection cannot hang the program.

@@ -54,7 +54,8 @@ enum LagSearchState {
 }
 
 impl LagSearch {
-    /// Starts a search. `iterator` must point at the checkpoint's record or timestamp.
+    /// Starts a search. `iterator` points at the checkpoint's record or timestamp, or at the oldest record if Kinesis
+    /// rejected the checkpoint.
     pub(crate) fn new(checkpoint: Checkpoint, iterator: Option<String>) -> Self {
         Self { checkpoint, quiet_until: None, iterator, arrived_at: None, state: LagSearchState::AtTip }
     }

@@ -92,8 +92,11 @@ pub(crate) async fn collect_rows(access: &Access, watch: Duration, reads: u32) -
     Ok(rows)
 }
 
-/// Returns the shards whose lag can be measured. Each item has the shard, the checkpoint where reading would resume,
-/// and the time until which the lease row marks the shard as empty, in Unix milliseconds.
+/// Returns the starting points for [`StreamClient::measure_lags`](crate::stream_client::StreamClient::measure_lags):
+/// the shards with a stored checkpoint, and the [`unleased_ready_shards`], which start at their oldest record.
+///
+/// Each item has the shard, the checkpoint where reading would resume, and the time until which the lease row marks the
+/// shard as empty, in Unix milliseconds.
 pub(crate) fn shard_checkpoints<'a>(
     shards: &'a [Shard],
     leases: &'a Leases,

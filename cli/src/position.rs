@@ -250,7 +250,7 @@ fn parse_unix_time(text: &str) -> Option<Timestamp> {
     Timestamp::from_duration(format!("{text}{unit}").parse::<SignedDuration>().ok()?).ok()
 }
 
-/// Parses a lowercase timestamp that ends in an offset or in `utc`, allowing a space before either.
+/// Parses a lowercase timestamp that ends in `z`, in a space and `utc`, or in an offset, which may follow a space.
 fn parse_zoned_time(text: &str) -> Option<Timestamp> {
     text.replace(" utc", "z").replace(" +", "+").replace(" -", "-").parse().ok()
 }

@@ -38,7 +38,8 @@ struct StreamRow {
     consumers: Option<Vec<String>>,
 }
 
-/// Prints the streams. A stream that cannot be described still gets a row, and makes the command fail.
+/// Prints the streams. A stream that cannot be described makes the command fail, but still gets a row unless it is the
+/// only stream on the command line.
 pub(crate) async fn run(options: &StreamsOptions, access: &Access, json: bool) -> Result<()> {
     let (admin, table) = (Admin::new(access.client().await?), access.lease_table().await?);
     let groups = match &table {

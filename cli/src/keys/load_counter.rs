@@ -101,6 +101,8 @@ impl KeyCounts {
         }
     }
 
+    /// Adds one record's load. `key` is `None` if the record has no real partition key, and `bucket` is `None` if the
+    /// record was not routed by its partition key.
     fn add(&mut self, key: Option<&str>, bucket: Option<usize>, load: Load) {
         self.load += load;
         if let Some(bucket) = bucket {

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::output;
 
-/// The candidates for separator detection. In a tie the later candidate wins, because a comma is the most likely to be
-/// part of the text.
+/// The candidates for separator detection. In a tie the later candidate wins, so `;` and tab beat the comma, which is
+/// the most likely to be part of the text.
 const SEPARATORS: [u8; 4] = [b'|', b',', b';', b'\t'];
 
 /// How many rows are sampled to detect the separator, and to check that the first row is the header.
@@ -133,8 +133,9 @@ struct Columns {
 impl Columns {
     /// Builds the columns from the header `row`. `sample` is the result of [`sample_row_widths`].
     ///
-    /// Fails if the following rows are wider than the header, if a name is missing or duplicated, or if an option names
-    /// an unknown column.
+    /// Fails if `row` does not seem to be the header, because most sampled rows are wider, or all rows from some line
+    /// on. Also fails if a column other than the first has no name, if a name is duplicated, or if an option names an
+    /// unknown column.
     fn new(
         row: &ByteRecord,
         sample: &[(u64, usize, usize)],

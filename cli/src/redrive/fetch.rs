@@ -28,7 +28,7 @@ pub(super) enum FetchOutcome {
     Record(Outgoing),
     Expired,
     NoStream,
-    /// The stream was created after the record arrived, so the record was in an earlier stream of the same name.
+    /// The stream was created after the record arrived, so the record was in another stream of the same name.
     NewerStream,
 }
 

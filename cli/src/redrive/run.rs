@@ -147,7 +147,10 @@ impl<'a> RedriveRun<'a> {
     }
 
     /// Fetches the original record of a dead letter that has no payload. Returns `None` and counts a reject if the
-    /// record is unavailable. Unless a record is returned, marks it in the redrive log as not sent.
+    /// record is unavailable.
+    ///
+    /// If the fetch fails or finds no record, logs the status `Refused`, so that the next run knows that nothing was
+    /// sent.
     async fn fetch(&self, letter: &DeadLetter, id: RedriveId, location: &str) -> Result<Option<Outgoing>> {
         let original = letter.record();
         let fetched = self.fetcher.fetch(original).await;

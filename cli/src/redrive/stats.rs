@@ -48,7 +48,7 @@ pub(super) struct RedriveStats {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct LetterCounts {
     letters: u64,
-    /// Dead letters whose record was handled by an earlier run, or for another dead letter of the same record.
+    /// Dead letters whose record an earlier run published, or this run already handled for another dead letter.
     done_before: u64,
     published: u64,
     pending: u64,
