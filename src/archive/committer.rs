@@ -30,8 +30,8 @@ const LOG_TARGET: &str = "kinesis_stream::archive::commits";
 /// The maximum number of concurrent object store requests across all commits. It is below the usual limit on open
 /// files.
 const MAX_TOTAL_REQUESTS: usize = 512;
-/// The minimum number of request permits that a commit takes. A commit takes a permit for each file, but even with few
-/// files it spends most of its time in small sequential requests.
+/// The minimum number of request permits that a commit takes. A commit takes a permit for each file, up to
+/// `MAX_REQUESTS_PER_COMMIT`. There is a minimum because most of a commit's time goes into small sequential requests.
 const MIN_REQUESTS_PER_COMMIT: usize = 4;
 
 /// Encodes the sealed folds of one `Archive::write` call, commits them to the shard logs, and settles their records.

@@ -112,7 +112,8 @@ impl<T, C: Encoder<T>> Files<T, C> {
         Self { time_extractor: Some(Box::new(time)), ..self }
     }
 
-    /// Uses a folder for each day, with a subfolder for each hour. The names `date` and `hour` must have 1 to 64 bytes.
+    /// Uses a folder for each day, with a subfolder for each hour. The arguments name these folders, and must each have
+    /// 1 to 64 bytes.
     ///
     /// The default is `hourly("date", "hour")`, which gives paths such as `date=2026-01-31/hour=23`. If a field has the
     /// same name as a folder, query engines show the folder's value instead of the field's value.
@@ -120,7 +121,8 @@ impl<T, C: Encoder<T>> Files<T, C> {
         Self { time_folders: TimeFolders::Hourly([date.into(), hour.into()]), ..self }
     }
 
-    /// Uses a folder for each day, without subfolders for hours. The name `date` must have 1 to 64 bytes.
+    /// Uses a folder for each day, without subfolders for hours. The argument names the folder, and must have 1 to 64
+    /// bytes.
     pub fn daily(self, date: impl Into<String>) -> Self {
         Self { time_folders: TimeFolders::Daily([date.into()]), ..self }
     }

@@ -33,8 +33,9 @@ impl<T> SinkInputGate<T> {
     /// Polls for the next item from a shard that is not stopped, and buffers the items of stopped shards. `is_stopped`
     /// takes a shard's serial number.
     ///
-    /// While `is_full` is set, all items are buffered and only errors are returned. The caller must poll again when the
-    /// sink regains capacity or a shard is no longer stopped, because the gate registers no waker for either event.
+    /// While `is_full` is set, only errors are returned. Up to `MAX_WAITING_ITEMS` items are buffered meanwhile, and
+    /// then `source` is not polled. The caller must poll again when the sink regains capacity or a stopped shard
+    /// resumes, because the gate registers no waker for either event.
     #[inline]
     pub(crate) fn poll_next<E>(
         &mut self,

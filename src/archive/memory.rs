@@ -83,8 +83,8 @@ impl FoldMemory {
 
     /// Adds `bytes` to the reservation. Returns `true` if the fold must be sealed and committed early to free memory.
     ///
-    /// That is the case when the open folds together have reached half of the memory that other folds are not using,
-    /// and either this fold has its equal share of that half or the archive is at its limit.
+    /// That is the case when the open folds together have reached half of the memory that sealed and committing folds
+    /// are not using, and either this fold has its equal share of that half or the archive is at its limit.
     #[inline]
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
         let memory = &*self.memory;

@@ -180,7 +180,8 @@ impl Archive {
     }
 
     /// Checks that the archive can write `item`. Nacks the item and fails if its subscription was not resumed from this
-    /// archive, or if the previous item's subscription is a different one and both are still running.
+    /// archive, or if the previous item came from another subscription and both are still running. An ephemeral (test)
+    /// subscription counts as resumed once `resume` has been called.
     ///
     /// `source` is a shard of the previous item's subscription. The first item of a new subscription stores its shard
     /// in both `source` and `new_source`.

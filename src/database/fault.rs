@@ -158,7 +158,7 @@ fn classify_sqlstate(code: &str, routine: &str) -> FaultKind {
         ("08P01" | "22P03" | "2200H", _) => FaultKind::Setup,
         // A read-only server or a refused login.
         ("25006", _) | (_, "28") => FaultKind::Denied,
-        // The specific codes are an object in use, and a prepared statement that is on another connection of a pooler.
+        // 55006: an object is in use. 26000 and 42P05: a prepared statement is on another connection of a pooler.
         ("55006" | "26000" | "42P05", _) | (_, "08" | "40" | "53" | "57" | "58" | "72" | "XX") => FaultKind::Outage,
         // A cardinality violation, invalid data, a constraint, a view's check option, an exceeded limit, or
         // `RAISE EXCEPTION`.

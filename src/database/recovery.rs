@@ -150,8 +150,8 @@ pub(super) struct RecoveryContext {
 /// Chooses how to recover from a failed transaction, based on the fault and the batch's failure history.
 ///
 /// A batch of several records is halved if a record or the batch size may be the cause. A single record is rejected if
-/// the fault or other successful writes show that the record is the cause. Most other failures are retried, but a setup
-/// error before any successful write aborts the sink.
+/// the fault or other successful writes show that the record is the cause. `Stale` rewinds the shard. `NotAtomic`
+/// aborts the sink, and so does a setup error before any successful write. Other failures are retried.
 pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> RecoveryAction {
     let RecoveryContext {
         is_single_record,
@@ -231,11 +231,11 @@ impl BatchFailureHistory {
 pub(super) struct ShardFailureTracker {
     /// The most recent failure (first record, last record and fault), and how many times in a row it occurred.
     last_failure: Option<((RecordKey, RecordKey, FaultKind), u32)>,
-    /// The batch that is being halved: its last record, its fault, and the number of transactions that had started when
-    /// it first failed.
+    /// The batch that is being halved or retried: its last record, its fault, and the number of transactions that had
+    /// started when it first failed. A failure with another fault, or of a later batch, replaces it.
     halving: Option<(RecordKey, FaultKind, u64)>,
     has_trial_succeeded: bool,
-    /// Whether the most recent failure, which belongs to the search in `halving`, occurred after the row was locked.
+    /// Whether the most recent failure occurred after the row was locked.
     has_failed_after_lock: bool,
 }
 

@@ -198,8 +198,8 @@ impl<D: SinkDatabase> SinkStateTable<D> {
     /// Applies `update` to the shard's row, and returns the new progress. Returns `None` if the row is missing, has
     /// another claim, or is behind the position that it was known to hold.
     ///
-    /// If the database has no table scan, this first stores the consumer's start time in the stream's `*` row, unless
-    /// that row already has a start time.
+    /// If `update` has a positive `started_at` and the database has no table scan, this first stores that time in the
+    /// stream's `*` row, unless that row already has a start time.
     pub(super) async fn write_position_update(
         &self,
         key: &SinkKey,

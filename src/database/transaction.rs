@@ -91,8 +91,8 @@ impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
     /// Calls `insert` with the items that the database does not have yet, and commits. Rolls back instead if `insert`
     /// fails or the write is a trial.
     ///
-    /// A timeout counts as `TooLarge`, so that the batch is halved. If the rollback fails too after a failed `insert`,
-    /// the connection is assumed to be lost.
+    /// A timeout of `insert` counts as `TooLarge`, so that the batch is halved, but a timeout of the commit counts as
+    /// `Outage`. If the rollback fails too after a failed `insert`, the connection is assumed to be lost.
     async fn execute(
         mut self,
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,

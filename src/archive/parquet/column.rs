@@ -39,7 +39,8 @@ impl Column {
     /// Appends a non-null value with its levels.
     #[inline]
     pub(super) fn push(&mut self, levels: Levels, value: ColumnValue<'_>) {
-        // Only a column without levels has values at definition level 0. Otherwise, `push_null` appends the levels.
+        // A non-null value has definition level 0 only in a column that stores no levels. `push_null` is reused here
+        // because it appends just the levels.
         if levels.0 > 0 {
             self.push_null(levels);
         }

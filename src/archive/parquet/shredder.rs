@@ -199,8 +199,8 @@ impl<'a> CompoundShredder<'a> {
     /// Sets `current_field` to the group's field for the key `name`, so that the next value is written to it.
     ///
     /// Fields in schema order take a fast path. Other names are looked up as written, and then in lower case. Returns
-    /// `Ambiguous` if the field has already been set, so that the caller can retry the row with case-sensitive matching
-    /// for that field.
+    /// `Ambiguous` if the field has already been set, so that `Parquet::add` retries the row with case-sensitive
+    /// matching for that field. If the field is set twice in that retry too, the error is `Invalid`.
     #[inline]
     fn select_field(&mut self, name: &str, fields: &'a [SchemaNode], by_name: &HashMap<String, usize>) -> ShredResult {
         if let Some(next) = fields.get(self.count).filter(|next| self.seen.is_empty() && next.name == name) {
