@@ -326,7 +326,9 @@ impl KinesisBroker {
                 None => select! {
                     biased;
                     loaded = config::load(&self.settings.access, config::KINESIS) => loaded?,
-                    Some(()) = OptionFuture::from(listener.map(ShutdownListener::wait_for_request)) => return Ok(self.into_interrupted()),
+                    Some(()) = OptionFuture::from(listener.map(ShutdownListener::wait_for_request)) => {
+                        return Ok(self.into_interrupted());
+                    }
                 },
                 Some(config) => config::with_overrides((**config).clone(), &self.settings.access)?,
             };
@@ -478,14 +480,14 @@ impl ConnectedKinesisBroker {
             self.connection.register_subscription(id, &context).await?;
         }
         #[cfg_attr(not(feature = "cloudwatch-metrics"), expect(unused_variables, reason = "only the metrics watch"))]
-        let watch = |subscription: &Subscription| {
+        let on_created = |subscription: &Subscription| {
             #[cfg(feature = "cloudwatch-metrics")]
             if let Some(reporter) = &self.reporter {
                 let stats = subscription.stats_handle();
                 reporter.watch_subscription(Box::new(move || stats.snapshot()));
             }
         };
-        start::start_with(context, &self.connection.describes, watch).await
+        start::start_with(context, &self.connection.describe_limiter, on_created).await
     }
 
     /// Deregisters the enhanced fan-out consumer that [`KinesisStream::fan_out`] registered.

@@ -38,7 +38,7 @@ pub(crate) struct Connection {
     /// Serializes and caches `DescribeStreamSummary` calls. `Publisher` is `UnwindSafe`, but the tokio mutexes in the
     /// limiter are not. They guard only the order of calls and complete responses, so a panic leaves nothing half
     /// written.
-    pub(crate) describes: AssertUnwindSafe<DescribeLimiter>,
+    pub(crate) describe_limiter: AssertUnwindSafe<DescribeLimiter>,
     pub(crate) put_outages: PutOutages,
     pub(crate) full_shards: FullShardLog,
     pub(crate) sinks: SinkRegistry,

@@ -40,7 +40,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     let Ok(letter) = dead_letter::DeadLetter::parse("k", bytes::Bytes::copy_from_slice(data)) else { return };
     for format in [DeadLetterFormat::Json, DeadLetterFormat::Envelope] {
         // Encoding may fail: not every string is a valid partition key, and not every header fits into an envelope.
-        let Ok(record) = record::record(&letter, format) else { continue };
+        let Ok(record) = record::encode_record(&letter, format) else { continue };
         let again = dead_letter::DeadLetter::parse(&record.partition_key, record.data).expect("it was written here");
         assert_eq!(again.original(), letter.original());
         assert_eq!(

@@ -164,8 +164,8 @@ impl KinesisPosition {
                 Err(KinesisError::invalid(
                     setting,
                     format!(
-                        "expected a time since December 2013, when Kinesis began, in milliseconds; given: {millis}, which \
-                     is {self}: multiply seconds by 1,000, or use horizon() for the oldest record"
+                        "expected a time since December 2013, when Kinesis began, in milliseconds; given: {millis}, \
+                     which is {self}: multiply seconds by 1,000, or use horizon() for the oldest record"
                     ),
                 ))
             }

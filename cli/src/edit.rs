@@ -60,13 +60,13 @@ impl LeaseEdit {
 /// Polls the rows until a holder renews its lease or all leases have expired, which takes at most one lease time to
 /// live.
 pub(crate) async fn ensure_no_live_holder(consumer: &Consumer, shards: &BTreeSet<&ShardId>) -> Result<()> {
-    let mut holders = LivenessTracker::default();
+    let mut liveness = LivenessTracker::default();
     loop {
         let mut rows = consumer.leases().await?.rows;
         rows.retain(|row| shards.contains(&row.key.shard));
         let now = Instant::now();
-        holders.observe(&rows, now);
-        let holder = |row: &Lease| holders.liveness(row, now);
+        liveness.observe(&rows, now);
+        let holder = |row: &Lease| liveness.liveness(row, now);
         if let Some(live) = rows.iter().find(|row| holder(row) == HolderLiveness::Live) {
             let (shard, owner) = (&live.key.shard, live.owner.as_deref().unwrap_or_default());
             return Err(CliError::Refused(format!(

@@ -37,8 +37,8 @@ be too low by at most 0.1 % of the shard's total; the output states the bound.
 This reads every record of the time, with up to three of the five reads a second of each shard, and shares the 2 MiB a
 second with the consumers. On a busy stream, narrow it with --from and --shard.";
 
-const IGNORES_KEYS_ERROR: &str = "the stream places records without regard to their keys (its record distribution strategy \
-                            is AUTO), so no key has a shard or can fill one";
+const IGNORES_KEYS_ERROR: &str = "the stream places records without regard to their keys (its record distribution \
+                            strategy is AUTO), so no key has a shard or can fill one";
 
 #[derive(Debug, Args)]
 pub(crate) struct KeysOptions {
@@ -92,8 +92,8 @@ pub(crate) async fn run(options: &KeysOptions, access: &Access, json: bool) -> R
     let until = options.until.millis(now_upper_bound).unwrap_or(now_upper_bound).min(now_upper_bound);
 
     let bar = progress_bar()?;
-    let scan = ShardScanner { stream: &stream, clock, from, until, bar: &bar };
-    let reports = stream::iter(&shards).map(async |shard| scan.count(shard).await.map(|it| it.report(options.top)));
+    let scanner = ShardScanner { stream: &stream, clock, from, until, bar: &bar };
+    let reports = stream::iter(&shards).map(async |shard| scanner.count(shard).await.map(|it| it.report(options.top)));
     let reports = reports.buffer_unordered(MAX_CONCURRENT_READS).try_collect::<Vec<_>>().await;
     bar.finish_and_clear();
     let mut reports = reports?;

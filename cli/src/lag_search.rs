@@ -77,9 +77,9 @@ impl LagSearch {
         self.quiet_until.filter(|until| elapsed_between(*until, now) < behind)
     }
 
-    /// Continues the search from `place`, a shard iterator at the quiet mark.
-    pub(crate) fn skip_to(&mut self, place: Option<String>) {
-        (self.iterator, self.quiet_until) = (place, None);
+    /// Continues the search from `iterator`, a shard iterator at the quiet mark.
+    pub(crate) fn skip_to(&mut self, iterator: Option<String>) {
+        (self.iterator, self.quiet_until) = (iterator, None);
     }
 
     /// Advances the search with the page that [`next_read`](Self::next_read) requested. `now` is in Unix milliseconds.

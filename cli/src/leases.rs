@@ -79,12 +79,12 @@ pub(crate) async fn collect_rows(access: &Access, watch: Duration, reads: u32) -
         tracker.observe(&leases.rows, Instant::now());
     }
     let now = Instant::now();
-    let progress = stream
+    let lags = stream
         .measure_lags(shard_checkpoints(&shards, &leases), description.clock, reads, &mut LagSearches::new())
         .await;
     let service_now = description.clock.now();
     let snapshot =
-        ConsumerSnapshot { shards: &shards, leases: &leases, tracker: &tracker, lags: &progress, now, service_now };
+        ConsumerSnapshot { shards: &shards, leases: &leases, tracker: &tracker, lags: &lags, now, service_now };
     let mut rows = snapshot.rows();
     for row in rows.iter_mut().filter(|row| watch.is_zero() && row.state == State::Silent) {
         row.state = State::Held;

@@ -63,12 +63,12 @@ pub(crate) fn tree(shards: &[Shard]) -> Vec<TreeLine<'_>> {
         let parent = shard.parents.iter().filter(|parent| listed.contains(parent)).min();
         children.entry(parent).or_default().push(shard);
     }
-    let mut branches = Vec::with_capacity(shards.len());
+    let mut lines = Vec::with_capacity(shards.len());
     // Use a stack instead of recursion, because a lineage can be long. Each entry has the prefix for the shard's own
     // line, the prefix for its children, and the shard.
     let mut stack: Vec<_> = children.remove(&None).into_iter().flatten().rev().map(root).collect();
     while let Some((prefix, child_prefix, shard)) = stack.pop() {
-        branches.push(TreeLine { prefix, shard });
+        lines.push(TreeLine { prefix, shard });
         let children = children.remove(&Some(&shard.id)).unwrap_or_default();
         let child = |(from_last, child)| {
             let (here, further) = if from_last == 0 { ("└─ ", "   ") } else { ("├─ ", "│  ") };
@@ -76,7 +76,7 @@ pub(crate) fn tree(shards: &[Shard]) -> Vec<TreeLine<'_>> {
         };
         stack.extend(children.into_iter().rev().enumerate().map(child));
     }
-    branches
+    lines
 }
 
 /// Returns the stack entry in [`tree`] for a top-level shard, whose prefixes are both empty.

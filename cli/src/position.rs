@@ -13,8 +13,8 @@ use crate::{
     stream_client::{StreamClient, arrived_at, is_position_rejected},
 };
 
-pub(crate) const POSITION_SYNTAX: &str = "horizon, latest, a time such as 2026-02-01T12:00Z or in Unix seconds or milliseconds, \
-                                1h or \"90min ago\", today, yesterday, SHARD:NUMBER for a record, or \
+pub(crate) const POSITION_SYNTAX: &str = "horizon, latest, a time such as 2026-02-01T12:00Z or in Unix seconds or \
+                                milliseconds, 1h or \"90min ago\", today, yesterday, SHARD:NUMBER for a record, or \
                                 \"after SHARD:NUMBER\"";
 
 /// The names that Kinesis and Kafka tools use for the start of a stream. [`LATEST_ALIASES`] has the names for its end.
@@ -225,13 +225,13 @@ fn parse_record_position(text: &str) -> Option<PositionArg> {
     let is_shard = shard.starts_with("shardid-") || is_number(shard) && sequence.as_str().len() > 2;
     let shard = shard_name::parse(shard).ok().filter(|_| is_shard && is_number(sequence.as_str()))?;
     let at = |index: u64| format!("at {shard}:{sequence}:{index}").parse().ok();
-    let place = match word {
+    let position = match word {
         "at" => at(extended.sub_sequence_number())?,
         "after" if number.contains(':') => at(extended.sub_sequence_number().checked_add(1)?)?,
         "after" => KinesisPosition::after(shard.clone(), sequence.clone()),
         _ => return None,
     };
-    Some(PositionArg::new(place, PositionArgKind::Record(shard, sequence)))
+    Some(PositionArg::new(position, PositionArgKind::Record(shard, sequence)))
 }
 
 /// Parses a time in the past, written as `1h ago`, `-1h` or `1h`.

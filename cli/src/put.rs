@@ -166,8 +166,8 @@ pub(crate) async fn run(options: PutOptions, access: &Access, json: bool) -> Res
 
     let PutOptions { files, source, key, headers, aggregate, rate, limit, rejects, .. } = options;
     let (items, received) = mpsc::unbounded_channel();
-    let (records, remaining) = (RecordBuilder::new(key.clone(), headers, aggregate), limit.unwrap_or(u64::MAX));
-    let reader = Reader { source, key, remaining, records, bar: bar.clone(), items };
+    let (record_builder, remaining) = (RecordBuilder::new(key.clone(), headers, aggregate), limit.unwrap_or(u64::MAX));
+    let reader = Reader { source, key, remaining, record_builder, bar: bar.clone(), items };
     // Use a plain thread, because the runtime's shutdown would wait for a blocking task that reads standard input.
     let reader = thread::Builder::new().name("input".to_owned()).spawn(move || reader.run(&files))?;
     let (started_at, mut summary) =

@@ -144,13 +144,13 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
         }
     }
     let path = options.state.clone().map_or_else(|| redrive_log::default_path(stream_name(name)), Ok)?;
-    let journal = if options.apply { RedriveLog::open(&path)? } else { RedriveLog::read(&path)? };
+    let publish_log = if options.apply { RedriveLog::open(&path)? } else { RedriveLog::read(&path)? };
 
     let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
     let letters = KinesisStream::new(name).consumer("redrive").ack_on_drop().deaggregate();
     let letters = letters.start_at(options.from.position.clone()).stop_at(options.until.position.clone());
     let publisher = options.apply.then(|| RedrivePublisher::new(broker.publisher()));
-    let run = RedriveRun::new(options, description, journal, publisher, Fetcher::new(access));
+    let run = RedriveRun::new(options, description, publish_log, publisher, Fetcher::new(access));
     let read = process_letters(broker.subscribe(letters).await?, &run).await;
     let (stats, ended) = run.finish();
     broker.shutdown().await;

@@ -23,7 +23,12 @@ mod plan;
 
 #[derive(Debug, Args)]
 pub(crate) struct ResetOptions {
-    #[arg(long, value_name = "POSITION", allow_hyphen_values = true, help = format!("Where to read from: {POSITION_SYNTAX}"))]
+    #[arg(
+        long,
+        value_name = "POSITION",
+        allow_hyphen_values = true,
+        help = format!("Where to read from: {POSITION_SYNTAX}")
+    )]
     to: PositionArg,
     /// Change the checkpoints; without it, this only shows what would change
     #[arg(long)]
@@ -37,9 +42,9 @@ const NO_LEASES_ERROR: &str = "the table has no lease of this consumer and strea
                          checkpoints; nothing was changed. Check --consumer, --table and --stream (a name and an ARN are \
                          different), or use --force for a consumer that has not started yet";
 
-const FOREIGN_CHECKPOINTS_ERROR: &str = "the stream does not accept the checkpoints of the table, so they may be of another \
-                                   stream, or their records are no longer kept; nothing was changed. Check --stream \
-                                   and --table, or use --force";
+const FOREIGN_CHECKPOINTS_ERROR: &str = "the stream does not accept the checkpoints of the table, so they may be of \
+                                   another stream, or their records are no longer kept; nothing was changed. Check \
+                                   --stream and --table, or use --force";
 
 /// Shows which checkpoints a reset would change and, with `--apply`, changes them.
 pub(crate) async fn run(options: &ResetOptions, access: &Access, json: bool) -> Result<()> {

@@ -29,13 +29,13 @@ pub(crate) async fn run(access: &Access, json: bool) -> Result<()> {
         return Ok(());
     }
     let mut table = output::table(&[Text("SHARD"), Text("STATE"), Number("KEYS"), Text("PARENTS")]);
-    for branch in tree(&shards) {
-        let shard = branch.shard;
+    for line in tree(&shards) {
+        let shard = line.shard;
         let parents: Vec<_> = shard.parents.iter().map(ToString::to_string).collect();
         // The tree already shows one parent, so list the parents only for a merged shard.
         let parents = (parents.len() > 1).then(|| parents.join(" + "));
         table.add_row([
-            output::text_cell(&format!("{}{}", branch.prefix, shard.id)),
+            output::text_cell(&format!("{}{}", line.prefix, shard.id)),
             output::text_cell(if shard.closed { "closed" } else { "open" }),
             output::number_cell(Some(format!("{:.1} %", shard.hash_range_percent()))),
             output::text_cell(parents.as_deref().unwrap_or_default()),

@@ -27,7 +27,9 @@ pub(crate) mod selection;
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct TailOptions {
     #[arg(long, aliases = ["since", "offset"], value_name = "POSITION", allow_hyphen_values = true)]
-    #[arg(help = format!("Where to start: {POSITION_SYNTAX} [default: latest, or horizon if --until is not in the future]"))]
+    #[arg(help = format!(
+        "Where to start: {POSITION_SYNTAX} [default: latest, or horizon if --until is not in the future]"
+    ))]
     from: Option<PositionArg>,
     /// The same as --from horizon
     #[arg(long, conflicts_with = "from")]

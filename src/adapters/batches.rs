@@ -183,7 +183,7 @@ impl<T, E> BatchingState<T, E> {
 impl<S, T, E> Batches<S, T, E> {
     /// Creates batches from any stream of deliveries, without changing the read limit.
     pub(super) fn from_stream(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError> {
-        check(size)?;
+        check_batch_size(size)?;
         Ok(Self::new(source, size, grouping, None))
     }
 
@@ -193,7 +193,7 @@ impl<S, T, E> Batches<S, T, E> {
         S: Closable,
     {
         let read_control = source.subscription().read_control();
-        check(size)?;
+        check_batch_size(size)?;
         check_max_in_flight(size, read_control.max_in_flight())?;
         read_control.set_limit(u32::try_from(size).unwrap_or(MAX_READ_RECORDS));
         Ok(Self::new(source, size, grouping, Some(read_control)))
@@ -410,7 +410,7 @@ where
         let _linger_guard = poll_scope::linger(state.builder.max_wait);
         let is_free = |first: &Delivery<T>| downstream == DownstreamCapacity::Available && is_shard_free(first);
         let mut holds_back = state.should_hold_back(downstream, &is_shard_free);
-        let mut has_closed = state.builder.has_closed(is_free);
+        let mut has_closed = state.builder.has_closed_batch(is_free);
         state.set_filling(false);
         let source_status = loop {
             if state.ended || has_closed {
@@ -432,7 +432,7 @@ where
                             state.builder.add_parts(parts)
                         }
                     };
-                    has_closed = closed_batch && state.builder.has_closed(is_free);
+                    has_closed = closed_batch && state.builder.has_closed_batch(is_free);
                     if closed_batch || holds_back {
                         state.has_upstream_steps |= holds_back;
                         holds_back = state.should_hold_back(downstream, &is_shard_free);
@@ -469,7 +469,7 @@ where
 }
 
 /// Checks that the batch size is at least 1, and at most the number of records that a single read can return.
-fn check(size: usize) -> Result<(), KinesisError> {
+fn check_batch_size(size: usize) -> Result<(), KinesisError> {
     check_range(SETTING_NAME, size, 1, MAX_READ_RECORDS as usize)
 }
 

@@ -184,19 +184,19 @@ impl<T, F: Clone, Fut> CallStarter<T, F, Fut> {
             return RunningCall::Inline((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout));
         };
         let shard = delivery.handle().clone();
-        let queued = timeout.as_mut().map(|timeout| Arc::clone(timeout.queue_time.get_or_insert_default()));
-        spawner.spawn((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout), shard, queued)
+        let queue_time = timeout.as_mut().map(|timeout| Arc::clone(timeout.queue_time.get_or_insert_default()));
+        spawner.spawn((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout), shard, queue_time)
     }
 }
 
 /// The running calls and pending retries of one step. Must be dropped before the step's source.
 pub(super) struct RetryingCalls<T, F, Fut> {
-    pub(super) work: KeyedExecutor<T, RunningCall<Fut>>,
+    pub(super) executor: KeyedExecutor<T, RunningCall<Fut>>,
     retries: RetryQueue<T>,
     refused: RefusedItems<T>,
     starter: CallStarter<T, F, Fut>,
     /// Whether the last failure was a timeout.
-    last_call_timed_out: bool,
+    last_failure_was_timeout: bool,
 }
 
 /// Creates the [`RetryingCalls`] for a step that runs up to `n` concurrent calls of `f`. `max_items` is the upper bound
@@ -214,9 +214,9 @@ where
     // `handle` with a single slot must preserve the order of an upstream resequencer, even while a delivery fails and
     // later deliveries wait here. So resequenced deliveries queue by shard.
     let queue_by = if role == StepRole::Handle && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
-    let work = KeyedExecutor::new(max_items, role, queue_by, n);
+    let executor = KeyedExecutor::new(max_items, role, queue_by, n);
     RetryingCalls {
-        work,
+        executor,
         retries: RetryQueue::new(),
         refused: RefusedItems::new(),
         starter: CallStarter {
@@ -226,7 +226,7 @@ where
             spawner: None,
             step_id: StepId::unique(),
         },
-        last_call_timed_out: false,
+        last_failure_was_timeout: false,
     }
 }
 
@@ -244,13 +244,13 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<R, E>>> {
         loop {
-            ready!(self.work.yield_point.poll_proceed(cx));
+            ready!(self.executor.yield_point.poll_proceed(cx));
             if self.pending_retries() > 0 {
                 self.restart_due();
             }
-            let limit = self.work.input.drain_policy.call_timeout;
+            let limit = self.executor.input.drain_policy.call_timeout;
             let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state, limit);
-            match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
+            match self.executor.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     if let Some(timeout) = attempt.timeout.take() {
                         self.starter.timeouts.put(timeout);
@@ -259,7 +259,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                         result.and_then(|result| Some((result, attempt.delivery.take()?)))
                     else {
                         drop(attempt);
-                        self.work.release_queue(queue);
+                        self.executor.release_queue(queue);
                         continue;
                     };
                     match result {
@@ -267,7 +267,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                             delivery.handle().on_call_success(call);
                             self.on_success(&mut delivery, attempt.retry_state.take());
                             let finished = finish(delivery, value);
-                            self.work.release_queue(queue);
+                            self.executor.release_queue(queue);
                             return Poll::Ready(Some(Ok(finished)));
                         }
                         Err(failure) => self.on_failure(delivery, attempt.retry_state.take(), *failure, queue),
@@ -282,9 +282,9 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                         let retry_backlog = RetryBacklog {
                             retries: self.retries.len(),
                             refused: self.refused.len(),
-                            has_timed_out: self.last_call_timed_out,
+                            has_timed_out: self.last_failure_was_timeout,
                         };
-                        ready!(self.work.poll_progress_timeout(retry_backlog, cx));
+                        ready!(self.executor.poll_progress_timeout(retry_backlog, cx));
                         self.retries.nack_all();
                         self.refused.nack_all();
                         return Poll::Ready(None);
@@ -302,7 +302,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
 
     /// Returns `Ready` once a failed or refused delivery may be due for another call.
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.retries.is_empty() && self.retries.poll_due(self.work.has_slot(), cx).is_ready() {
+        if !self.retries.is_empty() && self.retries.poll_due(self.executor.has_slot(), cx).is_ready() {
             return Poll::Ready(());
         }
         self.refused.poll_due(cx)
@@ -336,7 +336,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         match class {
             FailureClass::Nack(nack) => self.nack(delivery, retry_state.saved_attempts, (nack, reason), queue),
             FailureClass::Overloaded(retry_after) => {
-                let slot = self.work.hold_slot(&delivery, queue);
+                let slot = self.executor.hold_slot(&delivery, queue);
                 self.refused.add(delivery, slot, retry_state, (reason, retry_after));
             }
         }
@@ -351,25 +351,25 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         (mut nack, reason): (Nack, NackReason),
         queue: BusyQueue,
     ) {
-        if self.work.input.role == StepRole::Handle {
+        if self.executor.input.role == StepRole::Handle {
             delivery.enable_jitter();
         }
         // `handle` retries only parts in place. It is the last step, so the subscription can redeliver a whole record.
-        if self.work.input.role == StepRole::Handle && !delivery.is_part() {
+        if self.executor.input.role == StepRole::Handle && !delivery.is_part() {
             drop(delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Stream));
-            return self.work.release_queue(queue);
+            return self.executor.release_queue(queue);
         }
-        self.last_call_timed_out = nack == Nack::TimedOut;
+        self.last_failure_was_timeout = nack == Nack::TimedOut;
         // The end of the input may be a request to stop, which must not turn records that fail during an outage into
         // dead letters. Such records are finished if the outage ends during the drain, and are otherwise left for the
         // next start.
-        if matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.work.input.is_stopping_in_outage() {
+        if matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.executor.input.is_stopping_in_outage() {
             nack = Nack::Unavailable;
         }
         let saved_attempts = saved_attempts.unwrap_or_else(|| SavedAttempts::save(&mut delivery));
         match delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Step) {
             Some((delivery, delay)) => self.retries.add(QueuedRetry::new(delivery, saved_attempts, queue), delay),
-            None => self.work.release_queue(queue),
+            None => self.executor.release_queue(queue),
         }
     }
 
@@ -378,16 +378,16 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
     /// breaker does not admit its retry.
     fn restart_due(&mut self) {
         let now = Instant::now();
-        let limit = self.work.input.drain_policy.call_timeout;
+        let limit = self.executor.input.drain_policy.call_timeout;
         let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state, limit);
-        self.refused.restart_due(&mut self.work, &mut call);
-        while let Some(due) = self.retries.pop_due(self.work.has_slot(), now) {
+        self.refused.restart_due(&mut self.executor, &mut call);
+        while let Some(due) = self.retries.pop_due(self.executor.has_slot(), now) {
             match due {
                 DueRetry::Restart(delivery, saved_attempts, queue) => {
                     let retry_state = StepRetryState { saved_attempts: Some(saved_attempts), overload: None };
-                    self.work.retry(delivery, retry_state, queue, &mut call);
+                    self.executor.retry(delivery, retry_state, queue, &mut call);
                 }
-                DueRetry::Nacked(queue) => self.work.release_queue(queue),
+                DueRetry::Nacked(queue) => self.executor.release_queue(queue),
             }
         }
     }

@@ -243,7 +243,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
         let is_held_back = poll_scope::poll_held_back(cx);
         if self.keys.has_queues() {
-            self.keys.apply_settlements(cx);
+            self.keys.apply_outcomes(cx);
         }
         // Becomes `false` once the input has no more items in this poll.
         let mut has_input = !self.input.has_ended;
@@ -388,7 +388,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
                 Ok(false)
             }
             // A key queue may have started to wait for a redelivery since the last check.
-            Poll::Pending => Ok(self.keys.apply_settlements(cx)),
+            Poll::Pending => Ok(self.keys.apply_outcomes(cx)),
         }
     }
 
@@ -501,9 +501,9 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         if self.input.role != StepRole::Handle {
             self.input.set_saturated(false);
         }
-        let Some(settlement) = queue else { return };
-        self.keys.on_work_finished(&settlement);
-        if settlement.outcome() == RecordOutcome::Nacked {
+        let Some(tracked) = queue else { return };
+        self.keys.on_work_finished(&tracked);
+        if tracked.outcome() == RecordOutcome::Nacked {
             self.keys.nack_failed_parts();
         }
     }
@@ -512,13 +512,13 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// to run, so it finishes immediately.
     fn dispatch_queued(&mut self, queue: u64, queued: KeyWaiter<T>, f: &mut impl MakeFuture<T, Fut>) {
         let (buffered, is_orphan) = match queued {
-            KeyWaiter::Placeholder(settlement) => return self.keys.on_work_finished(&settlement),
+            KeyWaiter::Placeholder(tracked) => return self.keys.on_work_finished(&tracked),
             KeyWaiter::Delivery { buffered, is_orphan } => (buffered, is_orphan),
         };
         let ready = SlotWaiter { buffered, start_kind: StartKind::InQueue(queue), is_orphan };
         let Some(delivery) = &ready.buffered.delivery else { return };
         let shard = self.slots.register_shard(delivery.handle());
-        if self.may_start_at_once(shard) {
+        if self.can_start_immediately(shard) {
             let status = delivery.handle().status();
             self.start_or_nack(shard, ready, status, f);
         } else {
@@ -528,7 +528,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
 
     /// Returns whether a delivery of `shard` can start without queueing: nothing else waits for a slot, no downstream
     /// step is full, and the shard may take a slot.
-    fn may_start_at_once(&self, shard: ShardIndex) -> bool {
+    fn can_start_immediately(&self, shard: ShardIndex) -> bool {
         self.slots.waiting() == 0 && !poll_scope::is_held_back() && self.slots.can_acquire(shard)
     }
 
@@ -570,16 +570,16 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
             StartKind::Retry(_, queue) => queue,
         };
         nack_unstarted(delivery);
-        self.slots.remove_if_idle(shard);
-        if let Some(settlement) = queue {
-            self.keys.on_work_finished(&settlement);
+        self.slots.remove_if_unused(shard);
+        if let Some(tracked) = queue {
+            self.keys.on_work_finished(&tracked);
         }
     }
 
     /// Takes a slot for `shard` and starts the delivery's future. For the first call of a delivery with a key, also
     /// checks the record order and starts tracking the record's outcome for the key queue.
     #[inline(always)]
-    #[expect(clippy::inline_always, reason = "a call would copy each delivery, and branch on a known `Start`")]
+    #[expect(clippy::inline_always, reason = "a call would copy each delivery, and branch on a known `StartKind`")]
     fn start(
         &mut self,
         shard: ShardIndex,
@@ -629,7 +629,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// Starts a delivery that has no key, or queues it for a slot if it cannot start immediately.
     fn accept_keyless(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
         let shard = self.slots.register_shard(delivery.handle());
-        if self.may_start_at_once(shard) {
+        if self.can_start_immediately(shard) {
             self.start(shard, delivery, StartKind::Keyless, f);
         } else {
             self.wait_for_slot(shard, SlotWaiter::new(delivery, StartKind::Keyless));

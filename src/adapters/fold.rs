@@ -26,7 +26,7 @@ use self::{
 use crate::{
     config::{
         position_sink::PositionSink,
-        timing::{FOLD_RECHECK, FOLD_REPEAT_WINDOW},
+        timing::{FOLD_RECHECK_INTERVAL, FOLD_REPEAT_WINDOW},
     },
     delivery::{
         Delivery,
@@ -96,7 +96,7 @@ impl<A> FoldState<A> {
         if folds.stores_positions() && delivery.take_repeat_flag() {
             let is_frequent = self.recent_repeats.contains_key(&record.shard);
             self.recent_repeats.insert(record.shard, (Instant::now(), is_frequent));
-            if !folds.discard(record.record_id) {
+            if !folds.discard_or_rewind(record.record_id) {
                 return delivery.nack_unseen();
             }
         }
@@ -146,7 +146,7 @@ impl<A> FoldState<A> {
                 folds.close_completed(&mut self.closed, &self.limits, None);
             }
             let now = Instant::now();
-            let due = now + FOLD_RECHECK.min(self.limits.max_wait);
+            let due = now + FOLD_RECHECK_INTERVAL.min(self.limits.max_wait);
             self.recheck_at = Some(self.recheck_at.map_or(due, |at| at.min(due)));
         }
     }
@@ -174,7 +174,7 @@ impl<A> FoldState<A> {
             folds.shard.assignment() != Assignment::Revoked
         });
         let deadlines = self.shards.values().filter_map(|folds| folds.open_since()?.checked_add(max_wait));
-        self.recheck_at = (self.len() > 0).then(|| deadlines.fold(now + FOLD_RECHECK, Instant::min));
+        self.recheck_at = (self.len() > 0).then(|| deadlines.fold(now + FOLD_RECHECK_INTERVAL, Instant::min));
     }
 
     fn len(&self) -> usize {

@@ -49,8 +49,8 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, E> Stream for Resequence<S, T>
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let most = if self.resequencer.is_source_open() { self.source.size_hint().1 } else { Some(0) };
-        (0, most.and_then(|most| most.checked_add(self.resequencer.len())))
+        let upper = if self.resequencer.is_source_open() { self.source.size_hint().1 } else { Some(0) };
+        (0, upper.and_then(|upper| upper.checked_add(self.resequencer.len())))
     }
 }
 

@@ -53,15 +53,15 @@ impl<I> OverloadQueue<I> {
 
     /// Removes an item from both `waiting` and the `early_retries` index.
     fn remove(&mut self, key: DueKey) -> Option<I> {
-        let (item, turn_at) = self.waiting.remove(&key)?;
-        self.early_retries.remove(&(turn_at, key));
+        let (item, early_retry_at) = self.waiting.remove(&key)?;
+        self.early_retries.remove(&(early_retry_at, key));
         Some(item)
     }
 
     /// Removes the item that has been eligible for an early retry the longest, if any. Call this after a successful
     /// call.
     pub(super) fn pop_early_retry(&mut self, now: Instant) -> Option<I> {
-        let (_, key) = *self.early_retries.first().filter(|(turn_at, _)| *turn_at <= now)?;
+        let (_, key) = *self.early_retries.first().filter(|(early_retry_at, _)| *early_retry_at <= now)?;
         self.remove(key)
     }
 
@@ -76,8 +76,8 @@ impl<I> OverloadQueue<I> {
         mut ends_early: impl FnMut(&mut I) -> bool,
     ) -> Option<I> {
         if self.recheck_at.is_some_and(|at| at <= now) {
-            for (key, (item, turn_at)) in self.waiting.extract_if(.., |_, (item, _)| ends_early(item)) {
-                self.early_retries.remove(&(turn_at, key));
+            for (key, (item, early_retry_at)) in self.waiting.extract_if(.., |_, (item, _)| ends_early(item)) {
+                self.early_retries.remove(&(early_retry_at, key));
                 self.woken.push_back(item);
             }
             self.recheck_at = (!self.waiting.is_empty()).then(|| now + MAX_RECHECK_INTERVAL);

@@ -34,7 +34,7 @@ use crate::delivery::{
 /// Replaces the delivery's payload with the result of `decode`. If `decode` fails, rejects the delivery, and if it
 /// panics, nacks the delivery. Returns `None` in both cases.
 #[inline]
-fn decode_or_settle<T, U, X: fmt::Display>(
+fn decode_or_fail<T, U, X: fmt::Display>(
     step: StepId,
     delivery: Delivery<T>,
     decode: impl FnOnce(&T) -> Result<U, X>,
@@ -104,8 +104,7 @@ where
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
         // The iterator is user code too, so collect it inside the guarded call.
-        let decode =
-            |delivery| decode_or_settle(*this.id, delivery, |payload| (this.split)(payload).map(Vec::from_iter));
+        let decode = |delivery| decode_or_fail(*this.id, delivery, |payload| (this.split)(payload).map(Vec::from_iter));
         this.splitter.poll_next(|cx| this.source.as_mut().poll_next(cx), decode, cx)
     }
 
@@ -184,7 +183,7 @@ where
         let mut this = self.project();
         loop {
             let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
-            if let Some(decoded) = decode_or_settle(*this.id, delivery, &mut *this.decode) {
+            if let Some(decoded) = decode_or_fail(*this.id, delivery, &mut *this.decode) {
                 return Poll::Ready(Some(Ok(decoded)));
             }
         }

@@ -140,7 +140,8 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
             }
             Err(failure) => {
                 let (stream, error) = (shard.stream(), ErrorChain(&failure));
-                tracing::warn!( target: LOG_TARGET,
+                tracing::warn!(
+                    target: LOG_TARGET,
                     %stream, shard = %shard.id(), %error, "a commit to the archive failed; its records are read again"
                 );
                 if failure.may_need_operator() {
@@ -157,14 +158,16 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
     fn warn_if_limit_reached(&self, shard: &ShardHandle, open: &OpenFiles<C>) {
         let files = open.len();
         if open.hit_memory_limit && !self.warned_memory_limit.swap(true, Relaxed) {
-            tracing::warn!( target: LOG_TARGET,
+            tracing::warn!(
+                target: LOG_TARGET,
                 stream = %shard.stream(), shard = %shard.id(), files,
                 "a shard has reached its share of `max_total_bytes`: it commits smaller files. For larger ones, raise \
                  the limit, or use fewer partitions"
             );
         }
         if files >= self.files.max_open && !self.warned_file_limit.swap(true, Relaxed) {
-            tracing::warn!( target: LOG_TARGET,
+            tracing::warn!(
+                target: LOG_TARGET,
                 stream = %shard.stream(), shard = %shard.id(), files,
                 "a shard has reached `max_files`: it commits small files. Raise the limit, or use fewer partitions"
             );
@@ -179,7 +182,8 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         if let Some(name) = folders.find(|name| fields.contains(&name.to_lowercase()))
             && !self.warned_shadowed_field.swap(true, Relaxed)
         {
-            tracing::warn!( target: LOG_TARGET,
+            tracing::warn!(
+                target: LOG_TARGET,
                 stream = %shard.stream(), name,
                 "a field of the items has the name of a folder: query engines show the value of the folder in its \
                  place. Rename the folder, with `hourly`, `daily` or `partition_by`"

@@ -97,8 +97,8 @@ pub(super) fn folder_path<'a>(
         folder.extend([&partition, "/"]);
         if partition.len() > MAX_PARTITION_BYTES || folder.len() > MAX_PARTITION_PATH_BYTES {
             return Err(format!(
-                "the partition {} is too long: one may have {MAX_PARTITION_BYTES} bytes, and all {MAX_PARTITION_PATH_BYTES}; \
-                 shorten it in `partition_by`",
+                "the partition {} is too long: one may have {MAX_PARTITION_BYTES} bytes, and all \
+                 {MAX_PARTITION_PATH_BYTES}; shorten it in `partition_by`",
                 truncate_to(&partition, 60)
             ));
         }

@@ -24,9 +24,9 @@ use crate::{
 /// endpoint, for example).
 ///
 /// With test credentials the endpoint is kept, because a local server may provide both Kinesis and S3.
-pub(crate) fn config_for_s3(kinesis_config: &SdkConfig, access: &AwsOverrides) -> SdkConfig {
+pub(crate) fn config_for_s3(kinesis_config: &SdkConfig, overrides: &AwsOverrides) -> SdkConfig {
     let mut config = kinesis_config.to_builder();
-    if access.endpoint.is_some() && !access.test_credentials {
+    if overrides.endpoint.is_some() && !overrides.test_credentials {
         config.set_endpoint_url(None);
     }
     config.build()

@@ -227,19 +227,19 @@ impl<'a> ShardLog<'a> {
     }
 
     /// Tries to append an entry. Returns `None` on success, or the other writer's entry if the number is already taken.
-    async fn try_append(&self, head: &NumberedEntry) -> Result<Option<NumberedEntry>, ArchiveError> {
-        if self.create_entry(head).await? {
+    async fn try_append(&self, candidate: &NumberedEntry) -> Result<Option<NumberedEntry>, ArchiveError> {
+        if self.create_entry(candidate).await? {
             return Ok(None);
         }
         // After a lost response, the client retries and conflicts with its own write. So check whose entry is stored.
-        let winner = self.read_entry(head.number).await?;
-        Ok((winner.entry != head.entry).then_some(winner))
+        let winner = self.read_entry(candidate.number).await?;
+        Ok((winner.entry != candidate.entry).then_some(winner))
     }
 
     /// Writes an entry with a conditional put. Returns `false` if an entry with that number already exists.
-    async fn create_entry(&self, head: &NumberedEntry) -> Result<bool, ArchiveError> {
-        let json = serde_json::to_vec(&head.entry).map_err(|cause| ArchiveError::Encode(cause.into()))?;
-        Ok(self.put_if_absent(&self.layout.entry_path(head.number), json.into()).await?)
+    async fn create_entry(&self, candidate: &NumberedEntry) -> Result<bool, ArchiveError> {
+        let json = serde_json::to_vec(&candidate.entry).map_err(|cause| ArchiveError::Encode(cause.into()))?;
+        Ok(self.put_if_absent(&self.layout.entry_path(candidate.number), json.into()).await?)
     }
 
     /// Uploads a file to its staging path.

@@ -146,11 +146,11 @@ impl Archive {
                 open.add(&files, item).map_err(|error| ErrorChain(&*error).to_string())
             });
             let folds = pin!(folds.for_builtin_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
-            let commits = ArchiveCommitter::new(&self.logs, &files);
-            let mut committed = pin!(commits.commit_all(folds, &queued));
+            let committer = ArchiveCommitter::new(&self.logs, &files);
+            let mut commits = pin!(committer.commit_all(folds, &queued));
             let committed_or_overdue = poll_fn(|cx| {
                 let poll_started_at = Instant::now();
-                if let Poll::Ready(result) = committed.as_mut().poll(cx) {
+                if let Poll::Ready(result) = commits.as_mut().poll(cx) {
                     return Poll::Ready(result);
                 }
                 let input = &mut lock(&gate).input;
@@ -158,7 +158,7 @@ impl Archive {
                     input.on_item(&shard);
                 }
                 input.record_busy_since(poll_started_at);
-                input.poll_drain_expired(commits.has_unfinished(), cx).map(Ok)
+                input.poll_drain_expired(committer.has_unfinished(), cx).map(Ok)
             });
             committed_or_overdue.await?;
         }

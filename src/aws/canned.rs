@@ -49,14 +49,14 @@ type CannedResponse = (u16, &'static str, Vec<u8>);
 impl Canned {
     /// Creates a client that serves the given `(status, body)` pairs as JSON. Once they run out, requests hang forever.
     #[cfg(test)]
-    pub(crate) fn new<'a>(answers: impl IntoIterator<Item = (u16, &'a str)>) -> Self {
-        Self::with_responses(answers.into_iter().map(|(status, body)| (status, JSON, body.into())))
+    pub(crate) fn new<'a>(responses: impl IntoIterator<Item = (u16, &'a str)>) -> Self {
+        Self::with_responses(responses.into_iter().map(|(status, body)| (status, JSON, body.into())))
     }
 
     /// Creates a client that serves the given `(status, content type, body)` responses.
     #[cfg(test)]
-    pub(crate) fn with_responses(answers: impl IntoIterator<Item = CannedResponse>) -> Self {
-        Self(Arc::new(Mutex::new(CannedState { responses: answers.into_iter().collect(), ..CannedState::default() })))
+    pub(crate) fn with_responses(responses: impl IntoIterator<Item = CannedResponse>) -> Self {
+        Self(Arc::new(Mutex::new(CannedState { responses: responses.into_iter().collect(), ..CannedState::default() })))
     }
 
     /// Replaces all queued responses with `response`, and clears the recorded requests.

@@ -55,7 +55,10 @@ fn is_connection_lost<E>(error: &SdkError<E, HttpResponse>) -> bool {
 /// Returns whether the service rejected an argument. For GetShardIterator and SubscribeToShard, that argument must be
 /// the starting position, because earlier calls have shown that the stream and the shard are valid.
 fn is_invalid_argument<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
-    matches!(error, SdkError::ServiceError(response) if response.err().meta().code() == Some("InvalidArgumentException"))
+    matches!(
+        error,
+        SdkError::ServiceError(response) if response.err().meta().code() == Some("InvalidArgumentException")
+    )
 }
 
 /// Returns whether the service recognizes the credentials but does not authorize this call. Any other denial means that

@@ -324,7 +324,7 @@ impl BackgroundCredentials {
             if let Err(error) = &result {
                 let message = "the credentials could not be loaded";
                 let severity =
-                    inner.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(error)));
+                    inner.warnings.severity(WarningCause::for_message(message).with_reason(&root_cause(error)));
                 log_failure!(severity, error = %error, cause = %error.0, "{message}");
             }
             inner.warnings.log_repeats(None);

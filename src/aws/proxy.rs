@@ -15,8 +15,9 @@ use hyper_util::client::proxy::matcher::Matcher;
 /// HTTP client is never replaced.
 #[cfg(feature = "default-https-client")]
 pub(crate) fn bypass_for_loopback(config: SdkConfig, endpoint: Option<&str>) -> SdkConfig {
-    let is_plain_http = |uri: &Uri| uri.scheme_str() == Some("http") && uri.host().is_some_and(is_loopback_host);
-    let direct = endpoint.and_then(|endpoint| endpoint.parse().ok()).is_some_and(|uri| is_plain_http(&uri));
+    let is_plain_http_loopback =
+        |uri: &Uri| uri.scheme_str() == Some("http") && uri.host().is_some_and(is_loopback_host);
+    let direct = endpoint.and_then(|endpoint| endpoint.parse().ok()).is_some_and(|uri| is_plain_http_loopback(&uri));
     if !direct || config.http_client().is_some() {
         return config;
     }

@@ -148,7 +148,7 @@ impl ResponseSizeStats {
     fn growth_fraction(self, now: Instant) -> usize {
         self.growth
             .filter(|(_, measured_at)| now < *measured_at + GROWTH_SAMPLE_TTL)
-            .map_or(GROWTH_SCALE, |(parts, _)| parts)
+            .map_or(GROWTH_SCALE, |(fraction, _)| fraction)
     }
 }
 

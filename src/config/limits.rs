@@ -88,11 +88,12 @@ pub(crate) fn max_data_bytes(key: &str) -> usize {
     MAX_RECORD_BYTES.saturating_sub(key.len())
 }
 
-/// Checks a record's partition key and total size. `data` is the data size in bytes, including the header envelope.
+/// Checks a record's partition key and total size. `data_bytes` is the data size in bytes, including the header
+/// envelope.
 #[inline]
-pub(crate) fn check_record(key: &str, data: usize) -> Result<(), KinesisError> {
+pub(crate) fn check_record(key: &str, data_bytes: usize) -> Result<(), KinesisError> {
     check_partition_key(key)?;
-    match data.saturating_add(key.len()) {
+    match data_bytes.saturating_add(key.len()) {
         ..=MAX_RECORD_BYTES => Ok(()),
         size => {
             let problem =

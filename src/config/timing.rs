@@ -108,7 +108,7 @@ pub(crate) const MIN_RECHECK_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) const MAX_RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often to check whether open folds are due, and whether sealed folds are complete.
-pub(crate) const FOLD_RECHECK: Duration = Duration::from_millis(100);
+pub(crate) const FOLD_RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long to wait for a record that may never arrive. This applies to a sealed fold whose position no sink stores,
 /// and to any adapter whose source the user has cut off.
@@ -122,7 +122,7 @@ pub(crate) const FOLD_REPEAT_WINDOW: Duration = Duration::from_mins(2);
 
 /// How often an adapter that holds records checks whether their shard is leaving, has been resumed or has regained its
 /// lease. A batch with a shorter `max_wait` does not need this check.
-pub(crate) const ASSIGNMENT_RECHECK: Duration = Duration::from_secs(1);
+pub(crate) const ASSIGNMENT_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for the clones of a batch to be dropped after its handler has returned.
 ///
@@ -131,9 +131,9 @@ pub(crate) const ASSIGNMENT_RECHECK: Duration = Duration::from_secs(1);
 pub(crate) const BATCH_CLONE_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// How often to check whether another thread has dropped its clone of a batch, until `BATCH_CLONE_TIMEOUT`.
-pub(crate) const CLONE_RECHECK: Duration = Duration::from_millis(1);
+pub(crate) const CLONE_RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// How often to check whether another thread has dropped its clone of a batch, after `BATCH_CLONE_TIMEOUT`.
-pub(crate) const LATE_CLONE_RECHECK: Duration = Duration::from_millis(100);
+pub(crate) const LATE_CLONE_RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of halving calls since the last success, across all shards, that are not rate limited.
 pub(crate) const HALVING_BURST: u32 = 100;
@@ -218,7 +218,9 @@ const _: () = {
     // The more specific warning comes first.
     assert!(is_shorter(STALL_LIMIT, SILENCE_LIMIT) && is_shorter(SILENCE_LIMIT, UNSETTLED_LIMIT));
     // An adapter that is being polled reports often enough for its whole wait to count, and probes on time.
-    assert!(is_shorter(MAX_RECHECK_INTERVAL, MAX_WAIT_REPORT_GAP) && is_shorter(FOLD_RECHECK, MAX_WAIT_REPORT_GAP));
+    assert!(
+        is_shorter(MAX_RECHECK_INTERVAL, MAX_WAIT_REPORT_GAP) && is_shorter(FOLD_RECHECK_INTERVAL, MAX_WAIT_REPORT_GAP)
+    );
     assert!(
         is_shorter(MIN_RECHECK_INTERVAL, MAX_RECHECK_INTERVAL) && is_shorter(MAX_RECHECK_INTERVAL, GAP_PROBE_INTERVAL)
     );
@@ -237,7 +239,10 @@ const _: () = {
     );
     // The next owner of a shard reports a failure before the previous owner stops reporting it.
     assert!(is_shorter(reported, FAILURE_RETENTION));
-    assert!(is_shorter(CLONE_RECHECK, BATCH_CLONE_TIMEOUT) && is_shorter(BATCH_CLONE_TIMEOUT, LATE_CLONE_RECHECK));
+    assert!(
+        is_shorter(CLONE_RECHECK_INTERVAL, BATCH_CLONE_TIMEOUT)
+            && is_shorter(BATCH_CLONE_TIMEOUT, LATE_CLONE_RECHECK_INTERVAL)
+    );
     // The final checkpoints and releases fit within a close.
     assert!(is_shorter(DEAD_LETTER_UPDATE_WAIT, CLOSE_MARGIN) && is_shorter(FINAL_WRITES_DELAY, CLOSE_MARGIN));
     // A chunk is flushed, and a fold stops waiting for stragglers, before a bounded read ends.

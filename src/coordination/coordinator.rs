@@ -313,7 +313,8 @@ impl Coordinator {
             self.context.events.set_finishing(false);
             self.context.gauges.leases_handed_over.fetch_add(1, Ordering::Relaxed);
             tracing::info!(
-                %shard, epoch, requester = %truncate(requester), "handing the shard over to the instance that requested it"
+                %shard, epoch, requester = %truncate(requester),
+                "handing the shard over to the instance that requested it"
             );
         }
     }

@@ -430,8 +430,9 @@ impl Planner {
         }
         let (stream, owner) = (Arc::clone(&self.state.identity.stream), Arc::clone(&self.state.identity.owner));
         if let Some(row) = self.state.table.find_duplicate_owner(local) {
-            let twin = KinesisError::DuplicateOwner { stream, shard: row.key.shard.clone(), owner, epoch: row.epoch };
-            self.actions.push_back(PlannerAction::Fail(twin));
+            let duplicate_owner =
+                KinesisError::DuplicateOwner { stream, shard: row.key.shard.clone(), owner, epoch: row.epoch };
+            self.actions.push_back(PlannerAction::Fail(duplicate_owner));
             return self.end_pass();
         }
         let ctx = self.state.context(local);
@@ -442,14 +443,16 @@ impl Planner {
         // as missing only from `now`.
         let listed_at =
             Some(self.listings.completed_at()).filter(|at| *at >= self.pass_info.triggered_at).unwrap_or(now);
-        let was_open = self.state.stream.is_initialized();
+        let was_initialized = self.state.stream.is_initialized();
         if self.state.stream.initialize(&self.state.table, &self.state.settings, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
-            tracing::error!(error = %ErrorChain(&error), "ignoring the checkpoints of the old stream; {}", name_collision::ADVICE);
+            tracing::error!(
+                error = %ErrorChain(&error), "ignoring the checkpoints of the old stream; {}", name_collision::ADVICE
+            );
             self.actions.push_back(PlannerAction::Report(None, error));
         }
         let unlisted = self.shards_to_look_up(local);
-        if !was_open && self.state.stream.is_initialized() {
+        if !was_initialized && self.state.stream.is_initialized() {
             self.state.table.log_leases_of_others();
             self.state.stream.shards.forget_unlisted_parents(&unlisted);
         }
@@ -488,7 +491,7 @@ impl Planner {
     /// Queues the steps that open the ready shards and write the first rows of a reset. Also updates the gauges and the
     /// shards' readiness.
     fn open_shards(&mut self, local: &LocalState, now: Instant) {
-        let (ctx, mut takes, mut seen) = (self.state.context(local), TakePlan::default(), Vec::new());
+        let (ctx, mut takes, mut ready_shards) = (self.state.context(local), TakePlan::default(), Vec::new());
         if self.state.stream.is_initialized() {
             self.resets.start_pass(ctx);
         }
@@ -498,7 +501,7 @@ impl Planner {
             takes.add_ready(ctx, &readiness, &self.resets);
             let is_ready = |shard: &ShardId| matches!(readiness.get(shard), Some(ShardReadiness::Ready(_)));
             let ready = self.state.stream.shards.takeable().filter(|shard| is_ready(&shard.id));
-            seen.extend(ready.map(|shard| (shard.clone(), self.state.table.row(&shard.id).cloned())));
+            ready_shards.extend(ready.map(|shard| (shard.clone(), self.state.table.row(&shard.id).cloned())));
             finished_parents = self.state.stream.finished_parents(&readiness);
         }
         let (steps, unowned) = takes.drain_steps(ctx);
@@ -511,7 +514,7 @@ impl Planner {
         let awaited = if is_early { takes.requestable.iter().filter(is_awaited).count() } else { 0 };
         let gauges = FleetGauges { awaited, unowned, has_live_peers: self.state.table.has_live_peers() };
         self.actions.extend([
-            PlannerAction::UpdateReadyShards(seen),
+            PlannerAction::UpdateReadyShards(ready_shards),
             PlannerAction::MarkFinishedParents(finished_parents),
             PlannerAction::UpdateGauges(gauges),
         ]);

@@ -230,8 +230,9 @@ impl LeaseRenewer {
         if let Some((generation, update)) = shard.next_position_update(now) {
             self.position_updates.push(send_position_update(Arc::clone(shard), generation, update).boxed());
         }
-        let is_busy = self.bounded_in_flight >= MAX_BOUNDED_CALLS && self.unbounded_from.is_none_or(|from| now < from);
-        let op = match shard.next_op(now, is_busy) {
+        let is_at_call_limit =
+            self.bounded_in_flight >= MAX_BOUNDED_CALLS && self.unbounded_from.is_none_or(|from| now < from);
+        let op = match shard.next_op(now, is_at_call_limit) {
             NextOp::None => return self.due.set(&shard.id, shard.next_op_at(now)),
             NextOp::WaitsUntil(until) => {
                 self.waiting.insert(shard.id.clone());

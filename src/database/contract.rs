@@ -79,7 +79,7 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
     /// Returns an open transaction on `first` that has stored `epoch` in the row, but has not committed.
     async fn store_uncommitted(&self, key: &SinkKey, epoch: u64) -> D::Transaction {
         let (mut transaction, _) = expect_ok("locking a row", self.first.begin_and_lock(key, STATE_TIMEOUT).await);
-        let state = RowState { epoch, ..RowState::default() }.text();
+        let state = RowState { epoch, ..RowState::default() }.to_json();
         expect_ok(
             "`store`",
             self.first.call_with_timeout(STATE_TIMEOUT, self.first.database.store(&mut transaction, key, &state)).await,
@@ -195,8 +195,9 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         while !can_lock_row(&self.second, &key).await {
             assert!(
                 Instant::now() < deadline,
-                "a transaction with a timeout of {IDLE_TIMEOUT:?} still locks its row after {MAX_IDLE_LOCK_TIME:?}, as that of \
-                 a dead host would: `begin` must have the server end a transaction that is idle for its timeout"
+                "a transaction with a timeout of {IDLE_TIMEOUT:?} still locks its row after {MAX_IDLE_LOCK_TIME:?}, as \
+                 that of a dead host would: `begin` must have the server end a transaction that is idle for its \
+                 timeout"
             );
             sleep(COMPETING_CLAIM_WAIT).await;
         }

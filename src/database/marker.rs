@@ -45,11 +45,12 @@ const MAX_RELOCK_FAILURES: u32 = 3;
 /// checks whether the marker is visible.
 const COMMIT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 
-const ROLLED_BACK_MESSAGE: &str = "its function has gone on after the transaction was rolled back, as by a deadlock, so later \
-                           statements may have taken effect alone; return each error of the database from it";
+const ROLLED_BACK_MESSAGE: &str = "its function has gone on after the transaction was rolled back, as by a deadlock, \
+                           so later statements may have taken effect alone; return each error of the database from it";
 
-const COMMITTED_MESSAGE: &str = "its function has committed the transaction, so rows may be stored without their position; \
-                         remove COMMIT from it, and each statement that commits, such as CREATE TABLE in MySQL";
+const COMMITTED_MESSAGE: &str = "its function has committed the transaction, so rows may be stored without their \
+                         position; remove COMMIT from it, and each statement that commits, such as CREATE TABLE in \
+                         MySQL";
 
 /// The marker that one transaction has stored in its row.
 pub(super) struct TransactionMarker<'a, D> {
@@ -88,7 +89,8 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
             return Err(FaultKind::NotAtomic.with_reason(COMMITTED_MESSAGE));
         }
         if state.marker.is_some() {
-            tracing::warn!( target: LOG_TARGET,
+            tracing::warn!(
+                target: LOG_TARGET,
                 stream = key.stream(),
                 shard = key.shard(),
                 "the function of an earlier process has committed its transaction: the rows of one batch may be \
@@ -103,7 +105,7 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         let marker = Box::new(Self { table, key, state: RowState { marker: Some(marker_id), ..state.clone() } });
         let relock_timeout = (RELOCK_BASE_TIMEOUT + 10 * lock_started_at.elapsed()).min(STATE_TIMEOUT);
         table
-            .call_with_timeout(STATE_TIMEOUT, table.database.store(&mut transaction, key, &marker.state.text()))
+            .call_with_timeout(STATE_TIMEOUT, table.database.store(&mut transaction, key, &marker.state.to_json()))
             .await?;
         if is_enabled == Some(true) {
             return Ok(MarkerOutcome::Marked(transaction, marker));
@@ -122,7 +124,8 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         // Use `fetch_max`, so that concurrent failures count only once.
         table.markers.relock_failures.fetch_max(failures + 1, Relaxed);
         if should_disable && table.markers.is_enabled.set(false).is_ok() {
-            tracing::info!( target: LOG_TARGET,
+            tracing::info!(
+                target: LOG_TARGET,
                 "a second `lock` does not return what its transaction has stored, so the sink cannot check that its \
                  function leaves the transaction open"
             );

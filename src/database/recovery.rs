@@ -260,13 +260,13 @@ impl ShardFailureTracker {
         let repeats_after_lock = self.halving.is_some() && self.has_failed_after_lock && is_after_lock;
         self.has_failed_after_lock = is_after_lock;
         let (.., started_at_failure) = *self.halving.get_or_insert((attempt.last, fault, started_count));
-        let witness =
+        let batch_evidence =
             if attempt.last_success > started_at_failure { SuccessEvidence::OtherBatch } else { SuccessEvidence::None };
         let has_trial_evidence = std::mem::take(&mut self.has_trial_succeeded) && consecutive_failures > 1;
         BatchFailureHistory {
             consecutive_failures,
             repeats_after_lock,
-            evidence: if has_trial_evidence { SuccessEvidence::LaterRecord } else { witness },
+            evidence: if has_trial_evidence { SuccessEvidence::LaterRecord } else { batch_evidence },
         }
     }
 

@@ -66,7 +66,7 @@ impl RowState {
     }
 
     /// Serializes the state to the JSON text that is stored in the row.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         let Self { epoch, writer, arn, progress, marker } = self;
         let (position, marks) = (progress.position.as_ref().map(ToString::to_string), progress.encode_marks());
         let mut fields = json!({
@@ -109,7 +109,7 @@ pub(crate) fn fuzz(text: &str) {
     let marked = json!({"format": FORMAT, "epoch": 1, "writer": null, "arn": null, "position": null, "marks": text});
     for text in [text, &marked.to_string()] {
         if let Ok(state) = RowState::parse(text, &key) {
-            assert_eq!(RowState::parse(&state.text(), &key), Ok(state));
+            assert_eq!(RowState::parse(&state.to_json(), &key), Ok(state));
         }
     }
 }
@@ -132,7 +132,7 @@ mod tests {
         assert!(state.is_claimed_by(3, "me") && state.progress.has_end());
         assert_eq!((state.progress.started_at, &state.progress.position), (Some(5), &"a.3.40.9.0".parse().ok()));
         let fields = |text: &str| serde_json::from_str::<Value>(text).unwrap();
-        assert_eq!(fields(&state.text()), fields(VERSION_1));
+        assert_eq!(fields(&state.to_json()), fields(VERSION_1));
         assert_eq!(RowState::parse("", &key()), Ok(RowState::default()));
     }
 
@@ -142,7 +142,7 @@ mod tests {
         let marked = VERSION_1.replace(r#""position""#, r#""open":"me.7.","position""#);
         let expected = RowState { marker: Some("me.7.".into()), ..RowState::parse(VERSION_1, &key()).unwrap() };
         assert_eq!(RowState::parse(&marked, &key()).as_ref(), Ok(&expected));
-        assert_eq!(expected.text().parse::<Value>().unwrap(), marked.parse::<Value>().unwrap());
+        assert_eq!(expected.to_json().parse::<Value>().unwrap(), marked.parse::<Value>().unwrap());
     }
 
     // Z6

@@ -65,13 +65,13 @@ pub struct DatabaseSink<D> {
 impl<D: SinkDatabase> DatabaseSink<D> {
     /// Creates a sink that writes to `database`. This does no I/O.
     pub fn new(database: D) -> Self {
-        let (rows, own) = (SinkStateTable::new(database), BuiltInSink::default());
+        let (table, sink_handle) = (SinkStateTable::new(database), BuiltInSink::default());
         Self {
-            table: rows,
+            table,
             batch_size: DEFAULT_BATCH_SIZE,
             connections: DEFAULT_CONNECTIONS,
             timeout: DEFAULT_TIMEOUT,
-            sink_handle: own,
+            sink_handle,
         }
     }
 
@@ -84,9 +84,9 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// # Errors
     ///
     /// Returns [`KinesisError::Invalid`] if the number is not between 1 and 1,000.
-    pub fn max_connections(self, most: usize) -> Result<Self, KinesisError> {
-        check_range("max_connections", most, 1, MAX_CONNECTIONS)?;
-        Ok(Self { connections: most, ..self })
+    pub fn max_connections(self, max_connections: usize) -> Result<Self, KinesisError> {
+        check_range("max_connections", max_connections, 1, MAX_CONNECTIONS)?;
+        Ok(Self { connections: max_connections, ..self })
     }
 
     /// Sets the maximum number of items in a transaction. The default is 1,000.
@@ -96,9 +96,9 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// # Errors
     ///
     /// Returns [`KinesisError::Invalid`] if the number is not between 1 and 10,000.
-    pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
-        check_range("batch_size", most, 1, MAX_READ_RECORDS as usize)?;
-        Ok(Self { batch_size: most, ..self })
+    pub fn batch_size(self, batch_size: usize) -> Result<Self, KinesisError> {
+        check_range("batch_size", batch_size, 1, MAX_READ_RECORDS as usize)?;
+        Ok(Self { batch_size, ..self })
     }
 
     /// Sets how long your function may take. The default is 10 s. A batch that exceeds the timeout is halved.

@@ -139,7 +139,7 @@ impl<D: SinkDatabase> SinkStateTable<D> {
         key: &SinkKey,
         state: &RowState,
     ) -> Result<(), DatabaseFailure> {
-        self.call_with_timeout(STATE_TIMEOUT, self.database.store(&mut transaction, key, &state.text())).await?;
+        self.call_with_timeout(STATE_TIMEOUT, self.database.store(&mut transaction, key, &state.to_json())).await?;
         self.call_with_timeout(STATE_TIMEOUT, self.database.commit(transaction)).await
     }
 

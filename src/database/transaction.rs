@@ -158,13 +158,14 @@ impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
             if has_rows {
                 state.progress.position = Some(write.position.clone());
             }
-            table.call_with_timeout(time_limit, table.database.store(&mut transaction, key, &state.text())).await?;
+            table.call_with_timeout(time_limit, table.database.store(&mut transaction, key, &state.to_json())).await?;
         }
         let failure = match timeout(time_limit, table.database.commit(transaction)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => table.classify_write_error(error),
             Err(_) => FaultKind::Outage.with_reason(format_args!(
-                "the commit gave no response in {time_limit:?}: check the network, the load, and any synchronous standby"
+                "the commit gave no response in {time_limit:?}: check the network, the load, and any synchronous \
+                 standby"
             )),
         };
         // Check whether the commit took effect after all. A record whose row is stored must not become a dead letter,

@@ -46,8 +46,8 @@ use crate::{
 /// The log target. Users filter logs by target, so it is fixed and does not follow the module path.
 const LOG_TARGET: &str = "kinesis_stream::adapters::transactions";
 
-const CONNECTION_LOST_MESSAGE: &str = "the connection is lost each time that one record is written, so that may exceed a \
-                                limit of the server, such as max_allowed_packet";
+const CONNECTION_LOST_MESSAGE: &str = "the connection is lost each time that one record is written, so that may exceed \
+                                a limit of the server, such as max_allowed_packet";
 
 /// A batch to write in one transaction, with its positions.
 pub(crate) struct BatchWrite<T> {
@@ -247,7 +247,7 @@ impl WriteLoopState {
             }
             RecoveryAction::Halve => return Err(reason),
             RecoveryAction::Reject => {
-                shard.on_sink_success();
+                shard.clear_sink_denied();
                 let mut rejected = BatchFailures::none();
                 (0..items).for_each(|part| rejected.reject(part, &reason));
                 return Ok(rejected.into());
@@ -339,11 +339,11 @@ where
         transaction.map(call_result).right_future()
     };
     let written = items.batches(batch_size)?.process_for_builtin_sink(limits, handler).await;
-    let (reads, ended_by) = {
+    let (reads, fatal_error) = {
         let mut state = lock(state);
         (std::mem::take(&mut state.final_reports), state.fatal_error.take())
     };
     let completion = sink_handle.completion(reads.into_values().flatten().collect());
-    ended_by.map_or(written, |error| Err(error.into()))?;
+    fatal_error.map_or(written, |error| Err(error.into()))?;
     Ok(completion.await?)
 }

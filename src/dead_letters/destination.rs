@@ -10,7 +10,7 @@ use crate::{
         dead_letter_function::DeadLetterFunction,
         redelivery::{DeadLetterFormat, RetrySettings},
     },
-    dead_letters::record::{DeadLetterRecord, record, without_payload},
+    dead_letters::record::{DeadLetterRecord, encode_record, without_payload},
     error::{
         KinesisError,
         service::{Action, FailureKind, ServiceFailure, truncate_source},
@@ -140,7 +140,7 @@ async fn put_in_format(
         source: ServiceFailure::new(Action::PutRecord, FailureKind::Rejected, format!("nothing was sent: {error}")),
         may_be_too_large: true,
     };
-    let DeadLetterRecord { partition_key, data } = record(letter, format).map_err(rejected)?;
+    let DeadLetterRecord { partition_key, data } = encode_record(letter, format).map_err(rejected)?;
     let may_be_too_large = partition_key.len() + data.len() > DEFAULT_MAX_RECORD_BYTES;
     let entry = PutEntry { partition_key, explicit_hash_key: None, data };
     context.service.put(target_stream, entry).await.map(drop).map_err(|source| PutFailure { source, may_be_too_large })

@@ -26,7 +26,7 @@ pub(super) struct DeadLetterRecord {
 
 /// Encodes a dead letter as a record in `format`. JSON that is too large falls back to the envelope, and a letter
 /// without payload is always JSON. Fails if the result exceeds the Kinesis limits for a record.
-pub(super) fn record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<DeadLetterRecord, KinesisError> {
+pub(super) fn encode_record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<DeadLetterRecord, KinesisError> {
     let partition_key = header_format::partition_key(&letter.record);
     let json = || json_format::encode(letter, limits::max_data_bytes(partition_key));
     let data = match format {
@@ -58,7 +58,7 @@ mod tests {
     };
 
     fn read(letter: &DeadLetter, format: DeadLetterFormat) -> (usize, DeadLetter) {
-        let DeadLetterRecord { partition_key, data } = record(letter, format).unwrap();
+        let DeadLetterRecord { partition_key, data } = encode_record(letter, format).unwrap();
         (data.len(), DeadLetter::parse(&partition_key, data).unwrap())
     }
 
@@ -73,7 +73,7 @@ mod tests {
             assert_eq!((json != envelope, letter == whole, same == whole), (is_json, true, true));
         }
         let most = (10 << 20) - 2;
-        let refusal = record(&with(&[], &vec![b'.'; most]), DeadLetterFormat::Json).unwrap_err().to_string();
+        let refusal = encode_record(&with(&[], &vec![b'.'; most]), DeadLetterFormat::Json).unwrap_err().to_string();
         assert!(refusal.starts_with("invalid record size: expected at most 10485760 bytes"), "{refusal}");
     }
 

@@ -127,7 +127,7 @@ impl ShardRange {
         let Self { shard, last, records, verdicts, .. } = self;
         let context = &shard.context;
         for verdict in verdicts {
-            OpenVerdict::nacked(&mut Some(verdict), Nack::Retry(None), reason, false);
+            OpenVerdict::on_nacked(&mut Some(verdict), Nack::Retry(None), reason, false);
         }
         let is_failure = context.lifecycle.is_running();
         if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
@@ -145,7 +145,7 @@ impl ShardRange {
             context.breaker.on_failure(attempt, &mut None, reason);
             let message = "a set of records was given back: its shard is read again from the checkpoint";
             let reason = reason.redacted();
-            let severity = context.warnings.severity(WarningCause::for_consumer(message).with_reason(&reason));
+            let severity = context.warnings.severity(WarningCause::for_message(message).with_reason(&reason));
             log_failure!(severity, stream = %context.stream, shard = %shard.id, ?reason, "{message}");
         }
     }

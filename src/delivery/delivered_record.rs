@@ -201,7 +201,7 @@ impl DeliveredRecord {
     pub(super) fn open_verdict(&mut self) {
         let Self { handle: ShardHandle { state: shard, .. }, record, verdict, .. } = self;
         if let DeliveryUnit::Whole(record) = record {
-            *verdict = shard.context.verdicts.delivered(&shard.id, &record.sequence_number);
+            *verdict = shard.context.verdicts.on_delivered(&shard.id, &record.sequence_number);
         }
     }
 
@@ -319,7 +319,7 @@ impl DeliveredRecord {
         self.report_to_watchdog(nack, decided, &reason, location);
         let in_place = self.in_place_disposition(effective_nack, decided, location);
         let is_retried_alone = in_place.is_some() && matches!(self.record, DeliveryUnit::Part(..));
-        OpenVerdict::nacked(&mut self.verdict, nack, &reason, is_retried_alone);
+        OpenVerdict::on_nacked(&mut self.verdict, nack, &reason, is_retried_alone);
         if let Some(in_place) = in_place {
             return in_place;
         }

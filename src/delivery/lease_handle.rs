@@ -40,12 +40,12 @@ use crate::{
 pub struct LeaseToken {
     shard: Arc<Shard>,
     epoch: u64,
-    ticket: RecordId,
+    record_id: RecordId,
 }
 
 impl LeaseToken {
     pub(crate) fn new(shard: Arc<Shard>, epoch: u64, record_id: RecordId) -> Self {
-        Self { shard, epoch, ticket: record_id }
+        Self { shard, epoch, record_id }
     }
 
     /// Returns the ID of the leased shard.
@@ -102,7 +102,7 @@ impl LeaseToken {
     /// Returns `true` if it is time to flush your work for this shard. See [`leaving`](Self::leaving).
     #[must_use]
     pub fn is_leaving(&self) -> bool {
-        self.shard.assignment(self.ticket.generation()) != Assignment::Active
+        self.shard.assignment(self.record_id.generation()) != Assignment::Active
     }
 
     /// Waits until it is time to flush and settle the records that you hold from this shard, because no new records

@@ -50,25 +50,25 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
     // If the user stores positions without a resequencer, the stage proves nothing, so the record must instead be at or
     // before the last exact position that the sink was given.
     let last_given = last.bypasses_resequencer().then(|| shard.last_exact_position());
-    let is_ahead = |obstacle: &BlockingRecord| {
+    let is_in_earlier_batch = |blocker: &BlockingRecord| {
         let has_passed =
-            |stage| last_given.map_or(stage >= last.stage(), |last_given| Some(obstacle.record_id) <= last_given);
-        !obstacle.was_stage_reset && obstacle.stage.is_none_or(has_passed)
+            |stage| last_given.map_or(stage >= last.stage(), |last_given| Some(blocker.record_id) <= last_given);
+        !blocker.was_stage_reset && blocker.stage.is_none_or(has_passed)
     };
     let held = whole_records(&deliveries, |_| false);
-    let mut classify = obstacle_classifier(&held, record_id_of(last), is_ahead);
-    let (reached, walked) =
-        match shard.position_limit(record_id_of(last).generation(), |obstacle| batch.can_pass(classify(obstacle))) {
-            Ok(reach) if reach.blocker_for(record_id_of(last)).is_none() => (ScanEnd::LastRecord, reach.last),
-            Ok(reach) => (ScanEnd::BeforeLast, reach.last),
+    let mut classify = blocker_classifier(&held, record_id_of(last), is_in_earlier_batch);
+    let (scan_end, last_scanned) =
+        match shard.position_limit(record_id_of(last).generation(), |blocker| batch.can_pass(classify(blocker))) {
+            Ok(limit) if limit.blocker_for(record_id_of(last)).is_none() => (ScanEnd::LastRecord, limit.last),
+            Ok(limit) => (ScanEnd::BeforeLast, limit.last),
             Err(GenerationOver) => (ScanEnd::Revoked, None),
         };
-    if reached == ScanEnd::LastRecord && last_given.is_some() {
+    if scan_end == ScanEnd::LastRecord && last_given.is_some() {
         shard.on_exact_position_taken(record_id_of(last));
     }
-    let position = match batch.coverage(reached) {
+    let position = match batch.coverage(scan_end) {
         PositionCoverage::LastRecord => Some(last.unchecked_position()),
-        PositionCoverage::LastScanned => walked.map(|covered| shard.offer_position(last.epoch(), covered)),
+        PositionCoverage::LastScanned => last_scanned.map(|covered| shard.offer_position(last.epoch(), covered)),
         PositionCoverage::Nothing => None,
     };
     Some((last, position))
@@ -88,9 +88,9 @@ pub(crate) fn blocking_record<T>(deliveries: &[Delivery<T>]) -> Option<BlockingR
         return None;
     }
     let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
-    let mut classify = obstacle_classifier(&held, record_id_of(last), |_| false);
+    let mut classify = blocker_classifier(&held, record_id_of(last), |_| false);
     let passes =
-        |obstacle: &BlockingRecord| obstacle.record_id <= record_id_of(last) && !blocks_in_order(classify(obstacle));
+        |blocker: &BlockingRecord| blocker.record_id <= record_id_of(last) && !blocks_in_order(classify(blocker));
     shard.position_limit(record_id_of(last).generation(), passes).ok()?.blocker_for(record_id_of(last))
 }
 
@@ -118,21 +118,21 @@ fn whole_records<T>(deliveries: &[&Delivery<T>], counts_as_whole: impl Fn(&Deliv
 /// ascending order.
 ///
 /// `held` lists, in ascending order, the records that the batch holds with all their parts. `last` is the batch's last
-/// record, and `is_ahead` returns whether a record is in an earlier batch.
-fn obstacle_classifier(
+/// record, and `is_in_earlier_batch` returns whether a record is in an earlier batch.
+fn blocker_classifier(
     mut held: &[RecordId],
     last: RecordId,
-    is_ahead: impl Fn(&BlockingRecord) -> bool,
+    is_in_earlier_batch: impl Fn(&BlockingRecord) -> bool,
 ) -> impl FnMut(&BlockingRecord) -> UnsettledLocation {
-    move |obstacle| {
-        while held.first().is_some_and(|record_id| *record_id < obstacle.record_id) {
+    move |blocker| {
+        while held.first().is_some_and(|record_id| *record_id < blocker.record_id) {
             held = &held[1..];
         }
-        if last < obstacle.record_id {
+        if last < blocker.record_id {
             UnsettledLocation::AfterBatch
-        } else if obstacle.hold_count == 0 && held.first() == Some(&obstacle.record_id) {
+        } else if blocker.hold_count == 0 && held.first() == Some(&blocker.record_id) {
             UnsettledLocation::InBatch
-        } else if is_ahead(obstacle) {
+        } else if is_in_earlier_batch(blocker) {
             UnsettledLocation::InEarlierBatch
         } else {
             UnsettledLocation::Missing

@@ -133,7 +133,10 @@ impl ShardHandle {
 
     /// Returns how far a sink position may extend if it may pass the blocking records for which `passes` returns
     /// `true`. Fails if the generation has ended.
-    pub(crate) fn reach(&self, passes: impl FnMut(&BlockingRecord) -> bool) -> Result<PositionLimit, GenerationOver> {
+    pub(crate) fn position_limit(
+        &self,
+        passes: impl FnMut(&BlockingRecord) -> bool,
+    ) -> Result<PositionLimit, GenerationOver> {
         self.state.position_limit(self.record_id.generation(), passes)
     }
 
@@ -297,7 +300,7 @@ impl ShardHandle {
 
     /// Records that the pipeline contains a `split_each`, so that downstream steps list the shards that they stop in
     /// their `StoppedShards`.
-    pub(crate) fn mark_split(&self) {
+    pub(crate) fn mark_has_split_each(&self) {
         self.state.context.pipeline.has_split_each.store(true, Ordering::Relaxed);
     }
 
@@ -338,13 +341,13 @@ impl ShardHandle {
 
     /// Records that the sink has committed `position` together with its records.
     pub(crate) fn on_sink_commit(&self, position: &SinkPosition) {
-        self.on_sink_success();
+        self.clear_sink_denied();
         self.on_position_stored(position);
     }
 
     /// Clears the failure that [`on_sink_denied`](Self::on_sink_denied) reported. Call this once the sink is known to
     /// work: a write has succeeded, or has failed only because of the record's data.
-    pub(crate) fn on_sink_success(&self) {
+    pub(crate) fn clear_sink_denied(&self) {
         self.state.clear_lasting_sink_failure();
     }
 

@@ -56,7 +56,7 @@ impl DescribeOutcome {
     /// become usable at any time.
     fn is_unusable(&self) -> bool {
         match &self.result {
-            Ok(described) => described.status != StreamStatus::Usable,
+            Ok(summary) => summary.status != StreamStatus::Usable,
             Err(failure) => failure.kind() == FailureKind::NotFound,
         }
     }
@@ -68,7 +68,7 @@ impl DescribeOutcome {
 pub(crate) struct DescribeLimiter {
     call_lock: Mutex<()>,
     /// The results cached by `describe_cached`, by stream, each with the time at which it arrived.
-    dead_letter_streams: Mutex<HashMap<String, (Instant, DescribeOutcome)>>,
+    cache: Mutex<HashMap<String, (Instant, DescribeOutcome)>>,
 }
 
 impl DescribeLimiter {
@@ -92,7 +92,8 @@ impl DescribeLimiter {
             match &result {
                 Err(failure) if failure.kind() == FailureKind::Throttled && !remaining.is_zero() => {
                     if !has_warned {
-                        tracing::warn!( target: LOG_TARGET,
+                        tracing::warn!(
+                            target: LOG_TARGET,
                             stream, error = %ErrorChain(failure),
                             "the start is throttled; the library repeats the call for up to ten minutes"
                         );
@@ -108,7 +109,7 @@ impl DescribeLimiter {
     /// Describes a dead-letter stream or other publish target with a single call, or returns the cached result of a
     /// recent call. A result that shows a missing or inactive stream is never reused.
     pub(crate) async fn describe_cached(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
-        let mut cache = self.dead_letter_streams.lock().await;
+        let mut cache = self.cache.lock().await;
         cache.retain(|_, (cached_at, outcome)| cached_at.elapsed() < CACHE_TTL && !outcome.is_unusable());
         if let Some((_, outcome)) = cache.get(stream) {
             return DescribeOutcome { sent_at: Instant::now(), result: outcome.result.clone() };

@@ -38,7 +38,7 @@ struct ThrottlingStream {
     /// The current throttle runs, keyed by shard ID or `UNKNOWN_SHARD`.
     runs: BTreeMap<Vec<u8>, ThrottleRun>,
     /// After a warning, responses are ignored until this time.
-    silent_until: Option<Instant>,
+    suppressed_until: Option<Instant>,
 }
 
 const UNKNOWN_SHARD: &[u8] = b"unknown";
@@ -48,7 +48,7 @@ const UNKNOWN_SHARD: &[u8] = b"unknown";
 struct ThrottleRun {
     since: Instant,
     last_throttle: Instant,
-    has_stored_since: bool,
+    has_stored_since_throttle: bool,
     throttled: u64,
     stored: u64,
 }
@@ -57,7 +57,7 @@ impl ThrottleRun {
     /// Returns whether the shard has recovered. That takes longer if it has stored nothing since its last throttle,
     /// because its entries may just be waiting in backoff.
     fn is_over(&self, now: Instant) -> bool {
-        now >= self.last_throttle + if self.has_stored_since { RECOVERED_AFTER } else { RESET_AFTER_IDLE }
+        now >= self.last_throttle + if self.has_stored_since_throttle { RECOVERED_AFTER } else { RESET_AFTER_IDLE }
     }
 }
 
@@ -73,23 +73,28 @@ impl ThrottlingStream {
         stored_in: impl Iterator<Item = &'a [u8]>,
         now: Instant,
     ) -> Option<(String, ThrottleRun)> {
-        self.silent_until.take_if(|until| *until <= now);
-        if self.silent_until.is_some() {
+        self.suppressed_until.take_if(|until| *until <= now);
+        if self.suppressed_until.is_some() {
             return None;
         }
         self.runs.retain(|_, run| !run.is_over(now));
         for (shard, entries) in throttles {
             let name = shard.as_ref().map_or(UNKNOWN_SHARD, |shard| shard.as_str().as_bytes());
-            let new_run =
-                ThrottleRun { since: now, last_throttle: now, has_stored_since: false, throttled: 0, stored: 0 };
+            let new_run = ThrottleRun {
+                since: now,
+                last_throttle: now,
+                has_stored_since_throttle: false,
+                throttled: 0,
+                stored: 0,
+            };
             let run = self.runs.entry(name.to_vec()).or_insert(new_run);
             run.last_throttle = now;
-            run.has_stored_since = false;
+            run.has_stored_since_throttle = false;
             run.throttled += entries;
         }
         for name in stored_in.flat_map(|shard| [shard, UNKNOWN_SHARD]) {
             if let Some(run) = self.runs.get_mut(name) {
-                run.has_stored_since = true;
+                run.has_stored_since_throttle = true;
                 run.stored += 1;
             }
         }
@@ -97,7 +102,7 @@ impl ThrottlingStream {
             .runs
             .extract_if(.., |_, run| run.last_throttle >= run.since + FULL_AFTER)
             .find(|(_, run)| run.throttled * FULL_IF_THROTTLED_ONE_IN >= run.throttled + run.stored)?;
-        self.silent_until = Some(now + WARNING_INTERVAL);
+        self.suppressed_until = Some(now + WARNING_INTERVAL);
         Some((String::from_utf8_lossy(&name).into_owned(), run))
     }
 }
@@ -124,7 +129,7 @@ impl FullShardLog {
                 "a shard of the target is full: its records wait. Spread the partition keys or split the shard. If \
                  other shards throttle too, add shards. Aggregation helps if Kinesis records are below 1 KiB"
             );
-        } else if known.runs.is_empty() && known.silent_until.is_none() {
+        } else if known.runs.is_empty() && known.suppressed_until.is_none() {
             streams.remove(stream);
         }
     }

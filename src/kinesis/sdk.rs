@@ -319,8 +319,8 @@ fn convert_hash_keys(range: &types::HashKeyRange) -> Option<ShardHashRange> {
 /// is new.
 fn convert_child_shard(shard: types::ChildShard) -> ListedShard {
     let parents = shard.parent_shards.into_iter().map(ShardId::from).collect();
-    let hash_keys = shard.hash_key_range.as_ref().and_then(convert_hash_keys);
-    ListedShard { id: shard.shard_id.into(), parents, closed: false, hash_keys }
+    let hash_range = shard.hash_key_range.as_ref().and_then(convert_hash_keys);
+    ListedShard { id: shard.shard_id.into(), parents, closed: false, hash_keys: hash_range }
 }
 
 fn with_starting_position(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorFluentBuilder {

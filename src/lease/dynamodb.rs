@@ -255,23 +255,23 @@ impl DynamoDbLeaseStore {
 
     /// Sets the URL of a server other than AWS, for example `http://127.0.0.1:8000`. Not set by default.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
-        self.update_access(|access| access.endpoint = Some(url.into()))
+        self.update_overrides(|access| access.endpoint = Some(url.into()))
     }
 
     /// Sets the table's region. The default is the region from the standard provider chain.
     pub fn region(self, region: impl Into<String>) -> Self {
-        self.update_access(|access| access.region = Some(region.into()))
+        self.update_overrides(|access| access.region = Some(region.into()))
     }
 
     /// Uses fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless a region is
     /// set.
     pub fn test_credentials(self) -> Self {
-        self.update_access(|access| access.test_credentials = true)
+        self.update_overrides(|access| access.test_credentials = true)
     }
 
     /// Applies `update` to the endpoint, region and credential overrides of the store's client.
-    fn update_access(mut self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
-        self.table.source = self.table.source.update_access(update);
+    fn update_overrides(mut self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
+        self.table.source = self.table.source.update_overrides(update);
         self
     }
 }

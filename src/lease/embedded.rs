@@ -144,7 +144,7 @@ impl LeaseStore for EmbeddedLeaseStore {
 
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         let (consumer, stream) = (consumer.to_owned(), stream.to_owned());
-        Box::pin(self.worker.run(move |rows| rows.leases(&consumer, &stream)))
+        Box::pin(self.worker.run(move |rows| rows.read_leases(&consumer, &stream)))
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {

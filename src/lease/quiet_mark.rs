@@ -79,10 +79,11 @@ impl QuietMark {
         let (quiet, settled) = (marks.quiet_until.zip(checkpoint), marks.settled_stamp.zip(checkpoint));
         let allows_newer_parts = marks.reposition.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
         let has_written = settled.is_some_and(|(stamp, _)| stamp > PositionOrder::NONE);
-        let empty_front = marks.empty_sink_checkpoint.as_ref().filter(|_| has_written && marks.reposition.is_none());
+        let empty_sink_checkpoint =
+            marks.empty_sink_checkpoint.as_ref().filter(|_| has_written && marks.reposition.is_none());
         let mut parts = [
             marks.stopped_at.zip(checkpoint).map(|(time, checkpoint)| format!("{QUIET} 0 {time} {checkpoint}")),
-            empty_front.map(|at| format!("{FRONT} {} {at}", PositionOrder::NONE)),
+            empty_sink_checkpoint.map(|at| format!("{FRONT} {} {at}", PositionOrder::NONE)),
             quiet.map(|(until, checkpoint)| format!("{QUIET} {epoch} {until} {checkpoint}")),
             quiet.and(marks.settled_stamp).map(|stamp| format!("{SINK} {stamp}")),
             marks
@@ -154,10 +155,10 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
             }
             (SINK, order) => marks.settled_stamp = marks.quiet_until.and(Some(PositionOrder::parse(order)?)),
             (MOVE, rest) => {
-                let (from, place) = rest.split_once(' ')?;
+                let (from, target) = rest.split_once(' ')?;
                 marks.reposition = Some(RepositionMark {
                     effective_from: PositionOrder::parse(from)?,
-                    target: Checkpoint::parse(place)?,
+                    target: Checkpoint::parse(target)?,
                 });
             }
             (FRONT, rest) => {

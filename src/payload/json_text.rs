@@ -62,12 +62,12 @@ fn without_bom(payload: &[u8]) -> &[u8] {
     payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload)
 }
 
-/// Prefixes a syntax error's message with the hint that `cause` returns, if any. Other errors are returned unchanged.
+/// Prefixes a syntax error's message with the text that `hint` returns, if any. Other errors are returned unchanged.
 ///
 /// The hint must come first, because `serde_json` recovers the line and column from the end of a custom message.
-fn with_syntax_hint(error: Error, cause: impl FnOnce(&Error) -> Option<String>) -> Error {
-    match error.is_syntax().then(|| cause(&error)).flatten() {
-        Some(cause) => Error::custom(format_args!("{cause}: {error}")),
+fn with_syntax_hint(error: Error, hint: impl FnOnce(&Error) -> Option<String>) -> Error {
+    match error.is_syntax().then(|| hint(&error)).flatten() {
+        Some(hint) => Error::custom(format_args!("{hint}: {error}")),
         None => error,
     }
 }

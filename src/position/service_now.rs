@@ -169,8 +169,8 @@ impl KinesisPosition {
     /// [`KinesisError::Invalid`]: the time is before December 2013, when Kinesis launched, or is a minute or more ahead
     /// of `now`.
     pub fn checkpoint(&self, shard: &ShardId, now: i64) -> Result<Option<Checkpoint>, KinesisError> {
-        let alone = self.checkpoints(&[StreamShard::new(shard, &[], false)], now)?;
-        Ok(alone.into_iter().next().map(|(_, checkpoint)| checkpoint))
+        let checkpoints = self.checkpoints(&[StreamShard::new(shard, &[], false)], now)?;
+        Ok(checkpoints.into_iter().next().map(|(_, checkpoint)| checkpoint))
     }
 
     /// Returns the checkpoints that reposition a consumer of `shards` to this position, parents first.
@@ -206,7 +206,7 @@ impl KinesisPosition {
         let service_now = ServiceNow::new(Some(now), now);
         let start =
             ResolvedStart::new(service_now.clamp_future("position", service_now.resolve(self.clone()))?, false, now);
-        Ok(start.reset_positions(shards).into_iter().map(|(shard, place)| (shard.id, place.checkpoint)).collect())
+        Ok(start.reset_positions(shards).into_iter().map(|(shard, position)| (shard.id, position.checkpoint)).collect())
     }
 }
 

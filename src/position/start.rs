@@ -165,8 +165,8 @@ impl ResolvedStart {
     /// own shard, and that shard's descendants restart at their oldest record. Other shards are then omitted.
     pub(crate) fn reset_positions<'a>(&self, shards: &[StreamShard<'a>]) -> Vec<(StreamShard<'a>, OpeningPosition)> {
         let mut repositioned = BTreeSet::new();
-        let mut place = |shard: StreamShard<'a>| {
-            let place = match self.named_shard() {
+        let mut position = |shard: StreamShard<'a>| {
+            let position = match self.named_shard() {
                 None if shard.is_closed && self.skips_if_closed(shard.id) => Checkpoint::ShardEnd.into(),
                 Some(named) if named != shard.id => {
                     shard.parents.iter().find(|parent| repositioned.contains(parent))?;
@@ -175,9 +175,9 @@ impl ResolvedStart {
                 None | Some(_) => self.first_position(shard.id, Ancestry::Root),
             };
             repositioned.insert(shard.id);
-            Some((shard, place))
+            Some((shard, position))
         };
-        parents_first(shards).into_iter().filter_map(&mut place).collect()
+        parents_first(shards).into_iter().filter_map(&mut position).collect()
     }
 }
 

@@ -13,8 +13,8 @@ use crate::{
 /// The units of an `ago` duration and their lengths in milliseconds, longest first.
 const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)];
 
-const EXPECTED_FORMATS: &str = "horizon, latest, a time such as 2026-01-01T00:00:00Z or in Unix milliseconds, 90min ago, \
-                     at SHARD:NUMBER or after SHARD:NUMBER";
+const EXPECTED_FORMATS: &str = "horizon, latest, a time such as 2026-01-01T00:00:00Z or in Unix milliseconds, 90min \
+                     ago, at SHARD:NUMBER or after SHARD:NUMBER";
 
 /// Formats the position in the form that [`FromStr`] parses.
 impl fmt::Display for KinesisPosition {

@@ -16,10 +16,10 @@ use super::{
 use crate::error::KinesisError;
 
 /// The libpq options that are not supported. An error may name these wherever they appear in the string.
-const UNSUPPORTED_OPTIONS: &str = "client_encoding fallback_application_name gssdelegation gssencmode gsslib keepalives_count \
-                           krbsrvname passfile replication require_auth requirepeer requiressl service \
-                           ssl_max_protocol_version ssl_min_protocol_version sslcert sslcertmode sslcompression sslcrl \
-                           sslcrldir sslkey sslpassword sslsni";
+const UNSUPPORTED_OPTIONS: &str = "client_encoding fallback_application_name gssdelegation gssencmode gsslib \
+                           keepalives_count krbsrvname passfile replication require_auth requirepeer requiressl \
+                           service ssl_max_protocol_version ssl_min_protocol_version sslcert sslcertmode \
+                           sslcompression sslcrl sslcrldir sslkey sslpassword sslsni";
 
 /// A database's connection parameters and TLS options.
 pub(crate) struct Address {

@@ -68,7 +68,8 @@ impl ConnectionLimiter {
             return false;
         }
         if !self.has_warned.swap(true, Relaxed) {
-            tracing::warn!( target: LOG_TARGET,
+            tracing::warn!(
+                target: LOG_TARGET,
                 "PostgreSQL refuses more connections, so calls share fewer: lower max_connections(), or raise the \
                  limit of the server or the role"
             );

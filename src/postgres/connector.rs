@@ -217,8 +217,9 @@ impl LoginConfig {
         let connect_with_fallback = async {
             match (connect(first).await, fallback) {
                 (Err(refusal), Some(fallback)) if failure::is_tls_negotiation_error(&refusal) => {
-                    let is_new = |error: &Error| first == SslMode::Disable || !failure::is_tls_negotiation_error(error);
-                    connect(fallback).await.map_err(|error| if is_new(&error) { error } else { refusal })
+                    let is_more_informative =
+                        |error: &Error| first == SslMode::Disable || !failure::is_tls_negotiation_error(error);
+                    connect(fallback).await.map_err(|error| if is_more_informative(&error) { error } else { refusal })
                 }
                 (connected, _) => connected,
             }

@@ -40,8 +40,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 const CANCEL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns a row if a commit with the statement text `$1` started over a second ago and is waiting for a standby.
-const WAITING_COMMITS_QUERY: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND query = $1 \
-                               AND query_start < now() - interval '1 s' LIMIT 1";
+const WAITING_COMMITS_QUERY: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND query = \
+                               $1 AND query_start < now() - interval '1 s' LIMIT 1";
 
 /// A pool of PostgreSQL connections. Clones share the connections.
 #[derive(Clone)]
@@ -156,7 +156,7 @@ pub(crate) struct ConnectionGuard {
 
 impl ConnectionGuard {
     fn session(&mut self) -> &mut Session {
-        &mut self.connection.as_mut().expect("only `end` and the drop take the connection").0.session
+        &mut self.connection.as_mut().expect("only `release` and the drop take the connection").0.session
     }
 
     pub(super) fn client(&mut self) -> &Client {

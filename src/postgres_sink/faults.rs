@@ -50,11 +50,11 @@ pub(super) fn classify_row_error(error: &(dyn Error + 'static)) -> DatabaseFailu
 pub(super) fn classify_commit_error(error: &tokio_postgres::Error) -> DatabaseFailure {
     let is_refusal =
         |error: &DbError| error.parsed_severity() == Some(Severity::Error) && error.code().code() != "08P01";
-    let failed = classify_row_error(error);
+    let failure = classify_row_error(error);
     if error.as_db_error().is_some_and(is_refusal) {
-        failed
+        failure
     } else {
-        DatabaseFailure { fault: FaultKind::Outage, ..failed }
+        DatabaseFailure { fault: FaultKind::Outage, ..failure }
     }
 }
 

@@ -44,10 +44,10 @@ const TABLE_KIND: TableKind = TableKind {
     definition: include_str!("columns.sql"),
     default_pool_size: 8,
     missing_advice: "the table was dropped while the sink ran: restore it, or a restart writes every record again",
-    schema_mismatch_advice: "the table has other columns or another key. If it holds the positions of a `resume_from` of your \
-                   own, migrate it as docs/formats.md shows",
-    denied_advice: "permission denied: the role needs SELECT, INSERT and UPDATE on the table, and to create it, CREATE on \
-                its schema",
+    schema_mismatch_advice: "the table has other columns or another key. If it holds the positions of a `resume_from` \
+                   of your own, migrate it as docs/formats.md shows",
+    denied_advice: "permission denied: the role needs SELECT, INSERT and UPDATE on the table, and to create it, CREATE \
+                on its schema",
 };
 
 /// The SQL condition that selects the row of a key. [`KeyValues`] binds its parameters.
@@ -220,7 +220,7 @@ impl SinkDatabase for PositionTable {
     /// The same statement sets the server-side timeouts. They are local to the transaction, so that they work through
     /// PgBouncer. The idle timeout releases the row if this process is paused.
     async fn lock(&self, open: &mut OpenTransaction, key: &SinkKey) -> Result<Option<String>, DatabaseFailure> {
-        let (millis, failed) =
+        let (millis, failure) =
             (open.timeout.as_millis(), |error| self.classify_failure(PostgresFailure::Statement(error)));
         let lock = format!(
             "SELECT format, epoch, writer, arn, position FROM {} WHERE {KEY_CONDITION} AND concat(\
@@ -230,11 +230,11 @@ impl SinkDatabase for PositionTable {
             self.table.name,
             millis / 3,
         );
-        let ((transaction, begin), values) = (open.ensure_begun().await.map_err(failed)?, KeyValues::new(key));
+        let ((transaction, begin), values) = (open.ensure_begun().await.map_err(failure)?, KeyValues::new(key));
         let (opened, row) = join(begin, transaction.query_typed_opt(&lock, &values.parameters())).await;
-        let row = opened.and(row).map_err(failed)?;
+        let row = opened.and(row).map_err(failure)?;
         open.stage = TransactionStage::Locked;
-        row.map(|row| Ok(self.decode_state(key, &row)?.text())).transpose()
+        row.map(|row| Ok(self.decode_state(key, &row)?.to_json())).transpose()
     }
 
     /// Saves `state` in the open transaction. It is sent to the server together with the `COMMIT`.
@@ -258,7 +258,7 @@ impl SinkDatabase for PositionTable {
                 Err(DatabaseFailure { fault: fault_after_failed_rollback(fault), error })
             }
         };
-        connection.release(committed.as_ref().err().is_none_or(|failed| keeps_connection(failed.fault)));
+        connection.release(committed.as_ref().err().is_none_or(|failure| keeps_connection(failure.fault)));
         committed
     }
 

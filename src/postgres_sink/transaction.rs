@@ -23,8 +23,8 @@ use crate::{
 /// open.
 pub(super) const LOCKED_SETTING: &str = "kinesis_stream.locked";
 
-pub(super) const TRANSACTION_ENDED_MESSAGE: &str = "its function has ended the transaction, so rows may be stored without their position; \
-                                remove COMMIT and ROLLBACK from it";
+pub(super) const TRANSACTION_ENDED_MESSAGE: &str = "its function has ended the transaction, so rows may be stored \
+                                without their position; remove COMMIT and ROLLBACK from it";
 
 /// The progress of a transaction.
 pub(super) enum TransactionStage {
@@ -75,14 +75,14 @@ impl OpenTransaction {
         let (transaction, begin) = self.ensure_begun().await.map_err(|error| faults::classify_row_error(&error))?;
         begin.await.map_err(|error| faults::classify_row_error(&error))?;
         let classify = |error: X| faults::classify_row_error(&*error.into());
-        let Err(failed) = insert(transaction, rows).await.map_err(classify) else { return Ok(()) };
-        let failed = if is_locked && has_transaction_ended(transaction).await {
+        let Err(failure) = insert(transaction, rows).await.map_err(classify) else { return Ok(()) };
+        let failure = if is_locked && has_transaction_ended(transaction).await {
             FaultKind::NotAtomic.with_reason(TRANSACTION_ENDED_MESSAGE)
         } else {
-            failed
+            failure
         };
-        self.is_reusable = keeps_connection(failed.fault);
-        Err(failed)
+        self.is_reusable = keeps_connection(failure.fault);
+        Err(failure)
     }
 
     /// Rolls the transaction back, and releases the connection.

@@ -134,7 +134,7 @@ async fn fetch_listing(
 ) -> ListResponse {
     let ignores_keys = async {
         let describe =
-            should_describe.then(|| shared.connection.describes.describe_cached(&*service, &shared.stream))?;
+            should_describe.then(|| shared.connection.describe_limiter.describe_cached(&*service, &shared.stream))?;
         Some(timeout(MAX_LISTING_WAIT / 2, describe).await.ok()?.result.ok()?.ignores_keys)
     };
     // A stream that ignores keys needs no shard map. Map that case to `Err`, so that `try_join` returns without waiting

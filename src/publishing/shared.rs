@@ -187,8 +187,8 @@ impl SinkShared {
     ///
     /// Cancel safe: sending continues.
     async fn flush_queued(&self) {
-        let submitted = self.state().admission.next_serial();
-        let is_admitted = || self.state().admission.first_waiting_serial() >= submitted;
+        let end_wait_serial = self.state().admission.next_serial();
+        let is_admitted = || self.state().admission.first_waiting_serial() >= end_wait_serial;
         self.settled_watermark.wait_for(|_| is_admitted().then_some(())).await;
         let end_serial = self.skip_linger();
         self.settled_watermark.wait_for(|settled| (*settled >= end_serial).then_some(())).await;

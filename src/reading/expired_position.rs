@@ -111,10 +111,12 @@ impl ExpiredPositionDetector {
     pub(crate) fn check_continuity(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
         let continuity = self.classify_page(resume, page, retention);
         let horizon = page.now.saturating_sub(retention);
-        let Some(missed) = self.required_from.map(|from| horizon.saturating_sub(from)) else { return continuity };
+        let Some(missed_millis) = self.required_from.map(|from| horizon.saturating_sub(from)) else {
+            return continuity;
+        };
         // A slightly late job has probably missed no record if the mean gap between records exceeds its delay.
-        let is_in_gap = missed < mean_gap(page, horizon).min(RETENTION_EDGE_MILLIS);
-        if missed <= 0 || is_in_gap && missed <= TOLERANCE_MILLIS {
+        let is_in_gap = missed_millis < mean_gap(page, horizon).min(RETENTION_EDGE_MILLIS);
+        if missed_millis <= 0 || is_in_gap && missed_millis <= TOLERANCE_MILLIS {
             return Continuity::NoSignOfLoss;
         }
         match continuity {

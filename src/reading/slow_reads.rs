@@ -33,14 +33,14 @@ impl SlowReadDetector {
     /// Records a read. Returns `true` if the lag has grown over the observation window although all reads were full and
     /// were sent at the maximum rate.
     ///
-    /// `initial_lag` is the shard's lag after this read, or `None` if the read returned fewer records than it
+    /// `lag` is the shard's lag after this read, or `None` if the read returned fewer records than it
     /// requested.
-    pub(crate) fn falls_behind(&mut self, now: Instant, initial_lag: Option<Duration>, reads_per_second: u32) -> bool {
-        let Some(initial_lag) = initial_lag else {
+    pub(crate) fn falls_behind(&mut self, now: Instant, lag: Option<Duration>, reads_per_second: u32) -> bool {
+        let Some(lag) = lag else {
             self.streak = None;
             return false;
         };
-        let streak = self.streak.get_or_insert(FullReadStreak { since: now, initial_lag, reads: 0 });
+        let streak = self.streak.get_or_insert(FullReadStreak { since: now, initial_lag: lag, reads: 0 });
         streak.reads += 1;
         let elapsed = now - streak.since;
         if elapsed < OBSERVATION_WINDOW {
@@ -48,11 +48,11 @@ impl SlowReadDetector {
         }
         let allowed = elapsed.as_secs_f64() * f64::from(reads_per_second);
         let at_pace = f64::from(streak.reads) * 100.0 >= allowed * f64::from(FULL_PACE_PERCENT);
-        let lag_growth = initial_lag.saturating_sub(streak.initial_lag);
+        let lag_growth = lag.saturating_sub(streak.initial_lag);
         if at_pace && !lag_growth.is_zero() && lag_growth < MIN_LAG_GROWTH {
             return false;
         }
-        self.streak = Some(FullReadStreak { since: now, initial_lag, reads: 1 });
+        self.streak = Some(FullReadStreak { since: now, initial_lag: lag, reads: 1 });
         at_pace && lag_growth >= MIN_LAG_GROWTH
     }
 }

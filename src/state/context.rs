@@ -107,7 +107,7 @@ pub(crate) struct SubscriptionContext {
     /// (R5).
     pub(crate) unstored_first_start: Mutex<Option<i64>>,
     pub(crate) retention: RetentionCache,
-    pub(crate) distribution: KeyDistribution,
+    pub(crate) key_distribution: KeyDistribution,
     pub(crate) service_clock: ServiceClock,
     /// Whether the readers poll, or which enhanced fan-out consumer they use.
     pub(crate) fan_out_consumer: FanOutState,
@@ -128,7 +128,7 @@ pub(crate) struct SubscriptionContext {
     leases_taken: AtomicU32,
     /// The user's record limit for the next read of any shard, or 0 if the user has set none (R7).
     read_limit: AtomicU32,
-    lease_read_limit: LeaseReadTimeout,
+    lease_read_timeout: LeaseReadTimeout,
     failures: Mutex<FailureTracker>,
     pub(crate) warnings: WarningLimiter,
     /// The stream's ARN, set once the stream has been described.
@@ -180,7 +180,7 @@ impl SubscriptionContext {
             shard_count,
             read_health: ReadHealth::new(2 * settings.renew_interval),
             read_limit: AtomicU32::new(settings.read_limit.unwrap_or(0)),
-            lease_read_limit: LeaseReadTimeout::new(settings.renew_interval),
+            lease_read_timeout: LeaseReadTimeout::new(settings.renew_interval),
             failures: Mutex::new(FailureTracker::new(settings.patience)),
             leases_taken: AtomicU32::new(0),
             settings,
@@ -196,7 +196,7 @@ impl SubscriptionContext {
             stop_point: OnceLock::new(),
             unstored_first_start: Mutex::default(),
             retention: RetentionCache::default(),
-            distribution: KeyDistribution::default(),
+            key_distribution: KeyDistribution::default(),
             service_clock: ServiceClock::new(),
             fan_out_consumer: FanOutState::default(),
             warnings: WarningLimiter::default(),
@@ -262,14 +262,14 @@ impl SubscriptionContext {
         &self,
         read: impl Future<Output = Result<Leases, StoreError>> + Send,
     ) -> Result<Leases, StoreError> {
-        let (started_at, limit) = (Instant::now(), self.lease_read_limit.current());
+        let (started_at, limit) = (Instant::now(), self.lease_read_timeout.current());
         let response = timeout_with_pool_wait(limit, read).await;
         self.meter.record_store_call("read_leases", started_at.elapsed(), matches!(response, Ok(Ok(_))));
         let advice = match response {
-            Ok(response) => return response.inspect(|_| self.lease_read_limit.on_response(started_at.elapsed())),
-            Err(late) => late.advice(),
+            Ok(response) => return response.inspect(|_| self.lease_read_timeout.on_response(started_at.elapsed())),
+            Err(timed_out) => timed_out.advice(),
         };
-        let next = self.lease_read_limit.on_timeout(limit);
+        let next = self.lease_read_timeout.on_timeout(limit);
         Err(StoreError::new(format!(
             "the rows were not read within {limit:?}: the table is unreachable, slow, large or throttled{advice}; the \
              next read may take {next:?}"
@@ -307,7 +307,7 @@ impl SubscriptionContext {
     /// logged as a summary.
     pub(crate) fn log_start_without_leases(&self, error: &(dyn Error + 'static)) {
         let message = "the leases cannot be read, and the start waits";
-        let severity = self.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(error)));
+        let severity = self.warnings.severity(WarningCause::for_message(message).with_reason(&root_cause(error)));
         log_failure!(severity, stream = %self.stream, error = %ErrorChain(error), "{message}");
         self.warnings.log_repeats(Some(&self.stream));
     }
@@ -356,9 +356,11 @@ impl SubscriptionContext {
     #[cold]
     pub(crate) fn on_sink_success(&self, shard: usize, success: ObservedSuccess) {
         lock(&self.failing_shard).on_success(shard, success);
-        if let Some(lasted) = self.breaker.on_success(success) {
+        if let Some(elapsed) = self.breaker.on_success(success) {
             self.warnings.reset_repeats("the sink is unavailable");
-            tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
+            tracing::info!(
+                stream = %self.stream, consumer = %self.consumer, lasted = ?elapsed, "the sink is available again"
+            );
             self.events.wake();
         }
     }
@@ -418,7 +420,7 @@ impl SubscriptionContext {
             "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
              settle with `unavailable`. If the records are bad, reject them, as with `HandlerError::reject`"
         };
-        let severity = self.warnings.severity(WarningCause::for_consumer(message).with_reason(&failure.reason));
+        let severity = self.warnings.severity(WarningCause::for_message(message).with_reason(&failure.reason));
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{message}");
     }
 
@@ -437,7 +439,7 @@ impl SubscriptionContext {
                     later call has succeeded, or after the grace. Reject a record that no attempt can help";
         let (error, grace) = (reason.redacted(), self.settings.outage_grace());
         log_failure!(
-            self.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            self.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number, ?grace, ?error, "{message}"
         );
     }
@@ -450,7 +452,7 @@ impl SubscriptionContext {
                     `unavailable`, or good records are given up";
         let error = reason.redacted();
         log_failure!(
-            self.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            self.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %self.stream, consumer = %self.consumer, %shard, grace = ?self.settings.outage_grace(), ?error,
             "{message}"
         );
@@ -500,7 +502,7 @@ impl SubscriptionContext {
         if !self.lifecycle.can_settle() {
             return false;
         }
-        let is_abandoned = self.pipeline.abandonment.is_drop_abandoned();
+        let is_abandoned = self.pipeline.abandoned_deliveries.is_drop_abandoned();
         // `handle` has its own report of the records that it leaves unsettled.
         if is_abandoned && !self.pipeline.ends_in_handle.load(Ordering::Relaxed) {
             self.warn_of_abandoned_delivery();

@@ -93,19 +93,19 @@ impl Page {
     /// Makes the page deliver the user records inside its aggregated records.
     ///
     /// If the page's first record is aggregated, delivery starts at its user record with the sub-sequence number
-    /// `first`. If `hash_keys` is set, user records outside that range become [`PageEntry::Foreign`].
-    pub(crate) fn deaggregated(mut self, first: u64, hash_keys: Option<ShardHashRange>) -> Self {
-        self.deaggregation = Deaggregation { is_enabled: true, hash_keys };
+    /// `first`. If `hash_range` is set, user records outside that range become [`PageEntry::Foreign`].
+    pub(crate) fn deaggregated(mut self, first: u64, hash_range: Option<ShardHashRange>) -> Self {
+        self.deaggregation = Deaggregation { is_enabled: true, hash_keys: hash_range };
         self.open_next_aggregate(first);
         self
     }
 
-    /// Returns whether any user record has a hash key outside `hash_keys`. Call this before
+    /// Returns whether any user record has a hash key outside `hash_range`. Call this before
     /// [`deaggregated`](Self::deaggregated).
-    pub(crate) fn has_foreign_records(&self, hash_keys: ShardHashRange) -> bool {
-        let whole = self.aggregates.as_slice().iter().filter(|aggregate| aggregate.contents.has_all_keys);
-        let mut records = whole.filter_map(|aggregate| self.records.get(aggregate.index));
-        records.any(|record| open_aggregate::has_foreign_records(&record, hash_keys))
+    pub(crate) fn has_foreign_records(&self, hash_range: ShardHashRange) -> bool {
+        let splittable = self.aggregates.as_slice().iter().filter(|aggregate| aggregate.contents.has_all_keys);
+        let mut records = splittable.filter_map(|aggregate| self.records.get(aggregate.index));
+        records.any(|record| open_aggregate::has_foreign_records(&record, hash_range))
     }
 
     /// Returns the number of entries left, counting each user record of an aggregated record that will be split.

@@ -53,7 +53,7 @@ impl SinkCalls {
     /// shard, this reads that state and adds it to `responses`.
     pub(crate) async fn query_until_decided<T>(
         &self,
-        family: &LineageSnapshot,
+        lineage: &LineageSnapshot,
         responses: &mut SinkResponses,
         decide: impl Fn(&SinkResponses) -> Result<T, NeedsSinkRead>,
     ) -> Result<T, SinkError> {
@@ -61,7 +61,7 @@ impl SinkCalls {
             match decide(responses) {
                 Ok(decided) => return Ok(decided),
                 Err(NeedsSinkRead(shard)) => {
-                    drop(responses.shards.insert(shard.clone(), self.query_shard(family, &shard).await?));
+                    drop(responses.shards.insert(shard.clone(), self.query_shard(lineage, &shard).await?));
                 }
             }
         }
@@ -81,11 +81,14 @@ impl SinkCalls {
     /// call also checks whether any shard without a checkpoint has a position, and caches that as
     /// `sink_outlived_leases`. Concurrent calls wait for this check, because their shards would otherwise soon write a
     /// position and distort it.
-    pub(crate) async fn query_rowless_shard(&self, family: &LineageSnapshot) -> Result<SinkResponses, SinkError> {
-        let own = self.query_shard(family, &self.key.shard).await?;
+    pub(crate) async fn query_shard_without_checkpoint(
+        &self,
+        lineage: &LineageSnapshot,
+    ) -> Result<SinkResponses, SinkError> {
+        let own = self.query_shard(lineage, &self.key.shard).await?;
         let has_position = async || {
-            for shard in family.shards_without_checkpoint() {
-                if self.query_shard(family, shard).await?.progress.position.is_some() {
+            for shard in lineage.shards_without_checkpoint() {
+                if self.query_shard(lineage, shard).await?.progress.position.is_some() {
                     return Ok(true);
                 }
             }
@@ -104,7 +107,7 @@ impl SinkCalls {
     /// shard and its ancestors.
     pub(crate) async fn find_stream_alias(
         &self,
-        family: &LineageSnapshot,
+        lineage: &LineageSnapshot,
         responses: &SinkResponses,
     ) -> Result<Option<Arc<str>>, SinkError> {
         let name = StreamArn::parse(&self.key.stream).map(|arn| Arc::from(arn.name));
@@ -118,27 +121,27 @@ impl SinkCalls {
             if found.is_err() {
                 // The program has never used this key, so even a healthy database may have no table for it. Check that
                 // the sink works under the normal key, retry once, and treat a second error as no progress.
-                _ = self.query_shard(family, shard).await?;
+                _ = self.query_shard(lineage, shard).await?;
                 found = with_sink_timeout(self.store.read_stream_alias(&key)).await;
             }
             if found
                 .ok()
                 .flatten()
-                .is_some_and(|found| discard_deleted_stream_end(found, family).progress.has_started())
+                .is_some_and(|found| discard_deleted_stream_end(found, lineage).progress.has_started())
             {
                 let has_progress =
-                    self.context.sink_has_progress.get_or_try_init(|| self.has_any_progress(family)).await?;
+                    self.context.sink_has_progress.get_or_try_init(|| self.has_any_progress(lineage)).await?;
                 return Ok(if *has_progress { None } else { Some(alias) });
             }
         }
         Ok(None)
     }
 
-    /// Returns whether the sink has progress for any shard in `family`, under the stream identifier that this
+    /// Returns whether the sink has progress for any shard in `lineage`, under the stream identifier that this
     /// subscription uses.
-    async fn has_any_progress(&self, family: &LineageSnapshot) -> Result<bool, SinkError> {
-        for shard in family.shards.keys() {
-            if self.query_shard(family, shard).await?.progress.has_started() {
+    async fn has_any_progress(&self, lineage: &LineageSnapshot) -> Result<bool, SinkError> {
+        for shard in lineage.shards.keys() {
+            if self.query_shard(lineage, shard).await?.progress.has_started() {
                 return Ok(true);
             }
         }
@@ -149,11 +152,11 @@ impl SinkCalls {
     ///
     /// The read passes the epoch of the shard's lease row, or 0 if the shard has no checkpoint. So a sink that
     /// implements the read as a claim does not fence the current owner.
-    async fn query_shard(&self, family: &LineageSnapshot, shard: &ShardId) -> Result<SinkClaim, SinkError> {
+    async fn query_shard(&self, lineage: &LineageSnapshot, shard: &ShardId) -> Result<SinkClaim, SinkError> {
         let key = SinkKey { shard: shard.clone(), ..self.key.clone() };
-        let member = family.shard(shard);
+        let member = lineage.shard(shard);
         let epoch = if member.checkpoint.is_some() { member.epoch } else { 0 };
-        Ok(discard_deleted_stream_end(with_sink_timeout(self.store.read(&key, epoch)).await?, family))
+        Ok(discard_deleted_stream_end(with_sink_timeout(self.store.read(&key, epoch)).await?, lineage))
     }
 }
 
@@ -162,9 +165,9 @@ impl SinkCalls {
 ///
 /// The position is kept, because an instance that has not yet noticed that the stream was recreated may have stored a
 /// position in the new stream. Kinesis refuses a position that belongs to the deleted stream.
-pub(crate) fn discard_deleted_stream_end(mut claim: SinkClaim, family: &LineageSnapshot) -> SinkClaim {
-    claim.progress.end.take_if(|end| !is_same_stream(end.stream_created, family.stream_created));
-    claim.progress.is_of_deleted_stream = !is_same_stream(claim.progress.stream_created, family.stream_created);
+pub(crate) fn discard_deleted_stream_end(mut claim: SinkClaim, lineage: &LineageSnapshot) -> SinkClaim {
+    claim.progress.end.take_if(|end| !is_same_stream(end.stream_created, lineage.stream_created));
+    claim.progress.is_of_deleted_stream = !is_same_stream(claim.progress.stream_created, lineage.stream_created);
     claim
 }
 

@@ -1,8 +1,8 @@
 //! Records the outcome of each delivery, for the `testing` feature. Without the feature, the types here are empty
 //! stubs. With it, a [`VerdictLog`] records outcomes only after a test enables it.
 //!
-//! The log has two hooks. [`VerdictLog::delivered`] creates an [`OpenVerdict`], which follows the responsibility for
-//! settling the record into its parts and into `AckSet`s. [`OpenVerdict::nacked`] records a failure. An ack needs no
+//! The log has two hooks. [`VerdictLog::on_delivered`] creates an [`OpenVerdict`], which follows the responsibility for
+//! settling the record into its parts and into `AckSet`s. [`OpenVerdict::on_nacked`] records a failure. An ack needs no
 //! hook: a verdict is `Acked` once all its holders have dropped it without a nack.
 
 use crate::{
@@ -90,7 +90,7 @@ mod log {
 
         /// Records a failure, and drops the handle in `share`. A part that is retried alone (`is_retried_alone`) keeps
         /// its handle, because its record may still succeed.
-        pub(crate) fn nacked(share: &mut Option<Self>, nack: Nack, reason: &NackReason, is_retried_alone: bool) {
+        pub(crate) fn on_nacked(share: &mut Option<Self>, nack: Nack, reason: &NackReason, is_retried_alone: bool) {
             if let Some(Self(holders)) = share {
                 let mut attempt = lock(&holders.0);
                 attempt.failure.take_if(|before| nack == Nack::Reject && !matches!(before, Verdict::Rejected { .. }));
@@ -130,7 +130,7 @@ mod log {
         /// Records a new delivery of a record, and returns the handle to its verdict. Returns `None` if the log is not
         /// enabled.
         #[inline]
-        pub(crate) fn delivered(&self, shard: &ShardId, number: &SequenceNumber) -> Option<OpenVerdict> {
+        pub(crate) fn on_delivered(&self, shard: &ShardId, number: &SequenceNumber) -> Option<OpenVerdict> {
             self.0.get().map(|log| open(log, (shard.clone(), number.clone())))
         }
 
@@ -171,7 +171,7 @@ mod log {
 
     impl VerdictLog {
         #[expect(clippy::unused_self, reason = "the same method as with the feature")]
-        pub(crate) fn delivered(&self, _: &ShardId, _: &SequenceNumber) -> Option<OpenVerdict> {
+        pub(crate) fn on_delivered(&self, _: &ShardId, _: &SequenceNumber) -> Option<OpenVerdict> {
             None
         }
     }
@@ -185,7 +185,7 @@ mod log {
             None
         }
 
-        pub(crate) fn nacked(_: &mut Option<Self>, _: Nack, _: &NackReason, _: bool) {}
+        pub(crate) fn on_nacked(_: &mut Option<Self>, _: Nack, _: &NackReason, _: bool) {}
     }
 }
 

@@ -300,7 +300,7 @@ impl SubscriptionStats {
     /// (`limits.unsettled / STALL_DIVISOR`, and at least `limits.sink` if the record keeps failing). Otherwise the
     /// oldest record is checked against the full limit, not counting its time in a queue that made progress.
     fn unsettled_stall(&self, shard: &ShardStats, limits: &HealthLimits) -> Option<(Duration, Stall)> {
-        let stalled = shard.judgement.as_ref().filter(|assessment| {
+        let stalled = shard.assessment.as_ref().filter(|assessment| {
             let tolerated = if assessment.keeps_failing() { limits.sink } else { Duration::ZERO };
             assessment.stalled_for > tolerated.max(limits.unsettled / STALL_DIVISOR)
         });
@@ -314,7 +314,7 @@ impl SubscriptionStats {
                 .filter(|(_, age)| *age > self.unsettled_limit(limits).saturating_add(shard.oldest_queued_for))?,
         };
         let assessment =
-            shard.judgement.as_ref().filter(|assessment| assessment.record.sequence_number == sequence_number);
+            shard.assessment.as_ref().filter(|assessment| assessment.record.sequence_number == sequence_number);
         let cause = assessment.map(StallAssessment::cause);
         Some((age, Stall::Unsettled { shard: shard.shard.clone(), sequence_number, age, cause }))
     }
@@ -399,7 +399,7 @@ mod tests {
             (|stats, lasted| stats.shards[1].unanswered = Some(seconds(lasted)), 30, "stalled"),
             (|stats, lasted| stats.failing.push(failing(lasted, false)), 60, "stalled"),
             (|stats, age| stats.shards[0].oldest = Some(("7".into(), seconds(age))), 300, "stalled"),
-            (|stats, age| stats.shards[0].judgement = Some(held_up(seconds(age))), 25, "stalled"),
+            (|stats, age| stats.shards[0].assessment = Some(held_up(seconds(age))), 25, "stalled"),
             (|stats, shards| stats.unowned = shards.try_into().unwrap(), 0, "stalled"),
         ];
         for (row, (change, well, word)) in table.into_iter().enumerate() {

@@ -22,8 +22,9 @@ pub(crate) const INFERRED_OUTAGE_ADVICE: &str =
 
 /// Advice for a record that fails with its whole batch. It keeps an operator from skipping a good record that only
 /// shares a batch with a bad record.
-const BATCH_FAILURE_ADVICE: &str = "The record fails with its whole batch, so the sink or any record of that batch may be \
-                              the cause. `process` and `process_chunks` halve a batch until a bad record fails alone";
+const BATCH_FAILURE_ADVICE: &str = "The record fails with its whole batch, so the sink or any record of that batch may \
+                              be the cause. `process` and `process_chunks` halve a batch until a bad record fails \
+                              alone";
 
 /// The reason why the circuit breaker is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,8 +69,8 @@ pub(crate) enum HeldBy {
 
 impl fmt::Display for HeldBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const STEP_ADVICE: &str = "`chunks` and `try_chunks` wait until they are full, so use `chunks_timeout`; give each \
-                             call a timeout";
+        const STEP_ADVICE: &str = "`chunks` and `try_chunks` wait until they are full, so use `chunks_timeout`; give \
+                             each call a timeout";
         match self {
             Self::UserCode => write!(f, "a handler or a step holds the record. {STEP_ADVICE}"),
             Self::HungCall => f.write_str(

@@ -83,12 +83,12 @@ pub struct SubscriptionStats {
     /// `None` while the value is unknown for any of these shards, while a shard has no owner, and between the end of a
     /// shard and the start of its children. Delivered records may still be in your own combinators, so use
     /// [`acked_until`](Self::acked_until) to close time windows.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::optional_unix_seconds"))]
     pub delivered_until: Option<SystemTime>,
     /// The watermark for time windows: every record in this instance's shards that arrived before this time is settled
     /// or in an [`AckSet`](crate::AckSet), regardless of the steps in between. `None` whenever `delivered_until` is
     /// `None`.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::optional_unix_seconds"))]
     pub acked_until: Option<SystemTime>,
     /// Set while your sink is unavailable, every record fails, a shard's `AckSet`s keep being nacked, or nearly all of
     /// a shard's records are set aside. If several of these apply, this is the oldest failure.
@@ -277,7 +277,7 @@ pub struct ShardStats {
     ///
     /// Zero once reading of the shard has finished and all its records have been delivered. `None` if this instance
     /// does not hold the shard, or the service did not report a lag.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::optional_seconds"))]
     pub behind: Option<Duration>,
     /// The processing lag: the time since the oldest unsettled record arrived in Kinesis, whether or not it has been
     /// delivered.
@@ -285,7 +285,7 @@ pub struct ShardStats {
     /// This is at least [`behind`](Self::behind), and also grows while reading keeps up but the sink does not, so use
     /// this value for autoscaling. It may be up to a second too low. Zero if the shard is read to its tip and settled.
     /// `None` if this instance does not hold the shard, or has not read it yet.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::optional_seconds"))]
     pub work_lag: Option<Duration>,
     /// The arrival-time watermark: the stream has yielded every record in the shard that arrived before this time, and
     /// none of these records is waiting for a redelivery.
@@ -293,19 +293,19 @@ pub struct ShardStats {
     /// The watermark advances while the shard is idle at its tip, but never while reads are throttled or paused. It
     /// moves back if records are nacked or read again. `None` if this instance does not hold the shard, or has not read
     /// it yet. Serialized as Unix seconds.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::optional_unix_seconds"))]
     pub delivered_until: Option<SystemTime>,
     /// Whether this instance holds the shard and a [`Pauser`](crate::Pauser) has paused it.
     pub paused: bool,
     /// The time since the last response to a read, including a response without records. `None` before the first
     /// response.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::optional_seconds"))]
     pub last_read: Option<Duration>,
     /// How long the reader has been waiting for a response, measured from the first call that got none. `None` if the
     /// last call got a response.
     ///
     /// A value up to the duration of one call is normal. More than 30 s means that calls are throttled, hang or fail.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_seconds"))]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::optional_seconds"))]
     pub unanswered: Option<Duration>,
     /// The bytes of this shard that have been read but not delivered. A page counts in full until its last record is
     /// delivered.
@@ -323,7 +323,7 @@ pub struct ShardStats {
     /// The watchdog's assessment of the record that holds up the shard. This is the most severe assessment, except that
     /// a record yielded in an error (L12) takes precedence over any assessment that only warns.
     #[cfg_attr(feature = "serde", serde(skip))]
-    pub(crate) judgement: Option<StallAssessment>,
+    pub(crate) assessment: Option<StallAssessment>,
     /// The length of the current run of rejections, or zero.
     #[cfg_attr(feature = "serde", serde(skip))]
     #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "it is for a gauge"))]

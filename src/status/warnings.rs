@@ -53,7 +53,7 @@ struct WarningKey {
 impl<'a> WarningCause<'a> {
     /// Creates a cause that is identified by `message` alone, without an error variant or a failure kind. Its first
     /// occurrence is logged at WARN.
-    pub(crate) fn for_consumer(message: &'static str) -> Self {
+    pub(crate) fn for_message(message: &'static str) -> Self {
         Self {
             key: WarningKey { message, action: "", error: None, kind: None },
             recovery: Recovery::Uncertain,
@@ -63,12 +63,12 @@ impl<'a> WarningCause<'a> {
 
     /// Creates the cause for a failed lease store call. The log line consists of `message` followed by `action`.
     pub(crate) fn for_store_error(message: &'static str, action: &'static str, error: &StoreError) -> Self {
-        Self { key: WarningKey { action, ..Self::for_consumer(message).key }, recovery: error.recovery(), reason: None }
+        Self { key: WarningKey { action, ..Self::for_message(message).key }, recovery: error.recovery(), reason: None }
     }
 
     /// Creates the cause for a Kinesis call that failed with `kind`.
     pub(crate) fn for_failure_kind(message: &'static str, kind: FailureKind) -> Self {
-        let key = WarningKey { kind: Some(kind), ..Self::for_consumer(message).key };
+        let key = WarningKey { kind: Some(kind), ..Self::for_message(message).key };
         Self { key, recovery: kind.recovery(), reason: None }
     }
 
@@ -126,11 +126,12 @@ impl WarningCounts {
     /// total. Once a log line has `MAX_REASONS_PER_LINE` reasons, further new reasons count as repeats of the last
     /// entry.
     fn should_log(&mut self, cause: WarningCause<'_>, now: Instant) -> bool {
-        let (causes, reason) = (self.0.entry(cause.key).or_default(), cause.reason.unwrap_or_default());
-        let known = causes.iter().position(|known| words_without_digits(reason).eq(&known.reason_words));
-        let Some(index) = known.or((causes.len() == MAX_REASONS_PER_LINE).then_some(MAX_REASONS_PER_LINE - 1)) else {
+        let (repeat_counts, reason) = (self.0.entry(cause.key).or_default(), cause.reason.unwrap_or_default());
+        let known = repeat_counts.iter().position(|known| words_without_digits(reason).eq(&known.reason_words));
+        let Some(index) = known.or((repeat_counts.len() == MAX_REASONS_PER_LINE).then_some(MAX_REASONS_PER_LINE - 1))
+        else {
             let reason_words = words_without_digits(reason).map(String::from).collect();
-            causes.push(RepeatCount {
+            repeat_counts.push(RepeatCount {
                 since: now,
                 count: 0,
                 reason_words,
@@ -139,7 +140,7 @@ impl WarningCounts {
             });
             return true;
         };
-        let repeats = &mut causes[index];
+        let repeats = &mut repeat_counts[index];
         if known.is_some()
             && repeats.logged_reasons.len() < MAX_VARIANTS_PER_REASON
             && !repeats.logged_reasons.iter().any(|old| old == reason)
@@ -255,7 +256,7 @@ mod tests {
     fn a_new_reason_is_logged_in_full_but_reasons_that_name_their_record_are_no_flood() {
         let (mut counted, now) = (WarningCounts::default(), Instant::now());
         let mut is_first =
-            |reason: &str| counted.should_log(WarningCause::for_consumer("it failed").with_reason(reason), now);
+            |reason: &str| counted.should_log(WarningCause::for_message("it failed").with_reason(reason), now);
         assert_eq!(
             ["refused", "timed out", "refused", "HTTP 500", "HTTP 503"].map(&mut is_first),
             [true, true, false, true, true]

@@ -114,7 +114,7 @@ impl ErrorRecords {
             return false;
         }
         if !shard.context.keeps_error_records_unsettled() {
-            shard.context.pipeline.has_skipped_a_record.store(true, Ordering::Relaxed);
+            shard.context.pipeline.has_skipped_record.store(true, Ordering::Relaxed);
             shard.skip_error_record(record_id, settlement);
             return true;
         }

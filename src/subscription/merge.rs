@@ -127,7 +127,7 @@ impl Merge {
             self.poll_unfinished(cx).or_else(|| self.poll_finished(now, cx))
         };
         let Some(next) = next else { return Poll::Pending };
-        self.set_aside();
+        self.park_current_page();
         self.current = Some(next);
         Poll::Ready(())
     }
@@ -152,14 +152,14 @@ impl Merge {
     #[inline]
     pub(super) fn rotate_if_due(&mut self, now: Instant, cx: &mut Context<'_>) {
         if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_none_or(|at| at <= now)) {
-            self.start_turn(now, cx);
+            self.start_or_rotate_turn(now, cx);
         }
     }
 
     /// The slow path of `rotate_if_due`. If the current turn has expired, switches to a waiting shard or extends the
     /// turn. Then sets the deadline of whichever turn is current.
     #[cold]
-    fn start_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
+    fn start_or_rotate_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
         if let Some(turn) = self.current.as_ref().filter(|turn| turn.ends_at.is_some()) {
             // If calls finish in bursts, the same shard may start each of its turns with only one slot free, and
             // deliver few records. So extend the turn once if, with the rest of its page, it delivers no more records
@@ -184,11 +184,11 @@ impl Merge {
     pub(super) fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
         let Some(ShardTurn { shard, page, delivered, .. }) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
-        let permit = position.as_ref().map_or(DeliveryDecision::Stale, |position| {
+        let decision = position.as_ref().map_or(DeliveryDecision::Stale, |position| {
             shard.deliver(page.generation(), position, page.arrived_at(), reading)
         });
-        let DeliveryDecision::Granted(record_id, epoch) = permit else {
-            self.on_permit_denied(permit);
+        let DeliveryDecision::Granted(record_id, epoch) = decision else {
+            self.on_delivery_denied(decision);
             return Poll::Pending;
         };
         let Some(entry) = position.and_then(|position| page.take(position)) else { return Poll::Pending };
@@ -239,13 +239,13 @@ impl Merge {
         }
     }
 
-    /// Handles a record that the shard did not allow to be delivered. Depending on `permit`, this parks the page,
+    /// Handles a record that the shard did not allow to be delivered. Depending on `decision`, this parks the page,
     /// discards mismatched inherited acks, skips a record that an earlier owner acknowledged, or drops a stale page.
     #[cold]
-    fn on_permit_denied(&mut self, permit: DeliveryDecision) {
+    fn on_delivery_denied(&mut self, decision: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };
-        match permit {
-            DeliveryDecision::NotNow => self.set_aside(),
+        match decision {
+            DeliveryDecision::NotNow => self.park_current_page(),
             DeliveryDecision::AckMarkMismatch => {
                 shard.discard_acks(
                     page.generation(),
@@ -266,7 +266,7 @@ impl Merge {
 
     /// Ends the current turn early. The rest of the page is parked in its shard, and delivered in a later turn.
     #[cold]
-    pub(super) fn set_aside(&mut self) {
+    pub(super) fn park_current_page(&mut self) {
         if let Some(ShardTurn { shard, page, later_pages, delivered, .. }) = self.current.take() {
             self.last_turn_records = delivered;
             shard.park_page(page);

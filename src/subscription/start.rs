@@ -81,14 +81,14 @@ pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscript
 /// Dropping the future stops the tasks that it started, and releases the leases that it took.
 pub(crate) async fn start_with(
     context: Arc<SubscriptionContext>,
-    quota: &DescribeLimiter,
+    limiter: &DescribeLimiter,
     on_created: impl FnOnce(&Subscription) + Send,
 ) -> Result<Subscription, KinesisError> {
     let mut guard = FailedStartGuard(Some(&context));
     let planned = select! {
         biased;
         _ = context.lifecycle.wait_closing() => None,
-        planned = plan_start(&context, quota) => Some(planned?),
+        planned = plan_start(&context, limiter) => Some(planned?),
     };
     let shards = Arc::new(Shards::default());
     let (opened, pages) = mpsc::unbounded_channel();
@@ -124,19 +124,20 @@ pub(crate) async fn start_with(
 /// slightly in the future.
 async fn plan_start(
     context: &SubscriptionContext,
-    quota: &DescribeLimiter,
+    limiter: &DescribeLimiter,
 ) -> Result<(StreamStartInfo, StartSettings), KinesisError> {
-    let beginning = prepare_streams(context, quota).await?;
-    let present = beginning.present();
-    let plan = present.start_settings(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
+    let start_info = prepare_streams(context, limiter).await?;
+    let service_now = start_info.present();
+    let plan =
+        service_now.start_settings(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
     if let Some(stop_at) = context.settings.stop_at.clone() {
-        let stop = StopPoint::from(present.resolve(stop_at));
+        let stop = StopPoint::from(service_now.resolve(stop_at));
         stop.check_start(plan.forced.as_ref().or(plan.initial.as_ref()))?;
         // Only this function sets `stop_point`.
         context.stop_point.get_or_init(|| stop);
     }
-    sleep(present.time_until_start(&plan)).await;
-    Ok((beginning, plan))
+    sleep(service_now.time_until_start(&plan)).await;
+    Ok((start_info, plan))
 }
 
 /// Waits until the stream is readable, its dead-letter stream exists, and its enhanced fan-out consumer is active.
@@ -144,22 +145,22 @@ async fn plan_start(
 /// service time in `context`.
 async fn prepare_streams(
     context: &SubscriptionContext,
-    quota: &DescribeLimiter,
+    limiter: &DescribeLimiter,
 ) -> Result<StreamStartInfo, KinesisError> {
     let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
-    let first = quota.describe_queued(&*context.service, &context.stream).await;
-    let described = wait_until_usable(context, quota, &context.stream, create, first).await;
-    let described = described.map_err(|failure| KinesisError::from_stream_call(&context.stream, failure))?;
-    context.distribution.on_described(&context.stream, &described);
-    let StreamSummary { arn, created_at, service_time, max_record_kib, retention, .. } = described;
+    let first = limiter.describe_queued(&*context.service, &context.stream).await;
+    let summary = wait_until_usable(context, limiter, &context.stream, create, first).await;
+    let summary = summary.map_err(|failure| KinesisError::from_stream_call(&context.stream, failure))?;
+    context.key_distribution.on_described(&context.stream, &summary);
+    let StreamSummary { arn, created_at, service_time, max_record_kib, retention, .. } = summary;
     context.arn.get_or_init(|| Arc::clone(&arn));
     context.retention.at_start.get_or_init(|| retention);
-    let present = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
-    context.service_clock.calibrate(present.at_least, Instant::now());
+    let service_now = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
+    context.service_clock.calibrate(service_now.at_least, Instant::now());
     // Warn of an expired `initial_position` only in a bounded read: a long-running consumer outlives that position.
     let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
     if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
-        && let Some(expired) = present.expired_duration(start.clone(), created_at.unwrap_or(0), retention)
+        && let Some(expired) = service_now.expired_duration(start.clone(), created_at.unwrap_or(0), retention)
     {
         tracing::warn!(
             stream = %context.stream, ?retention, ?expired,
@@ -167,8 +168,8 @@ async fn prepare_streams(
         );
     }
     if let Some(dead_letter) = &context.settings.retries.dead_letter
-        && let Some(described) = check_dead_letter(context, quota, dead_letter, max_record_kib).await?
-        && let Some((dead_letter_kib, stream_kib)) = described.max_record_kib.zip(max_record_kib)
+        && let Some(summary) = check_dead_letter(context, limiter, dead_letter, max_record_kib).await?
+        && let Some((dead_letter_kib, stream_kib)) = summary.max_record_kib.zip(max_record_kib)
         && dead_letter_kib < stream_kib
     {
         tracing::warn!(
@@ -178,7 +179,7 @@ async fn prepare_streams(
     }
     reject_switch_to_arn(context, created_at).await?;
     consumer::initialize(context, &arn).await?;
-    Ok(StreamStartInfo::new(present, created_at))
+    Ok(StreamStartInfo::new(service_now, created_at))
 }
 
 /// Fails if the stream is specified by its ARN, but this consumer has read it only by its name. Leases are keyed by the
@@ -238,19 +239,19 @@ async fn read_leases_with_retry(context: &SubscriptionContext, stream: &str) -> 
 /// stream is missing, is not ready, or cannot be created.
 async fn check_dead_letter(
     context: &SubscriptionContext,
-    quota: &DescribeLimiter,
+    limiter: &DescribeLimiter,
     dead_letter: &Arc<str>,
     source_record_kib: Option<i32>,
 ) -> Result<Option<StreamSummary>, KinesisError> {
     let max_record_kib = source_record_kib.filter(|kib| *kib > DEFAULT_RECORD_KIB);
     let create = context.settings.retries.create_dead_letter.map(|shards| StreamSize { shards, max_record_kib });
-    let mut first = quota.describe_cached(&*context.service, dead_letter).await;
+    let mut first = limiter.describe_cached(&*context.service, dead_letter).await;
     // Retry a throttled call only if the stream may have to be created. A mere existence check is not worth the quota.
     if first.is_throttled() && create.is_some() {
-        first = quota.describe_queued(&*context.service, dead_letter).await;
+        first = limiter.describe_queued(&*context.service, dead_letter).await;
     }
-    let source = match wait_until_usable(context, quota, dead_letter, create, first).await {
-        Ok(described) => return Ok(Some(described)),
+    let source = match wait_until_usable(context, limiter, dead_letter, create, first).await {
+        Ok(summary) => return Ok(Some(summary)),
         Err(source) => source,
     };
     match (source.kind(), source.action()) {
@@ -277,18 +278,18 @@ async fn check_dead_letter(
 /// because the wait in the `DescribeLimiter` has a separate timeout.
 async fn wait_until_usable(
     context: &SubscriptionContext,
-    quota: &DescribeLimiter,
+    limiter: &DescribeLimiter,
     stream: &str,
     create: Option<StreamSize>,
     first: DescribeOutcome,
 ) -> Result<StreamSummary, ServiceFailure> {
-    let (deadline, mut described) = (first.sent_at + START_TIMEOUT, first.result);
+    let (deadline, mut summary) = (first.sent_at + START_TIMEOUT, first.result);
     let mut create = create;
     let mut may_appear = create.is_some();
     let mut delays = retry_delays();
     loop {
-        let delay = match described {
-            Ok(described @ StreamSummary { status: StreamStatus::Usable, .. }) => return Ok(described),
+        let delay = match summary {
+            Ok(summary @ StreamSummary { status: StreamStatus::Usable, .. }) => return Ok(summary),
             Ok(StreamSummary { status: StreamStatus::Creating, .. }) => {
                 may_appear = true;
                 CREATION_POLL_INTERVAL
@@ -313,7 +314,7 @@ async fn wait_until_usable(
             return Err(not_ready("it did not become active within a minute"));
         }
         sleep(delay).await;
-        described = quota.describe_queued(&*context.service, stream).await.result;
+        summary = limiter.describe_queued(&*context.service, stream).await.result;
     }
 }
 
@@ -346,7 +347,7 @@ fn retry_delay_after(
         return Err(failure);
     }
     let message = "a call of the start failed: the library repeats it for up to a minute";
-    let severity = context.warnings.severity(WarningCause::for_consumer(message).with_reason(&root_cause(&failure)));
+    let severity = context.warnings.severity(WarningCause::for_message(message).with_reason(&root_cause(&failure)));
     log_failure!(severity, stream, error = %ErrorChain(&failure), "{message}");
     context.warnings.log_repeats(Some(stream));
     let remaining = deadline.saturating_duration_since(Instant::now());

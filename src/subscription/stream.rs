@@ -220,26 +220,26 @@ impl Subscription {
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
-            let admitted = self.context.breaker.delivery_filter(now);
+            let filter = self.context.breaker.delivery_filter(now);
             let mut ran_user_callback = false;
             let mut hides = |error: &KinesisError| {
                 ran_user_callback = true;
                 hides(error)
             };
-            if let Poll::Ready(event) = self.poll_event(now, admitted, &mut hides) {
+            if let Poll::Ready(event) = self.poll_event(now, filter, &mut hides) {
                 let event = Poll::Ready(event);
-                self.on_yield(&event, admitted);
+                self.on_yield(&event, filter);
                 return event;
             }
             // The user's callback may have blocked past the lease's expiry, so read the clock again.
             if ran_user_callback {
                 continue;
             }
-            if self.merge.has_page() && admitted.allows_new {
+            if self.merge.has_page() && filter.allows_new {
                 self.merge.rotate_if_due(now, cx);
                 if let record @ Poll::Ready(_) = self.merge.poll_record(reading) {
                     self.has_redelivered = false;
-                    self.on_yield(&record, admitted);
+                    self.on_yield(&record, filter);
                     self.delivered_at = Some(now).filter(|_| self.merge.has_page() && self.last_error.is_none());
                     return record;
                 }
@@ -248,9 +248,9 @@ impl Subscription {
             if !self.merge.has_page() && self.merge.poll_page(now, cx).is_ready() {
                 continue;
             }
-            if let Some(lost) = ready!(self.poll_idle(cx, admitted, now)) {
+            if let Some(lost) = ready!(self.poll_idle(cx, filter, now)) {
                 let item = Poll::Ready(Some(Err(lost)));
-                self.on_yield(&item, admitted);
+                self.on_yield(&item, filter);
                 return item;
             }
         }
@@ -270,12 +270,7 @@ impl Subscription {
     /// Returns `Pending` once the waker and the timer are registered, and `Ready(None)` if the caller should check for
     /// items again. Before it closes a bounded read whose records are all settled, returns each error in `final_losses`
     /// as `Ready(Some(_))`.
-    fn poll_idle(
-        &mut self,
-        cx: &mut Context<'_>,
-        admitted: DeliveryFilter,
-        now: Instant,
-    ) -> Poll<Option<KinesisError>> {
+    fn poll_idle(&mut self, cx: &mut Context<'_>, filter: DeliveryFilter, now: Instant) -> Poll<Option<KinesisError>> {
         let is_all_delivered = self.merge.is_empty() && self.context.is_finished();
         if is_all_delivered && self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0 {
             // The coordinator may have declared the read finished just before the rewind, so make it decide again.
@@ -301,7 +296,7 @@ impl Subscription {
         };
         self.context.events.register(cx.waker());
         // Check again: if an event arrived or an outage ended just before the waker was registered, no task was woken.
-        if self.context.events.has_changed() || admitted != self.context.breaker.delivery_filter(now) {
+        if self.context.events.has_changed() || filter != self.context.breaker.delivery_filter(now) {
             return Poll::Ready(None);
         }
         self.coop = CoopYield::default();
@@ -311,10 +306,10 @@ impl Subscription {
                 .watchdog
                 .register_intended_waits(IntendedWaits { batches: self.declared_linger, ..IntendedWaits::default() });
         }
-        if admitted.next_probe_at.is_some() || matches!(end_action, Some(ReadEndAction::Flush(_))) {
+        if filter.next_probe_at.is_some() || matches!(end_action, Some(ReadEndAction::Flush(_))) {
             poll_scope::request_flush(&self.context);
         }
-        let times = [self.check_events_at.filter(|_| admitted.allows_redeliveries), admitted.next_probe_at, recheck_at];
+        let times = [self.check_events_at.filter(|_| filter.allows_redeliveries), filter.next_probe_at, recheck_at];
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx).map(|()| None))
     }
 
@@ -333,7 +328,7 @@ impl Subscription {
 
     /// Updates the stream's state for an item that is about to be yielded: records an error or the end, and counts a
     /// delivery during an outage as a probe.
-    fn on_yield(&mut self, item: &Poll<Option<Item>>, admitted: DeliveryFilter) {
+    fn on_yield(&mut self, item: &Poll<Option<Item>>, filter: DeliveryFilter) {
         self.final_wait = FinalSettleWait::default();
         self.context.pipeline.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
@@ -348,11 +343,11 @@ impl Subscription {
             // Records that an earlier owner left unsettled are likely to fail again, so their first delivery does not
             // count: the probe continues to the first record after them.
             Poll::Ready(Some(Ok(delivery)))
-                if admitted.next_probe_at.is_some() && !delivery.is_new_inherited_unsettled() =>
+                if filter.next_probe_at.is_some() && !delivery.is_new_inherited_unsettled() =>
             {
                 self.context.breaker.on_probe_delivered();
                 // End the shard's turn, so that probes rotate through the shards.
-                self.merge.set_aside();
+                self.merge.park_current_page();
             }
             _ => {}
         }
@@ -365,7 +360,7 @@ impl Subscription {
     fn poll_event(
         &mut self,
         now: Instant,
-        admitted: DeliveryFilter,
+        filter: DeliveryFilter,
         hides: &mut impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
         if self.context.events.take_changed() {
@@ -376,7 +371,7 @@ impl Subscription {
         }
         self.merge.error_records.settle_handled(&self.shards, now);
         let may_redeliver =
-            admitted.allows_redeliveries && !(self.has_redelivered && admitted.allows_new && self.merge.has_page());
+            filter.allows_redeliveries && !(self.has_redelivered && filter.allows_new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {
                 // A hidden error was already logged when it occurred.
@@ -488,7 +483,7 @@ impl FusedStream for Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.context.pipeline.abandonment.on_subscription_drop(self.end);
+        self.context.pipeline.abandoned_deliveries.on_subscription_drop(self.end);
         // If a combinator drops the subscription while `handle` or a chunk-writing step polls it, that step keeps
         // working on the last deliveries, so close with a drain.
         let cause = if self.registration.is_polled_by_terminal_step() {

@@ -82,7 +82,7 @@ fn take_lease(shard: &Shard, store: &MemoryLeaseStore) -> u64 {
 /// Registers `record` with the shard as delivered, and wraps it in a `Delivery`. `index` is the record's position in
 /// the test's list, which determines its default sequence number.
 fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize) -> Delivery {
-    let (attempt, record) = (record.attempt, record.into_kept(index));
+    let (attempt, record) = (record.attempt, record.into_retained(index));
     let now = ClockReading::New(Instant::now());
     match shard.deliver(generation, &record.sequence_number.clone().into(), record.arrived_at, now) {
         DeliveryDecision::Granted(record_id, epoch) => Delivery::new(shard, record_id, epoch, record, attempt),

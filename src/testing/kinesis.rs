@@ -63,7 +63,7 @@ impl ScriptedKinesis {
     pub(super) fn new(items: Vec<TestItem>) -> (Self, Vec<VerdictKey>) {
         let keys = record_keys(items.iter().filter_map(|item| item.0.as_ref().ok()));
         let mut shards: BTreeMap<ShardId, Vec<ScriptEntry>> = BTreeMap::new();
-        let mut records = 0..;
+        let mut record_indexes = 0..;
         let mut current = TestRecord::new(Bytes::new()).shard;
         for item in items {
             let entry = match item.0 {
@@ -71,7 +71,7 @@ impl ScriptedKinesis {
                     let attempt = record.attempt;
                     assert_eq!(attempt, 1, "a subscription counts the attempts itself; attempt {attempt} was given");
                     current = record.shard.clone();
-                    ScriptEntry::Record(record.into_raw(records.next().unwrap_or_default()))
+                    ScriptEntry::Record(record.into_raw(record_indexes.next().unwrap_or_default()))
                 }
                 Err(error) => ScriptEntry::Error(error),
             };
@@ -243,7 +243,7 @@ impl Service for ScriptedKinesis {
     fn describe<'a>(&'a self, _stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         let (created_at, retention) = (Some(self.started_millis), None);
         let arn = "arn:aws:kinesis:us-east-1:000000000000:stream/test".into();
-        let described = StreamSummary {
+        let summary = StreamSummary {
             status: StreamStatus::Usable,
             arn,
             created_at,
@@ -252,7 +252,7 @@ impl Service for ScriptedKinesis {
             max_record_kib: None,
             service_time: Some(self.now()),
         };
-        async { Ok(described) }.boxed()
+        async { Ok(summary) }.boxed()
     }
 
     fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> ServiceFuture<'a, ()> {
@@ -272,10 +272,10 @@ impl Service for ScriptedKinesis {
         shard: &'a ShardId,
         origin: &'a Origin,
     ) -> ServiceFuture<'a, ShardIteratorResponse> {
-        let placed = self.start_index(shard, origin);
-        let placed = placed
+        let response = self.start_index(shard, origin);
+        let response = response
             .map(|index| ShardIteratorResponse { iterator: iterator_at(index, shard), service_time: Some(self.now()) });
-        async { placed }.boxed()
+        async { response }.boxed()
     }
 
     fn read<'a>(&'a self, _stream: &'a str, iterator: &'a str, limit: u32) -> ServiceFuture<'a, FetchedPage> {

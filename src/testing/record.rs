@@ -87,7 +87,7 @@ impl TestRecord {
     }
 
     /// Converts the record into the form that a delivery retains. `index` determines the default sequence number.
-    pub(super) fn into_kept(self, index: usize) -> RetainedRecord {
+    pub(super) fn into_retained(self, index: usize) -> RetainedRecord {
         RetainedRecord {
             sequence_number: self.sequence_number_at(index),
             arrived_at: Some(self.unix_millis()),

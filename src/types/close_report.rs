@@ -66,9 +66,9 @@ impl CloseReport {
 impl fmt::Display for CloseReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "stream {}, consumer {}: closed", self.stream, self.consumer)?;
-        for (shards, what) in [(&self.open, "unsettled"), (&self.given_back, "given back")] {
+        for (shards, description) in [(&self.open, "unsettled"), (&self.given_back, "given back")] {
             for OpenShard { shard, deliveries, oldest } in shards {
-                write!(f, "; {deliveries} {what} in shard {shard}, the oldest is {oldest}")?;
+                write!(f, "; {deliveries} {description} in shard {shard}, the oldest is {oldest}")?;
             }
         }
         self.unfinished.iter().try_for_each(|shard| write!(f, "; shard {shard} is unfinished"))?;

@@ -15,7 +15,7 @@ pub(crate) struct Circuit(Option<OpenCircuit>);
 /// The state of an open circuit: a failure was recorded, and no call has succeeded since.
 #[derive(Clone, Copy, Debug)]
 struct OpenCircuit {
-    since: Instant,
+    last_failure_at: Instant,
     retry_at: Instant,
     /// The number of consecutive failures.
     failures: u32,
@@ -40,14 +40,14 @@ impl Circuit {
     /// Returns whether the circuit is open and its last failure was recorded after `sent_at`. This lets a caller count
     /// the failures of concurrent calls only once.
     pub(crate) fn failed_since(&self, sent_at: Instant) -> bool {
-        self.0.is_some_and(|open| sent_at < open.since)
+        self.0.is_some_and(|open| sent_at < open.last_failure_at)
     }
 
     /// Records a failure and opens the circuit. `backoff` receives the number of consecutive failures, including this
     /// failure, and returns the delay before the next call.
     pub(crate) fn on_failure(&mut self, now: Instant, backoff: impl FnOnce(u32) -> Duration) {
         let failures = self.0.map_or(0, |open| open.failures).saturating_add(1);
-        self.0 = Some(OpenCircuit { since: now, retry_at: now + backoff(failures), failures });
+        self.0 = Some(OpenCircuit { last_failure_at: now, retry_at: now + backoff(failures), failures });
     }
 
     /// Closes the circuit after a success.

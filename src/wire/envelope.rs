@@ -260,7 +260,8 @@ mod tests {
         #[test]
         fn no_blob_panics_or_loses_a_byte(blob in blob()) {
             let (headers, payload) = decode(blob.clone().into());
-            let fields: usize = headers.iter().map(|(name, value)| 2 * LENGTH_PREFIX_BYTES + name.len() + value.len()).sum();
+            let fields: usize =
+                headers.iter().map(|(name, value)| 2 * LENGTH_PREFIX_BYTES + name.len() + value.len()).sum();
             let envelope = if payload.len() == blob.len() { 0 } else { MAGIC.len() + LENGTH_PREFIX_BYTES + fields };
             prop_assert_eq!(envelope + payload.len(), blob.len());
             prop_assert!(blob.ends_with(&payload));

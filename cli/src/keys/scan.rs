@@ -27,7 +27,7 @@ pub(super) struct ShardScanner<'a> {
 impl ShardScanner<'_> {
     /// Reads the shard from `from` up to `until` or the tip, and counts the load of its records.
     pub(super) async fn count<'a>(&self, shard: &'a Shard) -> Result<LoadCounter<'a>> {
-        let mut census = LoadCounter::new(shard);
+        let mut counter = LoadCounter::new(shard);
         let mut next_iterator = self.stream.shard_iterator(&shard.id, &Checkpoint::Since(self.from)).await?;
         while let Some(iterator) = next_iterator {
             let next_read = Instant::now() + READ_INTERVAL;
@@ -36,9 +36,9 @@ impl ShardScanner<'_> {
             for record in page.records {
                 let time = arrived_at(&record).unwrap_or(self.from);
                 if time >= self.until {
-                    return Ok(census);
+                    return Ok(counter);
                 }
-                census.add(time, record.partition_key.as_deref(), record.data.as_ref());
+                counter.add(time, record.partition_key.as_deref(), record.data.as_ref());
             }
             // Stop at the tip, or once the read position has passed `until`. Estimate that position conservatively: the
             // clock may be up to a second behind, and a slow response would make the page appear later than it is.
@@ -50,6 +50,6 @@ impl ShardScanner<'_> {
                 sleep_until(next_read).await;
             }
         }
-        Ok(census)
+        Ok(counter)
     }
 }

@@ -60,7 +60,7 @@ pub(super) struct InputOptions {
     #[arg(long, conflicts_with_all = ["format", "separator", "skip_lines", "delimiter"])]
     whole_file: bool,
     #[arg(skip)]
-    has_noted_aws: Cell<bool>,
+    has_warned_of_aws_format: Cell<bool>,
 }
 
 impl InputOptions {
@@ -87,12 +87,12 @@ impl InputOptions {
     /// Suggests `--format aws`, once per run, if the format is auto-detected and `entry`, the first entry of an input,
     /// looks like AWS CLI or Lambda JSON.
     fn warn_if_aws_format(&self, entry: &str, location: InputLocation) {
-        if !self.is_auto_detected() || self.has_noted_aws.get() {
+        if !self.is_auto_detected() || self.has_warned_of_aws_format.get() {
             return;
         }
         let is_plain_text = aws::has_plain_text_records(entry, location);
         if is_plain_text || aws::has_records(entry) {
-            self.has_noted_aws.set(true);
+            self.has_warned_of_aws_format.set(true);
             let condition = if is_plain_text { ", once you have encoded each Data in Base64" } else { "" };
             output::print_stderr(&format!(
                 "note: the input looks like JSON of the AWS CLI or Lambda, and is published as it is; --format aws \

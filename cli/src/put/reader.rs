@@ -57,7 +57,7 @@ pub(super) struct Reader {
     pub(super) key: KeyOptions,
     /// How many more entries to read before `--limit` is reached.
     pub(super) remaining: u64,
-    pub(super) records: RecordBuilder,
+    pub(super) record_builder: RecordBuilder,
     pub(super) bar: ProgressBar,
     pub(super) items: UnboundedSender<Item>,
 }
@@ -84,15 +84,15 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads one input and sends an [`Item`] for each entry. Blocks until the read-ahead semaphore `permit` has
+    /// Reads one input and sends an [`Item`] for each entry. Blocks until the `read_ahead` semaphore has
     /// capacity for the record's size.
-    fn read(&mut self, bytes: impl Read, name: &Arc<str>, permit: &Arc<Semaphore>) -> io::Result<()> {
+    fn read(&mut self, bytes: impl Read, name: &Arc<str>, read_ahead: &Arc<Semaphore>) -> io::Result<()> {
         self.source.split(self.bar.wrap_read(bytes), &self.key, &mut |location, entry| {
-            let record = entry.and_then(|entry| self.records.build(entry));
+            let record = entry.and_then(|entry| self.record_builder.build(entry));
             let size = u32::try_from(record.as_ref().map_or(0, record_size) + RECORD_OVERHEAD_BYTES)
                 .unwrap_or(MAX_READ_AHEAD_BYTES)
                 .min(MAX_READ_AHEAD_BYTES);
-            let Ok(permit) = block_on(Arc::clone(permit).acquire_many_owned(size)) else {
+            let Ok(permit) = block_on(Arc::clone(read_ahead).acquire_many_owned(size)) else {
                 return ControlFlow::Break(());
             };
             let is_sent = self.items.send(Item { origin: Origin(Arc::clone(name), location), record, permit }).is_ok();

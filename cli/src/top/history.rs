@@ -29,14 +29,14 @@ const SPEED_WINDOW: usize = 6;
 pub(super) struct LagHistory(BTreeMap<ShardId, VecDeque<(Instant, ShardLag)>>);
 
 impl LagHistory {
-    /// Records the lag of each shard in `progress`, and drops the history of all other shards. Failed measurements and
+    /// Records the lag of each shard in `lags`, and drops the history of all other shards. Failed measurements and
     /// upper bounds are not recorded.
-    pub(super) fn record(&mut self, progress: &LagByShard, now: Instant) {
-        self.0.retain(|shard, _| progress.contains_key(shard));
-        for (shard, progress) in progress {
+    pub(super) fn record(&mut self, lags: &LagByShard, now: Instant) {
+        self.0.retain(|shard, _| lags.contains_key(shard));
+        for (shard, lag) in lags {
             let measurements = self.0.entry(shard.clone()).or_default();
-            if let Ok(progress @ ShardLag { is_upper_bound: false, .. }) = progress {
-                measurements.push_back((now, *progress));
+            if let Ok(lag @ ShardLag { is_upper_bound: false, .. }) = lag {
+                measurements.push_back((now, *lag));
             }
             if measurements.len() > MAX_MEASUREMENTS {
                 measurements.pop_front();
@@ -47,7 +47,8 @@ impl LagHistory {
     /// Returns the shard's speed and lag trend. `records` is left as `None`, because `Traffic` measures it.
     pub(super) fn rates(&self, shard: &ShardId) -> Rates {
         let Some(measurements) = self.0.get(shard) else { return Rates::default() };
-        let lags = measurements.iter().map(|(_, progress)| u64::try_from(progress.lag.as_millis()).unwrap_or(u64::MAX));
+        let lags =
+            measurements.iter().map(|(_, measurement)| u64::try_from(measurement.lag.as_millis()).unwrap_or(u64::MAX));
         let recent = measurements.iter().rev().take(SPEED_WINDOW);
         Rates { speed: speed(recent.clone().next_back(), recent.clone().next()), lags: lags.collect(), records: None }
     }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::batch::Batch;
 use crate::{
     adapters::delivery_fn::{DeliveryFn, KeyHash},
-    config::timing::ASSIGNMENT_RECHECK,
+    config::timing::ASSIGNMENT_RECHECK_INTERVAL,
     delivery::{
         Delivery,
         step::{
@@ -88,7 +88,8 @@ impl<T> WaitingBatch<T> {
     /// The shards are only checked if `max_wait` is long, because a short wait ends soon anyway.
     fn is_awaited(&self, max_wait: Duration) -> bool {
         self.buffered.hold.blocks_subscription()
-            || max_wait > ASSIGNMENT_RECHECK && self.shards().any(|shard| shard.assignment() != Assignment::Active)
+            || max_wait > ASSIGNMENT_RECHECK_INTERVAL
+                && self.shards().any(|shard| shard.assignment() != Assignment::Active)
     }
 }
 
@@ -297,7 +298,7 @@ impl<T> BatchBuilder<T> {
 
     /// Returns whether any closed batch can be taken. `is_free` receives the first record of a batch, and returns
     /// whether the caller can accept that batch.
-    pub(super) fn has_closed(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
+    pub(super) fn has_closed_batch(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
         self.waiting.iter().any(|waiting| waiting.is_closed && is_free(waiting.first()))
     }
 

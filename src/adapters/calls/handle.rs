@@ -81,7 +81,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn in_key_order(mut self) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.work.keys.queue_by = QueueBy::PartitionKey;
+            pipeline.calls.executor.keys.queue_by = QueueBy::PartitionKey;
         }
         self
     }
@@ -102,7 +102,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn max_waiting(mut self, max: usize) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.work.keys.max_waiting = max.max(1);
+            pipeline.calls.executor.keys.max_waiting = max.max(1);
         }
         self
     }
@@ -126,7 +126,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.work.set_timeout(timeout);
+            pipeline.calls.executor.set_timeout(timeout);
         }
         self
     }
@@ -224,7 +224,7 @@ where
         if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
             let started_at = Instant::now();
             let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_run(this.error, cx)));
-            let input = &mut pipeline.project().calls.work.input;
+            let input = &mut pipeline.project().calls.executor.input;
             input.record_busy_since(started_at);
             match polled {
                 Ok(Poll::Ready(())) => {}
@@ -249,7 +249,7 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for Handle<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handle")
             .field("source", &self.pipeline.as_ref().map(|pipeline| &pipeline.source))
-            .field("running", &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.work.running_count()))
+            .field("running", &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.executor.running_count()))
             .finish_non_exhaustive()
     }
 }

@@ -51,7 +51,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.calls.work.set_timeout(timeout);
+        self.calls.executor.set_timeout(timeout);
         self
     }
 
@@ -94,7 +94,7 @@ where
         (
             0,
             self.calls
-                .work
+                .executor
                 .max_remaining(&self.source)
                 .and_then(|upper| upper.checked_add(self.calls.pending_retries())),
         )
@@ -105,7 +105,7 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for MapRetrying<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MapRetrying")
             .field("source", &self.source)
-            .field("running", &self.calls.work.running_count())
+            .field("running", &self.calls.executor.running_count())
             .field("retries", &self.calls.retries.len())
             .finish_non_exhaustive()
     }

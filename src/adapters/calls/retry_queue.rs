@@ -15,7 +15,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     adapters::concurrent::waiting::BusyQueue,
-    config::timing::ASSIGNMENT_RECHECK,
+    config::timing::ASSIGNMENT_RECHECK_INTERVAL,
     delivery::{
         Delivery,
         step::{Assignment, BufferedDelivery, SavedAttempts},
@@ -106,7 +106,7 @@ impl<T> RetryQueue<T> {
     pub(super) fn add(&mut self, retry: QueuedRetry<T>, delay: Duration) {
         let now = Instant::now();
         (self.last_seq, self.is_failing) = (self.last_seq + 1, true);
-        self.recheck_at.get_or_insert(now + ASSIGNMENT_RECHECK);
+        self.recheck_at.get_or_insert(now + ASSIGNMENT_RECHECK_INTERVAL);
         self.waiting.insert((now + delay, self.last_seq), retry);
     }
 
@@ -137,7 +137,7 @@ impl<T> RetryQueue<T> {
     pub(super) fn pop_due(&mut self, has_slot: bool, now: Instant) -> Option<DueRetry<T>> {
         if self.recheck_at.is_some_and(|at| at <= now) {
             self.cancelled.extend(self.waiting.extract_if(.., |_, retry| !retry.can_retry()).map(|(_, retry)| retry));
-            self.recheck_at = (!self.waiting.is_empty()).then(|| now + ASSIGNMENT_RECHECK);
+            self.recheck_at = (!self.waiting.is_empty()).then(|| now + ASSIGNMENT_RECHECK_INTERVAL);
         }
         if let Some(retry) = self.cancelled.pop() {
             return Some(retry.resolve(false, now));

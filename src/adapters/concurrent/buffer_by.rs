@@ -32,7 +32,7 @@ pub struct BufferBy<S, T, F, Fut> {
     // acknowledge these deliveries if they were dropped while the subscription is alive.
     #[pin]
     source: S,
-    work: KeyedExecutor<T, KeyedCall<Fut>>,
+    executor: KeyedExecutor<T, KeyedCall<Fut>>,
     f: F,
     id: StepId,
 }
@@ -74,7 +74,7 @@ impl<Fut: Future> Future for KeyedCall<Fut> {
 #[pinned_drop]
 impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
     fn drop(self: Pin<&mut Self>) {
-        self.project().work.nack_waiting();
+        self.project().executor.nack_waiting();
     }
 }
 
@@ -83,8 +83,8 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     where
         S: Stream,
     {
-        let work = KeyedExecutor::new(source.size_hint().1, StepRole::Worker, queue_by, n);
-        Self { source, f, work, id: StepId::unique() }
+        let executor = KeyedExecutor::new(source.size_hint().1, StepRole::Worker, queue_by, n);
+        Self { source, f, executor, id: StepId::unique() }
     }
 
     /// Sets how many deliveries may wait for their key. The default is 1,000, which is one page at the default
@@ -98,7 +98,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     /// keys the step finds. Each waiting delivery counts against
     /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
     pub fn max_waiting(mut self, max: usize) -> Self {
-        self.work.keys.max_waiting = max.max(1);
+        self.executor.keys.max_waiting = max.max(1);
         self
     }
 
@@ -126,20 +126,20 @@ where
             let call = OwningCall::start(*this.id, &mut delivery);
             KeyedCall { future: call.run(|| poll_scope::with_cleared_scope(|| (this.f)(delivery))), call }
         };
-        ready!(this.work.yield_point.poll_proceed(cx));
-        while let Poll::Ready(finished) = this.work.poll_finished(&mut poll_source, &mut first_call, cx)? {
+        ready!(this.executor.yield_point.poll_proceed(cx));
+        while let Poll::Ready(finished) = this.executor.poll_finished(&mut poll_source, &mut first_call, cx)? {
             let Some((result, queue)) = finished else { return Poll::Ready(None) };
-            this.work.release_queue(queue);
+            this.executor.release_queue(queue);
             if result.is_some() {
                 return Poll::Ready(result);
             }
         }
-        this.work.poll_progress_timeout(RetryBacklog::default(), cx).map(|()| None)
+        this.executor.poll_progress_timeout(RetryBacklog::default(), cx).map(|()| None)
     }
 
     /// The lower bound is zero, because waiting deliveries may still be nacked without producing a result.
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, self.work.max_remaining(&self.source))
+        (0, self.executor.max_remaining(&self.source))
     }
 }
 
@@ -150,7 +150,7 @@ where
     Fut: Future<Output = Result<R, E>>,
 {
     fn is_terminated(&self) -> bool {
-        self.work.is_done()
+        self.executor.is_done()
     }
 }
 
@@ -158,8 +158,8 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for BufferBy<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BufferBy")
             .field("source", &self.source)
-            .field("running", &self.work.running_count())
-            .field("waiting", &self.work.waiting_count())
+            .field("running", &self.executor.running_count())
+            .field("waiting", &self.executor.waiting_count())
             .finish_non_exhaustive()
     }
 }

@@ -132,10 +132,10 @@ impl<T> KeyOrder<T> {
     /// The queue advances unless the record was nacked. In that case the queue waits for the redelivery or, if there
     /// will be none, nacks the deliveries behind the record. After a part has succeeded, the queue also keeps waiting
     /// if a later part of the same record has yet to be redelivered to it.
-    pub(super) fn on_work_finished(&mut self, settlement: &Arc<TrackedOutcome>) {
+    pub(super) fn on_work_finished(&mut self, tracked: &Arc<TrackedOutcome>) {
         // No redelivery can arrive after the end of the input.
-        let (record, has_ended) = (settlement.record_key, self.blocked_at_end.is_some());
-        let mut work_outcome = match settlement.outcome() {
+        let (record, has_ended) = (tracked.record_key, self.blocked_at_end.is_some());
+        let mut work_outcome = match tracked.outcome() {
             RecordOutcome::Delivered | RecordOutcome::Settled => KeyWorkOutcome::Completed,
             RecordOutcome::Redelivered if has_ended => KeyWorkOutcome::Completed,
             RecordOutcome::Nacked | RecordOutcome::Redelivered if !has_ended => KeyWorkOutcome::WillRedeliver(record),
@@ -144,21 +144,21 @@ impl<T> KeyOrder<T> {
         match work_outcome {
             _ if self.split_parts == SplitPartsState::NotSeen => {}
             KeyWorkOutcome::Completed | KeyWorkOutcome::WillRedeliver(_)
-                if !has_ended && self.awaits_later_part(settlement) =>
+                if !has_ended && self.awaits_later_part(tracked) =>
             {
                 self.needs_failed_parts_scan |= work_outcome != KeyWorkOutcome::Completed;
                 work_outcome = KeyWorkOutcome::WillRedeliver(record);
             }
             KeyWorkOutcome::WillRedeliver(_) => {
-                self.awaited_outcomes.insert(settlement.queue_id, Arc::clone(settlement));
+                self.awaited_outcomes.insert(tracked.queue_id, Arc::clone(tracked));
                 self.needs_failed_parts_scan = true;
             }
             KeyWorkOutcome::Completed | KeyWorkOutcome::Lost(_) => {
-                _ = self.awaited_outcomes.remove(&settlement.queue_id);
+                _ = self.awaited_outcomes.remove(&tracked.queue_id);
             }
         }
-        let nacked = self.queues.on_work_finished(settlement.queue_id, work_outcome).len();
-        if let Some(blocked) = self.blocked_at_end.as_mut().filter(|_| settlement.outcome() == RecordOutcome::Nacked) {
+        let nacked = self.queues.on_work_finished(tracked.queue_id, work_outcome).len();
+        if let Some(blocked) = self.blocked_at_end.as_mut().filter(|_| tracked.outcome() == RecordOutcome::Nacked) {
             *blocked += nacked;
         }
     }
@@ -175,23 +175,23 @@ impl<T> KeyOrder<T> {
 
     /// Unblocks the key queues that wait for a record that was settled or lost outside of this step. Returns whether
     /// any such outcome was reported. While a queue waits, registers the task to be woken by the next outcome.
-    pub(super) fn apply_settlements(&mut self, cx: &Context<'_>) -> bool {
+    pub(super) fn apply_outcomes(&mut self, cx: &Context<'_>) -> bool {
         if self.queues.is_awaiting_redelivery() {
             self.outcome_watch.register(cx.waker());
         }
         let ended = self.outcome_watch.take();
-        for settlement in &ended {
+        for tracked in &ended {
             if self
                 .awaited_outcomes
-                .get(&settlement.queue_id)
-                .is_some_and(|awaited| awaited.record_key == settlement.record_key)
+                .get(&tracked.queue_id)
+                .is_some_and(|awaited| awaited.record_key == tracked.record_key)
             {
-                self.awaited_outcomes.remove(&settlement.queue_id);
+                self.awaited_outcomes.remove(&tracked.queue_id);
             }
-            if settlement.outcome() == RecordOutcome::Settled {
-                self.queues.on_settled(settlement.queue_id, settlement.record_key);
+            if tracked.outcome() == RecordOutcome::Settled {
+                self.queues.on_settled(tracked.queue_id, tracked.record_key);
             } else {
-                drop(self.queues.on_lost(settlement.queue_id, settlement.record_key));
+                drop(self.queues.on_lost(tracked.queue_id, tracked.record_key));
             }
         }
         !ended.is_empty()
@@ -211,7 +211,7 @@ impl<T> KeyOrder<T> {
     /// never arrive.
     pub(super) fn on_input_end(&mut self, cx: &Context<'_>) {
         // The source may have just settled a record that other deliveries wait behind.
-        self.apply_settlements(cx);
+        self.apply_outcomes(cx);
         self.blocked_at_end = Some(self.queues.on_input_end().len());
     }
 }

@@ -145,7 +145,7 @@ impl<I> Slots<I> {
         let index = self.by_serial.get(&serial).copied().unwrap_or_else(|| self.insert_shard(shard));
         if let Some((_, previous)) = self.last_shard.replace((serial, index)) {
             self.switched_at = Some(Instant::now());
-            self.remove_if_idle(previous);
+            self.remove_if_unused(previous);
         }
         index
     }
@@ -175,7 +175,7 @@ impl<I> Slots<I> {
     }
 
     /// Removes a shard that holds no slot and has no waiting items, unless it is the most recently registered shard.
-    pub(super) fn remove_if_idle(&mut self, index: ShardIndex) {
+    pub(super) fn remove_if_unused(&mut self, index: ShardIndex) {
         if self.last_shard.is_some_and(|(_, last)| last == index) {
             return;
         }
@@ -262,7 +262,7 @@ impl<I> Slots<I> {
         if shard.held == 0 {
             shard.watch = None;
             self.holders -= 1;
-            self.remove_if_idle(index);
+            self.remove_if_unused(index);
         } else if let Some(watch) = &shard.watch {
             watch.on_call_end();
         }
@@ -290,8 +290,8 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Returns the shard's latest record that has held a slot. [`remove_if_idle`](Self::remove_if_idle) discards this
-    /// value with the shard's entry.
+    /// Returns the shard's latest record that has held a slot. [`remove_if_unused`](Self::remove_if_unused) discards
+    /// this value with the shard's entry.
     pub(super) fn last_started(&self, index: ShardIndex) -> Option<RecordKey> {
         let shard = self.shards[index.0].as_ref()?;
         Some(RecordKey { record_id: shard.last_started, ..shard.shard.key() })

@@ -209,7 +209,7 @@ impl<A> ShardFolds<A> {
 
     /// Discards the fold that holds an earlier attempt of this record, and returns `true`, if that fold has no other
     /// records. Otherwise rewinds the shard and returns `false`.
-    pub(super) fn discard(&mut self, record_id: RecordId) -> bool {
+    pub(super) fn discard_or_rewind(&mut self, record_id: RecordId) -> bool {
         let holds_only_record = |fold: &Fold<A>| (fold.first, fold.last) == (record_id, record_id);
         let sealed = self.sealed.iter().position(holds_only_record).and_then(|index| self.sealed.remove(index));
         let Some(fold) = sealed.or_else(|| self.open.take_if(|fold| holds_only_record(fold))) else {
@@ -239,8 +239,8 @@ impl<A> ShardFolds<A> {
                 FoldReadiness::Complete(end) => {
                     closed.extend(self.sealed.pop_front().and_then(|fold| self.finish(fold, end)));
                 }
-                FoldReadiness::Blocked(obstacle) => {
-                    self.report_blocked(&obstacle, now);
+                FoldReadiness::Blocked(blocker) => {
+                    self.report_blocked(&blocker, now);
                     break;
                 }
                 FoldReadiness::Invalid => {
@@ -260,41 +260,40 @@ impl<A> ShardFolds<A> {
     /// and on how long the fold has waited for that record.
     fn readiness(&self, fold: &Fold<A>, source_ended_at: Option<Instant>, now: Instant) -> FoldReadiness {
         let (stores_positions, redelivers) = (self.sink.is_some(), self.shard.assignment().allows_delivery());
-        let decide = |obstacle: &BlockingRecord, waited| {
-            let record = match obstacle.stage {
-                None if obstacle.sink == self.sink && obstacle.record_id <= fold.last => FoldPredecessor::InOwnSet,
+        let decide = |blocker: &BlockingRecord, wait| {
+            let record = match blocker.stage {
+                None if blocker.sink == self.sink && blocker.record_id <= fold.last => FoldPredecessor::InOwnSet,
                 None => FoldPredecessor::InOtherSet,
-                Some(_) if !obstacle.is_nacked => FoldPredecessor::InFlight,
+                Some(_) if !blocker.is_nacked => FoldPredecessor::InFlight,
                 Some(_) if redelivers => FoldPredecessor::AwaitingRedelivery,
                 Some(_) => FoldPredecessor::Abandoned,
             };
-            decide_fold(stores_positions, record, waited)
+            decide_fold(stores_positions, record, wait)
         };
-        let passes =
-            |obstacle: &BlockingRecord| decide(obstacle, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
-        let Ok(reach) = self.shard.reach(passes) else { return FoldReadiness::Invalid };
-        let Some(obstacle) = reach.blocker_for(fold.last) else {
-            return FoldReadiness::Complete(self.sink.and(reach.last));
+        let passes = |blocker: &BlockingRecord| decide(blocker, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
+        let Ok(limit) = self.shard.position_limit(passes) else { return FoldReadiness::Invalid };
+        let Some(blocker) = limit.blocker_for(fold.last) else {
+            return FoldReadiness::Complete(self.sink.and(limit.last));
         };
-        let waited = match source_ended_at {
+        let wait = match source_ended_at {
             Some(since) if now - since >= wait_after_input_end(&self.shard) => FoldWait::FinalTimeout,
             None if now - fold.since < STRAGGLER_WAIT => FoldWait::WithinGracePeriod,
             _ => FoldWait::StragglerTimeout,
         };
-        match decide(&obstacle, waited) {
+        match decide(&blocker, wait) {
             FoldDecision::Complete => FoldReadiness::Complete(None),
-            FoldDecision::Wait => FoldReadiness::Blocked(obstacle),
+            FoldDecision::Wait => FoldReadiness::Blocked(blocker),
             FoldDecision::Discard => FoldReadiness::Invalid,
         }
     }
 
-    /// If the sink stores positions, registers it as waiting for `obstacle`. If that record is still upstream, also
+    /// If the sink stores positions, registers it as waiting for `blocker`. If that record is still upstream, also
     /// reports the wait to the watchdog.
-    fn report_blocked(&mut self, obstacle: &BlockingRecord, now: Instant) {
+    fn report_blocked(&mut self, blocker: &BlockingRecord, now: Instant) {
         if let Some(sink) = self.sink {
             self.shard.register_waiting_sink(sink);
-            if obstacle.stage.is_some_and(|stage| stage < ResequenceStage::SINK) {
-                self.gap_watch.report_wait(&self.shard, obstacle, now);
+            if blocker.stage.is_some_and(|stage| stage < ResequenceStage::SINK) {
+                self.gap_watch.report_wait(&self.shard, blocker, now);
             }
         }
     }

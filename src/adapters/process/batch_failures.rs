@@ -120,17 +120,27 @@ impl BatchAction {
 
     /// Returns whether the sink refused at least one record as overloaded.
     pub(super) fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Overloaded(..))))
+        matches!(
+            self,
+            Self::Settle(outcomes) if outcomes.iter().any(|item| matches!(item, BatchItemOutcome::Overloaded(..)))
+        )
     }
 
     /// Returns whether at least one record was rejected.
     pub(super) fn has_rejected(&self) -> bool {
-        matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(Nack::Reject, _))))
+        matches!(
+            self,
+            Self::Settle(outcomes)
+                if outcomes.iter().any(|item| matches!(item, BatchItemOutcome::Failed(Nack::Reject, _)))
+        )
     }
 
     /// Returns whether at least one record did not succeed.
     pub(super) fn has_failed(&self) -> bool {
-        !matches!(self, Self::Settle(item_outcomes) if item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done))
+        !matches!(
+            self,
+            Self::Settle(outcomes) if outcomes.iter().all(|item| *item == BatchItemOutcome::Done)
+        )
     }
 }
 

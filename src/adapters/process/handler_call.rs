@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{batch_failures::HandlerResponse, sub_batches::SubBatches};
 use crate::{
     adapters::calls::call_timeout::CallTimeout,
-    config::timing::CLONE_RECHECK,
+    config::timing::CLONE_RECHECK_INTERVAL,
     delivery::step::{WatchedCalls, poll_scope},
     util::timer::Timer,
 };
@@ -96,7 +96,7 @@ where
         while let Some(delay) = this.sub_batches.as_mut().and_then(SubBatches::settle_call)
             // Wait here only briefly for another task to drop its clone of the batch. A longer wait is not part of the
             // call, and is left to the batch's next step.
-            && delay <= CLONE_RECHECK
+            && delay <= CLONE_RECHECK_INTERVAL
         {
             ready!(this.timer.poll(Instant::now() + delay, cx));
         }

@@ -7,7 +7,7 @@ use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
 
 use crate::{
-    config::timing::ASSIGNMENT_RECHECK,
+    config::timing::ASSIGNMENT_RECHECK_INTERVAL,
     delivery::{
         Delivery,
         step::{Assignment, AssignmentStatus, Buffered, RecordKey, ShardHandle},
@@ -18,7 +18,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RowDecision {
     Call,
-    SetAside,
+    Suspend,
     /// The row is nacked without using an attempt, and left to its shard's next owner.
     Nack,
 }
@@ -32,7 +32,7 @@ fn decide(status: AssignmentStatus, earlier: RowDecision) -> RowDecision {
     } else if !status.is_suspended {
         earlier
     } else if status.assignment.allows_new_work() {
-        RowDecision::SetAside
+        RowDecision::Suspend
     } else {
         RowDecision::Nack
     }
@@ -93,8 +93,8 @@ impl<T> ShardGate<T> {
             return;
         }
         for row in rows.extract_if(.., |row| excluded.contains_key(&generation(row.handle()))) {
-            if excluded.get(&generation(row.handle())) == Some(&RowDecision::SetAside) {
-                self.set_aside(row);
+            if excluded.get(&generation(row.handle())) == Some(&RowDecision::Suspend) {
+                self.suspend_row(row);
             } else {
                 self.nack_for_next_owner(row);
             }
@@ -131,15 +131,15 @@ impl<T> ShardGate<T> {
         if self.last_nacked.get(&key.shard).is_some_and(|nacked| nacked.shares_generation(&key)) {
             RowDecision::Nack
         } else if self.suspended_generations.contains(&generation(shard)) {
-            RowDecision::SetAside
+            RowDecision::Suspend
         } else {
             RowDecision::Call
         }
     }
 
     /// Holds a row back until its shard resumes, and schedules a check for that.
-    fn set_aside(&mut self, row: Delivery<T>) {
-        self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK);
+    fn suspend_row(&mut self, row: Delivery<T>) {
+        self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK_INTERVAL);
         self.suspended_generations.insert(generation(row.handle()));
         self.suspended_rows.records.push(row);
     }
@@ -156,7 +156,7 @@ impl<T> ShardGate<T> {
 mod tests {
     use super::{
         Assignment::{Active, Draining, Finishing, Revoked},
-        RowDecision::{Call, Nack, SetAside},
+        RowDecision::{Call, Nack, Suspend},
         *,
     };
 
@@ -168,11 +168,11 @@ mod tests {
             (Active, false, Call, Call),
             (Draining, false, Call, Call),
             (Revoked, false, Call, Nack),
-            (Active, true, Call, SetAside),
-            (Finishing, true, Call, SetAside),
-            (Draining, true, SetAside, Nack),
-            (Active, false, SetAside, SetAside),
-            (Draining, false, SetAside, SetAside),
+            (Active, true, Call, Suspend),
+            (Finishing, true, Call, Suspend),
+            (Draining, true, Suspend, Nack),
+            (Active, false, Suspend, Suspend),
+            (Draining, false, Suspend, Suspend),
             (Draining, false, Nack, Nack),
         ];
         for row @ (assignment, is_suspended, earlier, expected) in table {

@@ -36,7 +36,9 @@ use crate::{
     },
     config::{
         redelivery::NackReason,
-        timing::{ASSIGNMENT_RECHECK, BATCH_CLONE_TIMEOUT, CLONE_RECHECK, LATE_CLONE_RECHECK},
+        timing::{
+            ASSIGNMENT_RECHECK_INTERVAL, BATCH_CLONE_TIMEOUT, CLONE_RECHECK_INTERVAL, LATE_CLONE_RECHECK_INTERVAL,
+        },
     },
     delivery::{
         Delivery,
@@ -222,7 +224,7 @@ impl<T> SubBatches<T> {
     /// Call this only after [`settle_call`](Self::settle_call) has returned `None` for the previous call.
     pub(super) fn next_step(&mut self, max_items: usize, capacity: &SinkCapacity) -> SubBatchStep<T> {
         if self.is_next_suspended() {
-            return SubBatchStep::Delay(ASSIGNMENT_RECHECK);
+            return SubBatchStep::Delay(ASSIGNMENT_RECHECK_INTERVAL);
         }
         if let Some(trial) = self.trials.as_mut().and_then(|trials| trials.take_next(&mut self.queued)) {
             return self.start_call(trial);
@@ -321,11 +323,11 @@ impl<T> SubBatches<T> {
     fn wait_for_earlier(&mut self, sub_batch: &Batch<T>) -> Option<Instant> {
         let since = self.awaiting_earlier_since.take();
         let sink = self.ordered_sink.filter(|_| sink_stores_position(sub_batch))?;
-        let (obstacle, now) = (blocking_record(&sub_batch.deliveries)?, Instant::now());
+        let (blocker, now) = (blocking_record(&sub_batch.deliveries)?, Instant::now());
         let since = *self.awaiting_earlier_since.insert(since.unwrap_or(now));
         let shard = sub_batch.deliveries.first()?.handle();
         shard.register_waiting_sink(sink);
-        shard.report_wait(&obstacle, WaitingAdapter::Sink, now);
+        shard.report_wait(&blocker, WaitingAdapter::Sink, now);
         Some(next_recheck(since, now))
     }
 
@@ -474,7 +476,7 @@ impl<T> SubBatches<T> {
                 let blocks = is_needed && shared.deliveries.iter().any(is_valid);
                 if is_within_grace || blocks {
                     (self.in_flight, self.pending_action) = (shared, Some((action, until)));
-                    return Some(if is_within_grace { CLONE_RECHECK } else { LATE_CLONE_RECHECK });
+                    return Some(if is_within_grace { CLONE_RECHECK_INTERVAL } else { LATE_CLONE_RECHECK_INTERVAL });
                 }
                 let last = shared.deliveries.last()?.handle();
                 if action.has_succeeded() {
@@ -490,7 +492,7 @@ impl<T> SubBatches<T> {
             _ if sub_batch.is_trial => self.end_trial(sub_batch, action.trial_outcome()),
             BatchAction::RetryNow => self.queued.push(Buffered::new(sub_batch)),
             BatchAction::Settle(item_outcomes) => self.settle(sub_batch, item_outcomes),
-            BatchAction::Halve(first, reason) => {
+            BatchAction::Halve(first_half_len, reason) => {
                 if let Some(record) = sub_batch.deliveries.first() {
                     record.handle().report(StepEvent::BatchHalved);
                     if self.kind == BatchKind::Chunk {
@@ -499,7 +501,7 @@ impl<T> SubBatches<T> {
                         record.on_call_failure(&reason);
                     }
                 }
-                let second = sub_batch.split_off(first);
+                let second = sub_batch.split_off(first_half_len);
                 self.is_halved = true;
                 self.poison_search.on_halved();
                 self.queued.extend([second, sub_batch].map(Buffered::new));
@@ -592,7 +594,7 @@ impl<T> SubBatches<T> {
         reason: NackReason,
         is_poison: bool,
     ) -> Option<(Delivery<T>, Duration)> {
-        let retry_mode = match self.ordered_sink {
+        let retry_location = match self.ordered_sink {
             Some(_) => RetryLocation::HolderInOrder,
             None if delivery.is_part() => RetryLocation::Holder,
             None => RetryLocation::Stream,
@@ -602,7 +604,7 @@ impl<T> SubBatches<T> {
         if is_poison && may_be_poison {
             delivery.mark_suspect(self.step);
         }
-        let (delivery, delay) = delivery.nack_in_place(self.step, nack, reason, retry_mode)?;
+        let (delivery, delay) = delivery.nack_in_place(self.step, nack, reason, retry_location)?;
         // The failure used no attempt, because the sink may be down. Request a trial to find out.
         if may_be_poison
             && delivery.attempt() < attempt

@@ -24,7 +24,7 @@ use tokio::{
 use tracing::Span;
 
 use super::{
-    decode_or_settle,
+    decode_or_fail,
     decode_surplus::DecodeSurplus,
     drain_filter::DrainFilter,
     job_size::{JobSize, TARGET_JOB_BYTES},
@@ -227,7 +227,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
                 Some(Ok(Err(_))) if delivery.handle().has_failed() => delivery.nack_unseen(),
                 Some(result) if is_admitted => {
                     let replay = |(): &()| result.unwrap_or_else(|panic| resume_unwind(panic));
-                    if let Some(delivery) = decode_or_settle(self.id, delivery, replay) {
+                    if let Some(delivery) = decode_or_fail(self.id, delivery, replay) {
                         self.surplus.record_yield(&delivery);
                         return Some(delivery);
                     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::{
     adapters::concurrent::prefetch::{self, Prefetch},
-    config::timing::ASSIGNMENT_RECHECK,
+    config::timing::ASSIGNMENT_RECHECK_INTERVAL,
     delivery::{
         Delivery,
         step::{
@@ -252,7 +252,7 @@ impl<U> HeldParts<U> {
 
     /// Waits for the recheck timer, then releases the parts of shards that are leaving and returns `Ready`.
     pub(super) fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK);
+        let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK_INTERVAL);
         ready!(self.timer.poll(at, cx));
         self.recheck_at = None;
         self.release_leaving();

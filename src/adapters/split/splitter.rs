@@ -90,7 +90,7 @@ impl<U> Splitter<U> {
             }
             match self.input.poll(false, cx, &mut poll_source) {
                 Poll::Ready(Some(Ok(delivery))) => {
-                    delivery.handle().mark_split();
+                    delivery.handle().mark_has_split_each();
                     if let Some(items) = decode(delivery) {
                         self.parts.records = self.held.admit(items.split(|items| items));
                     }

@@ -86,10 +86,10 @@ impl WatchedCall {
     pub(super) fn new(
         guard: ClientCallGuard,
         kind: PooledCallKind,
-        death: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
+        dead_signal: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
         latency: Arc<PoolLatencyTracker>,
     ) -> Self {
-        Self { guard, kind, dead_signal: Some(death), latency }
+        Self { guard, kind, dead_signal: Some(dead_signal), latency }
     }
 
     /// Waits for the response head, or fails if the connection is found to be dead first.
@@ -123,7 +123,7 @@ impl WatchedCall {
 
     /// Returns `Ready` with the error for this call once its connection has been found to be dead.
     fn poll_connection_dead(&mut self, cx: &mut Context<'_>) -> Poll<BoxError> {
-        if self.dead_signal.as_mut().is_some_and(|death| death.as_mut().poll(cx).is_pending()) {
+        if self.dead_signal.as_mut().is_some_and(|dead_signal| dead_signal.as_mut().poll(cx).is_pending()) {
             return Poll::Pending;
         }
         self.dead_signal = None;

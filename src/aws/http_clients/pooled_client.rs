@@ -87,7 +87,8 @@ impl PooledClient {
     }
 
     pub(super) fn warn_dead_connection(&self, silence: Duration, calls: usize) {
-        tracing::warn!( target: LOG_TARGET,
+        tracing::warn!(
+            target: LOG_TARGET,
             endpoint = %strip_userinfo(&self.origin), ?silence, calls,
             "a connection is dead: it has no response, so it is replaced. If this repeats, look for a NAT gateway, \
              firewall or proxy that drops connections"

@@ -342,7 +342,8 @@ proptest! {
         for step in steps {
             act(&step, &budget, &mut queued, &mut grants);
             if let Step::Stall = step {
-                stalled.extend(grants.iter().map(|grant| grant.state).filter(|stage| matches!(stage, GrantState::Parked { .. })));
+                let states = grants.iter().map(|grant| grant.state);
+                stalled.extend(states.filter(|state| matches!(state, GrantState::Parked { .. })));
             }
             while let Some((reservation, turn)) = queued.first_mut() {
                 let may_start = may_start(limit, &grants, &stalled, *reservation);

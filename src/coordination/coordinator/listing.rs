@@ -76,11 +76,11 @@ pub(super) async fn list(
 /// If the call fails, the check is requested again. The error is not reported here, because the listing that follows
 /// reports it.
 async fn fetch_creation_time(context: &SubscriptionContext) -> Option<i64> {
-    let described = context.service.describe(&context.stream).await;
-    if described.is_err() {
+    let summary = context.service.describe(&context.stream).await;
+    if summary.is_err() {
         context.wakeups.request_stream_check();
     }
-    described.ok()?.created_at
+    summary.ok()?.created_at
 }
 
 /// Lists all shards. Fails with `StreamGone` if both the listing and a describe call find that the stream does not

@@ -188,7 +188,7 @@ impl ShardOpener {
         }
         let cause = match step.purpose {
             OpenPurpose::Reset(_) => OpenCause::Reset,
-            OpenPurpose::Resume | OpenPurpose::Initial => OpenCause::Row(step.last_move.clone()),
+            OpenPurpose::Resume | OpenPurpose::Initial => OpenCause::Row(step.last_reposition.clone()),
             OpenPurpose::TentativeInitial => OpenCause::Tentative,
         };
         let Some(opened) = shard.open_at(step.position.checkpoint.clone(), cause, step.reader.is_some()) else {
@@ -247,7 +247,7 @@ impl ShardOpener {
         &self,
         shard: &Arc<Shard>,
         opening: ShardOpening,
-        (OpenStep { position, purpose, last_move, .. }, plan): (&OpenStep, ReaderPlan),
+        (OpenStep { position, purpose, last_reposition, .. }, plan): (&OpenStep, ReaderPlan),
         opened_source: Option<read_source::OpenedSource>,
     ) -> ShardReader {
         let startup_deadline = plan.startup_deadline.filter(|deadline| Instant::now() < *deadline);
@@ -262,7 +262,7 @@ impl ShardOpener {
         reader.set_previous_stop(plan.stopped_at);
         if must_claim_sink {
             reader = reader.with_sink_claim(plan.sink);
-        } else if *purpose == OpenPurpose::Resume && last_move.is_none() {
+        } else if *purpose == OpenPurpose::Resume && last_reposition.is_none() {
             reader.mark_resuming_earlier_start();
         } else if *purpose == OpenPurpose::Initial && plan.is_first_start_unknown {
             self.context.warn_of_unknown_first_start(&shard.id);

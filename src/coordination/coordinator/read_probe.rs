@@ -50,11 +50,11 @@ pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
         Ok(ReadProbeOutcome::ReadSucceeded) => context.read_health.on_read_success(),
         Ok(ReadProbeOutcome::RequestAccepted) => context.read_health.on_empty_probe_success(),
         Err(error) => {
-            tracing::warn!( target: LOG_TARGET, %shard, error, "this instance still cannot read");
+            tracing::warn!(target: LOG_TARGET, %shard, error, "this instance still cannot read");
             return context.read_health.on_read_failure(Instant::now());
         }
     }
-    tracing::info!( target: LOG_TARGET, %shard, "this instance may be able to read again");
+    tracing::info!(target: LOG_TARGET, %shard, "this instance may be able to read again");
     context.wakeups.request_pass();
 }
 

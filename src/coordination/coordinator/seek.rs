@@ -32,20 +32,21 @@ pub(crate) struct SeekRequest {
 pub(crate) struct StreamStartInfo {
     /// When the stream was created, in Unix milliseconds.
     created: Option<i64>,
-    present: ServiceNow,
-    /// When `present` was captured.
+    service_now: ServiceNow,
+    /// When `service_now` was captured.
     captured_at: Instant,
 }
 
 impl StreamStartInfo {
-    /// Captures `present` as the service's current time. `created` is the stream's creation time, in Unix milliseconds.
-    pub(crate) fn new(present: ServiceNow, created: Option<i64>) -> Self {
-        Self { created, present, captured_at: Instant::now() }
+    /// Captures `service_now` as the service's current time. `created` is the stream's creation time, in Unix
+    /// milliseconds.
+    pub(crate) fn new(service_now: ServiceNow, created: Option<i64>) -> Self {
+        Self { created, service_now, captured_at: Instant::now() }
     }
 
     /// Estimates the service's current time without a call, by advancing the captured time on the local clock.
     pub(crate) fn present(&self) -> ServiceNow {
-        self.present.advanced_by(self.captured_at.elapsed())
+        self.service_now.advanced_by(self.captured_at.elapsed())
     }
 
     /// Resolves the initial position (`latest` by default) and the forced start, if any, against the service's time at
@@ -54,7 +55,7 @@ impl StreamStartInfo {
         &self,
         StartSettings { forced, initial, is_initial_ago }: StartSettings,
     ) -> PlannerStart {
-        let tip = tip_timestamp(self.present.at_least);
+        let tip = tip_timestamp(self.service_now.at_least);
         let initial = ResolvedStart::new(initial.unwrap_or(Position::Latest), is_initial_ago, tip);
         PlannerStart {
             created: self.created,
@@ -82,10 +83,10 @@ impl StreamStartInfo {
         };
         let service_time = if needs_present { fetch_service_time().await } else { None };
         context.service_clock.on_response(service_time);
-        let present = service_time
+        let service_now = service_time
             .map_or_else(|| self.present(), |service_time| ServiceNow::new(Some(service_time.0), clock::unix_millis()));
-        let position = present.clamp_future("position", present.resolve(requested))?;
-        let wait = present.time_until(&position);
+        let position = service_now.clamp_future("position", service_now.resolve(requested))?;
+        let wait = service_now.time_until(&position);
         if !wait.is_zero() {
             sleep(wait).await;
         }

@@ -165,7 +165,7 @@ pub(crate) struct OpenStep {
     pub(crate) take: Option<Take>,
     pub(crate) position: OpeningPosition,
     /// The last reposition recorded in the lease row.
-    pub(crate) last_move: Option<RepositionMark>,
+    pub(crate) last_reposition: Option<RepositionMark>,
     /// The records after the checkpoint that the previous owner listed as settled (A17).
     pub(crate) acks: Option<QuietMark>,
     pub(crate) purpose: OpenPurpose,

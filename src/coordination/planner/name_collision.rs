@@ -51,7 +51,10 @@ impl NameCollisionCheck {
         match *self {
             Self::None => *self = Self::SeenSince(table.read_at),
             Self::SeenSince(since) if table.read_at >= since + 2 * settings.lease_ttl => {
-                tracing::error!( target: LOG_TARGET, error = %ErrorChain(&error), "the leases belong to another stream: shards are not read");
+                tracing::error!(
+                    target: LOG_TARGET, error = %ErrorChain(&error),
+                    "the leases belong to another stream: shards are not read"
+                );
                 *self = Self::Reported;
             }
             Self::SeenSince(_) | Self::Reported => {}

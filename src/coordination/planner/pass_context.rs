@@ -69,7 +69,7 @@ impl PassContext<'_> {
 
     /// Builds a snapshot of all shards and their rows. Readers compare it with the sink's positions to decide where to
     /// resume (Z1).
-    pub(super) fn family(&self) -> LineageSnapshot {
+    pub(super) fn lineage_snapshot(&self) -> LineageSnapshot {
         let Self { stream, table, local, settings, .. } = *self;
         let member = |shard: &ShardId| {
             let (lease, row) = (table.row(shard), stream.checkpoint(table, shard));

@@ -100,9 +100,9 @@ pub(super) fn store_ends_action(PassContext { stream, table, .. }: PassContext<'
     let unread = free.filter(|row| row.is_of_stream(stream.created) && !row.is_ended());
     // A row without a creation time may belong to an older stream. If this stream has not reached the row's shard id
     // yet, storing `SHARD_END` there would skip a future shard.
-    let is_past =
+    let cannot_be_future_shard =
         |row: &&Lease| row.stream_created.is_some() || stream.shards.takeable().any(|listed| listed.id > row.key.shard);
-    PlannerAction::StoreShardEnds(unread.filter(is_past).cloned().collect())
+    PlannerAction::StoreShardEnds(unread.filter(cannot_be_future_shard).cloned().collect())
 }
 
 /// Returns the lease rows that can be deleted:
@@ -118,8 +118,9 @@ pub(super) fn stale_rows(PassContext { stream, table, .. }: PassContext<'_>) -> 
         return Vec::new();
     }
     let listed = stream.shards.shards().map(|shard| (&shard.id, &shard.parents));
-    let known = table.rows().map(|row| (&row.key.shard, &row.parents));
-    let unread = listed.chain(known).filter(|(child, _)| table.row(child).is_none_or(|row| row.checkpoint.is_none()));
+    let row_parents = table.rows().map(|row| (&row.key.shard, &row.parents));
+    let unread =
+        listed.chain(row_parents).filter(|(child, _)| table.row(child).is_none_or(|row| row.checkpoint.is_none()));
     let needed: BTreeSet<&ShardId> = unread.flat_map(|(_, parents)| parents).collect();
     // An unknown parent may descend from the shard of any row. If that row were deleted, the parent's children would
     // open at `latest`.

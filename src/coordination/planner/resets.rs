@@ -387,16 +387,16 @@ impl RowReset {
     /// `take_seek_result` enforces its deadline.
     fn next_step(&self, shard: &ShardId, PassContext { stream, table, local, .. }: PassContext<'_>) -> RowResetStep {
         let (ResetCause::ForcedStart(deadline) | ResetCause::Seek(deadline)) = self.cause;
-        let is_start = matches!(self.cause, ResetCause::ForcedStart(_));
-        let wait = if table.read_at < deadline || !is_start { RowResetStep::Wait } else { RowResetStep::Skip };
+        let is_forced_start = matches!(self.cause, ResetCause::ForcedStart(_));
+        let wait = if table.read_at < deadline || !is_forced_start { RowResetStep::Wait } else { RowResetStep::Skip };
         let (row, checkpoint) = (table.row(shard), stream.checkpoint(table, shard));
         let is_unread = matches!(checkpoint, None | Some(Checkpoint::Since(_)));
         let had_other_owner =
             self.original_row.as_ref().is_some_and(|row| table.has_other_owner(row) && !row.is_ended());
         let is_same_term = row.map(|row| row.epoch) == self.original_row.as_ref().map(|row| row.epoch);
-        let may_be_dead = had_other_owner && is_same_term && (is_start || !table.is_held_by_live_peer(shard));
+        let may_be_dead = had_other_owner && is_same_term && (is_forced_start || !table.is_held_by_live_peer(shard));
         match (table.holder(shard), table.unreadable_row(shard)) {
-            (_, Some(_)) if is_start => wait,
+            (_, Some(_)) if is_forced_start => wait,
             (_, Some(row)) => RowResetStep::Fail(row.error.clone()),
             // Wait if the owner may be dead. Also wait if it has stored the shard's end, because it is about to release
             // the lease.

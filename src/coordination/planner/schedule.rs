@@ -27,7 +27,7 @@ pub(super) struct ListingSchedule {
     /// Whether a listing has ended, successfully or not, since the last pass.
     ended_since_pass: bool,
     /// Whether the last pass could not take some shards because no recent listing showed them.
-    is_needed: bool,
+    needs_fresh_listing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl ListingSchedule {
             eager_until: now,
             completed_at: now,
             ended_since_pass: false,
-            is_needed: false,
+            needs_fresh_listing: false,
         }
     }
 
@@ -95,11 +95,11 @@ impl ListingSchedule {
         self.eager_until = now + self.interval;
     }
 
-    /// Records whether a pass needs a fresh listing (`is_needed`), because it could not take shards that no recent
-    /// listing showed. If so, a listing is due immediately, unless a listing is in flight or the pass directly followed
-    /// a listing.
+    /// Records whether a pass needs a fresh listing (`needs_fresh_listing`), because it could not take shards that no
+    /// recent listing showed. If so, a listing is due immediately, unless a listing is in flight or the pass directly
+    /// followed a listing.
     pub(super) fn record_stale_sightings(&mut self, is_needed: bool, follows_listing: bool, now: Instant) {
-        self.is_needed = is_needed;
+        self.needs_fresh_listing = is_needed;
         if is_needed && !follows_listing && !self.is_in_flight() {
             self.state = ListingState::Waiting { due: now };
         }
@@ -130,7 +130,7 @@ impl ListingSchedule {
 
     /// Returns whether a pass should follow the listing immediately.
     pub(super) fn is_awaited(&self, now: Instant) -> bool {
-        self.is_eager(now) || self.is_needed
+        self.is_eager(now) || self.needs_fresh_listing
     }
 
     /// Returns when the last successful listing completed, or when the schedule was created if there has been none.

@@ -102,8 +102,9 @@ impl StreamState {
     /// rows of an older stream.
     pub(super) fn initialize(&mut self, table: &LeaseTable, settings: &Settings, listed_at: Instant) -> bool {
         let DiscoveryPhase::Listed(first_listing) = &self.phase else { return false };
-        let (rows, foreign): (Vec<&Lease>, Vec<&Lease>) = table.rows().partition(|row| row.is_of_stream(self.created));
-        if !foreign.is_empty() {
+        let (rows, older_stream_rows): (Vec<&Lease>, Vec<&Lease>) =
+            table.rows().partition(|row| row.is_of_stream(self.created));
+        if !older_stream_rows.is_empty() {
             self.start = ResolvedStart::RECREATED;
         }
         // A sink that stores positions keeps its own record of the first start (Z1).
@@ -123,11 +124,11 @@ impl StreamState {
         self.held_by_others = others.chain(unreadable()).cloned().collect();
         // Use the first listing, because the rows may show shards as closed that were open when the subscription
         // started.
-        let known = rows.iter().map(|row| &row.key.shard).collect();
-        self.shards.add_unlisted_parents(first_listing, &known, listed_at);
+        let shards_with_rows = rows.iter().map(|row| &row.key.shard).collect();
+        self.shards.add_unlisted_parents(first_listing, &shards_with_rows, listed_at);
         let initial = InitialShards::new(&self.start, first_listing.iter().chain(self.shards.inferred()));
-        self.phase = DiscoveryPhase::Initialized(initial.with_rows(first_listing, &known));
-        !foreign.is_empty()
+        self.phase = DiscoveryPhase::Initialized(initial.with_rows(first_listing, &shards_with_rows));
+        !older_stream_rows.is_empty()
     }
 
     /// Adds the shards that have a lease row but that this instance has not listed yet, as inferred shards.

@@ -64,7 +64,7 @@ impl TakePlan {
     pub(super) fn add_ready(&mut self, ctx: PassContext<'_>, readiness: &ReadinessMap, resets: &PendingResets) {
         let PassContext { stream, table, local, .. } = ctx;
         let take_delay = table.take_delay(local);
-        let family = LazyCell::new(|| Arc::new(ctx.family()));
+        let lineage = LazyCell::new(|| Arc::new(ctx.lineage_snapshot()));
         for shard in stream.shards.takeable().filter(|shard| !local.view(&shard.id).is_held()) {
             let Some(ShardReadiness::Ready(ancestry)) = readiness.get(&shard.id) else { continue };
             if local.view(&shard.id).reader_gave_up() {
@@ -75,7 +75,7 @@ impl TakePlan {
                 && !defers_to_peers(ctx, &shard.id, take_delay)
                 && self.check_fresh(ctx, shard)
             {
-                self.candidates.push(ready_candidate(ctx, shard, *ancestry, &family));
+                self.candidates.push(ready_candidate(ctx, shard, *ancestry, &lineage));
             }
         }
     }
@@ -114,7 +114,7 @@ impl TakePlan {
                 shard: shard.clone(),
                 take: (!view.is_held()).then(|| ctx.build_take(shard, Some(&position.checkpoint))),
                 position,
-                last_move: None,
+                last_reposition: None,
                 acks: None,
                 purpose: OpenPurpose::Reset(deadline),
                 reader: (may_read && is_ready).then_some(reader),
@@ -167,22 +167,22 @@ impl TakePlan {
 /// Builds the candidate that takes a ready shard, and opens it at its checkpoint. Without a checkpoint, the initial
 /// position and `ancestry` determine where the shard opens (R5).
 ///
-/// `family` is evaluated only if the sink decides where the shard resumes.
+/// `lineage` is evaluated only if the sink decides where the shard resumes.
 fn ready_candidate(
     ctx: PassContext<'_>,
     shard: &ListedShard,
     ancestry: Ancestry,
-    family: &LazyCell<Arc<LineageSnapshot>, impl FnOnce() -> Arc<LineageSnapshot>>,
+    lineage: &LazyCell<Arc<LineageSnapshot>, impl FnOnce() -> Arc<LineageSnapshot>>,
 ) -> OpenCandidate {
     let PassContext { stream, table, settings, .. } = ctx;
     let (id, checkpoint) = (&shard.id, stream.checkpoint(table, &shard.id));
     let sink_decides = settings.resumes_from_sink();
-    let Marks { quiet_until, stopped_at, reposition: moved, .. } =
+    let Marks { quiet_until, stopped_at, reposition: last_reposition, .. } =
         checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
     let position = checkpoint.map_or_else(|| stream.start.first_position(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
         sink: if sink_decides {
-            SinkClaimMode::ResolveStart(Arc::clone(family), ancestry)
+            SinkClaimMode::ResolveStart(Arc::clone(lineage), ancestry)
         } else {
             SinkClaimMode::FenceOnly
         },
@@ -202,7 +202,7 @@ fn ready_candidate(
         shard: shard.clone(),
         take: Some(ctx.build_take(shard, (purpose == OpenPurpose::Initial).then_some(&position.checkpoint))),
         position,
-        last_move: moved,
+        last_reposition,
         acks: checkpoint.and(table.row(id)).and_then(ack_mark::from_last_owner),
         purpose,
         reader: Some(reader),

@@ -52,7 +52,7 @@ impl Driven {
             while let Some(action) = self.planner.poll_action() {
                 match action {
                     PlannerAction::ReadRows(_) => {
-                        inputs.push(PlannerInput::RowsRead(Ok(rows.split_whitespace().map(row).collect())))
+                        inputs.push(PlannerInput::RowsRead(Ok(rows.split_whitespace().map(row).collect())));
                     }
                     PlannerAction::Open(steps) => {
                         rounds.extend(

@@ -225,7 +225,7 @@ impl StepInput {
 
     /// Returns `true` if a subscription has settled a record that survives only in the error that carries it (A7).
     pub(crate) fn has_skipped_record(&self) -> bool {
-        self.contexts().any(|context| context.pipeline.has_skipped_a_record.load(Relaxed))
+        self.contexts().any(|context| context.pipeline.has_skipped_record.load(Relaxed))
     }
 
     /// Adds the subscriptions that registered with this step in the poll scope to `sources`, and marks them as polled.
@@ -469,7 +469,7 @@ impl StepInput {
         self.on_end();
         self.set_saturated(false);
         self.hold_back.release();
-        self.contexts().for_each(|context| context.pipeline.abandonment.abandon_all());
+        self.contexts().for_each(|context| context.pipeline.abandoned_deliveries.abandon_all());
         self.close(&CloseCause::HandleEnded);
     }
 

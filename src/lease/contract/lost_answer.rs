@@ -75,11 +75,11 @@ impl LeaseStore for LostAnswer {
 pub(super) async fn a_write_can_be_retried_after_its_response_was_lost(store: &Arc<dyn LeaseStore>) {
     for lost in 1..=5 {
         let flaky = LostAnswer::new(Arc::clone(store), lost);
-        let lease = TestRow::new(&flaky, &format!("lost answer {lost}"));
-        let take = row::take(&lease.key, OWNER_ONE, None);
+        let test_row = TestRow::new(&flaky, &format!("lost answer {lost}"));
+        let take = row::take(&test_row.key, OWNER_ONE, None);
         let held = match retry_once(|| flaky.take(&take)).await {
             Write::Applied(taken) | Write::Refused(Some(taken)) if taken.owner.as_deref() == Some(OWNER_ONE) => {
-                lease.held(OWNER_ONE, taken.epoch)
+                test_row.held(OWNER_ONE, taken.epoch)
             }
             other => panic!("a repeated take is refused with the row that it made, not with {other:?}"),
         };
@@ -89,15 +89,15 @@ pub(super) async fn a_write_can_be_retried_after_its_response_was_lost(store: &A
         assert_eq!(retry_once(|| flaky.checkpoint(&held, &settled)).await, Write::Applied(()));
         retry_once(|| flaky.release(&held)).await;
 
-        let end = lease.lease().await;
+        let end = test_row.lease().await;
         let expected = Lease {
             owner: None,
             checkpoint: Some(settled),
             counter: end.counter,
-            ..row::first_lease(&lease.key, OWNER_ONE)
+            ..row::first_lease(&test_row.key, OWNER_ONE)
         };
         assert_eq!(end, expected, "with the response of write {lost} lost");
-        assert_eq!(lease.acquire(OWNER_TWO).await.epoch, 2);
+        assert_eq!(test_row.acquire(OWNER_TWO).await.epoch, 2);
     }
 }
 

@@ -22,10 +22,10 @@ pub(super) struct TestRow<'a> {
 }
 
 impl<'a> TestRow<'a> {
-    /// Creates a handle to a row whose consumer name contains `promise`, the test's label, so that tests never share a
+    /// Creates a handle to a row whose consumer name contains the test's `label`, so that tests never share a
     /// row.
-    pub(super) fn new(store: &'a dyn LeaseStore, promise: &str) -> Self {
-        let consumer = format!("contract: {promise}").into();
+    pub(super) fn new(store: &'a dyn LeaseStore, label: &str) -> Self {
+        let consumer = format!("contract: {label}").into();
         Self { store, key: LeaseKey { consumer, stream: STREAM.into(), shard: SHARD.into() } }
     }
 

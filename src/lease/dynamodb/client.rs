@@ -47,16 +47,16 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// The source of the store's DynamoDB client.
 #[derive(Clone)]
 pub(super) enum ClientSource {
-    /// A client that the user supplied. `client` is a copy of `given` with the overrides in `access` applied.
+    /// A client that the user supplied. `client` is a copy of `given` with `overrides` applied.
     Given {
         given: Client,
-        access: AwsOverrides,
+        overrides: AwsOverrides,
         client: Result<Client, StoreError>,
     },
-    /// A client built from the user's configuration, with the overrides in `access` applied.
+    /// A client built from the user's configuration, with `overrides` applied.
     Configured {
         config: Box<SdkConfig>,
-        access: AwsOverrides,
+        overrides: AwsOverrides,
         connected: Result<ConfiguredClient, StoreError>,
     },
     StandardChain(StandardChain),
@@ -74,7 +74,7 @@ pub(super) struct ConfiguredClient {
 /// Lazily loads a client from the SDK's standard provider chain, with the user's overrides applied.
 #[derive(Clone, Default)]
 pub(super) struct StandardChain {
-    access: AwsOverrides,
+    overrides: AwsOverrides,
     /// The shared future that loads the client. It outlives an abandoned call, so the next call continues the load.
     loading: Arc<Mutex<Option<LoadClientFuture>>>,
 }
@@ -85,32 +85,32 @@ impl ClientSource {
     /// Builds a client from `config`, which the caller must have validated.
     pub(super) fn from_config(config: SdkConfig) -> Self {
         let connected = Ok(ConfiguredClient::new(config.clone()));
-        Self::Configured { config: Box::new(config), access: AwsOverrides::default(), connected }
+        Self::Configured { config: Box::new(config), overrides: AwsOverrides::default(), connected }
     }
 
     /// Wraps a client that the user supplied.
     pub(super) fn from_client(client: Client) -> Self {
-        Self::Given { given: client.clone(), access: AwsOverrides::default(), client: Ok(client) }
+        Self::Given { given: client.clone(), overrides: AwsOverrides::default(), client: Ok(client) }
     }
 
     /// Applies `update` to the endpoint, region and credential overrides, and rebuilds the client. If the overrides are
     /// invalid, the error is stored, and every later call returns it.
-    pub(super) fn update_access(self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
+    pub(super) fn update_overrides(self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
         match self {
             Self::StandardChain(mut chain) => {
-                update(&mut chain.access);
-                Self::StandardChain(StandardChain { access: chain.access, loading: Arc::default() })
+                update(&mut chain.overrides);
+                Self::StandardChain(StandardChain { overrides: chain.overrides, loading: Arc::default() })
             }
-            Self::Configured { config, mut access, .. } => {
-                update(&mut access);
-                let changed = config::with_overrides((*config).clone(), &access);
+            Self::Configured { config, mut overrides, .. } => {
+                update(&mut overrides);
+                let changed = config::with_overrides((*config).clone(), &overrides);
                 let connected = changed.map(ConfiguredClient::new).map_err(unusable_config_error);
-                Self::Configured { config, access, connected }
+                Self::Configured { config, overrides, connected }
             }
-            Self::Given { given, mut access, .. } => {
-                update(&mut access);
-                let client = client_with_access(&given, &access).map_err(unusable_config_error);
-                Self::Given { given, access, client }
+            Self::Given { given, mut overrides, .. } => {
+                update(&mut overrides);
+                let client = client_with_overrides(&given, &overrides).map_err(unusable_config_error);
+                Self::Given { given, overrides, client }
             }
         }
     }
@@ -118,13 +118,13 @@ impl ClientSource {
     /// Returns the custom endpoint, redacted for error messages. Returns `None` for the region's default endpoint, or
     /// if the endpoint is configured only inside a user-supplied client.
     pub(super) fn endpoint(&self) -> Option<String> {
-        let endpoint_override = |access: &AwsOverrides| access.endpoint.clone();
+        let endpoint_override = |overrides: &AwsOverrides| overrides.endpoint.clone();
         let endpoint = match self {
-            Self::Given { access, .. } => endpoint_override(access),
-            Self::Configured { config, access, .. } => {
-                endpoint_override(access).or_else(|| config::endpoint(config, config::DYNAMODB))
+            Self::Given { overrides, .. } => endpoint_override(overrides),
+            Self::Configured { config, overrides, .. } => {
+                endpoint_override(overrides).or_else(|| config::endpoint(config, config::DYNAMODB))
             }
-            Self::StandardChain(chain) => endpoint_override(&chain.access).or_else(|| chain.loaded()?.endpoint),
+            Self::StandardChain(chain) => endpoint_override(&chain.overrides).or_else(|| chain.loaded()?.endpoint),
         };
         endpoint.as_deref().map(config::redact_endpoint)
     }
@@ -204,7 +204,7 @@ impl StandardChain {
     /// Returns the client, loading it on first use. Concurrent callers share one load, and a failure is not cached.
     async fn get_or_load(&self) -> Result<ConfiguredClient, StoreError> {
         let loading =
-            lock(&self.loading).get_or_insert_with(|| load_client(self.access.clone()).boxed().shared()).clone();
+            lock(&self.loading).get_or_insert_with(|| load_client(self.overrides.clone()).boxed().shared()).clone();
         let loaded = loading.clone().await;
         if loaded.is_err() {
             // Clear the failed load so that the next call retries, unless another call has already replaced it.
@@ -226,19 +226,19 @@ pub(super) fn with_own_rate_limiter(client: Client) -> Client {
     if is_adaptive && config.retry_partition().is_none() { Client::from_conf(own.build()) } else { client }
 }
 
-/// Returns a copy of `client` with the overrides in `access` applied.
-fn client_with_access(client: &Client, access: &AwsOverrides) -> Result<Client, KinesisError> {
+/// Returns a copy of `client` with `overrides` applied.
+fn client_with_overrides(client: &Client, overrides: &AwsOverrides) -> Result<Client, KinesisError> {
     let mut config = client.config().to_builder();
-    if let Some(endpoint) = &access.endpoint {
+    if let Some(endpoint) = &overrides.endpoint {
         config::check_endpoint(endpoint)?;
         config.set_endpoint_url(Some(endpoint.clone()));
     }
-    if let Some(region) = &access.region {
+    if let Some(region) = &overrides.region {
         config.set_region(Some(Region::new(region.clone())));
-    } else if access.test_credentials && client.config().region().is_none() {
+    } else if overrides.test_credentials && client.config().region().is_none() {
         config.set_region(Some(Region::from_static(config::TEST_REGION)));
     }
-    if access.test_credentials {
+    if overrides.test_credentials {
         config.set_credentials_provider(Some(SharedCredentialsProvider::new(config::test_keys())));
     }
     Ok(Client::from_conf(config.build()))
@@ -249,10 +249,10 @@ fn unusable_config_error(error: KinesisError) -> StoreError {
     failed.caused_by(error)
 }
 
-/// Loads the configuration from the standard provider chain with the overrides in `access`, and builds a client that
+/// Loads the configuration from the standard provider chain with `overrides`, and builds a client that
 /// uses [`INITIAL_BACKOFF`].
-async fn load_client(access: AwsOverrides) -> Result<ConfiguredClient, StoreError> {
-    let loaded = config::load(&access, config::DYNAMODB).await.map_err(unusable_config_error)?;
+async fn load_client(overrides: AwsOverrides) -> Result<ConfiguredClient, StoreError> {
+    let loaded = config::load(&overrides, config::DYNAMODB).await.map_err(unusable_config_error)?;
     let retries = loaded.retry_config().cloned().unwrap_or_else(RetryConfig::standard);
     let retries = retries.with_initial_backoff(INITIAL_BACKOFF);
     let config = loaded.into_builder().retry_config(retries).build();
@@ -262,9 +262,9 @@ async fn load_client(access: AwsOverrides) -> Result<ConfiguredClient, StoreErro
 impl fmt::Debug for ClientSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Given { access, .. } => f.debug_tuple("Client").field(access).finish(),
-            Self::Configured { access, .. } => f.debug_tuple("Config").field(access).finish(),
-            Self::StandardChain(chain) => f.debug_tuple("StandardChain").field(&chain.access).finish(),
+            Self::Given { overrides, .. } => f.debug_tuple("Client").field(overrides).finish(),
+            Self::Configured { overrides, .. } => f.debug_tuple("Config").field(overrides).finish(),
+            Self::StandardChain(chain) => f.debug_tuple("StandardChain").field(&chain.overrides).finish(),
         }
     }
 }

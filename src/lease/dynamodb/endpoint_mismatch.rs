@@ -20,7 +20,8 @@ pub(super) fn record_table_endpoint(table: &str, table_endpoint: &str, is_explic
     let is_first = endpoints.store.set(table_endpoint.to_owned()).is_ok();
     let Some(kinesis_endpoint) = endpoints.kinesis.get() else { return };
     if is_first && !is_explicit && is_on_aws(table_endpoint) && !is_on_aws(kinesis_endpoint) {
-        tracing::warn!( target: LOG_TARGET,
+        tracing::warn!(
+            target: LOG_TARGET,
             table,
             table_endpoint,
             kinesis_endpoint,

@@ -126,11 +126,11 @@ impl DynamoDbLeaseStore {
 
     /// Reads the row for `key` with a strongly consistent read. Returns `None` if there is no row.
     pub(super) async fn get_lease(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
-        let row = self.keys.encode(key)?;
+        let hash_key = self.keys.encode(key)?;
         let send = |client: Client| {
-            client.get_item().table_name(&*self.table.name).key(KEY, text(&row)).consistent_read(true).send()
+            client.get_item().table_name(&*self.table.name).key(KEY, text(&hash_key)).consistent_read(true).send()
         };
-        let found = self.table.call(CallLabel { operation: "GetItem", row: Some(&row) }, send).await?;
+        let found = self.table.call(CallLabel { operation: "GetItem", row: Some(&hash_key) }, send).await?;
         found.item.map(|item| self.lease_item(&item).decode(key.clone())).transpose()
     }
 }

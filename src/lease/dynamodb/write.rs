@@ -178,13 +178,13 @@ impl DynamoDbLeaseStore {
 
     /// Deletes the row if it still matches `seen`. A refusal contains the current row.
     pub(super) async fn delete_if_unchanged(&self, key: &LeaseKey, seen: Seen) -> Result<Write, StoreError> {
-        let (row, write) = (self.keys.encode(key)?, Expression::when_seen(seen));
-        let label = CallLabel { operation: "DeleteItem", row: Some(&row) };
+        let (hash_key, write) = (self.keys.encode(key)?, Expression::when_seen(seen));
+        let label = CallLabel { operation: "DeleteItem", row: Some(&hash_key) };
         let send = |client: Client| {
             let call = client
                 .delete_item()
                 .table_name(&*self.table.name)
-                .key(KEY, text(&row))
+                .key(KEY, text(&hash_key))
                 .condition_expression(write.condition_expression())
                 .set_expression_attribute_names(write.names())
                 .set_expression_attribute_values(write.values())
@@ -213,13 +213,13 @@ impl DynamoDbLeaseStore {
         write: &Expression,
         returned: ReturnValue,
     ) -> Result<WriteOutcome, StoreError> {
-        let row = self.keys.encode(key)?;
-        let label = CallLabel { operation: "UpdateItem", row: Some(&row) };
+        let hash_key = self.keys.encode(key)?;
+        let label = CallLabel { operation: "UpdateItem", row: Some(&hash_key) };
         let send = |client: Client| {
             let call = client
                 .update_item()
                 .table_name(&*self.table.name)
-                .key(KEY, text(&row))
+                .key(KEY, text(&hash_key))
                 .set_update_expression(write.update_expression())
                 .condition_expression(write.condition_expression())
                 .set_expression_attribute_names(write.names())
@@ -255,8 +255,8 @@ impl DynamoDbLeaseStore {
 
     /// Returns `count + 1` for the epoch or counter named `attribute`. Fails if the result would exceed `MAX_COUNT`.
     fn next_count_for(&self, key: &LeaseKey, attribute: &str, count: u64) -> Result<u64, StoreError> {
-        let (table, row) = (&self.table.name, self.keys.encode(key)?);
-        next_count(format_args!("table {table:?}, row {row:?}"), attribute, count, MAX_COUNT)
+        let (table, hash_key) = (&self.table.name, self.keys.encode(key)?);
+        next_count(format_args!("table {table:?}, row {hash_key:?}"), attribute, count, MAX_COUNT)
     }
 
     pub(super) fn lease_item<'a>(&'a self, item: &'a AttributeMap) -> LeaseItem<'a> {

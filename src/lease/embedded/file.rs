@@ -197,9 +197,9 @@ fn is_same_file(_opened: &fs::Metadata, path_metadata: &fs::Metadata) -> bool {
 /// The database is created under a temporary name and then hard-linked to `path`. If the file system does not support
 /// hard links, it is created in place.
 fn create_empty(path: &Path) -> Result<(), DatabaseError> {
-    let new = path.with_added_extension(format!("new-{}", Uuid::new_v4()));
-    let linked = create_in_place(&new).and_then(|()| Ok(fs::hard_link(&new, path)?));
-    let _ = fs::remove_file(&new);
+    let temp_path = path.with_added_extension(format!("new-{}", Uuid::new_v4()));
+    let linked = create_in_place(&temp_path).and_then(|()| Ok(fs::hard_link(&temp_path, path)?));
+    let _ = fs::remove_file(&temp_path);
     // Unlike a rename, a hard link never replaces a file that another process created first.
     if linked.is_ok() || fs::symlink_metadata(path).is_ok() { Ok(()) } else { create_in_place(path) }
 }

@@ -63,7 +63,7 @@ impl<'txn> TableTransaction<'txn> {
     }
 
     /// Implements [`LeaseStore::read_leases`](crate::LeaseStore::read_leases).
-    pub(super) fn leases(&self, consumer: &str, stream: &str) -> Result<Leases, OperationError> {
+    pub(super) fn read_leases(&self, consumer: &str, stream: &str) -> Result<Leases, OperationError> {
         let mut leases = Leases::default();
         for entry in self.table.range((consumer, stream, "")..)? {
             let (key, row) = entry?;

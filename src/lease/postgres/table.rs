@@ -23,10 +23,10 @@ const TABLE_KIND: TableKind = TableKind {
     default_pool_size: 4,
     missing_advice: "there is no such table: create it as the documentation of PostgresLeaseStore shows, or call \
                  create_if_missing()",
-    schema_mismatch_advice: "the table has other columns or another key: give the leases a table as the documentation of \
-                   PostgresLeaseStore shows",
-    denied_advice: "permission denied: the role needs SELECT, INSERT, UPDATE and DELETE on the table, and to create it, \
-                CREATE on its schema",
+    schema_mismatch_advice: "the table has other columns or another key: give the leases a table as the documentation \
+                   of PostgresLeaseStore shows",
+    denied_advice: "permission denied: the role needs SELECT, INSERT, UPDATE and DELETE on the table, and to create \
+                it, CREATE on its schema",
 };
 
 /// The condition that selects one row by its key. [`SqlTable::query_row`] binds these parameters.

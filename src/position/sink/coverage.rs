@@ -133,8 +133,8 @@ pub(crate) enum FoldDecision {
 /// `is_stored` is whether a sink stores the fold's position. That position must not skip the record, so such a fold
 /// waits for the record, and is discarded if the record will not arrive. Any other fold waits only briefly, and only
 /// for a record in flight. No fold waits for an `InOwnSet` record.
-pub(crate) fn decide_fold(is_stored: bool, record: FoldPredecessor, waited: FoldWait) -> FoldDecision {
-    match (is_stored, record, waited) {
+pub(crate) fn decide_fold(is_stored: bool, record: FoldPredecessor, wait: FoldWait) -> FoldDecision {
+    match (is_stored, record, wait) {
         (_, FoldPredecessor::InOwnSet, _) => FoldDecision::Complete,
         (true, FoldPredecessor::Abandoned, _) | (true, _, FoldWait::FinalTimeout) => FoldDecision::Discard,
         (true, ..) | (false, FoldPredecessor::InFlight, FoldWait::WithinGracePeriod) => FoldDecision::Wait,

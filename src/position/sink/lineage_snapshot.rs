@@ -256,13 +256,13 @@ impl<'a> AncestorWalk<'a> {
         }
         let (start, reason) = sources.decide_start(&context);
         // A claim proves that some run has opened the shard.
-        let was_open = lineage.was_only_claimed(shard, responses)?;
+        let was_only_claimed = lineage.was_only_claimed(shard, responses)?;
         let lacks_end = match reason {
             _ if parents_status.blocks_child || !start.is_end() => true,
             // Open the shard even though it is at its end. That either stores the adopted end, which then no longer
             // depends on `adopt_checkpoints`, or reports that the sink has lost rows.
             StartReason::AdoptedCheckpoint | StartReason::LostRows => true,
-            _ => was_open && !lineage.is_built_in_sink,
+            _ => was_only_claimed && !lineage.is_built_in_sink,
         };
         let is_ended_or_absent = sources.checkpoint.is_none_or(Checkpoint::is_end);
         let is_unfinished = lacks_end && !(is_ended_or_absent && lineage.has_started_descendant(shard, responses)?);
@@ -271,7 +271,7 @@ impl<'a> AncestorWalk<'a> {
         } else if is_unfinished && is_ended_or_absent && sources.sink.started_at.is_some() {
             self.report.lost.push(shard.clone());
         }
-        let is_known = sources.sink.position.is_some() || was_open && responses.shards[shard].epoch.is_some();
+        let is_known = sources.sink.position.is_some() || was_only_claimed && responses.shards[shard].epoch.is_some();
         let lineage_start = if is_known { Some(0) } else { sources.started_at().or(parents_status.lineage_start) };
         Ok(AncestorStatus { lineage_start, blocks_child: is_unfinished && snapshot.is_listed })
     }

@@ -84,7 +84,7 @@ impl<'a> OpeningDecision<'a> {
     pub(crate) fn lease_update(&self) -> ResumeLeaseUpdate {
         ResumeLeaseUpdate {
             // `ShardEnd` is written to the row only after the sink has stored the end.
-            checkpoint: Some(self.start.clone()).filter(|place| !place.is_end() && !self.is_row_foreign()),
+            checkpoint: Some(self.start.clone()).filter(|start| !start.is_end() && !self.is_row_foreign()),
             is_row_foreign: self.is_row_foreign(),
             stamp: self.sources.sink.stamp(),
             reposition: self.sources.reposition().cloned(),
@@ -110,7 +110,7 @@ impl<'a> OpeningDecision<'a> {
             return needs_update.then(|| PositionUpdate { epoch, stream_created, ..PositionUpdate::default() });
         }
         let settled_position = match &self.start {
-            place if place.is_end() || self.is_row_foreign() => return None,
+            start if start.is_end() || self.is_row_foreign() => return None,
             // Use the previous epoch, so that this position orders before every delivery of this lease.
             Checkpoint::After(record) if self.sources.reposition().is_none() => {
                 Some(SinkPosition::for_delivery(shard.clone(), epoch.saturating_sub(1), 0, record.clone()))

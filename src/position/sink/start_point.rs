@@ -86,7 +86,7 @@ impl<'a> ProgressSources<'a> {
     /// Returns the lease row's reposition mark, unless the sink has a newer position.
     pub(crate) fn reposition(self) -> Option<&'a RepositionMark> {
         let outranks = |reposition: &&RepositionMark| {
-            self.sink.position.as_ref().is_none_or(|at| reposition.outranks(at, self.checkpoint))
+            self.sink.position.as_ref().is_none_or(|position| reposition.outranks(position, self.checkpoint))
         };
         self.marks.reposition.as_ref().filter(outranks)
     }
@@ -156,7 +156,14 @@ impl<'a> ProgressSources<'a> {
     /// position, at the consumer's first start time, or at the row's checkpoint (the lower rows of the table in Z1).
     fn initial_point(
         self,
-        ShardStartContext { initial, initial_kind, adopts_checkpoints, was_finished, lineage_start, earlier_start }: &ShardStartContext,
+        ShardStartContext {
+            initial,
+            initial_kind,
+            adopts_checkpoints,
+            was_finished,
+            lineage_start,
+            earlier_start,
+        }: &ShardStartContext,
     ) -> (Checkpoint, StartReason) {
         use Checkpoint::{After, At, ShardEnd, Since};
         let adopts_checkpoints = *adopts_checkpoints && self.sink.started_at.or(*lineage_start).is_none();

@@ -60,8 +60,8 @@ impl UploadWindow {
         let half = in_flight_bytes.div_ceil(2);
         // Shrink fast at the first timeout if the delivery timeout covers at most three such calls. A shortened
         // delivery timeout is excluded, because records would expire while they wait for a narrow window.
-        let has_few_calls = delivery_timeout >= DEFAULT_DELIVERY_TIMEOUT && 3 * elapsed >= delivery_timeout;
-        self.window = if self.is_narrowed || has_few_calls {
+        let allows_few_attempts = delivery_timeout >= DEFAULT_DELIVERY_TIMEOUT && 3 * elapsed >= delivery_timeout;
+        self.window = if self.is_narrowed || allows_few_attempts {
             SAFE_WINDOW_BYTES.clamp(in_flight_bytes.div_ceil(16), half)
         } else {
             half

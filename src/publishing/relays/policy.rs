@@ -41,9 +41,9 @@ pub(in crate::publishing) enum SinkInputState {
 ///
 /// The records are given back if the lease has ended and another reader or the next start will read them again. They
 /// are held back while an expired lease may still be renewed.
-pub(super) fn send_policy(facts: SourceStatus, input_state: SinkInputState) -> SendPolicy {
+pub(super) fn send_policy(status: SourceStatus, input_state: SinkInputState) -> SendPolicy {
     use SourceReadStatus::{Completed, Running, Stopped};
-    match (facts.validity, facts.read_status, facts.restart_position) {
+    match (status.validity, status.read_status, status.restart_position) {
         // After `take`, the subscription is still running while `forward` closes the sink. Send the records, so that
         // the close does not hang during an outage of the lease store.
         (LeaseValidity::Expired, Running, _) if input_state == SinkInputState::Closed => SendPolicy::Send,
@@ -70,10 +70,11 @@ pub(super) fn send_policy(facts: SourceStatus, input_state: SinkInputState) -> S
 /// They wait if the failed record will be redelivered in this generation, and are given back if the shard's next reader
 /// will read them again. If neither holds, they are sent without the failed record, because giving them back would lose
 /// them.
-pub(super) fn key_failure_policy(facts: SourceStatus) -> KeyFailurePolicy {
-    if facts.redelivers {
+pub(super) fn key_failure_policy(status: SourceStatus) -> KeyFailurePolicy {
+    if status.redelivers {
         KeyFailurePolicy::Wait
-    } else if facts.read_status == SourceReadStatus::Running || facts.restart_position == RestartPosition::AtCheckpoint
+    } else if status.read_status == SourceReadStatus::Running
+        || status.restart_position == RestartPosition::AtCheckpoint
     {
         KeyFailurePolicy::GiveBack
     } else {

@@ -145,11 +145,11 @@ impl RelaySource {
     /// Recomputes the policies from the lease's current status. `SendPolicy::GiveBack` is final.
     pub(super) fn refresh_policy(&mut self, now: Instant) {
         if self.policy != SendPolicy::GiveBack
-            && let Some(facts) = self.lease.status(now)
+            && let Some(status) = self.lease.status(now)
         {
-            self.policy = send_policy(facts, self.input_state);
-            self.key_failure_policy = key_failure_policy(facts);
-            self.is_resumable = facts.restart_position == RestartPosition::AtCheckpoint;
+            self.policy = send_policy(status, self.input_state);
+            self.key_failure_policy = key_failure_policy(status);
+            self.is_resumable = status.restart_position == RestartPosition::AtCheckpoint;
         }
     }
 

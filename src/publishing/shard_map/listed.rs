@@ -233,8 +233,8 @@ impl ListedShardMap {
         }
         self.ranges.clear();
         self.open.clear();
-        for ListedShard { id, closed, hash_keys, .. } in shards {
-            let Some(range) = hash_keys else { continue };
+        for ListedShard { id, closed, hash_keys: hash_range, .. } in shards {
+            let Some(range) = hash_range else { continue };
             if !closed && !self.closed.iter().any(|known| (&known.0, known.1) == (&id, range)) {
                 self.open.push(range);
             }

@@ -211,8 +211,8 @@ impl ShardReader {
     pub(super) async fn report_loss(&mut self) {
         let CheckpointLoss::Unreported(lost) = &self.checkpoint_loss else { return };
         if !self.is_only_sink_durable() {
-            let is_stored = self.shard.wait_restart_stored(self.opening.generation);
-            _ = timeout(self.context.settings.renew_interval, is_stored).await;
+            let restart_stored = self.shard.wait_restart_stored(self.opening.generation);
+            _ = timeout(self.context.settings.renew_interval, restart_stored).await;
         } else if !self.context.settings.yields_loss_last() {
             return self.report_loss_after_progress();
         } else if !self.resumes_at_record() {
@@ -314,7 +314,10 @@ impl ShardReader {
     /// Logs that the checkpoint has expired, for cases in which no loss of records is proven.
     fn warn_of_expiry(&self) {
         let message = "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
-        log_failure!(self.context.warnings.severity(WarningCause::for_consumer(message)), checkpoint = %self.resume_at, "{message}");
+        log_failure!(
+            self.context.warnings.severity(WarningCause::for_message(message)), checkpoint = %self.resume_at,
+            "{message}"
+        );
     }
 
     /// Makes the read loop reopen the shard exactly at `resume_at`, by discarding the source, the quiet stretch and the

@@ -151,39 +151,39 @@ impl ShardReader {
         small_events::admit(&self.context, queue_position, bytes, held_grant).await
     }
 
-    /// Returns the grant for the records of `pushed`, and waits for capacity if `grant` is `None`. Returns `None` if
+    /// Returns the grant for the records of `event`, and waits for capacity if `grant` is `None`. Returns `None` if
     /// the event has no records.
     ///
     /// If the event was already queued when the reader came for it (`was_queued`), the small events queued behind it
-    /// are appended to `pushed`, so that they form one page.
+    /// are appended to `event`, so that they form one page.
     async fn fill_page(
         &mut self,
-        pushed: &mut FanOutEvent,
+        event: &mut FanOutEvent,
         grant: Option<ReadGrant>,
         was_queued: bool,
     ) -> Option<ReadGrant> {
-        if pushed.records.is_empty() {
+        if event.records.is_empty() {
             return None;
         }
         let mut grant = match grant {
             Some(grant) => grant,
             // An unannounced event is already in memory, whether or not the budget has capacity for it.
-            None => self.admit_event(held_bytes(&pushed.records), None).await,
+            None => self.admit_event(held_bytes(&event.records), None).await,
         };
         if was_queued && let ReadCursor::Open(ReadSource::Feed(feed)) = &mut self.cursor {
-            let joined = small_events::join_queued(pushed, feed, &mut grant).await;
+            let joined = small_events::join_queued(event, feed, &mut grant).await;
             self.shard.update_counts(|counts| counts.reads += joined as u64);
         }
         Some(grant)
     }
 
-    /// Advances the shard's time-based watermarks if `pushed` is a fresh heartbeat, an empty event at the tip (B8).
+    /// Advances the shard's time-based watermarks if `event` is a fresh heartbeat, an empty event at the tip (B8).
     ///
     /// An event for which the reader had to wait cannot have been sitting in a buffer, so it shows the tip as of
     /// `waited_since`.
-    fn record_heartbeat(&self, pushed: &FanOutEvent, waited_since: Instant) {
+    fn record_heartbeat(&self, event: &FanOutEvent, waited_since: Instant) {
         const MIN_HEARTBEAT_WAIT: Duration = Duration::from_millis(50);
-        let is_idle = pushed.records.is_empty() && pushed.millis_behind == 0 && pushed.continuation.is_some();
+        let is_idle = event.records.is_empty() && event.millis_behind == 0 && event.continuation.is_some();
         let is_fresh = is_idle && waited_since.elapsed() >= MIN_HEARTBEAT_WAIT;
         if let Some(time) = self.context.service_clock.lower_bound(waited_since).filter(|_| is_fresh) {
             self.shard.on_idle_read(self.opening.generation, time);
@@ -194,8 +194,8 @@ impl ShardReader {
     ///
     /// The event may have been buffered for any time since its subscription started, so it only shows the tip as of
     /// `subscribed_at`.
-    async fn on_event(&mut self, pushed: FanOutEvent, subscribed_at: Instant, grant: Option<ReadGrant>) -> ReadStep {
-        let FanOutEvent { records, continuation, millis_behind: behind, children } = pushed;
+    async fn on_event(&mut self, event: FanOutEvent, subscribed_at: Instant, grant: Option<ReadGrant>) -> ReadStep {
+        let FanOutEvent { records, continuation, millis_behind: behind, children } = event;
         let behind = u64::try_from(behind).ok().map(Duration::from_millis);
         self.fan_out.refusals.on_event();
         self.fan_out.silence_timeouts = 0;
@@ -232,7 +232,7 @@ impl ShardReader {
         if !is_expected {
             return self.handle_failure(failure, sent_at);
         }
-        tracing::debug!( target: LOG_TARGET, error = %failure, "the subscription to the shard ended");
+        tracing::debug!(target: LOG_TARGET, error = %failure, "the subscription to the shard ended");
         self.pacer.on_read_done(Instant::now(), ReadOutcome::Failed(RESUBSCRIBE_DELAY));
         ReadStep::Retry
     }
@@ -293,7 +293,8 @@ impl ShardReader {
     /// Switches all readers of the subscription to polling, after Kinesis has persistently refused enhanced fan-out.
     fn fall_back_to_polling(&mut self, failure: &ServiceFailure) -> ReadStep {
         if self.context.fan_out_consumer.switch_to_polling() {
-            tracing::warn!( target: LOG_TARGET,
+            tracing::warn!(
+                target: LOG_TARGET,
                 error = %ErrorChain(failure),
                 "the service keeps refusing enhanced fan-out, so the subscription polls until it ends"
             );

@@ -211,10 +211,12 @@ impl ShardReader {
             AggregateMode::YieldError => page,
             AggregateMode::Deliver => page.deaggregated(settled, None),
             AggregateMode::DiscardForeign => {
-                let (context, hash_keys) = (&self.context, self.shard.view().hash_keys());
-                let own =
-                    context.distribution.hash_key_filter(&*context.service, &context.stream, &page, hash_keys).await;
-                page.deaggregated(settled, own)
+                let (context, hash_range) = (&self.context, self.shard.view().hash_keys());
+                let hash_key_filter = context
+                    .key_distribution
+                    .hash_key_filter(&*context.service, &context.stream, &page, hash_range)
+                    .await;
+                page.deaggregated(settled, hash_key_filter)
             }
         }
     }

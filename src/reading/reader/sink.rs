@@ -133,8 +133,8 @@ impl ShardReader {
     ) -> Result<SinkClaimOutcome, SinkError> {
         let (generation, epoch) = (self.opening.generation, self.opening.epoch);
         let is_start_lost = match (&pending_claim.mode, pending_claim.is_start_lost) {
-            (SinkClaimMode::ResolveStart(family, ancestry), None) => {
-                self.is_start_lost(calls, family, *ancestry).await?
+            (SinkClaimMode::ResolveStart(lineage, ancestry), None) => {
+                self.is_start_lost(calls, lineage, *ancestry).await?
             }
             (_, is_start_lost) => is_start_lost == Some(true),
         };
@@ -146,45 +146,45 @@ impl ShardReader {
             return Ok(SinkClaimOutcome::LeaseGivenUp);
         }
         self.shard.on_sink_claimed(epoch, &claim.progress);
-        let SinkClaimMode::ResolveStart(family, ancestry) = &pending_claim.mode else {
+        let SinkClaimMode::ResolveStart(lineage, ancestry) = &pending_claim.mode else {
             return Ok(SinkClaimOutcome::Claimed);
         };
-        let (id, claim) = (self.shard.id.clone(), discard_deleted_stream_end(claim, family));
-        let (mut row, mut marks) = (family.shard(&id).checkpoint.clone(), family.shard(&id).marks.clone());
+        let (id, claim) = (self.shard.id.clone(), discard_deleted_stream_end(claim, lineage));
+        let (mut row, mut marks) = (lineage.shard(&id).checkpoint.clone(), lineage.shard(&id).marks.clone());
         if is_start_lost {
             (row, marks.started_at) = (Some(Checkpoint::Since(0)), Some(0));
         }
         marks.reposition =
             marks.reposition.into_iter().chain(self.shard.last_seek()).max_by_key(|moved| moved.effective_from);
         let progress = claim.progress.clone();
-        let records = ProgressSources { checkpoint: row.as_ref(), marks: &marks, sink: &progress };
-        let (mut setup, mut ancestors, mut other_rows) =
-            (family.start_context(&id, *ancestry), AncestorReport::default(), OtherSinkRows::default());
+        let sources = ProgressSources { checkpoint: row.as_ref(), marks: &marks, sink: &progress };
+        let (mut start_context, mut ancestors, mut other_rows) =
+            (lineage.start_context(&id, *ancestry), AncestorReport::default(), OtherSinkRows::default());
         let mut is_finished = false;
-        if !records.has_started() {
+        if !sources.has_started() {
             other_rows = calls.query_other_rows().await?;
-            let own_time = records
+            let own_time = sources
                 .checkpoint
-                .unwrap_or(&setup.initial)
+                .unwrap_or(&start_context.initial)
                 .time()
-                .filter(|_| setup.initial_kind == InitialKind::Relative);
-            setup.earlier_start = other_rows.started_at.filter(|began| Some(*began) < own_time);
-            let mut responses = SinkResponses { earlier_start: setup.earlier_start, ..calls.empty_responses() };
+                .filter(|_| start_context.initial_kind == InitialKind::Relative);
+            start_context.earlier_start = other_rows.started_at.filter(|started_at| Some(*started_at) < own_time);
+            let mut responses = SinkResponses { earlier_start: start_context.earlier_start, ..calls.empty_responses() };
             responses.shards.insert(id.clone(), claim);
             ancestors = calls
-                .query_until_decided(family, &mut responses, |responses| family.check_ancestors(&id, responses))
+                .query_until_decided(lineage, &mut responses, |responses| lineage.check_ancestors(&id, responses))
                 .await?;
-            setup.lineage_start = ancestors.lineage_start;
-            self.check_name_or_arn_switch(calls, family, &responses).await?;
-            if is_start_lost && records.reposition().is_none() {
+            start_context.lineage_start = ancestors.lineage_start;
+            self.check_name_or_arn_switch(calls, lineage, &responses).await?;
+            if is_start_lost && sources.reposition().is_none() {
                 is_finished = calls
-                    .query_until_decided(family, &mut responses, |responses| {
-                        family.has_started_descendant(&id, responses)
+                    .query_until_decided(lineage, &mut responses, |responses| {
+                        lineage.has_started_descendant(&id, responses)
                     })
                     .await?;
             }
         }
-        let mut opening = OpeningDecision::new(records, setup);
+        let mut opening = OpeningDecision::new(sources, start_context);
         if is_finished {
             opening.start = Checkpoint::ShardEnd;
             opening.reason = StartReason::StartedDescendant;
@@ -206,17 +206,17 @@ impl ShardReader {
             return Ok(SinkClaimOutcome::LeaseGivenUp);
         }
         if let Some(update) = opening
-            .initial_position_update(&self.shard.id, epoch, family.stream_created)
-            .filter(|_| family.is_built_in_sink)
+            .initial_position_update(&self.shard.id, epoch, lineage.stream_created)
+            .filter(|_| lineage.is_built_in_sink)
         {
             let stored =
                 calls.update_position(&update).await?.ok_or("the sink no longer holds the claim of this instance")?;
             self.shard.on_sink_claimed(epoch, &stored);
         }
         ancestors.lost.into_iter().for_each(|shard| self.report_shard_gone(shard));
-        warn_of_nothing_to_adopt(&opening, family);
+        warn_of_nothing_to_adopt(&opening, lineage);
         warn_of_repeats(&opening, &other_rows);
-        self.apply_opening(&opening, &family.start.first_position(&id, *ancestry).origin);
+        self.apply_opening(&opening, &lineage.start.first_position(&id, *ancestry).origin);
         Ok(SinkClaimOutcome::Claimed)
     }
 
@@ -232,10 +232,10 @@ impl ShardReader {
     async fn check_name_or_arn_switch(
         &self,
         calls: &SinkCalls,
-        family: &LineageSnapshot,
+        lineage: &LineageSnapshot,
         responses: &SinkResponses,
     ) -> Result<(), SinkError> {
-        let Some(former) = calls.find_stream_alias(family, responses).await? else { return Ok(()) };
+        let Some(former) = calls.find_stream_alias(lineage, responses).await? else { return Ok(()) };
         let problem = format!(
             "the sink has this consumer's progress under {former:?}, so rows would be skipped or written twice. Give \
              the stream in that way, or use another consumer name"
@@ -253,20 +253,21 @@ impl ShardReader {
     async fn is_start_lost(
         &self,
         calls: &SinkCalls,
-        family: &LineageSnapshot,
+        lineage: &LineageSnapshot,
         ancestry: Ancestry,
     ) -> Result<bool, SinkError> {
-        let (id, setup) = (&self.shard.id, family.start_context(&self.shard.id, ancestry));
-        if family.is_built_in_sink
-            || family.shard(id).checkpoint.is_some()
-            || setup.initial_kind != InitialKind::Relative
+        let (id, start_context) = (&self.shard.id, lineage.start_context(&self.shard.id, ancestry));
+        if lineage.is_built_in_sink
+            || lineage.shard(id).checkpoint.is_some()
+            || start_context.initial_kind != InitialKind::Relative
         {
             return Ok(false);
         }
-        let mut responses = calls.query_rowless_shard(family).await?;
-        let is_start_lost =
-            calls.query_until_decided(family, &mut responses, |responses| family.is_start_lost(id, responses)).await?;
-        self.shard.confirm_start(self.opening.generation, setup.initial.time().filter(|_| is_start_lost)).await;
+        let mut responses = calls.query_shard_without_checkpoint(lineage).await?;
+        let is_start_lost = calls
+            .query_until_decided(lineage, &mut responses, |responses| lineage.is_start_lost(id, responses))
+            .await?;
+        self.shard.confirm_start(self.opening.generation, start_context.initial.time().filter(|_| is_start_lost)).await;
         Ok(is_start_lost)
     }
 
@@ -310,8 +311,8 @@ impl ShardReader {
     ///
     /// Returns `true` if the subscription was failed.
     pub(super) fn fail_if_start_ambiguous(&self, arrived_at: Option<i64>) -> bool {
-        let is_refused = self.shard.take_in_doubt_until().is_some_and(|until| arrived_at < Some(until));
-        if is_refused {
+        let is_ambiguous = self.shard.take_in_doubt_until().is_some_and(|until| arrived_at < Some(until));
+        if is_ambiguous {
             let problem = format!(
                 "shard {} has records from before this start. The sink has been used, but has no position there, and \
                  no lease row says where the consumer began, so they might be lost. Set it to `horizon()` or to the \
@@ -320,7 +321,7 @@ impl ShardReader {
             );
             self.context.fail(KinesisError::invalid("initial_position", problem));
         }
-        is_refused
+        is_ambiguous
     }
 }
 
@@ -352,16 +353,17 @@ fn log_overtaken(epoch: u64, held: u64) {
 
 /// Warns if `adopt_checkpoints` is set but no shard has a checkpoint to adopt, which suggests a wrong consumer name or
 /// lease store.
-fn warn_of_nothing_to_adopt(opening: &OpeningDecision<'_>, family: &LineageSnapshot) {
-    let has_no_rows = || family.shards_without_checkpoint().count() == family.shards.len();
-    if family.adopts_checkpoints
+fn warn_of_nothing_to_adopt(opening: &OpeningDecision<'_>, lineage: &LineageSnapshot) {
+    let has_no_rows = || lineage.shards_without_checkpoint().count() == lineage.shards.len();
+    if lineage.adopts_checkpoints
         && opening.reason == StartReason::InitialPosition
         && opening.sources.checkpoint.is_none()
         && has_no_rows()
     {
-        let place = &opening.start;
+        let start_point = &opening.start;
         tracing::warn!(
-            %place, "`adopt_checkpoints` finds no checkpoint: check the name of the consumer and its lease store"
+            place = %start_point,
+            "`adopt_checkpoints` finds no checkpoint: check the name of the consumer and its lease store"
         );
     }
 }

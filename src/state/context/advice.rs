@@ -19,7 +19,7 @@ pub(super) struct GivenAdvice {
     no_reason: AtomicBool,
     small_reads: AtomicBool,
     parked_pages: AtomicBool,
-    small_bound: AtomicBool,
+    small_max_in_flight: AtomicBool,
     old_records: AtomicBool,
     many_groups: AtomicBool,
     many_writes: AtomicBool,
@@ -28,9 +28,9 @@ pub(super) struct GivenAdvice {
     late_record: AtomicBool,
     repeated_parts: AtomicBool,
     overtaken: AtomicBool,
-    kept_slot: AtomicBool,
+    reserved_slot: AtomicBool,
     dropped_parts: AtomicBool,
-    cut_off: AtomicBool,
+    closed_early: AtomicBool,
     overload: AtomicBool,
     unavailable_shard: AtomicBool,
     no_checkpoint: AtomicBool,
@@ -118,7 +118,7 @@ impl SubscriptionContext {
     /// Warns, once per subscription, that `max_in_flight` is too small for batches of `size` records to fill (A5).
     pub(crate) fn warn_of_small_max_in_flight(&self, size: usize) {
         log_once!(
-            self.small_bound => warn, size, max_in_flight = self.settings.max_in_flight,
+            self.small_max_in_flight => warn, size, max_in_flight = self.settings.max_in_flight,
             "batches can go out less than full: set `max_in_flight` to at least twice their size, so that one is \
              filled while another is worked on (logged once)"
         );
@@ -128,7 +128,7 @@ impl SubscriptionContext {
     /// shard's records wait (B10).
     pub(crate) fn warn_of_reserved_slot(&self, shard: &ShardId, n: usize) {
         log_once!(
-            self.kept_slot => warn, %shard, n,
+            self.reserved_slot => warn, %shard, n,
             "a slot is kept for other shards while records of this shard wait: raise `n` of `handle`, \
              `map_retrying` or `buffer_by_key` by at least one (logged once)"
         );
@@ -146,7 +146,7 @@ impl SubscriptionContext {
     /// Warns, once per subscription, that the subscription was dropped before a step could settle `left` of its records
     /// (B12). Does nothing if `left` is zero.
     pub(crate) fn warn_of_dropped_subscription(&self, left: usize) {
-        if left > 0 && is_first_time(&self.given_advice.cut_off) {
+        if left > 0 && is_first_time(&self.given_advice.closed_early) {
             tracing::warn!(
                 stream = %self.stream, consumer = %self.consumer, left,
                 "the subscription was dropped before its records were settled: the drop has closed it, and the next \
@@ -161,7 +161,7 @@ impl SubscriptionContext {
     /// subscription was dropped first (A2).
     pub(crate) fn warn_of_abandoned_delivery(&self) {
         log_once!(
-            self.cut_off => warn,
+            self.closed_early => warn,
             "a delivery was dropped after its subscription: it may not have been handled, so the next start \
              delivers it again. If it was handled, call `ack` instead of dropping it (logged once)"
         );
@@ -170,7 +170,7 @@ impl SubscriptionContext {
     /// Warns, once per subscription, that the program polls the subscription after `handle` has closed it (B9).
     pub(crate) fn warn_of_read_after_handle(&self) {
         log_once!(
-            self.cut_off => warn,
+            self.closed_early => warn,
             "the subscription is read after `handle` has closed it: `handle` does so when its input ends, and no \
              more records come. If you want more, subscribe again, or use `map_retrying` or \
              `try_for_each_concurrent` for each portion (logged once)"

@@ -30,13 +30,13 @@ pub(crate) struct PipelineState {
     pub(crate) ends_in_handle: AtomicBool,
     /// Whether the pipeline ends in `process_chunks`.
     pub(crate) ends_in_process_chunks: AtomicBool,
-    pub(crate) abandonment: AbandonedDeliveries,
+    pub(crate) abandoned_deliveries: AbandonedDeliveries,
     pub(crate) waiting_shards: WaitingShards,
     pub(crate) input_end: Arc<InputEnd>,
     /// Whether the pipeline contains a `split_each`.
     pub(crate) has_split_each: AtomicBool,
     /// Whether a record was settled by yielding it inside an error, so that a restart will not deliver it again.
-    pub(crate) has_skipped_a_record: AtomicBool,
+    pub(crate) has_skipped_record: AtomicBool,
     /// Whether an error has overtaken parts that `split_each` was holding back.
     pub(crate) has_overtaken_parts: AtomicBool,
     /// Whether the last record went into a batch and the stream will be polled again immediately, with no user code in

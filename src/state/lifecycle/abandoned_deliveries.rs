@@ -31,7 +31,7 @@ thread_local! {
 
 /// Returns the serial number of the teardown in progress on this thread, if any.
 fn current_teardown() -> Option<u64> {
-    let teardown = TEARDOWN.get().filter(|(_, mark)| mark.is_current());
+    let teardown = TEARDOWN.get().filter(|(_, snapshot)| snapshot.is_current());
     // Clear a teardown that has ended, because a later poll could match its budget snapshot by chance.
     TEARDOWN.set(teardown);
     teardown.map(|(serial, _)| serial)
@@ -96,7 +96,9 @@ impl AbandonedDeliveries {
             (AbandonedScope::All, _) | (_, None) => AbandonedScope::All,
             // The combinator that just received the end of the stream is dropping the subscription. Assume this only
             // for a bounded read, because one signal may both close a subscription and drop its pipeline.
-            (_, Some(StreamEnd::AtStop(time, mark))) if mark.is_current() && time.elapsed() < MAX_STREAM_END_AGE => {
+            (_, Some(StreamEnd::AtStop(time, snapshot)))
+                if snapshot.is_current() && time.elapsed() < MAX_STREAM_END_AGE =>
+            {
                 AbandonedScope::Nothing
             }
             // All subscriptions of one pipeline share the same teardown.

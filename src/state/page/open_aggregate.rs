@@ -30,10 +30,10 @@ pub(super) fn entry_count(user_records: u64) -> u64 {
     user_records.max(1)
 }
 
-/// Returns whether the aggregated `record` contains a user record whose hash key is outside `hash_keys`.
-pub(super) fn has_foreign_records(record: &RecordView, hash_keys: ShardHashRange) -> bool {
+/// Returns whether the aggregated `record` contains a user record whose hash key is outside `hash_range`.
+pub(super) fn has_foreign_records(record: &RecordView, hash_range: ShardHashRange) -> bool {
     UserRecords::new(&record.data)
-        .any(|user| !hash_keys.contains_record(&user.partition_key, user.explicit_hash_key.as_deref()))
+        .any(|user| !hash_range.contains_record(&user.partition_key, user.explicit_hash_key.as_deref()))
 }
 
 impl OpenAggregate {
@@ -59,15 +59,16 @@ impl OpenAggregate {
         self.remaining
     }
 
-    /// Removes and returns the next entry. A user record whose hash key is outside `hash_keys` is returned as
+    /// Removes and returns the next entry. A user record whose hash key is outside `hash_range` is returned as
     /// [`PageEntry::Foreign`].
-    pub(super) fn take(&mut self, hash_keys: Option<ShardHashRange>) -> PageEntry {
+    pub(super) fn take(&mut self, hash_range: Option<ShardHashRange>) -> PageEntry {
         let sub_sequence_number = self.next;
         self.next += 1;
         self.remaining = self.remaining.saturating_sub(1);
         let Some(user_record) = self.user_records.next() else { return PageEntry::EmptyAggregate };
         let explicit_hash_key = user_record.explicit_hash_key;
-        if hash_keys.is_some_and(|keys| !keys.contains_record(&user_record.partition_key, explicit_hash_key.as_deref()))
+        if hash_range
+            .is_some_and(|keys| !keys.contains_record(&user_record.partition_key, explicit_hash_key.as_deref()))
         {
             return PageEntry::Foreign;
         }

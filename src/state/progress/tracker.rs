@@ -430,8 +430,8 @@ impl Tracker {
     /// `is_in_sink` means that a part of the record is already in a fold, so that this attempt counts as having reached
     /// the sink.
     pub(crate) fn reset_stage(&mut self, record_id: RecordId, target: ResequenceStage, is_in_sink: bool) {
-        let Some((stage, setback)) = self.stages_mut(record_id) else { return };
-        *setback = (*setback).max(Some(if is_in_sink { ResequenceStage::SINK } else { *stage }));
+        let Some((stage, reset_from)) = self.stages_mut(record_id) else { return };
+        *reset_from = (*reset_from).max(Some(if is_in_sink { ResequenceStage::SINK } else { *stage }));
         *stage = target.min(*stage);
         for (_, cursor) in self.gap_cursors.iter_mut().filter(|(stage, _)| target < *stage) {
             *cursor = record_id.offset.min(*cursor);
@@ -440,8 +440,8 @@ impl Tracker {
 
     /// Returns whether an earlier attempt of the record has reached the sink, and clears that flag.
     pub(crate) fn take_reached_sink(&mut self, record_id: RecordId) -> bool {
-        let Some((_, setback @ Some(ResequenceStage::SINK))) = self.stages_mut(record_id) else { return false };
-        *setback = Some(ResequenceStage::DELIVERED);
+        let Some((_, reset_from @ Some(ResequenceStage::SINK))) = self.stages_mut(record_id) else { return false };
+        *reset_from = Some(ResequenceStage::DELIVERED);
         true
     }
 
@@ -595,7 +595,7 @@ impl Tracker {
             ("next", self.entries.back().is_none_or(|back| back.last_offset + 1 == self.next_offset)),
             ("cursors", !self.gap_cursors.iter().any(has_gap_before)),
         ];
-        checks.into_iter().find(|(_, holds)| !holds).map(|(name, _)| name)
+        checks.into_iter().find(|(_, is_consistent)| !is_consistent).map(|(name, _)| name)
     }
 
     fn record_id(&self, offset: u64) -> RecordId {
@@ -691,7 +691,7 @@ impl Tracker {
 
     /// Returns the sequence number of the oldest nacked record if `is_nacked` is true. Otherwise returns the sequence
     /// number of the oldest record that is in flight or in an `AckSet`.
-    pub(crate) fn oldest_nacked(&self, is_nacked: bool) -> Option<&SequenceNumber> {
+    pub(crate) fn oldest_by_nack_state(&self, is_nacked: bool) -> Option<&SequenceNumber> {
         self.entries.iter().find_map(|entry| match entry.state {
             RecordState::Open { nacked, .. } if nacked == is_nacked => Some(entry.number.sequence_number()),
             _ => (entry.has_hold && !is_nacked).then(|| entry.number.sequence_number()),

@@ -52,8 +52,8 @@ impl Default for KeyDistribution {
 
 impl KeyDistribution {
     /// Records the distribution mode from a stream description, and warns the first time that it is AUTO.
-    pub(crate) fn on_described(&self, stream: &str, described: &StreamSummary) {
-        if described.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
+    pub(crate) fn on_described(&self, stream: &str, summary: &StreamSummary) {
+        if summary.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 target: LOG_TARGET, %stream,
                 "the stream ignores partition keys: its record distribution strategy is AUTO, so the records of a key \
@@ -82,8 +82,9 @@ impl KeyDistribution {
         page: &Page,
         shard_hash_keys: Option<ShardHashRange>,
     ) -> Option<ShardHashRange> {
-        let hash_keys = shard_hash_keys.filter(|hash_keys| !self.was_auto() && page.has_foreign_records(*hash_keys))?;
-        self.allows_discarding(service, stream).await.then_some(hash_keys)
+        let hash_range =
+            shard_hash_keys.filter(|hash_range| !self.was_auto() && page.has_foreign_records(*hash_range))?;
+        self.allows_discarding(service, stream).await.then_some(hash_range)
     }
 
     /// Returns whether foreign user records may be discarded from a page that has just arrived.
@@ -117,8 +118,8 @@ impl KeyDistribution {
     /// Describes the stream, and records its distribution mode. Returns `false` if the call failed or timed out.
     async fn refresh_mode(&self, service: &dyn Service, stream: &str) -> bool {
         let error = match timeout(DESCRIBE_TIMEOUT, service.describe(stream)).await {
-            Ok(Ok(described)) => {
-                self.on_described(stream, &described);
+            Ok(Ok(summary)) => {
+                self.on_described(stream, &summary);
                 return true;
             }
             Ok(Err(failure)) => ErrorChain(&failure).to_string(),

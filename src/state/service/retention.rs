@@ -53,9 +53,9 @@ impl RetentionCache {
             RetentionUnavailable
         };
         let call = tokio::time::timeout(FAILURE_TTL, service.describe(stream));
-        let response = call.await.map_or(Err(RetentionUnavailable), |described| {
-            described.map(|described| described.retention).map_err(failed)
-        });
+        let response = call
+            .await
+            .map_or(Err(RetentionUnavailable), |summary| summary.map(|summary| summary.retention).map_err(failed));
         *last = Some((Instant::now(), response));
         response
     }

@@ -111,7 +111,7 @@ impl Shard {
 
     pub(super) fn warn_of_discarded_acks(&self, cause: &'static str) {
         let message = "the remembered acks are discarded: the records after the checkpoint repeat";
-        let severity = self.context.warnings.severity(WarningCause::for_consumer(message));
+        let severity = self.context.warnings.severity(WarningCause::for_message(message));
         log_failure!(severity, target: LOG_TARGET, shard = %self.id, cause, "{message}");
     }
 

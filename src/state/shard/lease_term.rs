@@ -297,7 +297,14 @@ impl LeaseTerm {
     /// write of the lease row becomes due.
     pub(crate) fn resume(
         &mut self,
-        ResumeLeaseUpdate { checkpoint, is_row_foreign, stamp, reposition, started_at, empty_sink_checkpoint }: ResumeLeaseUpdate,
+        ResumeLeaseUpdate {
+            checkpoint,
+            is_row_foreign,
+            stamp,
+            reposition,
+            started_at,
+            empty_sink_checkpoint,
+        }: ResumeLeaseUpdate,
     ) {
         self.checkpointer.resume(checkpoint, reposition);
         self.sink.on_resumed(stamp, is_row_foreign);

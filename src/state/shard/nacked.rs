@@ -175,7 +175,7 @@ impl Shard {
              next start delivers it again. Set `dead_letter` or `dead_letter_with` to continue past it"
         };
         log_failure!(
-            context.warnings.severity(WarningCause::for_consumer(message)),
+            context.warnings.severity(WarningCause::for_message(message)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number,
             "{message}"
         );
@@ -216,8 +216,9 @@ impl Shard {
              checkpoint has not passed it. The error says what to set"
         };
         log_failure!(
-            context.warnings.severity(WarningCause::for_consumer(message)),
-            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{message}"
+            context.warnings.severity(WarningCause::for_message(message)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number,
+            "{message}"
         );
     }
 

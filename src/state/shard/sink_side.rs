@@ -112,9 +112,9 @@ impl Shard {
     }
 
     /// Applies the resume decision that was derived from the sink's position, before any record is read (Z1).
-    pub(crate) fn resume(&self, generation: u64, resumption: ResumeLeaseUpdate) -> Result<(), GenerationOver> {
+    pub(crate) fn resume(&self, generation: u64, lease_update: ResumeLeaseUpdate) -> Result<(), GenerationOver> {
         self.with_lock_and_wake(|inner| {
-            inner.current_term(generation).map(|term| term.resume(resumption)).ok_or(GenerationOver)
+            inner.current_term(generation).map(|term| term.resume(lease_update)).ok_or(GenerationOver)
         })
     }
 
@@ -241,9 +241,13 @@ impl Shard {
         })
     }
 
-    /// Yields a `Lasting` error for the failure `source`, which has continued for `lasted`.
-    pub(super) fn report_lasting(&self, lasted: Duration, source: KinesisError) {
-        self.report(KinesisError::Lasting { stream: Arc::clone(&self.context.stream), lasted, source: source.into() });
+    /// Yields a `Lasting` error for the failure `source`, which has continued for `elapsed`.
+    pub(super) fn report_lasting(&self, elapsed: Duration, source: KinesisError) {
+        self.report(KinesisError::Lasting {
+            stream: Arc::clone(&self.context.stream),
+            lasted: elapsed,
+            source: source.into(),
+        });
     }
 
     /// Builds the error for records that have failed in the sink `failures` consecutive times.

@@ -47,7 +47,7 @@ impl Shard {
             in_flight: inner.tracker.unsettled_count(),
             oldest: inner.tracker.oldest_unsettled().map(|(number, since)| (number.clone(), now - since)),
             oldest_queued_for: inner.watch.queued_for(&inner.tracker, now),
-            judgement: self.assess(inner, now),
+            assessment: self.assess(inner, now),
             rejection_run: inner.rejection_run(now).map_or(0, |run| run.records),
             checkpoint: inner.counts.checkpoint.as_ref().map(|(at, since)| (at.clone(), now - *since)),
             records: inner.counts.records,
@@ -68,7 +68,7 @@ impl Shard {
             overloaded: inner.counts.overloaded,
             last_error: inner.counts.last_error.as_ref().map(|(error, at)| (error.clone(), now - *at)),
         });
-        ShardStats { judgement: stats.judgement.map(|assessment| self.with_dead_letter_failure(assessment)), ..stats }
+        ShardStats { assessment: stats.assessment.map(|assessment| self.with_dead_letter_failure(assessment)), ..stats }
     }
 
     /// Returns the ongoing failure of the writes to the shard's lease row, if there is any.
@@ -100,7 +100,7 @@ impl Shard {
         self.with_lock(|inner| {
             let tracker = &inner.tracker;
             let unsettled = |is_nacked, deliveries| {
-                let oldest = tracker.oldest_nacked(is_nacked)?.clone();
+                let oldest = tracker.oldest_by_nack_state(is_nacked)?.clone();
                 Some(OpenShard { shard: self.id.clone(), deliveries, oldest })
             };
             report.open.extend(unsettled(false, tracker.in_flight_count()));
@@ -148,7 +148,7 @@ impl Shard {
             "the drain ran out: the next holder repeats the unsettled records. Flush on `LeaseToken::leaving`, or \
              raise `drain_timeout`"
         };
-        let severity = self.context.warnings.severity(WarningCause::for_consumer(message));
+        let severity = self.context.warnings.severity(WarningCause::for_message(message));
         log_failure!(severity, target: LOG_TARGET, shard = %self.id, open, "{message}");
     }
 
@@ -158,7 +158,7 @@ impl Shard {
                     the destination of the dead letters";
         let destination = self.context.settings.retries.dead_letter.as_deref().unwrap_or("dead_letter_with");
         let error = self.context.dead_letter_failure().map(tracing::field::display);
-        let severity = self.context.warnings.severity(WarningCause::for_consumer(message));
+        let severity = self.context.warnings.severity(WarningCause::for_message(message));
         log_failure!(
             severity, target: LOG_TARGET, shard = %self.id, open, dead_letter = %destination, error, "{message}"
         );
@@ -166,14 +166,14 @@ impl Shard {
 
     /// Logs a warning if the shard's reads have had no response for a long time (R9).
     pub(crate) fn warn_if_unanswered(&self, now: Instant) {
-        let lasted = self.with_lock(|inner| {
+        let elapsed = self.with_lock(|inner| {
             let is_read = inner.term.as_ref().is_some_and(|term| term.view().reading.counts_toward_max_leases());
             if is_read { inner.counts.take_unanswered_warning(now) } else { None }
         });
-        if let Some(lasted) = lasted {
+        if let Some(elapsed) = elapsed {
             let last_throttle = self.with_lock(|inner| inner.counts.last_throttle());
             tracing::warn!(
-                target: LOG_TARGET, stream = %self.context.stream, shard = %self.id, ?lasted, last_throttle,
+                target: LOG_TARGET, stream = %self.context.stream, shard = %self.id, lasted = ?elapsed, last_throttle,
                 "the reads of a shard have had no answer for long: they are throttled, hang or fail, or an \
                  exactly-once sink has not said where to resume; `stats()` shows when one succeeds"
             );

@@ -54,7 +54,7 @@ impl Shard {
                 let message = if is_reject { "a record was rejected" } else { "an attempt failed" };
                 let error = failure.reason.redacted();
                 log_failure!(
-                    context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+                    context.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
                     stream = %context.stream, consumer = %context.consumer, shard = %self.id,
                     sequence_number = %number, ?error, "{message}"
                 );
@@ -72,7 +72,7 @@ impl Shard {
         let message = "an attempt failed: a whole batch has failed, so any of its records may be the cause";
         let error = reason.redacted();
         log_failure!(
-            context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            context.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %context.stream, consumer = %context.consumer, shards, records, shard = %self.id, %first, %last,
             ?error, "{message}"
         );
@@ -85,7 +85,7 @@ impl Shard {
         let error = reason.redacted();
         let message = "the sink is overloaded: refused items are tried again, and the consumer slows down";
         log_failure!(
-            context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            context.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, ?error, "{message}"
         );
     }
@@ -149,7 +149,7 @@ impl Shard {
             "nearly all records are given up: look for a mistake in the program or a changed schema"
         };
         log_failure!(
-            context.warnings.severity(WarningCause::for_consumer(message).with_reason(&error)),
+            context.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, records, ?error, "{message}"
         );
         if context.settings.retries.stop_after_rejections.is_some_and(|limit| records >= limit.into()) {
@@ -250,11 +250,13 @@ impl Shard {
             StallAction::None => {}
             StallAction::WarnOld => {
                 let message = "a record is not settled for long";
-                let severity = context.warnings.severity(WarningCause::for_consumer(message));
+                let severity = context.warnings.severity(WarningCause::for_message(message));
                 log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{message}: {assessment}");
             }
             StallAction::WarnStalled => {
-                tracing::warn!(%shard, %sequence_number, ?age, open, bound, error, "the shard is stalled: {assessment}");
+                tracing::warn!(
+                    %shard, %sequence_number, ?age, open, bound, error, "the shard is stalled: {assessment}"
+                );
             }
             StallAction::EndSubscription => context.fail(assessment.error(shard)),
         }
@@ -327,9 +329,9 @@ impl Shard {
     /// its records are given up.
     pub(crate) fn sink_failure(&self) -> Option<SinkFailure> {
         let now = Instant::now();
-        let failure = |prefix: &str, reason: &NackReason, lasted| SinkFailure {
+        let failure = |prefix: &str, reason: &NackReason, elapsed| SinkFailure {
             reason: format!("shard {}: {prefix}{}", self.id, reason.redacted()),
-            lasted,
+            lasted: elapsed,
             is_paused: false,
             outage: None,
         };

@@ -226,8 +226,8 @@ impl ShardWatchdogState {
     /// A stall is reported once per cause, and an old record is reported once. A stall is reported as cleared only
     /// after `RECOVERY_LOG_DELAY` without a stall.
     pub(crate) fn stall_update(&mut self, assessment: Option<StallAssessment>, now: Instant) -> Option<StallUpdate> {
-        let alarm = assessment.as_ref().map_or(StallAction::None, |assessment| assessment.action);
-        if alarm >= StallAction::WarnStalled {
+        let action = assessment.as_ref().map_or(StallAction::None, |assessment| assessment.action);
+        if action >= StallAction::WarnStalled {
             self.stalled_at = Some(now);
         } else if self.stalled_at.is_some() {
             self.stalled_at.take_if(|at| now - *at >= RECOVERY_LOG_DELAY)?;
@@ -236,7 +236,7 @@ impl ShardWatchdogState {
         }
         let assessment = assessment?;
         let WatchedRecord { sequence_number, holder, .. } = &assessment.record;
-        let is_new = match alarm {
+        let is_new = match action {
             StallAction::None => false,
             StallAction::WarnOld => {
                 self.logged_old_record.replace(sequence_number.clone()).as_ref() != Some(sequence_number)

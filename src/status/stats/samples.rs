@@ -21,7 +21,7 @@ pub(crate) fn shard(name: &str) -> ShardStats {
         in_flight: 0,
         oldest: None,
         oldest_queued_for: Duration::ZERO,
-        judgement: None,
+        assessment: None,
         rejection_run: 0,
         checkpoint: None,
         records: 0,

@@ -18,13 +18,16 @@ pub(super) fn seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S
     serializer.serialize_f64(time.as_secs_f64())
 }
 
-pub(super) fn some_seconds<S: Serializer>(time: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn optional_seconds<S: Serializer>(time: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
     time.as_ref().map(Duration::as_secs_f64).serialize(serializer)
 }
 
 /// Serializes an optional timestamp as seconds since the Unix epoch.
-pub(super) fn some_time<S: Serializer>(time: &Option<std::time::SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
-    some_seconds(&time.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok()), serializer)
+pub(super) fn optional_unix_seconds<S: Serializer>(
+    time: &Option<std::time::SystemTime>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    optional_seconds(&time.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok()), serializer)
 }
 
 pub(super) fn error<S: Serializer>(error: &KinesisError, serializer: S) -> Result<S::Ok, S::Error> {

@@ -228,9 +228,13 @@ mod tests {
             let format = AggregateFormat::new(&key, hash);
             let records: Vec<Bytes> = records.into_iter().map(Bytes::from).collect();
             let blob = format.encode(records.iter().cloned());
-            let announced = format.empty_size() + records.iter().map(|data| format.record_size(data.len())).sum::<usize>();
+            let announced =
+                format.empty_size() + records.iter().map(|data| format.record_size(data.len())).sum::<usize>();
             prop_assert_eq!(blob.len(), announced);
-            prop_assert_eq!(contents(&blob), Some(AggregateSummary { user_records: records.len() as u64, has_all_keys: true }));
+            prop_assert_eq!(
+                contents(&blob),
+                Some(AggregateSummary { user_records: records.len() as u64, has_all_keys: true })
+            );
             let inside = decoded(&blob);
             prop_assert_eq!(inside.partition_keys, vec![key]);
             prop_assert_eq!(inside.explicit_hash_keys, hash.iter().map(u128::to_string).collect::<Vec<_>>());

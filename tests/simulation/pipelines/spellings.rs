@@ -24,7 +24,7 @@ async fn begin_by_name(table: &Sink, shard: &str, arn: &str) {
     let state =
         RowState { arn: Some(arn.into()), progress: SinkProgress::parse(None, "began/1 0"), ..RowState::default() };
     let mut pending = Pending::default();
-    table.store(&mut pending, &key, &state.text()).await.unwrap();
+    table.store(&mut pending, &key, &state.to_json()).await.unwrap();
     table.commit(pending).await.unwrap();
 }
 

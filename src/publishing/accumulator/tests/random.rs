@@ -190,7 +190,16 @@ proptest! {
         let order = if is_relaxed { PublishOrder::Relaxed } else { PublishOrder::ByKey };
         let timeout = millis(1_500);
         let aggregate = (aggregates && !is_relaxed && cfg!(feature = "kpl")).then_some(1_024);
-        let rules = PublishRules { order, request_records, request_bytes, max_requests: requests, delivery_timeout: timeout, max_attempts: attempts, max_aggregate_bytes: aggregate, ..rules() };
+        let rules = PublishRules {
+            order,
+            request_records,
+            request_bytes,
+            max_requests: requests,
+            delivery_timeout: timeout,
+            max_attempts: attempts,
+            max_aggregate_bytes: aggregate,
+            ..rules()
+        };
         let mut model = Model::new(rules);
         for step in steps {
             model.act(step)?;
