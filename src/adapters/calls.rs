@@ -300,7 +300,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         self.retries.len() + self.refused.len()
     }
 
-    /// Returns `Ready` once a failed or refused delivery may be due for another call.
+    /// Returns `Ready` once a failed or refused delivery may be due for another call. The step waits on this when it
+    /// has nothing else to do, and then calls `restart_due`.
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.retries.is_empty() && self.retries.poll_due(self.executor.has_slot(), cx).is_ready() {
             return Poll::Ready(());

@@ -131,7 +131,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.slots.has_timeout = true;
     }
 
-    /// Nacks the deliveries whose futures have not started. Call this before the source is dropped.
+    /// Nacks the deliveries whose futures have not started, when the step is cancelled or dropped. Call this before the
+    /// source is dropped.
     pub(super) fn nack_waiting(&mut self) {
         self.slots.clear();
         self.keys.queues.take_all().for_each(drop);
@@ -159,7 +160,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     }
 
     /// Returns an upper bound on the number of futures that may still finish, or `None` if `source` is still open and
-    /// has no upper bound.
+    /// has no upper bound. The steps use this for their `size_hint`.
     pub(super) fn max_remaining(&self, source: &impl Stream) -> Option<usize> {
         let buffered = self.running.len() + self.waiting_count() + self.keys.resequencer.len();
         let has_source = self.keys.resequencer.is_source_open() && !self.input.has_ended;
@@ -209,7 +210,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.release_queue(slot.queue);
     }
 
-    /// Frees the slot of a delivery whose shard is suspended.
+    /// Frees the slot of a refused delivery whose shard is suspended, that is, paused or with its lease in doubt.
     ///
     /// A delivery with a key is nacked. A delivery without a key queues for a slot with the other deliveries of its
     /// shard, because a nacked record could not be redelivered after the end of the input.
@@ -302,7 +303,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     }
 
     /// Returns whether the next delivery can probably start immediately. Assumes that it is from the same shard as the
-    /// previous delivery, as most deliveries are.
+    /// previous delivery, as most deliveries are. If not, the step first polls its running futures, and may ask its
+    /// source to hold back.
     #[inline]
     fn has_capacity_for_next(&self) -> bool {
         let has_backlog = self.slots.waiting() > 0 || self.keys.queues.wait_limit.has_stopped_shards();
@@ -393,7 +395,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     }
 
     /// After an error of the source, advances `frontiers` past the keyless deliveries and the retries that wait for a
-    /// slot, so that they may still start during a drain (B1).
+    /// slot, so that they may still start during a drain (B1). A shard's frontier is the last record that counts as
+    /// started in this step.
     ///
     /// The error may close the subscription. Deliveries that arrived before it must still run during that close, or the
     /// next start would hit the same error.
@@ -484,7 +487,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         Poll::Ready(())
     }
 
-    /// Drops all running futures, nacks the waiting deliveries, and marks the input as ended.
+    /// Drops all running futures, nacks the waiting deliveries, and marks the input as ended. Called when the step
+    /// gives up because a drain has expired, or because it makes no progress after the end of its input.
     fn cancel(&mut self) {
         self.running.clear();
         self.nack_waiting();
@@ -508,8 +512,9 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Dispatches an entry whose key has become free. A delivery starts or queues for a slot. A placeholder has no work
-    /// to run, so it finishes immediately.
+    /// Dispatches an entry of a key queue whose key has become free. A delivery starts or queues for a slot. A
+    /// placeholder, which keeps the queue position of a part that was nacked, has no work to run, so it finishes
+    /// immediately.
     fn dispatch_queued(&mut self, queue: u64, queued: KeyWaiter<T>, f: &mut impl MakeFuture<T, Fut>) {
         let (buffered, is_orphan) = match queued {
             KeyWaiter::Placeholder(tracked) => return self.keys.on_work_finished(&tracked),

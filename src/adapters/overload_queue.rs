@@ -26,6 +26,7 @@ pub(super) struct OverloadQueue<I> {
 }
 
 impl<I> OverloadQueue<I> {
+    /// Creates an empty queue for the items or batches that an overloaded sink has refused.
     pub(super) fn new() -> Self {
         Self {
             waiting: BTreeMap::new(),
@@ -41,8 +42,8 @@ impl<I> OverloadQueue<I> {
         self.waiting.len() + self.woken.len()
     }
 
-    /// Queues a refused item until `delay.until`. From `delay.early_retry_at` on, the item is eligible for an early
-    /// retry.
+    /// Queues an item that an overloaded sink has refused, until its backoff ends at `delay.until`. From
+    /// `delay.early_retry_at` on, another call's success may let the item retry early.
     pub(super) fn add(&mut self, item: I, delay: OverloadDelay, now: Instant) {
         self.last_seq += 1;
         let key = (delay.until, self.last_seq);
@@ -51,15 +52,15 @@ impl<I> OverloadQueue<I> {
         self.waiting.insert(key, (item, delay.early_retry_at));
     }
 
-    /// Removes an item from both `waiting` and the `early_retries` index.
+    /// Removes a refused item whose backoff is ending, from both `waiting` and the `early_retries` index.
     fn remove(&mut self, key: DueKey) -> Option<I> {
         let (item, early_retry_at) = self.waiting.remove(&key)?;
         self.early_retries.remove(&(early_retry_at, key));
         Some(item)
     }
 
-    /// Removes the item that has been eligible for an early retry the longest, if any. Call this after a successful
-    /// call.
+    /// Removes the refused item that has been eligible for an early retry the longest, if any. Call this after a
+    /// successful call, so that new items cannot keep taking an overloaded sink's capacity ahead of refused items.
     pub(super) fn pop_early_retry(&mut self, now: Instant) -> Option<I> {
         let (_, key) = *self.early_retries.first().filter(|(early_retry_at, _)| *early_retry_at <= now)?;
         self.remove(key)

@@ -69,6 +69,8 @@ pub(super) struct CallSpawner<Fut> {
 }
 
 impl<Fut> CallSpawner<Fut> {
+    /// Creates the spawner that `parallel()` installs in a step, so that each call of the user's function runs in its
+    /// own task.
     pub(super) fn new() -> Self
     where
         Fut: Future<Output: Send> + Send + 'static,

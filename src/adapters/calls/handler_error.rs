@@ -50,6 +50,7 @@ struct ClassifiedError {
 /// How a step handles a call that did not succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureClass {
+    /// The delivery is nacked, as a failed attempt, a rejection or an outage.
     Nack(Nack),
     /// The sink is overloaded. The call is retried after at least this delay.
     Overloaded(Duration),
@@ -71,6 +72,7 @@ enum DisplayCapture {
     Empty,
     /// Only the label, such as "rejected", was formatted, so the error's text does not include this reason.
     LabelOnly(FailureClass, NackReason),
+    /// The source of a `HandlerError` was formatted, so the error's text includes the reason.
     Source(FailureClass),
 }
 
@@ -288,7 +290,8 @@ pub(crate) fn classify_by_display(error: impl fmt::Display) -> (FailureClass, Na
 }
 
 /// Applies `change` to the thread-local capture if [`classify_by_display`] is running on this thread. Does nothing
-/// otherwise.
+/// otherwise. The `Display` implementations of `HandlerError` and its source call this to reveal their failure class
+/// when they are wrapped in an error that cannot be downcast.
 fn update_display_capture(change: impl FnOnce(DisplayCapture) -> DisplayCapture) {
     _ = DISPLAY_CAPTURE.try_with(|capture| capture.set(capture.take().map(change)));
 }

@@ -97,8 +97,9 @@ impl PollScheduler {
         scheduler
     }
 
-    /// Polls `call` to completion. While polls are long, each poll first waits for a thread permit, and runs in
-    /// `block_in_place` on a multi-threaded runtime.
+    /// Drives one call of a `parallel()` step to completion, without starving the runtime's timers and sockets. While
+    /// polls are long, which a `blocking_credit` above zero indicates, each poll first waits for a thread permit, and
+    /// runs in `block_in_place` on a multi-threaded runtime.
     ///
     /// Holds a token of `poll_tracker` during each poll, so that a close can wait for the poll. Adds the time spent
     /// waiting for a thread to `queue_time`.
@@ -209,7 +210,8 @@ fn wake_idle_workers(runtime: &Handle, weak_scheduler: &Weak<PollScheduler>) {
     }
 }
 
-/// Returns the blocking credit after a poll that took `elapsed`.
+/// Returns the blocking credit after a poll that took `elapsed`. The credit is the number of further polls that the
+/// scheduler treats as long, and so runs with a thread permit.
 ///
 /// Each poll costs one unit, and earns one unit per millisecond. So polls are treated as long while their mean duration
 /// is above a millisecond, and the overhead of `block_in_place` stays a small fraction of the time spent in long polls.

@@ -41,8 +41,8 @@ impl<T> RefusedItem<T> {
         self.is_retry_cancelled() || self.held.delivery.as_ref().is_some_and(|delivery| delivery.is_too_old(now))
     }
 
-    /// Starts the next call for the item in the slot that it holds. Frees the slot instead if the retry is cancelled or
-    /// the record has exceeded `max_age`.
+    /// Starts the next call for an item that an overloaded sink has refused, in the slot that the item holds. Frees the
+    /// slot instead if the retry is cancelled or the record has exceeded `max_age`.
     fn retry_or_release<Fut>(
         mut self,
         work: &mut KeyedExecutor<T, Fut>,

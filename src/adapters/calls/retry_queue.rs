@@ -39,6 +39,8 @@ pub(super) struct QueuedRetry<T> {
 }
 
 impl<T> QueuedRetry<T> {
+    /// Wraps a failed delivery for the wait until its retry. Meanwhile its key `queue` stays busy, and a bounded read
+    /// stays open.
     pub(super) fn new(delivery: Delivery<T>, saved_attempts: SavedAttempts, queue: BusyQueue) -> Self {
         let mut held = BufferedDelivery::new(delivery);
         held.keep_read_open();
@@ -54,8 +56,9 @@ impl<T> QueuedRetry<T> {
             .is_some_and(|held| held.handle().assignment().allows_delivery() && !should_skip_call(held))
     }
 
-    /// Ends the wait. Returns the delivery for its next attempt if `can_retry` is set and the record has not exceeded
-    /// `max_age`. Otherwise nacks the delivery, which keeps the attempts that it has used.
+    /// Ends a failed delivery's wait in the retry queue. Returns the delivery for its next attempt if `can_retry` is
+    /// set and the record has not exceeded `max_age`. Otherwise nacks the delivery, which keeps the attempts that it
+    /// has used.
     fn resolve(mut self, can_retry: bool, now: Instant) -> DueRetry<T> {
         match self.held.delivery.take().and_then(|delivery| delivery.redeliver_in_place(now)) {
             Some(delivery) if can_retry => return DueRetry::Restart(delivery, self.saved_attempts, self.queue),
@@ -110,7 +113,8 @@ impl<T> RetryQueue<T> {
         self.waiting.insert((now + delay, self.last_seq), retry);
     }
 
-    /// Nacks all queued deliveries.
+    /// Nacks all deliveries that wait for a retry. Called when the step gives up because it has made no progress for
+    /// too long after the end of its input.
     pub(super) fn nack_all(&mut self) {
         for retry in std::mem::take(&mut self.waiting).into_values() {
             retry.resolve(false, Instant::now());
@@ -123,7 +127,8 @@ impl<T> RetryQueue<T> {
     }
 
     /// Schedules an immediate recheck of the shards when the source first ends, because the usual cause is that its
-    /// subscription is closing.
+    /// subscription is closing. The recheck cancels the retries of shards that are paused or leaving, so that they do
+    /// not delay the close.
     pub(super) fn on_source_end(&mut self) {
         if std::mem::take(&mut self.is_source_open) {
             self.recheck_at = Some(Instant::now());

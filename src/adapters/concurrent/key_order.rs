@@ -38,6 +38,7 @@ pub(in crate::adapters) enum QueueBy<T> {
     ResequencedShard,
     PartitionKey,
     Shard,
+    /// Deliveries queue by the result of the user's key function.
     Key(DeliveryFn<T, KeyHash>),
 }
 
@@ -73,6 +74,8 @@ pub(in crate::adapters) struct KeyOrder<T> {
 }
 
 impl<T> KeyOrder<T> {
+    /// Creates the empty key queues of a step. `queue_by` decides which deliveries share a queue, and so run one at a
+    /// time.
     pub(super) fn new(queue_by: QueueBy<T>) -> Self {
         Self {
             queue_by,
@@ -164,7 +167,8 @@ impl<T> KeyOrder<T> {
     }
 
     /// Returns whether a later part of the `finished` part's record was nacked in the same key queue, and has not
-    /// arrived again yet. This can happen because an upstream step may pass on the parts of a redelivery one by one.
+    /// arrived again yet. This can happen because an upstream step may pass on the parts of a redelivery one by one. If
+    /// so, the queue keeps waiting for that part, so that later records cannot overtake it.
     fn awaits_later_part(&self, finished: &TrackedOutcome) -> bool {
         self.awaited_outcomes.get(&finished.queue_id).is_some_and(|awaited| {
             awaited.record_key == finished.record_key
@@ -197,7 +201,8 @@ impl<T> KeyOrder<T> {
         !ended.is_empty()
     }
 
-    /// Nacks the waiting parts of failed records, and leaves a placeholder for each part.
+    /// Nacks the waiting parts of failed records, because a split record is redelivered only once all its parts have an
+    /// outcome. Each part leaves a placeholder in its key queue, so that later records cannot overtake the redelivery.
     pub(super) fn nack_failed_parts(&mut self) {
         self.needs_failed_parts_scan = false;
         if self.split_parts != SplitPartsState::NotSeen {

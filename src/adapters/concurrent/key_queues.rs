@@ -53,8 +53,11 @@ struct KeyQueueEntry<I> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyQueueState {
+    /// A record of this key has left the queue, and its work has not ended.
     Busy,
+    /// The key is free, so the first queued record may start.
     Ready,
+    /// This record was nacked, and the queued records wait behind it.
     AwaitingRedelivery(RecordKey),
 }
 
@@ -70,6 +73,7 @@ pub(super) enum KeyWorkOutcome {
 }
 
 impl<I> KeyQueues<I> {
+    /// Creates an empty set of key queues. A key's queue is created when its first record arrives.
     pub(super) fn new() -> Self {
         Self {
             by_id: HashMap::default(),
@@ -174,7 +178,8 @@ impl<I> KeyQueues<I> {
         waiting.into_iter().flat_map(|(id, record)| self.on_lost(id, record)).collect()
     }
 
-    /// Removes all queues and returns their items, in the order of each queue.
+    /// Removes all key queues and returns their items, in the order of each queue. A step that is cancelled or dropped
+    /// drops these items, which nacks them.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = I> {
         let records: Vec<_> = self.oldest_first(|_| true).flat_map(|(_, queue)| queue.records.drain(..)).collect();
         *self = Self::new();
@@ -187,8 +192,9 @@ impl<I> KeyQueues<I> {
         queues.flat_map(|(id, queue)| queue.records.iter_mut().map(move |record| (id, &mut record.item)))
     }
 
-    /// Returns the queues that match `predicate` with their IDs, oldest first. Filters before sorting, because
-    /// thousands of queues may be waiting during an outage.
+    /// Returns the key queues that match `predicate` with their IDs, oldest first. The map's own order is random, and
+    /// would make the order of nacks irreproducible in a simulation. Filters before sorting, because thousands of
+    /// queues may be waiting during an outage.
     fn oldest_first(
         &mut self,
         predicate: impl Fn(&KeyQueue<I>) -> bool,
@@ -215,7 +221,8 @@ impl<I> KeyQueues<I> {
         self.awaiting_redelivery > 0
     }
 
-    /// Marks queue `id` as ready for its next record, or removes the queue if it is empty.
+    /// Marks key queue `id` as ready for its next record, or removes the queue if it is empty. Called once the previous
+    /// record no longer blocks the key.
     fn release(&mut self, id: u64) {
         let Entry::Occupied(mut queue) = self.by_id.entry(id) else { return };
         if queue.get().records.is_empty() {
@@ -252,7 +259,8 @@ impl<I> KeyQueues<I> {
 }
 
 impl<I> KeyQueue<I> {
-    /// Appends a record. A redelivery is instead inserted before the records that follow it in its shard.
+    /// Appends a record to the queue of its key. A redelivery is instead inserted before the records that follow it in
+    /// its shard, which restores the key's order.
     fn insert(&mut self, record: KeyQueueEntry<I>, is_redelivery: bool) {
         if is_redelivery && let Some(index) = self.records.iter().position(|queued| record.key.precedes(&queued.key)) {
             return self.records.insert(index, record);

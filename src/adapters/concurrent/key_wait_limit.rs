@@ -28,13 +28,14 @@ impl KeyWaitLimit {
         !self.stopped.is_empty()
     }
 
+    /// Counts one more record of `shard` that waits for its key, towards the shard's share of `max_waiting`.
     pub(super) fn add(&mut self, shard: usize) {
         *self.waiting_by_shard.entry(shard).or_default() += 1;
         self.total += 1;
     }
 
-    /// Stops counting one waiting record of `shard`. If the shard is stopped, the next [`resume`](Self::resume) checks
-    /// whether it may continue.
+    /// Stops counting one record of `shard` that waited for its key. If the shard was stopped for reaching its share of
+    /// `max_waiting`, the next [`resume`](Self::resume) checks whether it may continue.
     pub(super) fn remove(&mut self, shard: usize) {
         let Some(count) = self.waiting_by_shard.get_mut(&shard) else { return };
         *count -= 1;
@@ -48,6 +49,7 @@ impl KeyWaitLimit {
     }
 
     /// Applies backpressure to `shard` if it has reached its share of `max_waiting`, which `shard_count` shards share.
+    /// Called after a delivery has had to queue behind a busy key, so that one shard's hot key cannot fill the step.
     pub(super) fn stop_if_full(
         &mut self,
         shard: &ShardHandle,
@@ -62,8 +64,8 @@ impl KeyWaitLimit {
         }
     }
 
-    /// Lifts the backpressure on stopped shards that are below their share again because fewer of their records are
-    /// waiting.
+    /// Lifts the backpressure on stopped shards that are below their share of `max_waiting` again, because fewer of
+    /// their records are waiting for a key.
     #[inline]
     pub(super) fn resume(&mut self, max_waiting: usize, shard_count: impl Fn() -> usize) {
         while let Some(shard) = self.resume_candidates.pop() {

@@ -30,7 +30,9 @@ pub(crate) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Records the arrival of `items` items. `is_late` means that they arrived although their supply was stopped.
+    /// Records the arrival of `items` items. `is_late` means that they arrived although their supply was stopped, so
+    /// upstream steps must have been holding them. The longest streak of late items caps how many items the step
+    /// prefetches.
     #[inline]
     pub(crate) fn record_arrival(&mut self, items: usize, is_late: bool) {
         if is_late {
@@ -56,8 +58,9 @@ impl Prefetch {
         self.current_window_calls = self.current_window_calls.wrapping_add(1);
     }
 
-    /// Returns how many items to keep waiting: the number of calls that end per [`RATE_WINDOW`], capped by the longest
-    /// streak of late items and by [`MAX_ITEMS`].
+    /// Returns how many items a step keeps waiting, so that it does not run out of work while the upstream steps
+    /// restart after backpressure. This is the number of calls that end per [`RATE_WINDOW`], capped by [`MAX_ITEMS`]
+    /// and by the longest streak of late items, which arrived although their supply was stopped.
     pub(crate) fn target_items(&mut self, now: impl FnOnce() -> Instant) -> usize {
         if self.max_late_streak == 0 {
             return 0;

@@ -16,7 +16,9 @@ const MIN_INTERRUPTION: Duration = Duration::from_millis(20);
 /// Tracks since when items have been waiting whenever a slot was free.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReservedSlotDemand {
+    /// No item is known to be waiting while a slot is free.
     Idle,
+    /// Items have been waiting although a slot is free.
     Contended {
         since: Instant,
     },
@@ -28,7 +30,8 @@ pub(super) enum ReservedSlotDemand {
 }
 
 impl ReservedSlotDemand {
-    /// Records that a slot stays free. `has_waiting` says whether items are waiting for a slot.
+    /// Records that a slot stays free. `has_waiting` says whether items are waiting for a slot. If they are, the slot
+    /// is being reserved for other shards, and the step warns once that has lasted for `WARN_AFTER`.
     pub(super) fn on_slot_unused(&mut self, has_waiting: bool, now: impl FnOnce() -> Instant) {
         match *self {
             Self::Idle if has_waiting => *self = Self::Contended { since: now() },
@@ -37,8 +40,9 @@ impl ReservedSlotDemand {
         }
     }
 
-    /// Records that an item starts to wait, or that all slots are taken. This ends an interruption: the contention
-    /// continues if the interruption was brief, and is otherwise reset.
+    /// Records that an item starts to wait, or that all slots are taken, for the warning that items wait while a
+    /// reserved slot stays free. This ends an interruption, in which no item was waiting: the time until the warning
+    /// keeps counting if the interruption was brief, and is otherwise reset.
     #[inline]
     pub(super) fn on_demand(&mut self, now: impl FnOnce() -> Instant) {
         if let Self::Interrupted { since, emptied_at } = *self {

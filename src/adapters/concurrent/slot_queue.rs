@@ -24,6 +24,7 @@ pub(super) struct SlotQueue<I> {
 }
 
 impl<I> SlotQueue<I> {
+    /// Creates the empty queue for one shard's items that wait for a slot.
     pub(super) fn new() -> Self {
         let hold = FlowControlHold::default();
         Self {
@@ -44,6 +45,7 @@ impl<I> SlotQueue<I> {
         self.has_backpressure
     }
 
+    /// Queues an item that waits for a slot. New items and retries queue separately, so that they can alternate.
     #[inline]
     pub(super) fn push(&mut self, item: I, kind: ItemKind) {
         match kind {
@@ -52,6 +54,7 @@ impl<I> SlotQueue<I> {
         }
     }
 
+    /// Returns the waiting item that gets the shard's next slot, without removing it.
     pub(super) fn peek(&self) -> Option<&I> {
         match self.next_kind() {
             ItemKind::New => self.new_items.front(),
@@ -59,6 +62,8 @@ impl<I> SlotQueue<I> {
         }
     }
 
+    /// Removes the waiting item that gets the shard's next slot. New items and retries alternate, so that records that
+    /// keep failing do not starve the other records.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<I> {
         self.last_kind = self.next_kind();

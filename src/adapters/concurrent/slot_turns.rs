@@ -37,8 +37,8 @@ impl<S: Copy> SlotTurns<S> {
         self.cached_next = None;
     }
 
-    /// Returns the shard that holds the fewest slots according to `held_by`. On a tie, returns the first such shard in
-    /// the rotation.
+    /// Returns the waiting shard that is next in line for a free slot: the shard that holds the fewest slots according
+    /// to `held_by`. On a tie, returns the first such shard in the rotation.
     #[inline]
     pub(super) fn find_next(&mut self, held_by: impl Fn(S) -> usize) -> Option<S> {
         if self.cached_next.is_none() {
@@ -47,7 +47,8 @@ impl<S: Copy> SlotTurns<S> {
         self.shards.get(self.cached_next?).copied()
     }
 
-    /// Removes the shard that [`find_next`](Self::find_next) has just returned.
+    /// Removes the shard that [`find_next`](Self::find_next) has just returned from the rotation of shards that wait
+    /// for a slot, because the shard is taking its turn.
     #[inline]
     pub(super) fn remove_next(&mut self) {
         match self.cached_next.take() {
@@ -57,7 +58,8 @@ impl<S: Copy> SlotTurns<S> {
         }
     }
 
-    /// Returns the index of the first shard that holds the fewest slots.
+    /// Returns the index, in the rotation of waiting shards, of the first shard that holds the fewest slots. That shard
+    /// is next in line for a free slot.
     ///
     /// The search stops at a shard that holds no slot, so it skips at most as many shards as the step has slots.
     fn find_least_loaded(&self, held_by: impl Fn(S) -> usize) -> Option<usize> {

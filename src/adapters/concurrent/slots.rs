@@ -75,6 +75,7 @@ pub(super) struct Slots<I> {
 }
 
 impl<I> Slots<I> {
+    /// Creates the `capacity` slots of a step, all free, which the shards will share.
     pub(super) fn new(capacity: usize, stopped: StoppedShards) -> Self {
         Self {
             capacity,
@@ -139,7 +140,8 @@ impl<I> Slots<I> {
     }
 
     /// Makes `shard` the most recently registered shard, inserting it if necessary, and returns its index. Removes the
-    /// previous shard if it holds no slot and has no waiting items.
+    /// previous shard if it holds no slot and has no waiting items. This is the slow path of `register_shard`, for an
+    /// item that is from a different shard than the previous item.
     fn switch_to(&mut self, shard: &ShardHandle) -> ShardIndex {
         let serial = shard.key().shard;
         let index = self.by_serial.get(&serial).copied().unwrap_or_else(|| self.insert_shard(shard));
@@ -150,8 +152,8 @@ impl<I> Slots<I> {
         index
     }
 
-    /// Creates the entry for a new shard, in a vacant index if possible. Also starts tracking the shard count of the
-    /// shard's subscription.
+    /// Creates the entry that tracks a new shard's slots and waiting items, in a vacant index if possible. Also starts
+    /// tracking the shard count of the shard's subscription, from which each shard's share of the slots is computed.
     fn insert_shard(&mut self, shard: &ShardHandle) -> ShardIndex {
         if !self.shard_counts.iter().any(|known| known.ptr_eq(shard.shard_count())) {
             self.shard_counts.retain(|known| known.get() > 0);
@@ -174,7 +176,8 @@ impl<I> Slots<I> {
         index
     }
 
-    /// Removes a shard that holds no slot and has no waiting items, unless it is the most recently registered shard.
+    /// Removes the slot bookkeeping of a shard that holds no slot and has no waiting items, so that its index can be
+    /// reused. The most recently registered shard is kept, because its index is cached for the next item.
     pub(super) fn remove_if_unused(&mut self, index: ShardIndex) {
         if self.last_shard.is_some_and(|(_, last)| last == index) {
             return;
@@ -190,8 +193,8 @@ impl<I> Slots<I> {
         self.shards[index.0].as_ref().map_or(0, |shard| shard.held)
     }
 
-    /// Returns whether the shard may take a slot now, given its share and the reserved last slot. Ignores waiting
-    /// items.
+    /// Returns whether the shard may take a slot now, given its share and the last free slot, which is reserved for a
+    /// shard that holds no slot. Ignores waiting items.
     #[inline]
     pub(super) fn can_acquire(&self, index: ShardIndex) -> bool {
         if !self.has_free() {
@@ -278,8 +281,9 @@ impl<I> Slots<I> {
         index
     }
 
-    /// Updates the state of the reserved-slot warning when the step cannot start anything more. If the step
-    /// `is_held_back`, its items are waiting for a downstream step rather than for a slot.
+    /// Updates the state of the warning that items wait although the last slot, which is reserved for other shards, is
+    /// free. Called when the step cannot start anything more. If the step `is_held_back`, its items are waiting for a
+    /// downstream step rather than for a slot.
     pub(super) fn on_idle(&mut self, is_held_back: bool) {
         if is_held_back {
             self.reserved_slot = ReservedSlotDemand::Idle;
@@ -298,7 +302,8 @@ impl<I> Slots<I> {
     }
 
     /// Records a new item from the source in the prefetch counters of the step and of the item's shard. `is_held_back`
-    /// means that the item arrived although the subscription was requested to hold back.
+    /// means that the item arrived although the subscription was requested to hold back. The counters decide how many
+    /// items the step keeps waiting for a slot.
     pub(super) fn record_arrival(&mut self, shard: &ShardHandle, is_held_back: bool) {
         let index = self.register_shard(shard);
         self.prefetch.record_arrival(1, is_held_back);
@@ -379,7 +384,8 @@ impl<I> Slots<I> {
     }
 
     /// Returns how much the step should take from its source while its calls are pending. `behind_keys` is the number
-    /// of items that wait for their key.
+    /// of items that wait for their key. `NewRecords` polls the source normally, `InFlightOnly` polls it while the
+    /// subscription holds back, so that upstream calls can finish, and `Nothing` does not poll it.
     ///
     /// While a slot is free, the step always takes new records, so that one shard cannot block the others. Per-shard
     /// backpressure then bounds the waiting items.
@@ -400,7 +406,7 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Drops all waiting items.
+    /// Drops all items that wait for a slot, which nacks their deliveries. The taken slots are not affected.
     pub(super) fn clear(&mut self) {
         self.turns = SlotTurns::new();
         self.waiting = 0;
@@ -414,8 +420,10 @@ impl<I> Slots<I> {
 /// How much a step takes from its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SourceDemand {
+    /// The source is polled normally.
     NewRecords,
     /// The subscription holds back, and the steps in between only finish the work that they have started.
     InFlightOnly,
+    /// The source is not polled, because too many items have arrived despite the request to hold back.
     Nothing,
 }

@@ -39,7 +39,8 @@ impl<T> ResequencerLane<T> {
         self.held.values().map(|record| record.parts.records.len()).sum()
     }
 
-    /// Adds a delivery to the lane, grouped with any other held parts of its record.
+    /// Holds a delivery in its shard's lane until the resequencer can release it in order, grouped with any other held
+    /// parts of its record.
     pub(super) fn hold(&mut self, delivery: Delivery<T>) {
         let (record_id, stage) = (delivery.handle().key().record_id, delivery.stage());
         let record = self.held.entry(record_id).or_insert_with(|| HeldRecord { parts: Buffered::default(), stage });
@@ -70,8 +71,10 @@ impl<T> ResequencerLane<T> {
         }
     }
 
-    /// Nacks the records that can never pass: records with a failed part, and all records behind a gap that this
-    /// instance will not fill. If the lane waits for any other gap, reports the wait to the watchdog.
+    /// Runs the resequencer's periodic check of one shard's held records. Nacks the records that can never pass:
+    /// records with a failed part, and all records behind a gap that this instance will not fill. A gap is an unsettled
+    /// record that has not reached the resequencer. If the lane waits for any other gap, reports the wait to the
+    /// watchdog.
     pub(super) fn recheck(&mut self, now: Instant) {
         let failed_parts = self.shard.failed_part_count();
         if std::mem::replace(&mut self.failed_parts, failed_parts) != failed_parts {

@@ -42,6 +42,7 @@ pub(crate) enum OrderedRecord<T> {
 /// The serial number and the generation of a shard.
 type LaneKey = (usize, u64);
 
+/// Returns the key of the resequencer lane that holds this delivery if it arrives early.
 fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
     let record = delivery.handle().key();
     (record.shard, record.record_id.generation())
@@ -80,6 +81,7 @@ pub(crate) struct Resequencer<T> {
 }
 
 impl<T> Resequencer<T> {
+    /// Creates an empty resequencer, which puts the deliveries in `scope` back into shard order.
     pub(crate) fn new(scope: ResequenceScope) -> Self {
         Self {
             scope,
@@ -191,15 +193,17 @@ impl<T> Resequencer<T> {
     }
 
     /// Passes a delivery to the resequencer without polling a source. Returns the delivery if it can pass immediately.
-    /// Otherwise holds the delivery, or nacks it if it is stale.
+    /// Otherwise holds the delivery, or nacks it if it is stale. A failed part that is retried in a later batch comes
+    /// back this way.
     pub(crate) fn offer(&mut self, mut delivery: Delivery<T>) -> Option<Delivery<T>> {
         let Some(arrival) = self.advance_stage(&mut delivery) else { return Some(delivery) };
         self.hold(delivery, arrival);
         None
     }
 
-    /// Moves a delivery to this resequencer's stage. Returns `None` if the delivery can pass immediately, because it is
-    /// in order or out of scope. Otherwise returns the arrival to pass to [`hold`](Self::hold).
+    /// Moves a delivery to this resequencer's stage, which records in its shard that the delivery has arrived here and
+    /// no longer keeps later records waiting. Returns `None` if the delivery can pass immediately, because it is in
+    /// order or out of scope. Otherwise returns the arrival to pass to [`hold`](Self::hold).
     #[inline]
     fn advance_stage(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
@@ -264,8 +268,9 @@ impl<T> Resequencer<T> {
         None
     }
 
-    /// Rechecks all lanes, because their gaps can move without a notification. Schedules the next recheck, whose
-    /// interval grows with the time since a record was last added.
+    /// Rechecks all lanes of held records. Each lane waits for a gap, an earlier record that is missing, and the
+    /// resequencer is not notified if that record is settled elsewhere. Schedules the next recheck, whose interval
+    /// grows with the time since a record was last added.
     fn recheck(&mut self, now: Instant) {
         self.lanes.values_mut().for_each(|lane| lane.recheck(now));
         self.lanes_to_check.clear();

@@ -119,6 +119,8 @@ pub(super) struct DecodeJobs<T, U, F> {
 }
 
 impl<T, U, F> DecodeJobs<T, U, F> {
+    /// Creates the empty job queues of a parallel decoder. `spawn` runs `decode` for one job's payloads on the blocking
+    /// pool.
     pub(super) fn new(decode: F, spawn: SpawnJob<T, U, F>, id: StepId) -> Self {
         Self {
             finished: None,
@@ -139,8 +141,9 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         self.len
     }
 
-    /// Returns how many jobs may run concurrently. Returns `None` if the surplus is so large that records must be
-    /// decoded one at a time.
+    /// Returns how many decode jobs may run concurrently. Returns `None` if records must be decoded one at a time,
+    /// because the surplus is too large: the records that were yielded for shards under backpressure, and now wait
+    /// downstream.
     fn max_jobs(&mut self) -> Option<usize> {
         let jobs = *self.threads.get_or_insert_with(thread_count) * JOBS_PER_THREAD;
         (self.surplus.bytes() < MAX_SURPLUS_FACTOR * jobs * TARGET_JOB_BYTES).then_some(jobs)
@@ -166,8 +169,8 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         }
     }
 
-    /// Appends an empty waiting job, sized by the rate at which downstream steps consume records. The job takes only
-    /// one record while the surplus is too large.
+    /// Appends an empty decode job, sized by the rate at which downstream steps consume records. The job takes only one
+    /// record while too many decoded records of stopped shards are waiting downstream.
     fn add_job(&mut self) {
         self.surplus.prune_resumed();
         let max_records = self.max_jobs().map_or(1, |jobs| self.size.records_per_job(jobs, Instant::now()));
@@ -180,7 +183,8 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         });
     }
 
-    /// Starts as many waiting jobs as may run, even if they are not full.
+    /// Spawns as many waiting decode jobs as may run. Jobs that are not full start too, so that a record never waits
+    /// for more records to arrive.
     pub(super) fn start_waiting(&mut self) {
         while !self.is_full()
             && let Some(mut job) = self.waiting.pop_front()
@@ -239,7 +243,8 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         None
     }
 
-    /// Drops all jobs, which nacks their records.
+    /// Drops all decode jobs, which nacks their records. Called when the jobs have outlasted a drain, or make no
+    /// progress after the end of the input.
     pub(super) fn clear(&mut self) {
         self.finished = None;
         self.running.clear();

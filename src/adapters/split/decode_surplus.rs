@@ -17,7 +17,8 @@ pub(super) struct DecodeSurplus {
 }
 
 impl DecodeSurplus {
-    /// Adds a record that the step yields to the surplus, if its shard is under backpressure.
+    /// Adds a record that a parallel decoder yields to the surplus, if its shard is under backpressure. Such records
+    /// pile up downstream, so the decoder stops decoding ahead while the surplus is large.
     #[inline]
     pub(super) fn record_yield<T>(&mut self, delivery: &Delivery<T>) {
         let shard = delivery.handle();
@@ -28,7 +29,8 @@ impl DecodeSurplus {
         }
     }
 
-    /// Removes the shards whose backpressure was lifted, because their surplus records have been consumed.
+    /// Stops counting the decoded records that were piling up downstream for shards whose backpressure has been lifted,
+    /// because these records have been consumed. This lets the parallel decoder decode ahead again.
     pub(super) fn prune_resumed(&mut self) {
         for (_, (_, bytes)) in self.shards.extract_if(|_, (shard, _)| !shard.has_backpressure()) {
             self.total -= bytes;

@@ -17,8 +17,12 @@ const MAX_JOB_AGE_IN_DRAIN: Duration = Duration::from_secs(1);
 pub(super) struct DrainFilter(Vec<ShardHandle>);
 
 impl DrainFilter {
-    /// Returns whether to yield a record of `shard` whose job started at `started_at`. If not, the caller must nack the
-    /// record.
+    /// Returns whether a parallel decoder still yields a record of `shard` whose job started at `started_at`. If not,
+    /// the caller must nack the record.
+    ///
+    /// A revoked shard yields nothing. A draining shard is cut off at the first record that has waited too long, so
+    /// that a slow consumer does not use up its drain time on records that were decoded ahead. Its later records would
+    /// overtake that record, so they are not yielded either.
     pub(super) fn admit(&mut self, shard: &ShardHandle, started_at: Instant) -> bool {
         match shard.assignment() {
             Assignment::Revoked => false,

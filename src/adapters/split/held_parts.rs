@@ -88,6 +88,7 @@ impl<U> Drop for HeldParts<U> {
 }
 
 impl<U> HeldParts<U> {
+    /// Creates the empty buffer in which `split_each` holds parts while downstream steps cannot accept them.
     pub(super) fn new(stopped: StoppedShards) -> Self {
         Self {
             shards: VecDeque::new(),
@@ -206,7 +207,8 @@ impl<U> HeldParts<U> {
         Some(part)
     }
 
-    /// Returns whether so few parts are ready to be yielded that the upstream steps have to start new work now.
+    /// Returns whether so few parts are ready to be yielded that the upstream steps have to start new work now. If so,
+    /// `split_each` polls its source before it yields another held part.
     pub(super) fn needs_refill(&mut self) -> bool {
         let prefetch = self.prefetch.target_items(Instant::now).min(self.max_prefetch_parts);
         if prefetch == 0 || !self.released.records.is_empty() || poll_scope::is_held_back() {
@@ -223,7 +225,7 @@ impl<U> HeldParts<U> {
     }
 
     /// Releases the parts of the shards that match `predicate`, so that they are yielded regardless of downstream
-    /// backpressure.
+    /// backpressure. Releasing does not settle or drop a part: it moves the part to the queue that `pop` empties first.
     pub(super) fn release(&mut self, predicate: impl Fn(&ShardHandle) -> bool) {
         self.shards.retain_mut(|held| {
             if predicate(&held.shard) {
@@ -250,7 +252,8 @@ impl<U> HeldParts<U> {
         self.release(|_| true);
     }
 
-    /// Waits for the recheck timer, then releases the parts of shards that are leaving and returns `Ready`.
+    /// Waits for the recheck timer, then releases the held parts of shards that are leaving and returns `Ready`. The
+    /// timer is needed because `split_each` is not notified when a shard leaves.
     pub(super) fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK_INTERVAL);
         ready!(self.timer.poll(at, cx));

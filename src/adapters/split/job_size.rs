@@ -30,8 +30,9 @@ impl JobSize {
         self.current_window_records = self.current_window_records.saturating_add(records);
     }
 
-    /// Returns the maximum number of records per job, such that `jobs` jobs together hold the records that are consumed
-    /// in one [`RATE_WINDOW`].
+    /// Returns the maximum number of records per decode job, such that `jobs` jobs together hold the records that
+    /// downstream steps consume in one [`RATE_WINDOW`]. Larger jobs have less overhead, but a close and the records of
+    /// quiet shards wait behind everything that is decoded ahead.
     pub(super) fn records_per_job(&mut self, jobs: usize, now: Instant) -> usize {
         let elapsed = now - *self.window_start.get_or_insert(now);
         if elapsed >= RATE_WINDOW {

@@ -31,6 +31,7 @@ pub struct ParallelDecodeEach<S, T, U, E, F> {
 }
 
 impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
+    /// Creates a decoder that passes the records of `source` to `jobs`, which decodes them on the blocking pool.
     pub(super) fn new(source: S, jobs: DecodeJobs<T, U, F>) -> Self {
         let mut input = StepInput::new(StepRole::Worker);
         input.set_length(source.size_hint().1);
@@ -73,7 +74,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, 
     }
 
     /// Returns `Ready` once the jobs have outlasted the drain of a close, or have made no progress for too long after
-    /// the end of the input (B9, L9).
+    /// the end of the input (B9, L9). The decoder then drops its jobs, which nacks their records, and ends.
     fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.input.poll_drain_expired(true, cx).is_ready() {
             return Poll::Ready(());
