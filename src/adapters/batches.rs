@@ -172,7 +172,8 @@ impl<T, E> BatchingState<T, E> {
     }
 
     /// Signals to the subscription whether the next poll follows the previous poll immediately, in which case the
-    /// subscription can skip reading the clock.
+    /// subscription can skip reading the clock. `is_filling` is `true` between two records of a batch, unless a key or
+    /// weight function of the user runs in between.
     fn set_filling(&self, is_filling: bool) {
         if let Some(read_control) = &self.read_control {
             read_control.set_filling_batch(is_filling);
@@ -199,6 +200,8 @@ impl<S, T, E> Batches<S, T, E> {
         Ok(Self::new(source, size, grouping, Some(read_control)))
     }
 
+    /// Creates a `Batches` stream with the default `max_wait`. The caller has validated `size`. `read_control` is
+    /// `Some` only if `source` is the subscription itself.
     fn new(source: S, size: usize, grouping: Grouping, read_control: Option<ReadControl>) -> Self {
         let input = StepInput::new(StepRole::Collector);
         let builder = BatchBuilder::new(size, DEFAULT_MAX_WAIT, grouping, input.stopped_shards().clone());
@@ -317,6 +320,7 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     /// Feeds a part of a split record back through the resequencer and into a batch, as if it had been redelivered.
+    /// `process` calls this once the backoff of a failed part has elapsed.
     pub(super) fn retry(self: Pin<&mut Self>, part: Delivery<T>) {
         let state = self.project().state;
         if let Some(part) = state.resequencer.offer(part) {
@@ -324,7 +328,8 @@ impl<S, T, E> Batches<S, T, E> {
         }
     }
 
-    /// Stops adding records from the source to batches. Records that are ready are still yielded.
+    /// Stops adding records from the source to batches. Records that are ready are still yielded. `process` calls this
+    /// after an error from the source.
     ///
     /// If `can_hold_back` is true, the source honors hold-back requests, and [`drive_upstream`](Self::drive_upstream)
     /// keeps polling it. Any other source is not polled again, because it could yield errors that nothing would
@@ -366,7 +371,9 @@ where
     S: Stream<Item = Result<Delivery<T>, E>>,
 {
     /// Adds to the batches the parts that an error has just overtaken in `split_each`. The source yields these parts
-    /// directly after the error. The first delivery that is not such a part is nacked.
+    /// directly after the error. The first delivery that is not such a part is nacked. `process` calls this before it
+    /// stops its input: these parts precede the error in their shard, so unless they are written, every restart would
+    /// end at the same error.
     pub(super) fn take_overtaken_parts(mut self: Pin<&mut Self>, cx: &mut Context<'_>) {
         while self.state.resequencer.is_source_open() {
             let this = self.as_mut().project();

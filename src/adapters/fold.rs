@@ -153,6 +153,8 @@ impl<A> FoldState<A> {
 
     /// Seals the folds that are due, closes the sealed folds that are complete, and sets the time of the next check.
     /// `flush` holds the flush requests of the current poll, which make the folds of the requesting subscriptions due.
+    /// A sealed fold takes no later records, but still accepts earlier records that are upstream. A closed fold is
+    /// ready to be yielded.
     fn recheck(&mut self, flush: Option<FlushRequests>, now: Instant) {
         let max_wait = self.limits.max_wait;
         self.recent_repeats.retain(|_, (at, _)| now - *at < FOLD_REPEAT_WINDOW);
@@ -183,6 +185,8 @@ impl<A> FoldState<A> {
 }
 
 impl<S, A, I, F> FoldByShard<S, A, I, F> {
+    /// Creates the `fold_by_shard` stream with its default limits. `init` creates the value of each fold, and `add`
+    /// adds a record to that value.
     pub(super) fn new(source: S, init: I, add: F) -> Self {
         let folds = FoldState {
             limits: FoldLimits { max_weight: 64 << 20, max_wait: Duration::from_mins(1) },

@@ -125,6 +125,7 @@ pub(super) struct BatchBuilder<T> {
 }
 
 impl<T> BatchBuilder<T> {
+    /// Creates a builder with no open batches, which collects records into batches of at most `size`.
     pub(super) fn new(size: usize, max_wait: Duration, grouping: Grouping, stopped: StoppedShards) -> Self {
         Self {
             size,
@@ -287,7 +288,8 @@ impl<T> BatchBuilder<T> {
     }
 
     /// Returns the index of the oldest open batch if `max_groups` batches are already open, and logs a warning in that
-    /// case.
+    /// case. The caller closes that batch, so that it is yielded early and a further `group_by` key can open a batch.
+    /// Returns `None` if another batch may be opened.
     fn batch_to_evict(&self) -> Option<usize> {
         let (max_groups, _) = self.group_by.as_ref()?;
         let mut open = self.waiting.iter().enumerate().filter(|(_, waiting)| !waiting.is_closed);

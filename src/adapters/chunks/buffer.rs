@@ -32,6 +32,8 @@ pub(in crate::adapters) struct ChunkBuffer<T, E> {
 }
 
 impl<T, E> ChunkBuffer<T, E> {
+    /// Creates the buffer of a step that makes one call for each chunk. It takes over the open chunk, the pending
+    /// `error` and the end-of-source flag from the chunking adapter that the step replaces.
     pub(super) fn new(role: StepRole, open_chunk: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
         let mut input = StepInput::new(role);
         input.has_ended = has_ended;
@@ -53,7 +55,8 @@ impl<T, E> ChunkBuffer<T, E> {
         self.failure.is_some()
     }
 
-    /// Sets whether the step is still working on earlier items. Call this before [`poll_fill`](Self::poll_fill).
+    /// Sets whether the step is still working on earlier items. While it is, bounded reads stay open, and the source is
+    /// polled even if a full chunk is waiting. Call this before [`poll_fill`](Self::poll_fill).
     pub(in crate::adapters) fn set_busy(&mut self, is_busy: bool) {
         self.is_busy = is_busy;
         // A bounded read that is polled during a slow call would otherwise end before the call can nack its records
@@ -109,7 +112,8 @@ impl<T, E> ChunkBuffer<T, E> {
         !self.full_chunks.is_empty() || self.open_chunk.is_flush_requested
     }
 
-    /// Puts items back in front of the waiting items, as separate chunks of at most the chunk size.
+    /// Puts items back in front of the waiting items, as separate chunks of at most the chunk size. `process_chunks`
+    /// returns the held rows of resumed shards this way, so that later rows do not overtake them.
     pub(in crate::adapters) fn push_front(&mut self, mut items: Vec<T>) {
         while !items.is_empty() {
             let last_chunk = items.split_off(items.len().saturating_sub(self.open_chunk.max_items));
@@ -118,6 +122,7 @@ impl<T, E> ChunkBuffer<T, E> {
     }
 
     /// Calls `remove` on each waiting chunk, including the open chunk, and discards the chunks that become empty.
+    /// `process_chunks` uses this to nack the rows of shards that are leaving.
     pub(in crate::adapters) fn remove_items(&mut self, mut remove: impl FnMut(&mut Vec<T>)) {
         self.full_chunks.iter_mut().for_each(&mut remove);
         self.full_chunks.retain(|chunk| !chunk.is_empty());

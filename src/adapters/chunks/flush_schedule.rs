@@ -46,7 +46,10 @@ impl ChunkTimes {
         (self.last_item_at + IDLE_TIME).min(self.first_item_at + MAX_FILL_TIME)
     }
 
-    /// Returns when to flush the chunk for the blocked shard that `wait` describes.
+    /// Returns when to flush the open chunk early for the blocked shard that `wait` describes. That shard cannot
+    /// continue until its records are settled, and they may be in this chunk. If the chunk has enough items to unblock
+    /// the shard, the flush comes soon. If it has too few, the shard is probably waiting for something else, so the
+    /// flush needs a long idle time.
     fn flush_time_for(self, wait: ShardWait) -> Instant {
         let blocked_at = wait.since;
         let fill_deadline = self.first_item_at.max(blocked_at) + MAX_FILL_TIME;
@@ -90,7 +93,8 @@ impl FlushSchedule {
     }
 
     /// Returns `now` if the open chunk, which has `len` items, has to be flushed for a blocked shard, or else the time
-    /// of the next check. Returns `None` if no shard is blocked.
+    /// of the next check. Returns `None` if no shard is blocked. A blocked shard cannot continue until its delivered
+    /// records are settled, for example because it is at `max_in_flight`.
     pub(super) fn check_blocked(
         &mut self,
         len: usize,

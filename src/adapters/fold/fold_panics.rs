@@ -16,6 +16,7 @@ const MAX_TRACKED_RECORDS: usize = 10_000;
 /// How to treat a record that has corrupted a fold before.
 #[derive(Debug)]
 pub(super) enum PanicGuardAction<'a> {
+    /// First fold the record into a throwaway value, where a panic corrupts nothing.
     TryInIsolation,
     /// Reject the record. It succeeds in isolation, but has corrupted `max_attempts` folds (at least two).
     Reject(&'a NackReason),
@@ -27,7 +28,9 @@ pub(super) enum PanicGuardAction<'a> {
 pub(super) struct FoldPanics(HashMap<(usize, ExtendedSequenceNumber), (u32, NackReason)>);
 
 impl FoldPanics {
-    /// Returns how to treat this delivery before it is folded, or `None` if its record has never corrupted a fold.
+    /// Returns how to treat this delivery before it is folded, or `None` if its record has never corrupted a fold. A
+    /// record that has corrupted a fold with a panic is first tried on a throwaway value, and is rejected once it has
+    /// corrupted `max_attempts` folds.
     #[inline]
     pub(super) fn action_for<T>(&self, delivery: &Delivery<T>) -> Option<PanicGuardAction<'_>> {
         if self.0.is_empty() {
@@ -44,7 +47,8 @@ impl FoldPanics {
         })
     }
 
-    /// Records that this delivery has corrupted its fold with a panic. If the table is full, it is cleared first.
+    /// Records that this delivery has corrupted its fold with a panic. If the table is full, it is cleared first. Later
+    /// attempts at the record are then first made on a throwaway value.
     pub(super) fn record_panic<T>(&mut self, delivery: &Delivery<T>, reason: NackReason) {
         if self.0.len() >= MAX_TRACKED_RECORDS {
             self.0.clear();

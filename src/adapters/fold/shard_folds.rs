@@ -93,11 +93,15 @@ enum FoldReadiness {
     /// The fold can be yielded. If the sink stores positions, this holds the end of the settled records that follow the
     /// fold, which its position also covers.
     Complete(Option<RecordPosition>),
+    /// The fold has to wait for this unsettled record.
     Blocked(BlockingRecord),
+    /// The fold can never be completed, so it is discarded and its shard is read again.
     Invalid,
 }
 
 impl<A> ShardFolds<A> {
+    /// Creates the empty set of folds for the shard and generation of `first`, without adding that delivery. `sink` is
+    /// set if a sink stores the positions of the folds, and `is_per_record` gives each record a separate fold.
     pub(super) fn new<T>(
         first: &Delivery<T>,
         sink: Option<SinkId>,
@@ -142,6 +146,8 @@ impl<A> ShardFolds<A> {
     }
 
     /// Discards the fold for this record if that fold holds no records yet. Returns whether a fold was discarded.
+    /// Called after `init` or `add` has panicked: an empty fold can be dropped alone, whereas a fold with other records
+    /// forces the shard to be read again.
     pub(super) fn discard_empty(&mut self, record_id: RecordId) -> bool {
         if self.goes_into_open_fold(record_id) {
             return self.open.take_if(|fold| fold.acks.is_empty()).is_some();
@@ -152,7 +158,8 @@ impl<A> ShardFolds<A> {
     }
 
     /// Returns the fold that this record belongs in, and whether that fold is sealed. If a new fold is needed, `init`
-    /// creates its value.
+    /// creates its value. A sealed fold has a fixed last record, and only accepts records up to that record, which
+    /// arrive late.
     fn fold_for(&mut self, record_id: RecordId, init: impl FnOnce() -> A) -> (&mut Fold<A>, bool) {
         let sink = self.sink.unwrap_or_default();
         let new = || {
@@ -208,7 +215,9 @@ impl<A> ShardFolds<A> {
     }
 
     /// Discards the fold that holds an earlier attempt of this record, and returns `true`, if that fold has no other
-    /// records. Otherwise rewinds the shard and returns `false`.
+    /// records. Otherwise rewinds the shard and returns `false`. Called when a record that was already folded is
+    /// redelivered, because a record cannot be removed from a fold. After `false`, the caller nacks the delivery, which
+    /// is read again from the checkpoint.
     pub(super) fn discard_or_rewind(&mut self, record_id: RecordId) -> bool {
         let holds_only_record = |fold: &Fold<A>| (fold.first, fold.last) == (record_id, record_id);
         let sealed = self.sealed.iter().position(holds_only_record).and_then(|index| self.sealed.remove(index));
@@ -257,7 +266,8 @@ impl<A> ShardFolds<A> {
     }
 
     /// Decides whether a sealed fold can be yielded, based on the first unsettled record that its position would pass,
-    /// and on how long the fold has waited for that record.
+    /// and on how long the fold has waited for that record. The fold is `Blocked` while it has to keep waiting, and
+    /// `FoldReadiness::Invalid` if it can never be completed, so that it has to be discarded and its shard read again.
     fn readiness(&self, fold: &Fold<A>, source_ended_at: Option<Instant>, now: Instant) -> FoldReadiness {
         let (stores_positions, redelivers) = (self.sink.is_some(), self.shard.assignment().allows_delivery());
         let decide = |blocker: &BlockingRecord, wait| {
@@ -287,8 +297,9 @@ impl<A> ShardFolds<A> {
         }
     }
 
-    /// If the sink stores positions, registers it as waiting for `blocker`. If that record is still upstream, also
-    /// reports the wait to the watchdog.
+    /// Reports that the oldest sealed fold cannot be yielded before the earlier record `blocker` is folded or settled.
+    /// This applies only if the sink stores positions: the sink is registered as waiting and, if that record is still
+    /// upstream, the wait is reported to the watchdog.
     fn report_blocked(&mut self, blocker: &BlockingRecord, now: Instant) {
         if let Some(sink) = self.sink {
             self.shard.register_waiting_sink(sink);

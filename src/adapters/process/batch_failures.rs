@@ -105,7 +105,8 @@ impl BatchAction {
         matches!(self, Self::Settle(item_outcomes) if item_outcomes.contains(&BatchItemOutcome::Done))
     }
 
-    /// Interprets this action as the outcome of a trial.
+    /// Interprets this action as the outcome of a trial. A success shows that the sink works, and an unavailable sink
+    /// is `Inconclusive`. Anything else is `TrialOutcome::Refused`: the record of the trial was not accepted either.
     pub(super) fn trial_outcome(&self) -> TrialOutcome {
         match self {
             _ if self.has_succeeded() => TrialOutcome::Succeeded,
@@ -118,7 +119,8 @@ impl BatchAction {
         }
     }
 
-    /// Returns whether the sink refused at least one record as overloaded.
+    /// Returns whether the sink refused at least one record as overloaded. If so, and another task still holds a clone
+    /// of the batch, the step keeps waiting for that clone, because dropping the refused records would use an attempt.
     pub(super) fn is_overloaded(&self) -> bool {
         matches!(
             self,
@@ -126,7 +128,8 @@ impl BatchAction {
         )
     }
 
-    /// Returns whether at least one record was rejected.
+    /// Returns whether the handler rejected at least one record. A sink that rejects a record is not down, so
+    /// `process_chunks` then resets its halving throttle.
     pub(super) fn has_rejected(&self) -> bool {
         matches!(
             self,
@@ -135,7 +138,9 @@ impl BatchAction {
         )
     }
 
-    /// Returns whether at least one record did not succeed.
+    /// Returns whether at least one record did not succeed. Under `in_order`, the step then keeps waiting for any clone
+    /// of the batch that another task holds, because later records must not start before the failed records are
+    /// retried.
     pub(super) fn has_failed(&self) -> bool {
         !matches!(
             self,

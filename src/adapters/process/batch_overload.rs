@@ -17,6 +17,7 @@ use crate::{
 /// How many items of a call were within the sink's limit. An item that failed for a reason other than overload counts
 /// as within the limit.
 pub(super) enum SinkAcceptance {
+    /// The sink refused none of the `sent` items, and at least one item succeeded.
     All {
         sent: usize,
     },
@@ -34,7 +35,10 @@ pub(super) enum SinkAcceptance {
 }
 
 impl SinkAcceptance {
-    /// Derives the acceptance from the outcomes of a call's items.
+    /// Derives from the outcomes of a call's items how much of the call was within the sink's limit:
+    /// `SinkAcceptance::Limited` if any item was refused as overloaded, otherwise `All` if any item succeeded, and
+    /// `Unknown` if all items failed for other reasons. The result determines the backoff and the size of the batch's
+    /// next call.
     pub(super) fn from_outcomes<T>(sub_batch: &Batch<T>, item_outcomes: &[BatchItemOutcome]) -> Self {
         let sent = sub_batch.len();
         let mut refused =
@@ -112,13 +116,15 @@ impl BatchOverload {
         None
     }
 
+    /// Ends this batch's overload backoff, if any, because the sink has accepted items of its call.
     fn on_accepted(&mut self, now: Instant) {
         if let Some(overload) = self.overload.take() {
             overload.on_accepted(now);
         }
     }
 
-    /// Records that another call's success has ended this batch's backoff early.
+    /// Records that another call's success has ended this batch's backoff early. The batch retries first so that new
+    /// batches cannot starve it at an overloaded sink.
     pub(super) fn on_early_retry(&mut self, now: Instant) {
         if let Some(overload) = &mut self.overload {
             overload.on_early_retry(now);

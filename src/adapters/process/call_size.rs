@@ -53,11 +53,13 @@ impl SinkCapacity {
 enum NextCallSize {
     /// The batch has never been refused.
     Whole,
+    /// The regular call of a batch that has been refused, limited by `large_size` and the congestion window.
     Large,
     /// A fallback of the size that is known to fit.
     KnownFit(usize),
     /// A fallback of a size that this batch has found by halving.
     Halved(usize),
+    /// A single item, because the sink keeps refusing this batch while it accepts other batches.
     Single,
 }
 
@@ -89,7 +91,10 @@ impl CallSize {
         has_accepted_single: false,
     };
 
-    /// Returns the maximum number of items in the next call.
+    /// Returns the maximum number of items in the batch's next call. There is no limit until an overloaded sink refuses
+    /// items of the batch. After that, a regular retry (`NextCallSize::Large`) is capped by the congestion window, a
+    /// fallback (`NextCallSize::KnownFit` or `NextCallSize::Halved`) is a smaller call that directly follows a refusal,
+    /// and a batch that other batches starve sends a `NextCallSize::Single` item.
     pub(super) fn max_items(self, capacity: &SinkCapacity) -> usize {
         match self.next {
             NextCallSize::Whole => usize::MAX,
@@ -104,8 +109,9 @@ impl CallSize {
         matches!(self.next, NextCallSize::KnownFit(_) | NextCallSize::Halved(_))
     }
 
-    /// Records that the sink has accepted `accepted` items of a call, which must be at least 1, and adjusts the size of
-    /// the next call.
+    /// Records that an overloaded sink has accepted `accepted` items of a call, which must be at least 1. Adjusts the
+    /// size of this batch's next call, and the `capacity` estimate that all batches share. A fallback is a smaller call
+    /// that directly follows a refusal, so its success shows that the size was the problem.
     pub(super) fn on_accepted(&mut self, accepted: usize, call: SentCall, capacity: &mut SinkCapacity, now: Instant) {
         let is_partial = accepted < call.items;
         match self.next {
@@ -136,8 +142,9 @@ impl CallSize {
         }
     }
 
-    /// Records that the sink has refused a whole call, and chooses the next call. Returns whether the step's congestion
-    /// limits have changed.
+    /// Records that an overloaded sink has refused a whole call, and chooses the next call: a smaller fallback that
+    /// follows immediately, a large call after a backoff, or a single item if other batches starve this batch. Returns
+    /// whether the step's congestion limits have changed.
     pub(super) fn on_refused(
         &mut self,
         call: SentCall,
@@ -169,7 +176,9 @@ impl CallSize {
     }
 
     /// Chooses the call that follows the refusal of a call with `refused` items: an immediate fallback, or a large call
-    /// after a backoff. `was_spaced` is true if the step was spacing its retries at the time.
+    /// after a backoff. `was_spaced` is true if the step was spacing its retries at the time. A fallback is a smaller
+    /// call, which tests whether the size caused the refusal. It has either a size that the sink has accepted before
+    /// (`NextCallSize::KnownFit`), or a size found by halving (`NextCallSize::Halved`).
     fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCallSize {
         let is_halving = self.refusals >= REFUSALS_BEFORE_HALVING;
         // Halve only every second time. Halving after every refusal of the known fit would make the batches compete

@@ -11,7 +11,9 @@ use crate::delivery::{
 pub(super) struct CallStart(Vec<(ShardHandle, StepCall)>);
 
 impl CallStart {
-    /// Records that a call for these deliveries is starting.
+    /// Records that a handler call for these deliveries is starting, once for each subscription in the call. The
+    /// circuit breaker needs the start, because a success shows that the handler works only if the call started after a
+    /// record's failure.
     pub(super) fn now<T>(step: StepId, deliveries: &[Delivery<T>]) -> Self {
         let mut starts: Vec<(ShardHandle, StepCall)> = Vec::new();
         for shard in deliveries.iter().map(Delivery::handle) {

@@ -72,6 +72,7 @@ pub(super) struct ChunkWriter<T, F, Fut> {
 }
 
 impl<T, F, Fut> ChunkWriter<T, F, Fut> {
+    /// Creates an idle writer, which calls the `handler` of `process_chunks` for one chunk at a time.
     pub(super) fn new(handler: F) -> Self {
         Self {
             handler,
@@ -102,7 +103,8 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
     }
 
     /// Returns whether the call that the writer is waiting for has a timeout, or `None` if it is waiting for no call.
-    /// Waiting for another task to drop its clone of the batch counts as a call without a timeout.
+    /// Waiting for another task to drop its clone of the batch counts as a call without a timeout. The step reports
+    /// this to the watchdog.
     pub(super) fn pending_call_limit(&self) -> Option<CallLimit> {
         match &self.state {
             WriterState::Idle => None,
@@ -183,7 +185,8 @@ where
         self.state = self.advance(SubBatches::from_chunk(chunk, singles, self.id), now);
     }
 
-    /// Removes and returns the rows of `chunk` whose last attempt timed out alone, and stops tracking them.
+    /// Removes and returns the rows of `chunk` whose last attempt timed out alone, and stops tracking them. Each of
+    /// these rows gets a separate call, because finding it again by halving would cost a timeout for each halving.
     fn take_timed_out_rows(&mut self, chunk: &mut Vec<Delivery<T>>) -> Vec<Delivery<T>> {
         if self.timed_out_rows.is_empty() {
             return Vec::new();

@@ -56,6 +56,7 @@ impl RetryLimits {
 /// Whether the controller is keeping, tightening or probing its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CongestionPhase {
+    /// Keeping the current limits, which may be off.
     Steady,
     /// Tightening the limits, from a timeout until a call is accepted. `before` holds the limits from before the
     /// timeout.
@@ -131,6 +132,8 @@ pub(super) struct CongestionControl {
 }
 
 impl CongestionControl {
+    /// Creates the congestion control for a step's retries at an overloaded sink. Initially, neither the size of a
+    /// retry nor the time between retries is limited.
     pub(super) fn new() -> Self {
         Self {
             limits: RetryLimits::NONE,
@@ -156,7 +159,8 @@ impl CongestionControl {
         !self.limits.spacing.is_zero()
     }
 
-    /// Returns when a refused batch may retry, given that its own backoff ends at `backoff_end`. The spacing can
+    /// Returns when a batch that an overloaded sink has refused may retry, given that its own backoff ends at
+    /// `backoff_end`. The spacing, which is the minimum time from a refusal to the next retry of any batch, can
     /// postpone the retry beyond that time.
     pub(super) fn retry_time(&self, backoff_end: Instant) -> Instant {
         if self.released_at.is_some_and(|at| backoff_end <= at) {
@@ -165,23 +169,26 @@ impl CongestionControl {
         self.retry_at.map_or(backoff_end, |at| at.max(backoff_end))
     }
 
-    /// Records that a refused batch is retrying after its backoff, so that the next batch has to keep the spacing.
+    /// Records that a refused batch is retrying after its backoff, so that the next refused batch has to wait for the
+    /// spacing, the minimum time between the step's retries.
     pub(super) fn on_retry(&mut self, now: Instant) {
         let running_spacing = self.retry_at;
         self.delay_retries(Duration::ZERO, now);
         self.retry_at = self.retry_at.max(running_spacing);
     }
 
-    /// Lifts both limits. Called when the sink has accepted items in the same call as a refusal, or directly after a
-    /// refusal. Such a sink does not count refused calls against its limit, so each batch can find its size without
-    /// waiting.
+    /// Lifts both limits on retries: the call size (window) and the time between retries (spacing). Called when the
+    /// sink has accepted items in the same call as a refusal, or directly after a refusal. Such a sink does not count
+    /// refused calls against its limit, so each batch can find its size without waiting.
     pub(super) fn lift_limits(&mut self) {
         self.limits = RetryLimits::NONE;
         self.phase = CongestionPhase::Steady;
     }
 
     /// Records that the sink has accepted items of a call. This ends a backoff, evaluates a running probe, and starts
-    /// the next probe if it is due.
+    /// the next probe if it is due. A backoff here is the phase that tightens the limits on retries: the window (items
+    /// per call) and the spacing (time between retries). A probe relaxes one of these limits to test whether it is
+    /// still needed.
     pub(super) fn on_accepted(&mut self, call: SentCall, now: Instant) {
         self.retry_at = None;
         let outstanding_refusal = self.outstanding_refusal();
@@ -244,8 +251,9 @@ impl CongestionControl {
         };
     }
 
-    /// Records that the sink has refused a whole call. Returns `true` if the refusal caused a timeout, which changes
-    /// the limits.
+    /// Records that an overloaded sink has refused a whole call. Returns `true` if the refusal caused a timeout, which
+    /// means that no call was accepted for much longer than usual. Only a timeout tightens the limits on retries or
+    /// reverts a probe, because a sink at its limit always refuses some calls.
     pub(super) fn on_refused(&mut self, call: SentCall, retry_after: Duration, now: Instant) -> bool {
         if self.last_refusal.is_some_and(|last| now > last.at + last.retry_after + MAX_PROGRESS_TIMEOUT) {
             self.reset_timing();
@@ -281,8 +289,9 @@ impl CongestionControl {
         has_timed_out
     }
 
-    /// Records that a fallback call was refused, which only restarts the spacing. A fallback is sent without waiting,
-    /// so its refusal reveals nothing about the limits.
+    /// Records that a fallback call was refused, which only restarts the spacing, the minimum time until the next
+    /// retry. A fallback is a smaller call that is sent directly after a refusal, without waiting, so its refusal
+    /// reveals nothing about the limits.
     pub(super) fn on_fallback_refused(&mut self, now: Instant) {
         if let Some(refusal) = &mut self.last_refusal {
             refusal.at = now;
@@ -312,8 +321,9 @@ impl CongestionControl {
         self.retry_at = self.spaces_retries().then(|| now + self.spacing(retry_after));
     }
 
-    /// Resets the spacing and the timer after an overload that ended long ago. The window is not lifted, because a size
-    /// limit does not end with the overload. An unfinished backoff or an ordinary window probe is reverted.
+    /// Resets the spacing between retries and the timer when a refusal arrives long after the previous overload has
+    /// ended. The window, which limits the items per call, is not lifted, because a size limit does not end with the
+    /// overload. An unfinished backoff or an ordinary window probe is reverted.
     fn reset_timing(&mut self) {
         match self.phase {
             CongestionPhase::BackingOff { before } => self.limits.window = before.window,
@@ -329,7 +339,9 @@ impl CongestionControl {
     }
 
     /// Reacts to a timeout, in which no call was accepted for too long. Depending on the phase, this starts a backoff,
-    /// tightens the limits further, abandons a backoff that did not help, or reverts a failed probe.
+    /// tightens the limits further, abandons a backoff that did not help, or reverts a failed probe. The limits are the
+    /// window (items per call) and the spacing (time between retries). A backoff tightens both, and a probe relaxes one
+    /// of them as a test.
     fn on_timeout(&mut self, refused_items: usize, retry_after: Duration, now: Instant) {
         match self.phase {
             CongestionPhase::Steady => {
@@ -362,15 +374,17 @@ impl CongestionControl {
         }
     }
 
-    /// Halves the window, and lengthens the spacing by 30% within its bounds, but to at least `retry_after`.
+    /// Tightens the limits on retries because an overloaded sink keeps refusing all calls. Halves the window (items per
+    /// call), and lengthens the spacing (time between retries) by 30% within its bounds, but to at least `retry_after`.
     fn tighten_limits(&mut self, refused_items: usize, retry_after: Duration) {
         self.limits.window = refused_items.min(self.limits.window).div_ceil(2);
         let longer = self.limits.spacing * 13 / 10;
         self.limits.spacing = longer.clamp(INITIAL_RETRY_SPACING, MAX_OVERLOAD_BACKOFF).max(retry_after);
     }
 
-    /// Ends a backoff by probing the window from before the backoff, and returns the new phase. The old window is tried
-    /// first because small calls would waste a limit on the number of calls.
+    /// Ends a backoff, after the sink has accepted a call, by probing the window (items per call) from before the
+    /// backoff. Returns the new phase, which remembers the reduced window in case the probe fails. The old window is
+    /// tried first because small calls would waste a limit on the number of calls.
     fn probe_old_window(&mut self, old_window: usize) -> CongestionPhase {
         let confirmed = self.limits.window;
         self.limits.window = old_window;
@@ -379,8 +393,9 @@ impl CongestionControl {
         CongestionPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait()) }
     }
 
-    /// Updates the window after the sink has accepted a call of `items` items during a window probe, and returns the
-    /// next phase. `wait_to_match` is set if the probe tries the window from before a timeout.
+    /// Updates the window (items per call) after the sink has accepted a call of `items` items during a window probe,
+    /// which tests whether larger calls get through. Returns the next phase. `wait_to_match` is set if the probe tries
+    /// the window from before a timeout.
     fn confirm_window(&mut self, items: usize, wait_to_match: Option<Duration>) -> CongestionPhase {
         if items >= self.failed_window {
             // The size was not the cause of the last timeout, or the sink has raised its limit.
@@ -408,8 +423,9 @@ impl CongestionControl {
         self.spaces_retries() && self.spacing_probes.is_due()
     }
 
-    /// Relaxes the limit whose probe is due, if any, and returns the new phase. The spacing takes precedence over the
-    /// window.
+    /// Starts the next probe, if any is due, and returns the new phase. A probe relaxes one limit on retries to test
+    /// whether the overloaded sink still needs it, and the phase remembers the `confirmed` value to restore if the
+    /// probe fails. The spacing (time between retries) takes precedence over the window (items per call).
     fn next_probe(&mut self) -> CongestionPhase {
         let RetryLimits { window, spacing } = self.limits;
         if self.is_spacing_probe_due() {
@@ -430,8 +446,8 @@ fn reduced_spacing(spacing: Duration) -> Duration {
     if shorter < INITIAL_BATCH_BACKOFF { Duration::ZERO } else { shorter }
 }
 
-/// Returns the window to probe next: the geometric mean of the `confirmed` and the `failed` window, clamped to between
-/// 1.25 and `MAX_GROWTH` times the confirmed window.
+/// Returns the window (items per call) to probe next at an overloaded sink: the geometric mean of the `confirmed` and
+/// the `failed` window, clamped to between 1.25 and `MAX_GROWTH` times the confirmed window.
 fn probed_window(confirmed: usize, failed: usize) -> usize {
     let mean = confirmed.saturating_mul(failed).isqrt();
     mean.clamp(confirmed.saturating_add(confirmed.div_ceil(4)), confirmed.saturating_mul(MAX_GROWTH))

@@ -17,7 +17,9 @@ pub(super) struct HalvingThrottle {
 }
 
 impl HalvingThrottle {
-    /// Admits one call, or returns `Err` with the time at which to try again.
+    /// Admits one handler call for a half of a failed batch, or returns `Err` with the time at which to try again.
+    /// After `HALVING_BURST` such calls they are spaced out, because the sink may be down. The step resets the throttle
+    /// when a call succeeds.
     pub(super) fn admit(&mut self, now: Instant) -> Result<(), Instant> {
         if let Some(at) = self.next_at.filter(|at| now < *at) {
             return Err(at);
@@ -40,11 +42,13 @@ pub(super) enum PoisonSearch {
     Inactive,
     /// A call has failed, and none has succeeded since.
     Started,
+    /// A call has failed and one of its halves has since succeeded, so the sink works.
     Narrowed,
 }
 
 impl PoisonSearch {
-    /// Records that a call failed and its batch was halved, which starts a search unless a search is already running.
+    /// Records that a call failed and its batch was halved, which starts the search for a poison record unless a search
+    /// is already running.
     pub(super) fn on_halved(&mut self) {
         if *self == Self::Inactive {
             *self = Self::Started;
@@ -52,7 +56,8 @@ impl PoisonSearch {
     }
 
     /// Records the result of a call that was not halved. Returns `true` if the call failed after an earlier half had
-    /// succeeded, which identifies the poison record.
+    /// succeeded, which identifies the poison record. That success shows that the sink works, so the failure is not an
+    /// outage.
     pub(super) fn on_call_result(&mut self, has_succeeded: bool) -> bool {
         let before = *self;
         *self = if has_succeeded && before != Self::Inactive { Self::Narrowed } else { Self::Inactive };

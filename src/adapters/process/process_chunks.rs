@@ -294,7 +294,7 @@ where
     }
 
     /// Returns the deadline for the remaining rows once the source has failed or ended, or `None` if there is no such
-    /// deadline.
+    /// deadline. When the deadline passes, `process_chunks` cancels its call, nacks these rows and ends.
     fn deadline(&mut self, now: Instant) -> Option<Instant> {
         let since = match *self.failed_at {
             Some(failed_at) => failed_at,

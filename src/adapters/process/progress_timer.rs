@@ -54,7 +54,8 @@ impl ProgressTimer {
     }
 
     /// Returns whether a refused call that started at `started_at` did so after `timeout` had elapsed. If so, the
-    /// timeout restarts.
+    /// timeout restarts. `true` means that the sink has refused all calls for too long, so the congestion control
+    /// changes its limits.
     ///
     /// The timeout is extended to at least twice the duration of the last accepted call, because a sink that limits
     /// concurrency refuses all other calls while a slow call is running.
@@ -67,7 +68,8 @@ impl ProgressTimer {
         has_expired
     }
 
-    /// Records the duration of an accepted call. If a wait is running, ends it and updates the usual wait.
+    /// Records the duration of a call that the sink has accepted. If calls have been refused since the previous
+    /// accepted call, this ends that wait and updates the usual wait, from which the congestion timeout is derived.
     pub(super) fn on_accepted(&mut self, started_at: Instant, now: Instant) {
         self.call_time = now - started_at;
         if let Some(wait) = self.current.take() {
@@ -93,7 +95,9 @@ impl ProgressTimer {
         self.raised_timeout = self.raised_timeout.max(MAX_PROGRESS_TIMEOUT.min(3 * wait));
     }
 
-    /// Records that the sink has accepted a call of the old size after a `wait` that had caused a timeout.
+    /// Records that a congestion timeout was spurious: the sink has accepted a call of the old size after the `wait`
+    /// that had caused the timeout, so smaller calls were not needed. Raises the timeout, so that a similar wait does
+    /// not shrink the calls again.
     ///
     /// A single such wait may have been an outage, so the timeout is raised only up to a limit. If the wait recurs, it
     /// is taken to be the period of a quota, and is tolerated however long it is.

@@ -18,13 +18,15 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RowDecision {
     Call,
+    /// The row is held back until its shard resumes.
     Suspend,
     /// The row is nacked without using an attempt, and left to its shard's next owner.
     Nack,
 }
 
-/// Decides what to do with a row whose shard has this `status`. `earlier` is the decision for the shard's earlier rows,
-/// which this row must not overtake.
+/// Decides what `process_chunks` does with a row whose shard has this `status`: pass it to the handler, hold it while
+/// the shard is suspended (paused, or its lease is in doubt), or nack it for the next owner. `earlier` is the decision
+/// for the shard's earlier rows, which this row must not overtake.
 fn decide(status: AssignmentStatus, earlier: RowDecision) -> RowDecision {
     // The checkpoint cannot pass a nacked row, so the next owner would repeat any later rows that were written.
     if status.assignment == Assignment::Revoked || earlier == RowDecision::Nack {
@@ -66,6 +68,7 @@ pub(super) struct ShardGate<T> {
 }
 
 impl<T> ShardGate<T> {
+    /// Creates an empty gate, which keeps the rows of suspended or lost shards out of the calls of `process_chunks`.
     pub(super) fn new() -> Self {
         Self {
             suspended_rows: Buffered::default(),
@@ -80,7 +83,9 @@ impl<T> ShardGate<T> {
         self.recheck_at
     }
 
-    /// Removes the rows that must not be passed to the handler at the moment, and either holds them back or nacks them.
+    /// Removes the rows that must not be passed to the handler at the moment. Rows of a shard that is paused, or whose
+    /// lease is in doubt, are held back until it resumes. Rows that have to be left to the shard's next owner are
+    /// nacked.
     pub(super) fn admit(&mut self, rows: &mut Vec<Delivery<T>>) {
         let mut excluded = HashMap::default();
         for (generation, shard) in generations(rows) {
@@ -125,7 +130,7 @@ impl<T> ShardGate<T> {
     }
 
     /// Returns the decision that still applies to earlier rows of this shard's generation, or `Call` if no such row was
-    /// nacked or is being held.
+    /// nacked or is being held. A new row inherits that decision, so that it cannot overtake the earlier rows.
     fn earlier_decision(&self, shard: &ShardHandle) -> RowDecision {
         let key = shard.key();
         if self.last_nacked.get(&key.shard).is_some_and(|nacked| nacked.shares_generation(&key)) {

@@ -133,7 +133,9 @@ pub(super) enum SubBatchStep<T> {
 }
 
 impl<T> SubBatches<T> {
-    /// Starts with the whole batch as a single sub-batch. `supports_trials` is true for a built-in sink.
+    /// Creates the state that takes one batch through its handler calls, halving and retries. It starts with the whole
+    /// batch as a single sub-batch. `ordered_sink` is set under `in_order`, and `supports_trials` is true for a
+    /// built-in sink.
     pub(super) fn new(batch: Batch<T>, step: StepId, ordered_sink: Option<SinkId>, supports_trials: bool) -> Self {
         let work = batch.deliveries.first().map(|first| FlowControlHold::for_work(first.handle()));
         Self {
@@ -159,7 +161,9 @@ impl<T> SubBatches<T> {
         }
     }
 
-    /// Starts with the whole chunk as a single sub-batch, followed by a separate sub-batch for each of the `singles`.
+    /// Creates the state that takes one chunk of `process_chunks` through its handler calls. It starts with the whole
+    /// chunk as a single sub-batch, followed by a separate sub-batch for each of the `singles`, which are rows whose
+    /// last attempt timed out alone.
     pub(super) fn from_chunk(chunk: Vec<Delivery<T>>, singles: Vec<Delivery<T>>, step: StepId) -> Self {
         let mut sub_batches = Self::new(Batch::from_deliveries(chunk), step, None, false);
         sub_batches.kind = BatchKind::Chunk;
@@ -170,7 +174,8 @@ impl<T> SubBatches<T> {
     }
 
     /// Lets `filter` remove items from the next sub-batch. If that empties the sub-batch, this discards it and
-    /// continues with the following sub-batch.
+    /// continues with the following sub-batch. `process_chunks` uses this before each call, to take out the rows of
+    /// suspended or lost shards.
     pub(super) fn filter_next(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
         while let Some(sub_batch) = self.queued.last_mut() {
             filter(&mut sub_batch.records.deliveries);
@@ -182,6 +187,7 @@ impl<T> SubBatches<T> {
     }
 
     /// Lets `filter` remove items from all queued sub-batches, and discards the sub-batches that become empty.
+    /// `process_chunks` uses this to nack the rows of leaving shards while the chunk waits for a backoff or delay.
     pub(super) fn filter_queued(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
         for sub_batch in &mut self.queued {
             filter(&mut sub_batch.records.deliveries);
@@ -293,7 +299,8 @@ impl<T> SubBatches<T> {
     }
 
     /// Returns whether this batch needs its shard's next batch in order to have records for trials. `max_items` is the
-    /// maximum size of a call.
+    /// maximum size of a call. If so, the scheduler frees the shard during the failed record's backoff, and appends the
+    /// shard's next batch to this batch.
     pub(super) fn wants_later_records(&self, max_items: usize) -> bool {
         let waiting = self.queued.iter().map(|sub_batch| sub_batch.records.len()).sum();
         self.retry.is_some() && self.trials.as_ref().is_some_and(|trials| trials.wants_records(waiting, max_items))
@@ -355,7 +362,9 @@ impl<T> SubBatches<T> {
         delay
     }
 
-    /// Settles the last call immediately, and records its result in `capacity` unless the sink refused items.
+    /// Settles the last call immediately, and records its result in `capacity` unless the sink refused items. The
+    /// scheduler calls this after a success and before it retries another, refused batch early, so that the retry
+    /// benefits from any congestion limits that the success relaxes.
     pub(super) fn record_acceptance(&mut self, capacity: &mut SinkCapacity, now: Instant) {
         if self.settle_call().is_none() && !self.is_refused() {
             self.take_overload_delay(capacity, now);
@@ -379,7 +388,8 @@ impl<T> SubBatches<T> {
         keeps_waiting
     }
 
-    /// Returns whether the batch gets no further call because its shard is leaving this instance.
+    /// Returns whether the batch gets no further call because its shard is leaving this instance. Such a batch does not
+    /// wait for a slot or a delay, but is advanced so that its records are nacked.
     pub(super) fn is_leaving(&self) -> bool {
         match (&self.pending_action, &self.retry) {
             (Some(_), _) => false,
@@ -576,7 +586,8 @@ impl<T> SubBatches<T> {
     }
 
     /// Feeds a call's outcomes to the poison search. Returns whether they show that the failed record is poison, which
-    /// applies only with `in_order`. A call in which items were only refused is ignored.
+    /// applies only with `in_order`. A call in which items were only refused is ignored. The evidence is that a batch
+    /// failed, an earlier half of it succeeded, and this call then failed, so the sink is not down.
     fn detect_poison(&mut self, item_outcomes: &[BatchItemOutcome]) -> bool {
         let has_succeeded = item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done);
         if !has_succeeded && !item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(..))) {
@@ -644,7 +655,8 @@ impl<T> SubBatches<T> {
         self.retry = delay.map(|delay| (failed, Some(delay)));
     }
 
-    /// Nacks the failed records and all queued records, and returns the step that blocks their shard.
+    /// Nacks the failed records and all queued records, and returns the step that blocks their shard. Called under
+    /// `in_order` when this instance can no longer retry the failed records, so that no later batch overtakes them.
     fn nack_and_block(&mut self, failed: Batch<T>) -> SubBatchStep<T> {
         let first = failed.deliveries.first().map(|first| first.handle().key());
         self.nack_rest(failed);

@@ -28,6 +28,7 @@ pub(crate) enum TrialStrategy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrialOutcome {
     Succeeded,
+    /// The sink did not accept the trial's record either, for any reason other than being unavailable.
     Refused,
     /// The sink was unavailable, which reveals nothing about the record.
     Inconclusive,
@@ -66,7 +67,8 @@ impl TrialScheduler {
     }
 
     /// Returns whether the shard's next batch should be appended to provide records for trials. `waiting` is the number
-    /// of queued items, and `max_items` is the maximum size of a call.
+    /// of queued items, and `max_items` is the maximum size of a call. A trial needs a record that comes after the
+    /// failing record, and the current batch may have too few.
     pub(super) fn wants_records(&self, waiting: usize, max_items: usize) -> bool {
         match self.strategy {
             None => false,
@@ -107,7 +109,9 @@ impl TrialScheduler {
     }
 
     /// Puts the record of a finished trial back into `queued`, and decides from the outcome whether another trial is
-    /// due.
+    /// due. After a trial whose record failed too, `TrialStrategy::Each` moves on to the next record, and
+    /// `TrialStrategy::Last` tries another record up to `MAX_TRIALS_PER_FAILURE` times. Any other outcome ends the
+    /// round.
     pub(super) fn finish<T>(&mut self, trial: Batch<T>, outcome: TrialOutcome, queued: &mut SubBatchQueue<T>) {
         let key = trial.deliveries.first().map(|record| record.handle().key());
         let refused = if outcome == TrialOutcome::Refused { key } else { None };
