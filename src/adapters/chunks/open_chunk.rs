@@ -27,7 +27,7 @@ pub(super) struct OpenChunk<T> {
 }
 
 impl<T> OpenChunk<T> {
-    /// Creates an empty chunk that is full at `n` items, and due `timeout` after its first item. An `n` of 0 counts as 1.
+    /// Creates an empty chunk that is full at `n` items (at least one), and due `timeout` after its first item.
     pub(super) fn new(n: usize, timeout: Duration) -> Self {
         Self {
             items: Vec::new(),
