@@ -228,7 +228,8 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    /// Returns a checkpoint that opens at this origin, or earlier if no checkpoint is equivalent.
+    /// Returns a checkpoint that opens at this origin (the start of a shard iterator), or earlier if no checkpoint is
+    /// equivalent.
     ///
     /// `Latest` has no equivalent, because the tip keeps moving. Neither has `After` for an aggregated record, because
     /// a checkpoint names one user record, and so covers only the beginning of the record.
@@ -272,7 +273,8 @@ impl Checkpoint {
         }
     }
 
-    /// Parses the output of `Display`. Returns `None` for `SHARD_END`, and for malformed text.
+    /// Parses a checkpoint from the output of `Display`, which is the form that a lease row's marks use. Returns `None`
+    /// for `SHARD_END`, and for malformed text.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         Some(match text.split(' ').collect::<Vec<_>>()[..] {
             ["since", millis, "ms"] => Self::Since(millis.parse().ok()?),
@@ -294,7 +296,7 @@ impl Checkpoint {
         *self == Self::ShardEnd
     }
 
-    /// Returns the origin at which reading resumes from this checkpoint.
+    /// Returns the origin (the start of a shard iterator) at which reading resumes from this checkpoint.
     ///
     /// A shard at `ShardEnd` should never be opened. If it is, it opens at its oldest record, because a duplicate does
     /// less harm than a lost record.

@@ -103,6 +103,7 @@ impl PostgresSink {
         Self::from_address(config.into(), positions)
     }
 
+    /// Creates a `PostgresSink` for the database at `address`, which stores its positions in the table `positions`.
     fn from_address(address: Address, positions: &str) -> Result<Self, KinesisError> {
         Ok(Self(
             DatabaseSink::new(PositionTable::new(address, positions)?)

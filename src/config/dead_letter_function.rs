@@ -14,6 +14,7 @@ type DeadLetterFuture = BoxFuture<'static, Result<(), DeadLetterWriteError>>;
 pub(crate) struct DeadLetterFunction(AssertUnwindSafe<Arc<dyn Fn(DeadLetter) -> DeadLetterFuture + Send + Sync>>);
 
 impl DeadLetterFunction {
+    /// Wraps the user's `dead_letter_with` function, boxing its future and its error so that the settings can store it.
     pub(crate) fn new<Fut, E>(write: impl Fn(DeadLetter) -> Fut + Send + Sync + 'static) -> Self
     where
         Fut: Future<Output = Result<(), E>> + Send + 'static,

@@ -73,7 +73,7 @@ impl FanOut {
         self
     }
 
-    /// Checks that the name or ARN is valid for a consumer of `stream`.
+    /// Checks that the name or ARN of the enhanced fan-out consumer is valid for `stream`.
     pub(crate) fn check(&self, stream: &str) -> Result<(), KinesisError> {
         match &self.consumer {
             FanOutConsumer::Named(name) => check_stream_name(name).map_err(|error| match error {

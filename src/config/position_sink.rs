@@ -57,8 +57,9 @@ pub(crate) struct BuiltInSink {
 }
 
 impl BuiltInSink {
-    /// Registers the newest subscription for `key`, replacing any earlier subscription. `report` is `Some` for a
-    /// bounded read, and `None` otherwise.
+    /// Links a new subscription to this built-in sink, replacing any earlier subscription for the consumer and stream
+    /// in `key`. `report` is `Some` for a bounded read, and is kept so that the sink's `write` can later check that the
+    /// read completed. `None` only removes the earlier entry.
     pub(crate) fn attach(&self, key: ReadKey, report: Option<FinalReportFn>) {
         match report {
             Some(report) => drop(lock(&self.bounded_reads).insert(key, report)),
@@ -71,7 +72,8 @@ impl BuiltInSink {
         lock(&self.bounded_reads).remove(key)
     }
 
-    /// Returns a future that fails with `Incomplete` if a bounded read has ended with work left.
+    /// Returns a future that fails with `Incomplete` if a bounded read has ended with work left. A built-in sink awaits
+    /// it when its input has ended, so that `write` does not report success for a partial read.
     ///
     /// This checks the reads in `taken`, and the reads that no `write` has taken because they delivered no item to the
     /// sink. Reads that are still running are ignored.

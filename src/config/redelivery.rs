@@ -82,6 +82,7 @@ impl RetrySettings {
 }
 
 impl Default for RetrySettings {
+    /// Returns the default `RetrySettings`: unlimited attempts, a backoff from 1 s to 1 min, and no dead letters.
     fn default() -> Self {
         Self {
             initial_backoff: Duration::from_secs(1),

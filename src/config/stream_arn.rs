@@ -31,7 +31,8 @@ impl<'a> StreamArn<'a> {
         (!partition.is_empty() && !region.is_empty() && is_account).then_some(Self { partition, region, account, name })
     }
 
-    /// Returns the AWS partition that the ARN's region belongs to, or `None` if the region is unknown.
+    /// Returns the AWS partition that the ARN's region belongs to, or `None` if the region is unknown. Validation
+    /// compares it with the partition that the ARN names.
     fn expected_partition(&self) -> Option<&'static str> {
         let known = [
             ("cn-", "aws-cn"),

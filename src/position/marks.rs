@@ -20,7 +20,8 @@ impl RepositionMark {
         *checkpoint == self.target || matches!(checkpoint, Checkpoint::Since(_) | Checkpoint::At(_))
     }
 
-    /// Returns whether this reposition takes precedence over the sink's `position`, because that position is older.
+    /// Returns whether this reposition takes precedence over the sink's `position`, because that position is older. If
+    /// so, the shard resumes according to the seek or reset instead of after the sink's position.
     ///
     /// A position with epoch 0 was imported, so its age is unknown. It is outranked only until the row's `checkpoint`
     /// shows progress. Otherwise a sink that has only such positions would replay at every start.

@@ -33,8 +33,9 @@ impl SinkClaim {
         Self { epoch: Some(epoch), ..position.into() }
     }
 
-    /// Returns an epoch above `epoch` if the claim has failed, or `None` if it has succeeded. A claim fails if the sink
-    /// holds a higher epoch, or has a position with the same or a higher epoch.
+    /// Checks the sink's response to a claim with `epoch`. Returns `None` if the claim has succeeded, or else an epoch
+    /// above `epoch`, in which case the reader gives up the lease. A claim fails if the sink holds a higher epoch, or
+    /// has a position with the same or a higher epoch.
     ///
     /// Nothing is delivered under an epoch before that epoch's claim. A position with the same epoch must therefore
     /// come from a lease row that was lost, and new records would compare as older than that position.
@@ -128,8 +129,8 @@ pub(crate) trait ProgressStore: Send + Sync {
         self.claim(key, epoch)
     }
 
-    /// Stores a position update, and returns the sink's resulting progress. Returns `None` if the sink no longer holds
-    /// this instance's claim, or has lost a position that it had confirmed.
+    /// Stores a position update, which is progress without rows, and returns the sink's resulting progress. Returns
+    /// `None` if the sink no longer holds this instance's claim, or has lost a position that it had confirmed.
     ///
     /// The default implementation stores no position, and only claims again, to detect a higher epoch or a lost
     /// position.
@@ -166,6 +167,8 @@ where
     C: Into<SinkClaim>,
     E: Into<SinkError>,
 {
+    /// Claims the shard by calling the user's `resume_from` function. Fails if it returns the position of another
+    /// shard.
     fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
         let claimed = (self.0)(key.shard.clone(), epoch);
         Box::pin(async move {
@@ -185,6 +188,7 @@ where
 pub(crate) struct ResumeFrom(pub(crate) Arc<dyn ProgressStore>);
 
 impl ResumeFrom {
+    /// Wraps the user's `resume_from` function, which claims a shard in the sink, as a type-erased `ProgressStore`.
     pub(crate) fn new<F, Fut, C, E>(claim: F) -> Self
     where
         F: Fn(ShardId, u64) -> Fut + Send + Sync + 'static,

@@ -42,8 +42,8 @@ pub(crate) struct ServiceNow {
 }
 
 impl ServiceNow {
-    /// Creates an estimate from the time that the service reported, or from the host's clock if it reported none. Both
-    /// are in Unix milliseconds.
+    /// Creates bounds and an estimate of the current time on the Kinesis service's clock, from the time that the
+    /// service reported, or from the host's clock if it reported none. Both are in Unix milliseconds.
     pub(crate) fn new(service_millis: Option<i64>, host_millis: i64) -> Self {
         if let Some(reported) = service_millis {
             return Self {
@@ -56,7 +56,7 @@ impl ServiceNow {
         Self { at_least, estimate: host_millis, max_awaitable: at_least }
     }
 
-    /// Returns the estimate for `elapsed` later.
+    /// Returns the bounds and the estimate of the service's time for `elapsed` later.
     pub(crate) fn advanced_by(self, elapsed: Duration) -> Self {
         let millis = i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX);
         Self {
@@ -84,8 +84,8 @@ impl ServiceNow {
         positions.map(|position| self.time_until(position)).max().unwrap_or(Duration::ZERO)
     }
 
-    /// Rejects a timestamp that is a minute or more in the future, and clamps any other timestamp to `max_awaitable`.
-    /// Other positions are returned unchanged.
+    /// Rejects a timestamp that is a minute or more in the future, and clamps any other timestamp to `max_awaitable`,
+    /// which is less than a second ahead of the service's clock. Other positions are returned unchanged.
     ///
     /// The caller must wait for [`time_until`](Self::time_until) before it uses the result. `setting` is the setting's
     /// public name, for the error message.
@@ -118,7 +118,8 @@ impl ServiceNow {
     }
 
     /// Returns how much of the period from `position` until now is already outside the stream's `retention`. Returns
-    /// `None` if nothing has expired, or if `position` is not a time.
+    /// `None` if nothing has expired, or if `position` is not a time. A starting subscription uses this to warn that
+    /// its first records have expired.
     ///
     /// `created` is the stream's creation time in Unix milliseconds. The time before it does not count.
     pub(crate) fn expired_duration(

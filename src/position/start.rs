@@ -52,7 +52,7 @@ enum StartTime {
 /// How much of a shard's lineage the consumer has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ancestry {
-    /// The consumer has read none of the ancestors.
+    /// The consumer has read none of the shard's parents, or the shard has no parents.
     Root,
     /// The consumer has read the ancestors, and first started their lineage in this subscription.
     NewLineage,
@@ -81,7 +81,8 @@ impl ResolvedStart {
     /// The start for a stream that was deleted and recreated (H7).
     pub(crate) const RECREATED: Self = Self { time: StartTime::Recreated, record: None };
 
-    /// Creates the start for `position`. With a record position, all other shards start at the tip.
+    /// Resolves where a consumer's shards start for `position`. With a record position, all other shards start at the
+    /// tip.
     ///
     /// `is_ago` is whether a timestamp was derived from `ago`. `tip` is the timestamp that represents the tip.
     pub(crate) fn new(position: Position, is_ago: bool, tip: i64) -> Self {
@@ -96,8 +97,9 @@ impl ResolvedStart {
         Self { time, record }
     }
 
-    /// Adapts a start at the tip to a listing that arrives late. A shard that is closed in such a listing may contain
-    /// records from after the tip's timestamp, so it must not be skipped.
+    /// Adapts a start at the tip to a first listing that arrives only after startup. A shard that is closed in such a
+    /// listing may contain records from after the tip's timestamp, so it must not be skipped. The start therefore
+    /// becomes a plain time.
     pub(crate) fn for_late_listing(self) -> Self {
         match self.time {
             StartTime::Tip(millis) => Self { time: StartTime::Relative(millis), ..self },
@@ -110,7 +112,8 @@ impl ResolvedStart {
         matches!(self.time, StartTime::Tip(_) | StartTime::Relative(_)) && self.record.is_none()
     }
 
-    /// Adapts `latest` or `ago` to a consumer that has started before.
+    /// Adapts `latest` or `ago` to a consumer that has started before, so that a shard without a checkpoint goes back
+    /// to that first start instead of skipping the records since then.
     ///
     /// `first` is the time from which the first start read, or `None` if that is unknown, in which case reading starts
     /// at the oldest record. Any closed shard may contain records from after that time, so no shard is skipped.
@@ -126,6 +129,11 @@ impl ResolvedStart {
     }
 
     /// Returns where a shard without a checkpoint opens (R5).
+    ///
+    /// A record position applies to the shard that it names, and a fixed time applies to every shard. `latest` applies
+    /// only if the consumer has read none of the shard's parents (`Ancestry::Root`). `ago` also applies if this
+    /// subscription was the first to read the ancestors (`Ancestry::NewLineage`). Any other shard opens at its oldest
+    /// record, as does every shard of a recreated stream, so that no record is skipped.
     pub(crate) fn first_position(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPosition {
         let record = self.record.as_ref().filter(|(named, _)| named == shard);
         match (record, self.time, ancestry) {
@@ -147,7 +155,9 @@ impl ResolvedStart {
         self.time == StartTime::Recreated || self.is_relative(shard, ancestry)
     }
 
-    /// Returns whether the shard's first position depends on the time of the current start.
+    /// Returns whether the position at which the shard opens without a checkpoint depends on the time of the current
+    /// start. That holds for `ago`, and for `latest` if the consumer has read none of the shard's parents
+    /// (`Ancestry::Root`).
     pub(crate) fn is_relative(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
         let is_relative =
             matches!((self.time, ancestry), (StartTime::Relative(_), _) | (StartTime::Tip(_), Ancestry::Root));
@@ -159,7 +169,8 @@ impl ResolvedStart {
         matches!(self.time, StartTime::Tip(_)) && self.named_shard() != Some(shard)
     }
 
-    /// Returns the positions that move a consumer to this start regardless of its progress, parents first (R6, A6).
+    /// Returns the positions that move a consumer to this start regardless of its progress, parents first (R6, A6). A
+    /// seek and `start_at` write them to the lease rows.
     ///
     /// A time applies to every shard, including shards that were read to their end. A record position applies to its
     /// own shard, and that shard's descendants restart at their oldest record. Other shards are then omitted.

@@ -27,7 +27,8 @@ pub(crate) enum StopPoint {
 }
 
 impl StopPoint {
-    /// Returns how many of `records` precede the stop, or `None` if they do not reach the stop.
+    /// Returns how many of a page's `records` precede the stop of a bounded read, or `None` if they do not reach the
+    /// stop. The reader cuts the page at that index.
     ///
     /// Each record is given as its sequence number and its arrival time in Unix milliseconds.
     pub(crate) fn cut_index<'a>(
@@ -45,8 +46,8 @@ impl StopPoint {
         }
     }
 
-    /// Returns whether a shard that has reached its tip stops there. `service_millis` is a lower bound of the service's
-    /// current time, if known. With a stop time, reading continues until that time has certainly passed.
+    /// Returns whether a bounded read stops on a shard that has reached its tip. `service_millis` is a lower bound of
+    /// the service's current time, if known. With a stop time, reading continues until that time has certainly passed.
     pub(crate) fn stops_at_tip(&self, service_millis: Option<i64>) -> bool {
         match self {
             Self::Time(end) => service_millis.is_some_and(|now| now >= end.saturating_add(ARRIVAL_SLACK_MILLIS)),
@@ -62,7 +63,7 @@ impl StopPoint {
         matches!(self, Self::Time(_))
     }
 
-    /// Rejects a start timestamp that is not before the stop time.
+    /// Rejects a bounded read whose start timestamp is not before its stop time.
     pub(crate) fn check_start(&self, start: Option<&Position>) -> Result<(), KinesisError> {
         match (self, start) {
             (Self::Time(end), Some(Position::Timestamp(begin))) if begin >= end => {
@@ -76,6 +77,7 @@ impl StopPoint {
 }
 
 impl From<Position> for StopPoint {
+    /// Converts the `stop_at` position to the point at which a bounded read stops.
     fn from(position: Position) -> Self {
         match position {
             // `Horizon` is unreachable here, because `KinesisStream` rejects it as a stop.

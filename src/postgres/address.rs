@@ -68,7 +68,8 @@ impl Address {
 }
 
 /// Returns the option, `host` or `hostaddr`, whose repetition overrides an earlier server, if any. The same host with a
-/// different port counts as a different server.
+/// different port counts as a different server. The caller warns about it, because the user may have meant to list both
+/// hosts.
 fn replaced_host(pairs: &[ConnectionOption]) -> Option<&'static str> {
     let values = |key: &'static str| {
         let all = pairs.iter().filter(move |pair| pair.key == key).map(|pair| &pair.value);
@@ -146,6 +147,7 @@ fn config_error(error: &Error) -> KinesisError {
     malformed_error(if cause.starts_with("invalid value for option") { &cause } else { MALFORMED })
 }
 
+/// Builds the error for a malformed connection string, with the expected formats. `cause` must not quote the string.
 fn malformed_error(cause: &str) -> KinesisError {
     invalid_connection_error(format_args!(
         "{cause}; expected postgres://user:password@host:port/database, percent-encoded, or key=value pairs"

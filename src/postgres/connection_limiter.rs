@@ -38,6 +38,7 @@ pub(super) struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
+    /// Creates a limiter for a pool of up to `max_permits` connections, with no permit suspended.
     pub(super) fn new(max_permits: usize) -> Self {
         Self {
             max_permits,
@@ -47,7 +48,7 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Waits for a permit, without a timeout.
+    /// Waits for a permit to use one of the pool's connections, without a timeout.
     pub(super) async fn acquire(&self) -> ConnectionPermit {
         let is_full = self.semaphore.available_permits() == 0;
         let permit = Arc::clone(&self.semaphore).acquire_owned();
@@ -61,8 +62,10 @@ impl ConnectionLimiter {
         permit.expect("the semaphore is never closed")
     }
 
-    /// Suspends, for [`SUSPEND_DURATION`], a permit whose connection the server refused. Returns `false` without
-    /// suspending it if it is the last active permit.
+    /// Suspends, for [`SUSPEND_DURATION`], a permit whose connection the server refused because it has too many
+    /// connections. This shrinks the pool temporarily, and the caller waits for another permit.
+    ///
+    /// Returns `false` without suspending it if it is the last active permit. The caller then reports the refusal.
     pub(super) fn suspend(&self, permit: ConnectionPermit) -> bool {
         if self.active_permits.fetch_update(Relaxed, Relaxed, |active| (active > 1).then(|| active - 1)).is_err() {
             return false;

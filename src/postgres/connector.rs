@@ -73,6 +73,7 @@ where
     T::TlsConnect: Send + Sync,
     <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
 {
+    /// Opens a PostgreSQL connection with this TLS connector, and spawns the task that drives its socket.
     fn connect(&self, config: Config) -> BoxFuture<'static, Result<OpenClient, Error>> {
         let tls = self.clone();
         Box::pin(async move {

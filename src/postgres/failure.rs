@@ -50,12 +50,16 @@ type Diagnosis = (StoreErrorKind, &'static str);
 /// A failure to connect to PostgreSQL, or to run a statement.
 #[derive(Debug)]
 pub(crate) enum PostgresFailure {
+    /// The user's password function failed or timed out.
     Password(Box<dyn StdError + Send + Sync>),
     /// The TLS root certificates cannot be used, for the given reason.
     TlsRoots(String),
     Connect(Error),
+    /// Some hosts are read-only, and the others cannot be reached.
     NoPrimary,
+    /// An earlier commit from this pool is still waiting for a synchronous standby.
     NoStandby,
+    /// The pool is closed, or a task that opens a connection panicked or was cancelled.
     Pool(Box<dyn StdError + Send + Sync>),
     Statement(Error),
     Timeout(CallTimedOut),
@@ -142,7 +146,8 @@ pub(super) fn most_informative(failures: Vec<PostgresFailure>) -> PostgresFailur
     best.filter(|failure| are_all_read_only || !is_read_only(failure)).unwrap_or(PostgresFailure::NoPrimary)
 }
 
-/// Returns whether a failed login might succeed with TLS switched on, if it was off, or the reverse.
+/// Returns whether a failed login might succeed with TLS switched on, if it was off, or the reverse. The connector then
+/// tries the fallback that `sslmode` allows, if any.
 pub(super) fn is_tls_negotiation_error(error: &Error) -> bool {
     let text = ErrorChain(error).to_string();
     error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)

@@ -57,6 +57,8 @@ struct PoolState {
 }
 
 impl Pool {
+    /// Creates an empty pool of up to `size` PostgreSQL connections. Its `COMMIT` statement has a unique SQL comment,
+    /// so that the pool can find its own commits in `pg_stat_activity`.
     pub(super) fn new(login: LoginConfig, size: usize) -> Self {
         let builder = managed::Pool::builder(Connector::new(login)).max_size(size);
         let connections = builder.build().expect("only a pool with timeouts can fail to build");

@@ -75,6 +75,8 @@ pub(crate) struct PooledTable {
 }
 
 impl PooledTable {
+    /// Creates a handle to the PostgreSQL table `name`, with a new connection pool. `kind` says whether it is a lease
+    /// table or a sink's table of positions. This validates the name and the hosts, and does no I/O.
     pub(crate) fn new(kind: &'static TableKind, address: Address, name: &str) -> Result<Self, KinesisError> {
         let hides_database = address.hides_database;
         let (name, login) = (TableName::parse(kind.label, name)?, LoginConfig::new(address)?);

@@ -43,12 +43,13 @@ use super::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VerificationLevel {
     Nothing,
+    /// The certificate must be signed by a trusted root, but may name any host.
     Authority,
     AuthorityAndName,
 }
 
-/// Returns how much of the server's certificate to verify, or `None` if the mode requires root certificates and there
-/// are none.
+/// Returns how much of the server's certificate to verify: nothing, that a trusted authority signed it, or also the
+/// host name. Returns `None` if the mode requires root certificates and there are none, which fails the connection.
 fn verification_level(options: &SslOptions, has_roots: bool) -> Option<VerificationLevel> {
     match options.mode {
         SslMode::VerifyCa if !options.always_verifies || matches!(options.roots, RootCertSource::File(_)) => {
@@ -208,13 +209,15 @@ fn parse_tbs_certificate(certificate: &CertificateDer<'_>) -> Result<TbsCertific
     Ok(Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate().clone())
 }
 
+/// Returns whether `now` is within the certificate's validity period.
 fn is_valid_at(certificate: &TbsCertificate, now: UnixTime) -> bool {
     let validity = certificate.validity();
     let [from, until] = [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_secs());
     (from..=until).contains(&now.as_secs())
 }
 
-/// Returns whether the certificate has no subject alternative names, and its common name matches `host`.
+/// Returns whether the certificate has no subject alternative names, and its common name matches `host`. libpq accepts
+/// such a certificate and rustls does not, so the verifier then skips the name check of rustls.
 fn matches_by_common_name_only(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
     let has_alt_names =
         certificate.extensions().into_iter().flatten().any(|field| field.extn_id == ID_CE_SUBJECT_ALT_NAME);

@@ -26,8 +26,8 @@ fn client_fault(error: &(dyn Error + 'static)) -> Option<FaultKind> {
     matches!(&*text, "connection closed" | "error communicating with the server").then_some(FaultKind::Outage)
 }
 
-/// Classifies an error from the user's function or from the commit. The server's error may be anywhere in the error's
-/// source chain.
+/// Classifies an error from the user's function or from the commit, which decides whether the sink halves the batch,
+/// retries it or pauses. The server's error may be anywhere in the error's source chain.
 pub(super) fn classify_row_error(error: &(dyn Error + 'static)) -> DatabaseFailure {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let server_fault = chain().find_map(|error| error.downcast_ref::<DbError>());
@@ -58,7 +58,8 @@ pub(super) fn classify_commit_error(error: &tokio_postgres::Error) -> DatabaseFa
     }
 }
 
-/// Classifies an error from a connection, or from a statement on the table of positions.
+/// Classifies an error from a connection, or from a statement on the table of positions: as an outage, as a refusal
+/// that may need an operator (`FaultKind::Denied`), or as a wrong setup. No record is at fault in any of these cases.
 pub(super) fn classify_store_error(error: StoreError) -> DatabaseFailure {
     let fault = match error.kind() {
         StoreErrorKind::Temporary if !error.may_need_operator() => FaultKind::Outage,

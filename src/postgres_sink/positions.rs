@@ -59,13 +59,15 @@ pub(super) struct PositionTable {
 }
 
 impl PositionTable {
+    /// Creates a handle to the sink's table of positions, which is created at its first use if it is missing.
     pub(super) fn new(address: Address, name: &str) -> Result<Self, KinesisError> {
         let mut table = PooledTable::new(&TABLE_KIND, address, name)?;
         table.create_if_missing = true;
         Ok(Self { table })
     }
 
-    /// Creates the table if it is missing, and has the server check its columns, its key and the role's permissions.
+    /// Creates the table of positions if it is missing, and has the server check its columns, its key and the role's
+    /// permissions. `write` runs this concurrently with its transactions, so that a wrong setup fails it early.
     pub(super) async fn check(&self) -> Result<(), DatabaseFailure> {
         let check = format!(
             "EXPLAIN INSERT INTO {} AS held (consumer, stream, shard, format, epoch) VALUES ('', '', '', {FORMAT}, 0) \
@@ -79,6 +81,9 @@ impl PositionTable {
 
     /// Summarises the rows other than that of `key`: the start time of another shard of the same consumer and stream,
     /// and up to five other consumers or streams that have a position for the same shard id.
+    ///
+    /// The reader requests this for a shard that the sink has not started. The shard may inherit the start time, and
+    /// the other consumers appear in warnings.
     pub(super) fn read_other_rows<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         Box::pin(async move {
             let select = format!(
@@ -130,7 +135,8 @@ impl PositionTable {
         })
     }
 
-    /// Writes the state that `store` has saved in `stage` to the locked row.
+    /// Writes the shard's epoch, writer and position, which `store` has saved in `stage`, to its locked row in the
+    /// table of positions.
     ///
     /// If the transaction that locked the row has ended, the statement deliberately fails with a division by zero, so
     /// that the `COMMIT` that is pipelined with it commits nothing.
@@ -195,7 +201,7 @@ impl SinkDatabase for PositionTable {
     type Transaction = OpenTransaction;
     type Error = DatabaseFailure;
 
-    /// Inserts a row with epoch 0 for `key`, unless the row exists.
+    /// Inserts a row with epoch 0 for `key` into the table of positions, unless the row exists.
     async fn create(&self, key: &SinkKey) -> Result<(), DatabaseFailure> {
         let create = format!(
             "INSERT INTO {} (consumer, stream, shard, format, epoch) SELECT $1, $2, $3, {FORMAT}, 0 \
@@ -215,7 +221,8 @@ impl SinkDatabase for PositionTable {
         Ok(OpenTransaction { connection, timeout, stage: TransactionStage::New, is_reusable: true })
     }
 
-    /// Locks the row of `key`, and returns its encoded state, or `None` if the row does not exist.
+    /// Locks the row of `key` in the table of positions, and returns its encoded state, or `None` if the row does not
+    /// exist.
     ///
     /// The same statement sets the server-side timeouts. They are local to the transaction, so that they work through
     /// PgBouncer. The idle timeout releases the row if this process is paused.

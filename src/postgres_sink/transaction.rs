@@ -31,6 +31,7 @@ pub(super) enum TransactionStage {
     /// `BEGIN` has not been sent yet.
     New,
     Begun,
+    /// The shard's row in the table of positions is locked.
     Locked,
     /// The row's new state, which is sent together with the `COMMIT`.
     Stored(SinkKey, Box<RowState>),
@@ -65,7 +66,8 @@ impl OpenTransaction {
     }
 
     /// Calls the user's `insert` function in this transaction, and classifies its error. If the function fails after it
-    /// has ended the transaction, the fault is `NotAtomic`.
+    /// has ended the transaction, the fault is `FaultKind::NotAtomic`, because rows may have been stored without their
+    /// position.
     pub(super) async fn insert<T: Send + Sync, X: Into<Box<dyn Error + Send + Sync>>>(
         &mut self,
         rows: &[Delivery<T>],

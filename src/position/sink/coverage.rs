@@ -18,6 +18,7 @@ pub(crate) struct BatchFacts {
 /// How the deliveries of a batch relate to the records of their shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BatchShape {
+    /// The deliveries are whole records, in shard order.
     Records,
     /// Some deliveries are parts of split records.
     Parts,
@@ -43,6 +44,7 @@ pub(crate) enum UnsettledLocation {
 pub(crate) enum ScanEnd {
     /// The scan reached the batch's last record.
     LastRecord,
+    /// The scan stopped earlier, at an unsettled record that the position must not pass.
     BeforeLast,
     /// The batch's generation has ended, so the state of the other records is unknown.
     Revoked,
@@ -55,6 +57,7 @@ pub(crate) enum PositionCoverage {
     LastRecord,
     /// The position of the last record that the scan passed, if any.
     LastScanned,
+    /// The batch gets no position.
     Nothing,
 }
 
@@ -74,7 +77,12 @@ impl BatchFacts {
             || record == UnsettledLocation::InEarlierBatch && self.shape == BatchShape::Records
     }
 
-    /// Returns which position the batch gets, given where the scan of the unsettled records ended.
+    /// Returns which position a sink may store with the batch. A position asserts that all earlier records of the shard
+    /// are in the sink, so the caller first scans the unsettled records from the oldest, up to the first that the
+    /// position must not pass.
+    ///
+    /// `scan_end` says whether that scan reached the batch's last record, stopped before it, or was impossible because
+    /// the shard has been lost or repositioned (`ScanEnd::Revoked`).
     pub(crate) fn coverage(self, scan_end: ScanEnd) -> PositionCoverage {
         match (scan_end, self.shape) {
             _ if self.is_exact() => PositionCoverage::LastRecord,
@@ -102,8 +110,11 @@ pub(crate) fn blocks_in_order(record: UnsettledLocation) -> bool {
 pub(crate) enum FoldPredecessor {
     /// The record is the first of a fold from the same adapter.
     InOwnSet,
+    /// Any other `AckSet` holds the record.
     InOtherSet,
+    /// The record is delivered, and is neither nacked nor in an `AckSet`.
     InFlight,
+    /// The record was nacked, and this instance will deliver it again.
     AwaitingRedelivery,
     /// The record was nacked, and this instance will not deliver it again.
     Abandoned,
@@ -128,11 +139,13 @@ pub(crate) enum FoldDecision {
     Discard,
 }
 
-/// Decides whether a sealed fold is complete, must wait or is discarded, given an unsettled `record` that precedes it.
+/// Decides whether a sealed fold, which accepts no more records, is complete, must wait or is discarded, given an
+/// unsettled `record` that precedes it. After a discard, the shard is read again.
 ///
 /// `is_stored` is whether a sink stores the fold's position. That position must not skip the record, so such a fold
 /// waits for the record, and is discarded if the record will not arrive. Any other fold waits only briefly, and only
-/// for a record in flight. No fold waits for an `InOwnSet` record.
+/// for a record in flight. No fold waits for a record that a fold from the same adapter holds
+/// (`FoldPredecessor::InOwnSet`).
 pub(crate) fn decide_fold(is_stored: bool, record: FoldPredecessor, wait: FoldWait) -> FoldDecision {
     match (is_stored, record, wait) {
         (_, FoldPredecessor::InOwnSet, _) => FoldDecision::Complete,

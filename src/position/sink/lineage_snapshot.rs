@@ -109,8 +109,8 @@ impl LineageSnapshot {
         self.shards.iter().filter(|(_, snapshot)| snapshot.checkpoint.is_none()).map(|(shard, _)| shard)
     }
 
-    /// Builds the start context of `shard` from the settings and the lease rows. `lineage_start` and `earlier_start`
-    /// depend on the sink, so they are left as `None`.
+    /// Collects, from the settings and the lease rows, the inputs that decide where `shard` opens if the sink has no
+    /// position for it. `lineage_start` and `earlier_start` depend on the sink, so they are left as `None`.
     pub(crate) fn start_context(&self, shard: &ShardId, ancestry: Ancestry) -> ShardStartContext {
         let initial_kind = match [ancestry, Ancestry::Root].map(|ancestry| self.start.is_relative(shard, ancestry)) {
             [true, _] => InitialKind::Relative,
@@ -146,6 +146,8 @@ impl LineageSnapshot {
     }
 
     /// Returns whether an earlier run reached `shard`, but neither the sink nor the lease row records where it started.
+    /// Starting at `latest` or `ago` again could then skip records, so the reader goes back to the oldest record.
+    /// `NeedsSinkRead` names a shard that the caller must read from the sink before it calls this again.
     ///
     /// For a sink with epochs, this holds even if the sink has started a child of the shard: that child's sibling may
     /// never have been claimed, and would inherit the start time of this run. For a sink without epochs, the sibling
@@ -159,6 +161,10 @@ impl LineageSnapshot {
 
     /// Walks the ancestors of `shard`, and reports which of them the sink has not finished, and from what time the sink
     /// needs the lineage's records.
+    ///
+    /// The reader calls this before it opens a shard that the sink has not started, and gives up the lease if an
+    /// ancestor must be read first. `NeedsSinkRead` names a shard that it must read from the sink before it calls this
+    /// again.
     pub(crate) fn check_ancestors(
         &self,
         shard: &ShardId,
@@ -193,7 +199,7 @@ impl LineageSnapshot {
     }
 
     /// Returns whether the consumer has started any descendant of `shard` for this sink, which implies that `shard` was
-    /// finished.
+    /// finished. Fails with `NeedsSinkRead` if the sink has not been queried for a descendant yet.
     pub(crate) fn has_started_descendant(
         &self,
         shard: &ShardId,
@@ -217,8 +223,9 @@ struct AncestorWalk<'a> {
 }
 
 impl<'a> AncestorWalk<'a> {
-    /// Visits each parent of `shard` once, and combines their statuses: the earliest `lineage_start`, and whether any
-    /// parent blocks the child.
+    /// Visits each parent of `shard` once, and combines their statuses: the earliest time from which the sink needs
+    /// their records (`lineage_start`), and whether any parent is unfinished in the sink and must be read before
+    /// `shard`.
     fn visit_parents(&mut self, shard: &ShardId) -> Result<AncestorStatus, NeedsSinkRead> {
         let mut combined = AncestorStatus::default();
         for parent in &self.lineage.shard(shard).parents {
@@ -237,7 +244,8 @@ impl<'a> AncestorWalk<'a> {
         Ok(combined)
     }
 
-    /// Determines whether the sink has all records of the ancestor `shard`, and returns how that affects its children.
+    /// Determines whether the sink has all records of the ancestor `shard`. Returns whether its children must wait
+    /// until it has been read, and from what time the sink needs the lineage's records.
     ///
     /// An unfinished ancestor is added to the report: as `unfinished` if the stream still lists it, or as `lost` if it
     /// is gone although the sink has a start time for it, and its checkpoint is `ShardEnd` or missing.

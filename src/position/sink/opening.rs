@@ -44,7 +44,8 @@ impl<'a> OpeningDecision<'a> {
         Self { sources, context, start, reason }
     }
 
-    /// Returns whether the shard starts over, although the consumer has already read it without this sink.
+    /// Returns whether the shard starts over, although the consumer has already read it without this sink. The lease
+    /// row is then "foreign": its checkpoint comes from reading that this sink took no part in.
     ///
     /// The lease row and the sink are then left unchanged until a record is settled, so that `adopt_checkpoints` still
     /// works after a failed start.
@@ -55,7 +56,8 @@ impl<'a> OpeningDecision<'a> {
     }
 
     /// Returns whether the sink has no position, and the shard opens before the point that the consumer has already
-    /// reached.
+    /// reached. The sink may then receive records that the consumer has already processed, so the reader logs a
+    /// warning.
     pub(crate) fn starts_before_checkpoint(&self) -> bool {
         let has_read = matches!(self.sources.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
         let starts_over = match self.reason {
@@ -73,14 +75,18 @@ impl<'a> OpeningDecision<'a> {
     }
 
     /// Returns the start checkpoint to remember in the lease row, if the sink has no position and the next run could
-    /// not otherwise determine where this run started.
+    /// not otherwise determine where this run started. That is the case for an initial position of `latest` or `ago`
+    /// when no start time is known and checkpoints are not adopted. If the sink is still empty at the next run, the
+    /// shard reopens at this checkpoint.
     fn empty_sink_checkpoint(&self) -> Option<Checkpoint> {
         let is_unknown = self.context.initial_kind != InitialKind::Fixed && self.started_at().is_none();
         let is_needed = is_unknown && !self.context.adopts_checkpoints && self.sources.sink.position.is_none();
         (is_needed && !self.start.is_end()).then(|| self.start.clone())
     }
 
-    /// Returns the checkpoint and the marks that the lease row must store for this opening.
+    /// Returns the checkpoint and the marks that the lease row must store, now that the sink has been consulted and the
+    /// shard's start is decided. The row keeps its checkpoint for now if the shard opens at its end, or if the consumer
+    /// reached that checkpoint without this sink (`is_row_foreign`).
     pub(crate) fn lease_update(&self) -> ResumeLeaseUpdate {
         ResumeLeaseUpdate {
             // `ShardEnd` is written to the row only after the sink has stored the end.

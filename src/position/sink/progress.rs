@@ -39,7 +39,8 @@ pub(crate) struct EndMark {
 }
 
 impl SinkProgress {
-    /// Combines a position with the marks that are parsed from `marks`. Unknown and malformed marks are ignored.
+    /// Decodes the progress that a sink has stored for a shard: its position, and the start time, end and stream
+    /// creation time in the text `marks`. Unknown and malformed marks are ignored.
     pub(crate) fn parse(position: Option<SinkPosition>, marks: &str) -> Self {
         let mut progress = Self { position, ..Self::default() };
         for mark in marks.split(';') {
@@ -56,7 +57,8 @@ impl SinkProgress {
         progress
     }
 
-    /// Encodes the marks as one string, which is empty if there are no marks.
+    /// Encodes the shard's start time, end and stream creation time as the string that a built-in sink stores next to
+    /// its position. The string is empty if none of them is set.
     pub(crate) fn encode_marks(&self) -> String {
         let end = |EndMark { stamp, stream_created }| match stream_created {
             Some(stream_created) => format!("{END} {stamp} {stream_created}"),
@@ -116,8 +118,11 @@ impl PositionUpdate {
         stored.order() < self.confirmed_order
     }
 
-    /// Returns the sink's progress after this update, or `None` if the update [is ahead of](Self::is_ahead_of)
-    /// `stored`. The position never moves backwards, and an existing start time is kept.
+    /// Returns the progress that the sink must store after this update, which writes no rows. The position never moves
+    /// backwards, and an existing start time is kept.
+    ///
+    /// Returns `None` if the update [is ahead of](Self::is_ahead_of) `stored`: the sink has lost a position that it had
+    /// confirmed, as in a failover, so the update would skip the lost rows.
     pub(crate) fn apply(&self, stored: &SinkProgress) -> Option<SinkProgress> {
         let settled_position = self
             .settled_position

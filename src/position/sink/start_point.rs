@@ -51,21 +51,30 @@ pub(crate) enum InitialKind {
 /// The rule that determined where a shard opens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartReason {
+    /// The lease row's checkpoint, because the records between the sink's position and it produced no rows.
     SettledPosition,
+    /// A seek or a reset that is newer than the sink's position.
     Reposition,
+    /// The sink has recorded the end of the shard.
     SinkEnd,
+    /// The shard is finished, because the sink has started one of its descendants.
     StartedDescendant,
+    /// The shard resumes after the sink's position.
     SinkPosition,
+    /// The sink has no progress, and `adopt_checkpoints` continues at the lease row's checkpoint.
     AdoptedCheckpoint,
+    /// The sink has no position, so the shard goes back to where an earlier run of the consumer started reading.
     FirstStart,
+    /// The sink has no position, and no earlier start applies, so the lease row's checkpoint is used.
     Checkpoint,
+    /// The sink has no position, and the shard opens as it would for a new consumer.
     InitialPosition,
     /// The checkpoint would apply, but the sink has lost rows from before it. The shard must not be read.
     LostRows,
 }
 
 impl StartReason {
-    /// Returns a description of the reason for log messages.
+    /// Describes what determined where the shard opens, for the `opened the shard` log line.
     pub(crate) fn description(self) -> &'static str {
         match self {
             Self::SettledPosition => "the lease row, since the sink lacks nothing before that place",
@@ -83,7 +92,8 @@ impl StartReason {
 }
 
 impl<'a> ProgressSources<'a> {
-    /// Returns the lease row's reposition mark, unless the sink has a newer position.
+    /// Returns the lease row's record of the last seek or reset, unless the sink has a newer position. `Some` means
+    /// that the seek or reset still overrides the sink's progress.
     pub(crate) fn reposition(self) -> Option<&'a RepositionMark> {
         let outranks = |reposition: &&RepositionMark| {
             self.sink.position.as_ref().is_none_or(|position| reposition.outranks(position, self.checkpoint))
@@ -106,11 +116,13 @@ impl<'a> ProgressSources<'a> {
         self.marks.started_at.or(self.sink.started_at)
     }
 
-    /// Returns the checkpoint at which the shard opens, and the reason. `ShardEnd` means that the shard is finished.
+    /// Returns the checkpoint at which a shard that resumes from a sink opens, and the reason. `ShardEnd` means that
+    /// the shard is finished.
     ///
-    /// The reason is `LostRows` if the shard would open after the row's checkpoint although the row shows that a sink
-    /// has written rows, which the sink no longer has. If the row has an `empty_sink_checkpoint` and
-    /// `adopt_checkpoints` is not set, the shard reopens at that checkpoint instead.
+    /// The reason is `StartReason::LostRows` if the shard would open after the row's checkpoint although the row shows
+    /// that a sink has written rows, which the sink no longer has. The reader then fails the subscription. If the row
+    /// remembers where the empty sink started (`empty_sink_checkpoint`) and `adopt_checkpoints` is not set, the shard
+    /// goes back to that checkpoint instead.
     pub(crate) fn decide_start(self, context: &ShardStartContext) -> (Checkpoint, StartReason) {
         let has_written = self.marks.settled_stamp > Some(PositionOrder::NONE);
         match self.resume_point().unwrap_or_else(|| self.initial_point(context)) {
@@ -129,8 +141,14 @@ impl<'a> ProgressSources<'a> {
         }
     }
 
-    /// Returns where the shard resumes according to the row's settled stamp, a reposition, or the sink's end or
-    /// position. Returns `None` if none of these applies.
+    /// Returns where the shard resumes from existing progress, or `None` if there is none. The first case that applies
+    /// wins:
+    ///
+    /// 1. The lease row's checkpoint, if the sink is complete up to it. That holds if the row's `settled_stamp`, a
+    ///    fingerprint of a sink position, matches the sink's current position.
+    /// 2. The last seek or reset, unless the sink has a newer position.
+    /// 3. The shard's end, if the sink has recorded it.
+    /// 4. The sink's position.
     fn resume_point(self) -> Option<(Checkpoint, StartReason)> {
         let reposition = self.reposition();
         // The stamp must match exactly, except that `NONE` also matches while a reposition overrides the sink. Any
@@ -152,8 +170,15 @@ impl<'a> ProgressSources<'a> {
         })
     }
 
-    /// Returns where the shard opens if there is no progress to resume from: at an adopted checkpoint, at the initial
-    /// position, at the consumer's first start time, or at the row's checkpoint (the lower rows of the table in Z1).
+    /// Returns where the shard opens if the sink has no progress to resume from (the lower rows of the table in Z1). In
+    /// the main cases, it opens:
+    ///
+    /// - at the row's checkpoint, if `adopt_checkpoints` is set and the sink has not started the shard or its
+    ///   ancestors;
+    /// - at the initial position, if that is the same in every run;
+    /// - with `latest` or `ago`, back at the time from which an earlier run started reading
+    ///   (`StartReason::FirstStart`), so that the sink misses no record since then;
+    /// - otherwise at the row's checkpoint, or at the initial position if there is no checkpoint.
     fn initial_point(
         self,
         ShardStartContext {
