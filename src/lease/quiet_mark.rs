@@ -70,7 +70,9 @@ const NO_MARKS: &str = "none";
 pub struct QuietMark(Box<str>);
 
 impl QuietMark {
-    /// Encodes `marks` for a row with the given `epoch` and `checkpoint`.
+    /// Encodes `marks` as the text that a lease row with the given `epoch` and `checkpoint` stores next to that
+    /// checkpoint. The text records until when the shard was idle, the last seek or reset, which sink position covers
+    /// the checkpoint, and where the consumer first started.
     ///
     /// While an open shard has a reposition mark, the parts that version 0.1.3 does not support are omitted, because
     /// that version would ignore the whole text. `marks.stopped_at` is omitted if the text would otherwise be too long
@@ -133,8 +135,10 @@ pub(crate) fn marks(row: &Lease) -> Marks {
     row.quiet.as_ref().and_then(|mark| parse(&mark.0, row)).unwrap_or_default()
 }
 
-/// Parses the mark `text` of `row`, and skips the parts that do not match the row's checkpoint. A quiet time and its
-/// `sink/1` must also match the row's epoch. `move/1` and `began/1` apply regardless of both.
+/// Parses the `text` that the lease `row` stores next to its checkpoint, and skips the parts that are outdated because
+/// they do not match the row's checkpoint. The time until which the shard was idle (`quiet/1`) and its sink position
+/// (`sink/1`) must also match the row's epoch. A seek or reset (`move/1`) and the consumer's start time (`began/1`)
+/// apply regardless of both.
 ///
 /// Returns `None` if a part is malformed or unknown, because an unknown part may change the meaning of the other parts.
 fn parse(text: &str, row: &Lease) -> Option<Marks> {

@@ -79,7 +79,8 @@ impl Renewal {
         self.checkpoint == Some(Checkpoint::ShardEnd)
     }
 
-    /// Applies the renewal to `row`. The caller is responsible for increasing the counter.
+    /// Stores the renewal's checkpoint, mark and weight in `row`, and keeps the row's value for any that is `None`. The
+    /// end of the shard also clears a hand-over request. The caller is responsible for increasing the counter.
     pub(super) fn apply_to(self, row: &mut Lease) {
         if self.ends_shard() {
             row.wanted_by = None;

@@ -7,8 +7,8 @@ const COARSE_TOLERANCE_MILLIS: u64 = 2_000;
 /// floating-point numbers.
 const FINE_TOLERANCE_MILLIS: u64 = 1;
 
-/// Returns whether two creation times, in Unix milliseconds, belong to the same stream. Returns `true` if either time
-/// is unknown.
+/// Returns whether two creation times, in Unix milliseconds, belong to the same stream, and not to a stream that was
+/// deleted and recreated under the same name. Returns `true` if either time is unknown.
 ///
 /// The comparison has a tolerance, because servers report the time in seconds or in milliseconds, depending on the
 /// server and its version.

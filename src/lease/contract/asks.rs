@@ -6,6 +6,8 @@ use crate::{
     position::Checkpoint,
 };
 
+/// Checks that a hand-over request sets `wanted_by`, which survives the holder's writes and is cleared by the next
+/// take.
 pub(super) async fn an_ask_marks_the_row_until_the_next_take(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "an ask");
     let held = row.acquire(OWNER_ONE).await;
@@ -22,6 +24,7 @@ pub(super) async fn an_ask_marks_the_row_until_the_next_take(store: &dyn LeaseSt
     assert_eq!(row.lease().await.wanted_by, None);
 }
 
+/// Checks that storing the end of a shard clears a hand-over request.
 pub(super) async fn the_end_of_a_shard_clears_the_mark(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "an ended shard");
     let held = row.acquire(OWNER_ONE).await;
@@ -30,6 +33,7 @@ pub(super) async fn the_end_of_a_shard_clears_the_mark(store: &dyn LeaseStore) {
     assert_eq!(row.lease().await.wanted_by, None);
 }
 
+/// Checks that a store either withdraws a hand-over request, or refuses the optional call and changes nothing.
 pub(super) async fn an_ask_can_be_withdrawn(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a withdrawn ask");
     let held = row.acquire(OWNER_ONE).await;
@@ -48,6 +52,7 @@ pub(super) async fn an_ask_can_be_withdrawn(store: &dyn LeaseStore) {
     assert_eq!(row.renew(&held).await, Write::Applied(()), "the holder keeps its lease");
 }
 
+/// Checks that a hand-over request is refused if the row is absent, or has changed since it was read.
 pub(super) async fn an_ask_that_saw_another_state_is_refused(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "an outdated ask");
     assert_eq!(row.ask(Seen { epoch: 1, counter: 1 }, OWNER_TWO).await, Write::Refused(None));

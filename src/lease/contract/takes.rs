@@ -46,6 +46,8 @@ pub(super) async fn a_take_forgets_the_checkpoint_if_it_says_so(store: &dyn Leas
     assert_eq!(row.lease().await.checkpoint, None);
 }
 
+/// Checks that a take stores `Take::since`, the time at which the shard opens, if the row has no checkpoint or the take
+/// discards it, and that later takes keep that time.
 pub(super) async fn a_take_stores_the_time_of_latest_in_a_row_without_a_checkpoint(store: &dyn LeaseStore) {
     let since = |unix_millis| Some(Checkpoint::Since(unix_millis));
     let row = TestRow::new(store, "the time of latest");
@@ -125,7 +127,8 @@ async fn a_take_exceeds_epoch_above(store: &dyn LeaseStore) {
     }
 }
 
-/// Races takes on an absent row, on a held row (as when its owner appears dead), and on a free row.
+/// Checks that a lease store applies exactly one of many concurrent takes: on an absent row, on a held row (as when its
+/// owner appears dead), and on a free row.
 pub(super) async fn one_of_a_hundred_concurrent_takes_is_applied(store: &Arc<dyn LeaseStore>) {
     let row = TestRow::new(&**store, "the race");
     let winner = race_takes(store, &row).await;

@@ -23,6 +23,7 @@ const CONFUSABLE_NAMES: [(&str, &str); 12] = [
     ("contract-ä%_\\", "b"),
 ];
 
+/// Checks that `leases` returns only the rows of the given consumer and stream, even if other names are similar.
 pub(super) async fn leases_are_the_rows_of_one_consumer_and_stream(store: &dyn LeaseStore) {
     let shards: Vec<ShardId> = vec!["shardId-000000000000".into(), "shardId-000000000001".into()];
     for (consumer, stream) in CONFUSABLE_NAMES {
@@ -43,7 +44,8 @@ pub(super) async fn leases_are_the_rows_of_one_consumer_and_stream(store: &dyn L
     }
 }
 
-/// Writes more than a megabyte of rows, so that a store with paginated reads has to read several pages.
+/// Checks that `leases` returns every row. Writes more than a megabyte of rows, so that a store with paginated reads
+/// has to read several pages.
 pub(super) async fn leases_are_all_rows_however_many(store: &dyn LeaseStore) {
     let consumer = "contract-of-many";
     let parents: Vec<ShardId> = (0..10).map(|parent| format!("{parent:0128}").into()).collect();
@@ -55,6 +57,7 @@ pub(super) async fn leases_are_all_rows_however_many(store: &dyn LeaseStore) {
     assert_eq!(sorted_keys(store, consumer, "orders").await, expected);
 }
 
+/// Reads the lease rows of `consumer` and `stream`, and returns their keys sorted, because a store may use any order.
 async fn sorted_keys(store: &dyn LeaseStore, consumer: &str, stream: &str) -> Vec<LeaseKey> {
     let rows = store.leases(consumer, stream).await.expect("the leases are read");
     let mut keys: Vec<_> = rows.into_iter().map(|row| row.key).collect();

@@ -9,6 +9,7 @@ use crate::{
 
 const APPLIED: Write = Write::Applied(());
 
+/// Runs the contract tests for the writes of a lease's holder: renewals, checkpoints and releases.
 pub(super) async fn run(store: &dyn LeaseStore) {
     every_applied_write_moves_the_counter_by_one(store).await;
     a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store).await;
@@ -48,6 +49,7 @@ async fn every_applied_write_moves_the_counter_by_one(store: &dyn LeaseStore) {
     assert_eq!(row.lease().await, expected, "a release changes nothing else");
 }
 
+/// Checks that a renewal with a `QuietMark` renews the lease and changes nothing else. Storing the mark is optional.
 async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a quiet mark");
     let held = row.acquire(OWNER_ONE).await;
@@ -62,6 +64,8 @@ async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseSt
     assert!(matches!(store.renew_with(&held, &renewal).await, Ok(Write::Refused(Some(_)))));
 }
 
+/// Checks that a renewal stores a checkpoint and a weight (the shard's throughput) in one write. If the store keeps
+/// weights, a release must keep the weight, and a take must replace it.
 async fn a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a weight");
     let held = row.acquire(OWNER_ONE).await;
@@ -167,8 +171,8 @@ async fn a_write_to_an_absent_row_is_refused_and_makes_none(store: &dyn LeaseSto
     row.assert_writes_refused(&row.held(OWNER_ONE, 1)).await;
 }
 
-/// Also covers a repeated release: if a release is retried after its response was lost, the row is already free and
-/// stays free.
+/// Checks that a former holder's writes are refused after its release. This also covers a repeated release: if a
+/// release is retried after its response was lost, the row is already free and stays free.
 async fn a_late_write_after_the_release_is_refused(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a late write");
     let held = row.acquire(OWNER_ONE).await;

@@ -152,7 +152,7 @@ impl ClientSource {
         connected.and_then(|connected| connected.credentials).iter().for_each(BackgroundCredentials::on_auth_failure);
     }
 
-    /// Returns the client, after waiting for its configuration and credentials to load if necessary.
+    /// Returns the DynamoDB client, after waiting for its configuration and credentials to load if necessary.
     ///
     /// # Cancel safety
     ///
@@ -167,7 +167,8 @@ impl ClientSource {
 }
 
 impl ConfiguredClient {
-    /// Builds a client from `config`. The client's credentials are loaded in a background task.
+    /// Builds the lease store's DynamoDB client from `config`. The client's credentials are loaded in a background
+    /// task.
     fn new(config: SdkConfig) -> Self {
         let endpoint = config::endpoint(&config, config::DYNAMODB);
         let config = proxy::bypass_for_loopback(config, endpoint.as_deref());
@@ -201,7 +202,8 @@ impl StandardChain {
         lock(&self.loading).as_ref()?.peek()?.as_ref().ok().cloned()
     }
 
-    /// Returns the client, loading it on first use. Concurrent callers share one load, and a failure is not cached.
+    /// Returns the DynamoDB client, loading it from the SDK's standard provider chain on first use. Concurrent callers
+    /// share one load, and a failure is not cached.
     async fn get_or_load(&self) -> Result<ConfiguredClient, StoreError> {
         let loading =
             lock(&self.loading).get_or_insert_with(|| load_client(self.overrides.clone()).boxed().shared()).clone();

@@ -42,7 +42,8 @@ impl CounterCache {
     }
 
     /// Caches the counter from a response, unless the row's entry has a later epoch than `held`, or the same epoch and
-    /// another owner.
+    /// another owner. The holder's next write is conditional on this counter, so a late response for an earlier lease
+    /// must not replace it.
     pub(super) fn update(&self, held: &Held, counter: u64) {
         if lock(&self.0).get(&held.key).is_none_or(|cached| cached.belongs_to(held) || cached.epoch < held.epoch) {
             self.insert(held, counter);

@@ -12,6 +12,7 @@ use crate::lease::Endpoints;
 const LOG_TARGET: &str = "kinesis_stream::lease::dynamodb::mismatch";
 
 /// Records the endpoint that a scan is sent to. On the first scan, warns if the table is on AWS but Kinesis is not.
+/// Such a run against an emulator could erase the checkpoints of a deployed consumer.
 ///
 /// `is_explicit` means that the user has set the store's endpoint and so chose that table deliberately, which
 /// suppresses the warning.
@@ -32,6 +33,7 @@ pub(super) fn record_table_endpoint(table: &str, table_endpoint: &str, is_explic
     }
 }
 
+/// Returns whether the URL `endpoint` has a host in an AWS domain, as opposed to an emulator or another server.
 fn is_on_aws(endpoint: &str) -> bool {
     let uri = endpoint.parse::<Uri>().unwrap_or_default();
     let host = uri.host().unwrap_or_default().to_ascii_lowercase();

@@ -27,7 +27,8 @@ impl Expression {
         new
     }
 
-    /// Starts a write that applies only if the row exists and has the epoch and counter in `seen`.
+    /// Starts a write that applies only if the row exists and has the epoch and counter in `seen`, which means that it
+    /// has not changed since it was read.
     pub(super) fn when_seen(seen: Seen) -> Self {
         let mut new = Self::default();
         let key = new.bind_name(KEY);

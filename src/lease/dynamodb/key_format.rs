@@ -46,7 +46,8 @@ impl KeyFormat {
         !matches!(self, Self::Joined)
     }
 
-    /// Returns the hash key of the row for `key`.
+    /// Returns the DynamoDB hash key of the lease row for `key`: `consumer/stream/shard`, just the shard ID, or the key
+    /// of a multi-stream KCL table, depending on the table's key format.
     pub(super) fn encode(&self, key: &LeaseKey) -> Result<String, StoreError> {
         self.check_exclusive_use(&key.consumer, &key.stream)?;
         let stream = escape_stream(&key.stream);
@@ -70,7 +71,7 @@ impl KeyFormat {
     }
 
     /// Returns the key prefix of the rows of `consumer` and `stream`, or `None` if all rows in the table belong to
-    /// them.
+    /// them. A scan filters the table by this prefix.
     pub(super) fn prefix(&self, consumer: &str, stream: &str) -> Result<Option<String>, StoreError> {
         self.check_exclusive_use(consumer, stream)?;
         Ok(match self {

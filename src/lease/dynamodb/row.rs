@@ -51,7 +51,8 @@ impl<'a> LeaseItem<'a> {
         self.item.get(TAKE_ID).is_some_and(|id| id.as_s().is_ok_and(|id| id == take_id))
     }
 
-    /// Returns whether the lease is free, or its current owner took it through this library.
+    /// Returns whether the lease is free, or its current owner took it through this library. Otherwise the holder may
+    /// be a KCL worker, which must not be sent hand-over requests.
     ///
     /// The KCL preserves this library's attributes when it takes a lease, so their presence proves nothing. Instead,
     /// this checks that the owner hash in the take ID matches the current owner.
@@ -65,7 +66,8 @@ impl<'a> LeaseItem<'a> {
             .is_some_and(|id| id.as_s().is_ok_and(|id| !self.has_kcl_key || take_id::matches_owner(id, owner)))
     }
 
-    /// Decodes the row into the `Lease` for `key`.
+    /// Decodes the DynamoDB item into the `Lease` for `key`. Fails with `UnreadableRow` if an attribute that the lease
+    /// needs is malformed.
     pub(super) fn decode(&self, key: LeaseKey) -> Result<Lease, StoreError> {
         Ok(Lease {
             key,
@@ -89,8 +91,8 @@ impl<'a> LeaseItem<'a> {
         })
     }
 
-    /// Returns the weight if the last owner wrote it. Returns `None` if the weight is absent, malformed or left by an
-    /// earlier owner.
+    /// Returns the shard's weight, its throughput in bytes per second, if the last owner wrote it. Returns `None` if
+    /// the weight is absent, malformed or left by an earlier owner.
     fn weight(&self) -> Option<u64> {
         let is_current =
             self.get_count(WEIGHT_EPOCH).ok()? == self.get_count(EPOCH).ok()? && self.is_free_or_taken_by_library();
@@ -130,6 +132,7 @@ impl<'a> LeaseItem<'a> {
         self.item.contains_key(attribute)
     }
 
+    /// Reads a string attribute of the lease row. Returns `None` if it is absent, and fails if it has another type.
     pub(super) fn get_string(&self, attribute: &str) -> Result<Option<&'a str>, StoreError> {
         match self.item.get(attribute) {
             None => Ok(None),
@@ -152,6 +155,8 @@ impl<'a> LeaseItem<'a> {
         }
     }
 
+    /// Reads an attribute of the lease row as Unix milliseconds. Returns `None` if it is absent, and fails if it is
+    /// malformed.
     pub(super) fn get_millis(&self, attribute: &str) -> Result<Option<i64>, StoreError> {
         let expected = "Unix milliseconds (N)";
         match self.item.get(attribute) {

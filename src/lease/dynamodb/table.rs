@@ -77,8 +77,9 @@ impl Table {
         Ok(Self { name, source, create_if_missing: false, has_existed: Arc::default(), first_call_at: Arc::default() })
     }
 
-    /// Makes a call with `send`, and converts a failure into a `StoreError`. If the table is missing,
-    /// `create_if_missing` is set and no call has succeeded yet, creates the table and retries the call once.
+    /// Makes a DynamoDB call on the lease table with `send`, and converts a failure into a `StoreError`. If the table
+    /// is missing, `create_if_missing` is set and no call has succeeded yet, creates the table and retries the call
+    /// once.
     pub(super) async fn call<T, E, F>(
         &self,
         label: CallLabel<'_>,
@@ -146,6 +147,8 @@ impl Table {
         Ok(())
     }
 
+    /// Returns whether DynamoDB reports the lease table as `ACTIVE`. `create` polls this while it waits for a new
+    /// table.
     async fn is_active(&self, client: &Client) -> Result<bool, StoreError> {
         match client.describe_table().table_name(&*self.name).send().await {
             Ok(described) => Ok(described.table().and_then(|table| table.table_status()) == Some(&TableStatus::Active)),
@@ -251,7 +254,8 @@ enum TableDefect {
 }
 
 impl TableDefect {
-    /// Identifies the defect from an error's code and message. Returns `None` unless the error is a
+    /// Recognizes an unusable KMS key or a wrong primary key of the lease table from a DynamoDB error's code and
+    /// message, so that the `StoreError` can give the remedy. Returns `None` unless the error is a
     /// `ValidationException` with a recognized message.
     fn from_error(code: Option<&str>, message: Option<&str>) -> Option<Self> {
         let message = message.filter(|_| code == Some("ValidationException"))?.to_lowercase();

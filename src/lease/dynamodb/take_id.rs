@@ -9,7 +9,10 @@ use uuid::Uuid;
 /// The offset of the owner hash within the 16 bytes of an ID. The bytes before it are random.
 const OWNER_HASH_OFFSET: usize = 10;
 
-/// Generates the ID for a take by `owner`.
+/// Generates the ID that a take of a lease by `owner` stores in the row: random bytes, followed by a hash of `owner`.
+///
+/// The ID lets the store recognize its own take after a lost response. The hash shows whether the row's current owner
+/// took the lease through this library or through the KCL.
 pub(super) fn new(owner: &str) -> String {
     let mut bytes = *Uuid::new_v4().as_bytes();
     bytes[OWNER_HASH_OFFSET..].copy_from_slice(&owner_hash(owner));

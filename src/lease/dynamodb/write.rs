@@ -40,7 +40,7 @@ enum WriteOutcome {
 }
 
 impl DynamoDbLeaseStore {
-    /// Implements `LeaseStore::take`.
+    /// Implements `LeaseStore::take`: makes `take.owner` the holder, if the row has not changed since it was read.
     ///
     /// The KCL's `ownerSwitchesSinceCheckpoint` must increase only if the owner changes, but `take` does not include
     /// the previous owner. So the first attempt assumes that no other instance owns the lease. If only that assumption
@@ -57,7 +57,8 @@ impl DynamoDbLeaseStore {
         }
     }
 
-    /// Makes one attempt at `take`, with the take ID `id`, and caches the new counter on success.
+    /// Makes one attempt at taking the lease, and caches the new counter on success. The take ID `id` is stored in the
+    /// row, so that a refusal can show that this take was already applied and only its response was lost.
     ///
     /// If `is_owner_switch` is set, the take counts as a change of owner in `ownerSwitchesSinceCheckpoint`. Otherwise
     /// it applies only if the lease is free or already belongs to `take.owner`.
@@ -241,6 +242,7 @@ impl DynamoDbLeaseStore {
         self.table.call(label, send).await
     }
 
+    /// Converts the outcome of a conditional DynamoDB call to a `Write`, decoding the current row of a refusal.
     fn decode_outcome(&self, key: &LeaseKey, outcome: WriteOutcome) -> Result<Write, StoreError> {
         match outcome {
             WriteOutcome::Applied(_) => Ok(Write::Applied(())),

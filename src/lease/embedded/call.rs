@@ -22,7 +22,8 @@ pub(super) trait Call: Send {
 /// The channel on which the caller waits for the response.
 pub(super) type ResponseReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 
-/// Wraps `operation` in a [`Call`], and returns the call and the receiver for its response.
+/// Wraps `operation` in a [`Call`] for the queue of the lease file's worker thread, and returns the call and the
+/// receiver for its response.
 pub(super) fn new_call<T, S>(operation: S) -> (Box<dyn Call>, ResponseReceiver<T>)
 where
     T: Send + 'static,
@@ -52,6 +53,8 @@ where
         self.response_sender.is_closed()
     }
 
+    /// Runs the queued operation in the transaction `rows`, and keeps its result until the transaction has finished. An
+    /// error of one row becomes the call's result. Only a storage failure is returned, and fails the whole transaction.
     fn run(&mut self, rows: &mut TableTransaction<'_>) -> Result<(), redb::StorageError> {
         if let CallState::Queued(operation) = std::mem::replace(&mut self.state, CallState::Running) {
             self.state = CallState::Done(match operation(rows) {
@@ -63,6 +66,8 @@ where
         Ok(())
     }
 
+    /// Sends the operation's result to the waiting caller, or the error in `outcome` if the shared transaction has
+    /// failed.
     fn respond(self: Box<Self>, outcome: Result<(), StoreError>) {
         let response = match (outcome, self.state) {
             (Ok(()), CallState::Done(response)) => response,

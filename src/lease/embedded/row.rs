@@ -52,7 +52,8 @@ pub(super) enum RowDecodeError {
     Damaged,
 }
 
-/// Encodes `lease` as a row. The key and the weight are not included.
+/// Encodes `lease` as a row of the lease file: a version byte, followed by tagged fields. The key and the weight are
+/// not included.
 pub(super) fn encode(lease: &Lease) -> Vec<u8> {
     let mut row = vec![VERSION];
     put_text(&mut row, OWNER, lease.owner.as_deref());
@@ -84,6 +85,7 @@ pub(super) fn encode(lease: &Lease) -> Vec<u8> {
     row
 }
 
+/// Appends `text` to the encoded lease `row` as the field `tag`. `None` is stored by omitting the field.
 fn put_text(row: &mut Vec<u8>, tag: u8, text: Option<&str>) {
     if let Some(text) = text {
         put_field(row, tag, text.as_bytes());
@@ -98,7 +100,7 @@ fn put_field(row: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     row.put_slice(bytes);
 }
 
-/// Decodes `row` into the `Lease` for `key`.
+/// Decodes `row`, the bytes that the lease file stores for `key`, into a `Lease`.
 pub(super) fn decode(key: &LeaseKey, mut row: &[u8]) -> Result<Lease, RowDecodeError> {
     match row.try_get_u8() {
         Ok(VERSION) => {}

@@ -62,7 +62,8 @@ impl<'txn> TableTransaction<'txn> {
         self.sync_need
     }
 
-    /// Implements [`LeaseStore::read_leases`](crate::LeaseStore::read_leases).
+    /// Implements [`LeaseStore::read_leases`](crate::LeaseStore::read_leases): returns the lease rows of `consumer` and
+    /// `stream`, with malformed rows listed separately.
     pub(super) fn read_leases(&self, consumer: &str, stream: &str) -> Result<Leases, OperationError> {
         let mut leases = Leases::default();
         for entry in self.table.range((consumer, stream, "")..)? {
@@ -78,7 +79,8 @@ impl<'txn> TableTransaction<'txn> {
         Ok(leases)
     }
 
-    /// Implements [`LeaseStore::take`](crate::LeaseStore::take).
+    /// Implements [`LeaseStore::take`](crate::LeaseStore::take): makes `take.owner` the holder with a higher epoch, if
+    /// the row has not changed since it was read (`take.seen`). Otherwise returns a refusal with the current row.
     pub(super) fn take(&mut self, take: &Take) -> Result<Write<Lease>, OperationError> {
         let row = self.get(&take.key)?;
         if row.as_ref().map(Lease::seen) != take.seen {
@@ -128,7 +130,8 @@ impl<'txn> TableTransaction<'txn> {
         self.update_if(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = None)
     }
 
-    /// Implements [`LeaseStore::delete`](crate::LeaseStore::delete).
+    /// Implements [`LeaseStore::delete`](crate::LeaseStore::delete): removes the lease row if it still has the epoch
+    /// and counter in `seen`. Otherwise returns a refusal with the current row.
     pub(super) fn delete(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, OperationError> {
         match self.get(key)? {
             Some(row) if row.seen() == seen => {
@@ -184,7 +187,8 @@ impl<'txn> TableTransaction<'txn> {
         next_count(failure::row_label(self.path, key), column, number, u64::MAX - 1).map_err(OperationError::Row)
     }
 
-    /// Writes the row for `lease`, and raises the transaction's [`SyncNeed`] to at least `need`.
+    /// Writes the row for `lease`, and raises the transaction's [`SyncNeed`], which decides whether its commit is
+    /// synced to disk, to at least `need`.
     fn put(&mut self, lease: &Lease, need: SyncNeed) -> Result<(), OperationError> {
         self.sync_need = self.sync_need.max(need);
         self.table.insert(table_key(&lease.key), row::encode(lease).as_slice())?;

@@ -38,6 +38,8 @@ pub(super) struct Worker {
 }
 
 impl Worker {
+    /// Spawns the thread that owns the lease `file` and runs all store calls on it, and returns the handle to its
+    /// queue.
     pub(super) fn start(file: LeaseFile) -> Result<Self, StoreError> {
         let (queue, calls) = mpsc::channel(QUEUE_CAPACITY);
         let path = file.path().to_owned();
@@ -70,6 +72,8 @@ impl Worker {
 }
 
 impl Drop for Worker {
+    /// Closes the call queue and blocks until the worker thread has exited, so that the lease file can be reopened as
+    /// soon as the store is dropped.
     fn drop(&mut self) {
         self.queue = None;
         if let Some(thread) = self.thread.take() {

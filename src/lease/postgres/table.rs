@@ -37,6 +37,7 @@ const KEY_CONDITION: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 pub(super) enum RowChange<'a> {
     Renew(&'a str, &'a Renewal),
     Release(&'a str),
+    /// Requests a hand-over to this instance ID, or withdraws the request if it is `None`.
     WantedBy(Option<&'a str>),
     Delete,
 }
@@ -49,7 +50,8 @@ impl SqlTable {
         PooledTable::new(&TABLE_KIND, address, name).map(Self)
     }
 
-    /// Reads the rows of `consumer` in one query, and returns one `Leases` for each of `streams`, in the same order.
+    /// Reads the lease rows of `consumer` in one query, and returns one `Leases` for each of `streams`, in the same
+    /// order. Also reports the table's endpoint to the calling subscription, for its logs.
     pub(super) async fn read(&self, consumer: &str, streams: &[Arc<str>]) -> Result<Vec<Leases>, StoreError> {
         if let Some((endpoints, endpoint)) = Endpoints::current().zip(self.0.endpoint()) {
             endpoints.store.get_or_init(|| endpoint);
@@ -68,6 +70,7 @@ impl SqlTable {
         Ok(names.iter().map(|stream| by_stream.get(stream).cloned().unwrap_or_default()).collect())
     }
 
+    /// Returns every pair of consumer and stream that has a row in the lease table, in sorted order.
     pub(super) async fn consumers(&self) -> Result<Vec<(String, String)>, StoreError> {
         let rows = self
             .0
@@ -82,6 +85,7 @@ impl SqlTable {
             .collect()
     }
 
+    /// Reads the current lease row for `key`, or returns `None` if there is no row.
     pub(super) async fn get_lease(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
         let row = self
             .query_row(
@@ -94,8 +98,9 @@ impl SqlTable {
         row.map(|row| row::decode_lease(&self.0.name, key, &row)).transpose()
     }
 
-    /// Implements [`LeaseStore::take`](crate::LeaseStore::take), with an `INSERT` if no row was seen, and a conditional
-    /// `UPDATE` otherwise.
+    /// Implements [`LeaseStore::take`](crate::LeaseStore::take): makes `take.owner` the holder with a higher epoch, if
+    /// the row has not changed since it was read. Uses an `INSERT` if no row was seen, and a conditional `UPDATE`
+    /// otherwise.
     pub(super) async fn take(&self, take: &Take) -> Result<Write<Lease>, StoreError> {
         let (table, key, seen) = (&self.0.name, &take.key, take.seen.unwrap_or(Seen::new(0, 0)));
         let epoch = next_count(table.row_label(key), "epoch", take.epoch_before(seen.epoch), MAX_BIGINT - 1)?;
@@ -131,7 +136,8 @@ impl SqlTable {
         })
     }
 
-    /// Applies `change` to the row if it still matches `seen`. A refusal contains the current row.
+    /// Applies `change` (a renewal, a release, a hand-over request or its withdrawal, or a delete) to the lease row, if
+    /// the row still has the epoch and counter in `seen`. A refusal contains the current row.
     pub(super) async fn write(&self, key: &LeaseKey, seen: Seen, change: RowChange<'_>) -> Result<Write, StoreError> {
         let written = match change {
             RowChange::Renew(owner, renewal) => {
