@@ -71,6 +71,7 @@ pub(super) struct AdmissionWaitId {
 }
 
 impl<T> Admission<T> {
+    /// Creates the admission control of a sink whose unsettled records may reserve `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
         Self {
             shares: CapacityShares::new(limit),
@@ -82,7 +83,8 @@ impl<T> Admission<T> {
         }
     }
 
-    /// Reserves `bytes` for a record. Returns `None` if there is no capacity now, or if a waiting record must go first.
+    /// Reserves `bytes` of the sink's capacity for a record. Returns `None` if the sink is full, if the record's key or
+    /// shard already holds its share, or if a waiting record must go first. The caller then queues the record.
     ///
     /// `key_bytes` is the capacity that the records of the same key have already reserved.
     pub(super) fn try_reserve(&mut self, route: Route, key_bytes: usize, bytes: usize) -> Option<Reservation> {
@@ -127,7 +129,9 @@ impl<T> Admission<T> {
         self.shares.limit_shards(capacities);
     }
 
-    /// Removes the oldest waiting record that fits now, and returns it with its reservation.
+    /// Removes the oldest waiting record that fits now, and returns it with its reservation. Records whose key or shard
+    /// already holds its share are skipped. But a record that does not fit into the sink as a whole ends the scan with
+    /// `None`, so that small records cannot starve it.
     ///
     /// `cursor` must be 0 at the start of a series of calls, and lets each call resume the scan where the previous call
     /// ended. `key_bytes` returns the capacity that the records of a key have reserved.
@@ -168,7 +172,8 @@ impl<T> Admission<T> {
         wait_ids.into_iter().filter_map(|wait_id| self.withdraw(wait_id)).map(|(record, _)| record).collect()
     }
 
-    /// Admits all waiting records in order, regardless of capacity. The sink must accept no records afterwards.
+    /// Admits all waiting records in order, regardless of capacity. The sink must accept no records afterwards. A
+    /// stopping sender uses this to fail the waiting records together with the accepted records.
     pub(super) fn admit_all(&mut self) -> Vec<(T, Reservation)> {
         self.heads.clear();
         self.waiting = 0;

@@ -47,7 +47,8 @@ impl Completion {
         Err(error)
     }
 
-    /// Delivers the result. Returns the failure that the sink has to report, if any.
+    /// Delivers a record's publish result to the caller that awaits it, or settles its delivery through the acker.
+    /// Returns the failure that the sink has to report, if any.
     pub(super) fn resolve(self, outcome: Result<Option<Published>, PublishError>) -> Option<PublishError> {
         match (self, outcome) {
             (Self::Sink, outcome) => outcome.err(),

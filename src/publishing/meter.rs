@@ -39,6 +39,7 @@ mod nothing {
 
         pub(in crate::publishing) fn record_call(&self, _: &'static str, _: Duration, _: bool) {}
 
+        /// Does nothing without the feature `metrics`. Returns `None`, because no further export has to be scheduled.
         pub(in crate::publishing) fn export(
             &mut self,
             _: Instant,

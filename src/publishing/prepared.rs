@@ -48,7 +48,7 @@ impl PreparedRecord {
     }
 
     /// Returns whether a record is valid, fits into a reusable buffer, and needs neither an envelope nor an explicit
-    /// hash key.
+    /// hash key. The sink copies such a record into a recycled buffer, without an allocation.
     #[inline]
     pub(super) fn is_plain(record: &Outgoing) -> bool {
         let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
@@ -107,7 +107,7 @@ impl PreparedRecord {
         request.push(self.partition_key(), self.explicit_hash_key(), aggregate.unwrap_or_else(|| self.data()));
     }
 
-    /// Reconstructs the record as it was submitted.
+    /// Reconstructs the record as it was submitted. A `PublishError` returns it to the caller.
     pub(super) fn into_outgoing(mut self) -> Outgoing {
         let RecordExtras { headers, payload_offset, explicit_hash_key } = *self.extras.take().unwrap_or_default();
         let key = String::from_utf8(self.partition_key().to_vec()).expect("it was copied from a string");

@@ -170,7 +170,8 @@ impl Outgoing {
     }
 
     /// Checks that the record is within the service's limits, does not lack its payload, and has no sequence number for
-    /// ordering. `data` is the payload in its header envelope.
+    /// ordering. `data` is the payload in its header envelope. PutRecords cannot send such a sequence number, and the
+    /// PutRecord path removes it before this check.
     pub(crate) fn check(&self, data: &Bytes) -> Result<(), KinesisError> {
         if self.ordering_sequence_number.is_some() {
             let problem = "PutRecords has no such field: publish the record with `Publisher::publish`";

@@ -81,6 +81,7 @@ pub(super) struct Relays {
 }
 
 impl Relays {
+    /// Creates an empty tracker for a sink's relayed records, which are submitted with the `Acker` of a delivery.
     pub(super) fn new(order: PublishOrder) -> Self {
         Self {
             order,
@@ -93,8 +94,9 @@ impl Relays {
         }
     }
 
-    /// Registers a new record. Returns it if it may be sent now, or `None` if it was held back or given back. Any
-    /// held-back records that it unblocks are left in `outbox`.
+    /// Registers a new relayed record, which carries the `Acker` of a delivery. Returns it if it may be sent now, or
+    /// `None` if it was held back (for a lease renewal or a redelivery) or given back unsent. Any held-back records
+    /// that it unblocks are left in `outbox`.
     #[inline]
     pub(super) fn submit(&mut self, record: BoxedSinkRecord, now: Instant) -> Option<BoxedSinkRecord> {
         let Some(acker) = record.context.acker() else { return Some(record) };
@@ -111,8 +113,8 @@ impl Relays {
         self.outbox.to_send.pop_front()
     }
 
-    /// Records that a record was stored, or failed with `error`. With ordering by key, a failure blocks the later
-    /// records of that key and source until the failed record is redelivered.
+    /// Records that a relayed record was stored, or failed with `error`. With ordering by key, a failure blocks the
+    /// later records of that key from the same source shard until the failed record is redelivered.
     #[inline]
     pub(super) fn on_settled(&mut self, record: &SinkRecord, error: Option<&PublishError>, now: Instant) {
         let Some(source) = source_id(record).and_then(|id| self.sources.get_mut(&id)) else { return };
@@ -137,7 +139,9 @@ impl Relays {
         self.source_of(record).is_some_and(|source| source.policy == SendPolicy::GiveBack)
     }
 
-    /// Dispatches recalled records again in their original order, so that they are held back or given back.
+    /// Dispatches recalled records again in their original order, so that they are held back or given back. These are
+    /// relayed records that were taken out of the send queues, because their lease is no longer held or an earlier
+    /// record of their key has failed.
     pub(super) fn on_recalled(&mut self, mut records: Vec<BoxedSinkRecord>) {
         records.sort_unstable_by_key(|record| (source_id(record), record.context.arrival_order));
         for record in records {
@@ -150,8 +154,9 @@ impl Relays {
         self.leases_checked_at.is_some_and(|at| at + MAX_LEASE_CHECK_AGE <= now)
     }
 
-    /// Refreshes each source's policy from its lease, and moves the records that need not wait any longer to `outbox`.
-    /// Also removes unused sources, and schedules or cancels the search for successors.
+    /// Refreshes, from its lease, whether the relayed records of each source (a generation of a shard being read) may
+    /// be sent, and moves the records that need not wait any longer to `outbox`. Also removes unused sources, and
+    /// schedules or cancels the search for successors, the readers that have taken over released leases.
     pub(super) fn check_leases(&mut self, input_state: SinkInputState, now: Instant) {
         let mut later_shard = None;
         let mut unused = Vec::new();
@@ -187,7 +192,8 @@ impl Relays {
         self.leases_checked_at.map(|at| at + IDLE_LEASE_CHECK_INTERVAL)
     }
 
-    /// Returns a search for the successors of released leases if it is due, and marks it as running.
+    /// Returns a search for the successors of released leases if it is due, and marks it as running. A successor is
+    /// another reader that has taken the lease, and so will relay the records that this sink still holds.
     pub(super) fn take_search(&mut self, now: Instant) -> Option<SuccessorSearch> {
         if !matches!(self.search, SearchState::DueAt(due) if due <= now) {
             return None;
@@ -200,7 +206,8 @@ impl Relays {
         Some(search)
     }
 
-    /// Handles the result of a search: the sources in `taken` have a new owner, so their records will be given back.
+    /// Handles the result of a search of the lease store: the source shards in `taken` have a new owner, so their
+    /// relayed records will be given back unsent for that owner to relay.
     pub(super) fn on_successors_found(&mut self, taken: &[SourceId]) {
         self.search = SearchState::Idle;
         for id in taken {
@@ -211,7 +218,7 @@ impl Relays {
         }
     }
 
-    /// Gives back all held-back records. Called when the sender has stopped.
+    /// Moves all held-back relayed records to `outbox`, to be given back unsent. Called when the sender has stopped.
     pub(super) fn abandon(&mut self) {
         for mut source in mem::take(&mut self.sources).into_values() {
             source.policy = SendPolicy::GiveBack;

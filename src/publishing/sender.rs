@@ -124,7 +124,8 @@ fn send_request(
     call.instrument(span).boxed()
 }
 
-/// Lists the shards and, if `should_describe`, concurrently checks whether the stream ignores partition keys.
+/// Lists the shards and, if `should_describe`, concurrently checks whether the stream ignores partition keys. The sink
+/// needs the shards' hash ranges to aggregate records across keys.
 ///
 /// A failed or slow description is ignored, because the PutRecords responses reveal the same fact later.
 async fn fetch_listing(

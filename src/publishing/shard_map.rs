@@ -121,7 +121,8 @@ impl LearnedShardMap {
         self.names.get(&self.containing(hash)?.shard).cloned()
     }
 
-    /// Returns the shard whose known range is closest to `hash`, or the default key if the map is empty.
+    /// Returns the shard whose known range is closest to `hash`, or the default key if the map is empty. The pacer uses
+    /// this to guess the shard of a throttled entry, whose result has no shard id.
     pub(super) fn nearest(&self, hash: u64) -> ShardKey {
         let below = self.below(hash).map(|known| (hash.saturating_sub(known.last), known.shard));
         let above = self.above(hash).map(|known| (known.first - hash, known.shard));

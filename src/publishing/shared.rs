@@ -71,6 +71,8 @@ pub(super) struct Submitted {
 }
 
 impl SinkShared {
+    /// Validates the settings in `to`, and creates the state that a sink's handles share with its sender. This does not
+    /// start the sender.
     pub(super) fn new(connection: Arc<Connection>, to: PublishTo) -> Result<Self, KinesisError> {
         let (name, rules, bytes) = to.validate()?;
         let stream: Arc<str> = name.into();
@@ -181,7 +183,8 @@ impl SinkShared {
         end_serial
     }
 
-    /// Waits until all records submitted so far are settled or held back.
+    /// Waits until all records submitted so far are settled, or are relayed records that are held back for a lease
+    /// renewal or a redelivery. It first waits for them to get capacity, and then ends their linger.
     ///
     /// # Cancel safety
     ///
@@ -247,6 +250,8 @@ impl FlushOnShutdown for SinkShared {
         Box::pin(SinkFlush::CLOSE.run(self, None))
     }
 
+    /// Logs the records that are still unpublished when a shutdown reaches its deadline. Relayed records that the next
+    /// start reads again get a warning. The other records get an error, because they are lost if the program exits.
     fn log_unsent(&self) {
         let state = self.state();
         let PublishStats { in_flight, waiting, .. } = state.stats(Instant::now());
@@ -270,6 +275,8 @@ impl FlushOnShutdown for SinkShared {
 }
 
 impl Drop for SinkShared {
+    /// Logs the total number of failures that no handle was left to return, because only the first was logged as a
+    /// warning.
     fn drop(&mut self) {
         let records = *self.unreported_count.get_mut();
         if records > 1 {
@@ -285,6 +292,7 @@ struct WithdrawOnDrop<'a> {
 }
 
 impl Drop for WithdrawOnDrop<'_> {
+    /// Withdraws the record of a dropped `publish` future, if that record is still waiting for capacity.
     fn drop(&mut self) {
         let withdrawn = self.shared.state().withdraw(self.wait_id, Instant::now());
         if withdrawn.is_some() {

@@ -32,7 +32,7 @@ impl SinkRecordContext {
     }
 
     /// Counts the bytes of a relayed record against its subscription's bound until the record has a result. Repeated
-    /// calls have no effect.
+    /// calls have no effect. A held-back record reserves no capacity in the sink, so this provides its backpressure.
     pub(super) fn count_as_waiting(&mut self, bytes: usize) {
         if self.waiting_bytes.is_none() {
             self.waiting_bytes = self.acker().map(|acker| Box::new(count_waiting_bytes(acker, bytes)));

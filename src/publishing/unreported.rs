@@ -59,8 +59,9 @@ impl UnreportedFailures {
         self.list_if_unclaimed(owner);
     }
 
-    /// Removes and returns the next failure for `handle`. Its own failures come first, then the copy from a broken
-    /// claim, and then the oldest unclaimed failure of another handle.
+    /// Removes and returns the next publish failure for the sink clone `handle`. Its own failures come first, then the
+    /// copy from a broken claim, and then the oldest unclaimed failure of another handle. A handle claims its own
+    /// failures while it flushes, and keeps a copy if another handle breaks that claim as stale.
     pub(super) fn take(&mut self, handle: HandleId) -> Option<PublishError> {
         if !self.queues.contains_key(&handle)
             && let Some(copy) = self.broken_claim_copies.remove(&handle)
@@ -85,7 +86,8 @@ impl UnreportedFailures {
         mem::take(&mut self.queues).into_values().flatten().map(|(.., failure)| failure).collect()
     }
 
-    /// Reserves the failures of this handle's records for it, so that no other handle takes them.
+    /// Reserves the failures of this handle's records for it, so that no other handle takes them. A handle of the sink
+    /// holds this claim while it waits in a flush.
     pub(super) fn claim(&mut self, handle: HandleId, claim: ClaimKind) {
         self.claims.insert(handle, claim);
         if let Some(first) = self.first_failure_number(handle) {
@@ -104,8 +106,9 @@ impl UnreportedFailures {
         self.broken_claim_copies.remove(&handle);
     }
 
-    /// Ends a claim that appears stale, so that other handles can take its failures. The handle keeps a copy of its
-    /// first failure, because its flush may still be pending and must not report success.
+    /// Ends a handle's claim on the failures of its own records, because its flush appears to have been cancelled, so
+    /// that other handles can take these failures. The handle keeps a copy of its first failure, because its flush may
+    /// still be pending and must not report success.
     pub(super) fn break_claim(&mut self, handle: HandleId) {
         self.release(handle);
         if let Some((.., failure)) = self.queues.get(&handle).and_then(VecDeque::front) {
@@ -114,7 +117,9 @@ impl UnreportedFailures {
     }
 
     /// Returns the other handles whose claims withhold failures from `handle`, each with the number of its first
-    /// failure. The result is empty if `handle` can take a queued failure.
+    /// failure. The result is empty if `handle` can take a queued failure. A handle claims the failures of its own
+    /// records while it flushes. The flush of `handle` waits for these failures to be taken, and otherwise breaks the
+    /// claim.
     ///
     /// Only claims that may be stale are included, unless `is_close` is set: the program may exit after a close, so a
     /// close includes all claims.
@@ -136,7 +141,8 @@ impl UnreportedFailures {
         Some(self.queues.get(&handle)?.front()?.0)
     }
 
-    /// Makes the first failure of `owner` available to all handles, unless `owner` holds a claim.
+    /// Makes the first failure of `owner` available to all handles of the sink, unless `owner` holds a claim, which
+    /// reserves its failures for it while it flushes.
     fn list_if_unclaimed(&mut self, owner: HandleId) {
         if !self.claims.contains_key(&owner)
             && let Some(first) = self.first_failure_number(owner)

@@ -73,7 +73,8 @@ impl<T> Bundle<T> {
         self.rest.push(entry);
     }
 
-    /// Splits the entries into two bundles, keeping their order. A bundle with one entry yields only itself.
+    /// Splits the entries into two bundles, keeping their order. A bundle with one entry yields only itself. The halves
+    /// of a refused aggregate are resent separately, to isolate the record that caused the refusal.
     pub(super) fn halves(self) -> impl Iterator<Item = Self> {
         let mut older: Vec<_> = self.into_entries().collect();
         let later = older.split_off(older.len() / 2);

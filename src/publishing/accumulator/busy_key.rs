@@ -11,19 +11,22 @@ const MIN_BUSY_DURATION: Duration = Duration::from_secs(3);
 /// Finds a key whose backlog persists because only one of its records may be in flight. It reports at most one key.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum BusyKeyDetector {
+    /// No key is being watched.
     #[default]
     None,
+    /// `key` has had a backlog for `round_trips` consecutive round trips, starting at `since`.
     Watched {
         key: u64,
         since: Instant,
         round_trips: u32,
     },
+    /// A busy key was found, so detection has ended for this sink.
     Reported,
 }
 
 impl BusyKeyDetector {
     /// Records that an entry of `settled_key` was settled. Returns `true` the first time that a key is found to be
-    /// busy.
+    /// busy, which means that sending one record per round trip has kept it backlogged. The sink then logs a warning.
     ///
     /// `order_limited_at` is the current time if the key's next record was waiting only for that entry's round trip,
     /// and `None` otherwise.

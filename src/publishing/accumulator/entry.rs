@@ -120,7 +120,8 @@ impl<T> QueuedEntry<T> {
     }
 
     /// Exempts the time that the entry has waited for a request, up to `until`, from its delivery timeout. The time of
-    /// earlier attempts and backoffs still counts.
+    /// earlier attempts and backoffs still counts. The ready queue passes the time at which a record was last stored,
+    /// so that entries do not expire in a queue that is making progress.
     #[inline]
     pub(super) fn exempt_wait_until(&mut self, until: Instant) {
         if self.attempts == 0 {
@@ -184,7 +185,8 @@ impl<T> QueuedEntry<T> {
     }
 
     /// Splits the entry before the first record that does not match. Returns the older part and the later part, each
-    /// `None` if it is empty. Both parts keep the entry's attempts and history.
+    /// `None` if it is empty. Both parts keep the entry's attempts and history. The accumulator uses this to fail only
+    /// the expired records of an aggregate.
     pub(super) fn split_at(mut self, matches: impl Fn(&PendingRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
         let (attempts, history, mut older) = (self.attempts, self.history_mut().clone(), Vec::new());
         self.for_each_item(|item| older.push(item));

@@ -43,7 +43,8 @@ impl GatewayProbe {
         self.last_load
     }
 
-    /// Records another gateway timeout. `is_repeated` means that the window has not grown since the previous timeout.
+    /// Records another gateway timeout (HTTP 504), which makes later growth of the upload window more cautious.
+    /// `is_repeated` means that the window has not grown since the previous timeout.
     pub(super) fn on_timeout(&mut self, elapsed: Duration, is_repeated: bool) {
         self.timeout = elapsed;
         // Isolated timeouts during a backlog are normal on a slow uplink. Any other timeout may be an outage, after
@@ -61,8 +62,9 @@ impl GatewayProbe {
         self.narrowings = 0;
     }
 
-    /// Records a successful call, and returns the window size that it justifies, which may be below the current
-    /// `window`.
+    /// Records a successful call after a gateway timeout, and returns the upload window (the limit on bytes in flight)
+    /// that it justifies, which may be below the current `window`. The estimate extrapolates from the baseline, the
+    /// call with the fewest bytes, to how many more bytes would still pass before the gateway times out.
     pub(super) fn on_response(&mut self, upload: UploadSample, window: usize) -> usize {
         let transferred = upload.bytes + upload.concurrent_bytes;
         let load = upload.peak_load;
@@ -85,7 +87,9 @@ impl GatewayProbe {
         load.saturating_add(growth).max(stepped)
     }
 
-    /// Returns the bytes to add to the window so that the next request is large enough to compare with the baseline.
+    /// Returns the bytes to add to the upload window so that the next request is large enough to compare with the
+    /// baseline, the call with the fewest bytes. The step is smaller if gateway timeouts have narrowed the window more
+    /// than once.
     fn exploratory_growth(&self, upload: UploadSample) -> usize {
         if upload.elapsed < SLOW_CALL_THRESHOLD {
             // `UploadWindow::on_response` already widens the window after a fast response.
@@ -97,8 +101,9 @@ impl GatewayProbe {
         }
     }
 
-    /// Returns the maximum bytes by which one response may grow the window. Varying latency can hide a slow uplink, and
-    /// each step that is too large wastes a whole timeout, so the limit shrinks with each further narrowing.
+    /// Returns the maximum bytes by which one response may grow the upload window. Varying latency can hide a slow
+    /// uplink, and each step that is too large wastes a whole timeout, so the limit shrinks each time that a gateway
+    /// timeout narrows the window again.
     fn max_growth(&self, transferred: usize) -> usize {
         match self.narrowings {
             0 | 1 => transferred.saturating_mul(15),
@@ -108,7 +113,8 @@ impl GatewayProbe {
     }
 
     /// Returns how much longer than `elapsed` the next calls may take: a quarter of `elapsed`, but at most half of the
-    /// time that remains until the gateway's timeout.
+    /// time that remains until the gateway's timeout. The upload window grows by the bytes that are expected to fit
+    /// into this extra time.
     fn headroom(&self, elapsed: Duration) -> Duration {
         if elapsed < self.timeout {
             (elapsed / 4).min(self.timeout.saturating_sub(elapsed) / 2)

@@ -47,7 +47,8 @@ impl<T> KeyTable<T> {
         self.keys.len()
     }
 
-    /// Returns the route of a record, and the bytes that the records of its key have reserved.
+    /// Returns the route of a record (the id of its partition key, and its hash key), and the bytes of the sink's
+    /// capacity that the records of its key have reserved.
     ///
     /// Unless `is_exact` is set, the route's hash key may come from the cache. It then lacks its lower half, and may
     /// belong to another key with the same id. That is precise enough for capacity shares and pacing, its only uses in

@@ -76,7 +76,8 @@ impl<T> Pacer<T> {
         self.lanes.is_empty()
     }
 
-    /// Returns whether the entry's hash is covered by an active lane, so that the entry must go through that lane.
+    /// Returns whether the entry's hash is covered by an active lane (the queue and send window of a throttled shard),
+    /// so that the entry must go through that lane.
     pub(super) fn is_paced(&self, entry: &QueuedEntry<T>, now: Instant) -> bool {
         let covers = |lane: &PacingLane<T>| lane.hashes.contains(&entry.hash_prefix()) && lane.is_pacing(now);
         self.lanes.get(&self.map.nearest(entry.hash_prefix())).is_some_and(covers)
@@ -99,7 +100,8 @@ impl<T> Pacer<T> {
         self.lanes.get_mut(&shard).filter(|lane| lane.is_open())?.backlog.pop_if(fits)
     }
 
-    /// Reserves the entry's cost in the window of the shard's lane.
+    /// Reserves the entry's cost in the window of the shard's lane, which limits the bytes in flight to a throttled
+    /// shard. The entry holds this slot while it is in flight or backing off.
     pub(super) fn acquire_slot(&mut self, shard: ShardKey, entry: &mut QueuedEntry<T>) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
             lane.in_flight_cost += entry.quota_cost();
@@ -107,7 +109,8 @@ impl<T> Pacer<T> {
         }
     }
 
-    /// Releases the entry's window slot, if it holds a slot.
+    /// Releases the entry's slot, if it holds a slot: its share of the bytes that may be in flight to a throttled
+    /// shard.
     #[inline]
     pub(super) fn release_slot(&mut self, entry: &mut QueuedEntry<T>) {
         let Some(WindowSlot { shard, cost, is_exclusive }) = entry.slot() else { return };
@@ -118,7 +121,8 @@ impl<T> Pacer<T> {
         }
     }
 
-    /// Records that the shard with the id `shard` stored an entry, and returns that shard's key.
+    /// Records that the shard with the id `shard` stored an entry, and returns that shard's key. This teaches the pacer
+    /// which hashes the shard owns, and lets a throttled shard receive more.
     #[inline]
     pub(super) fn on_stored(&mut self, entry: &QueuedEntry<T>, shard: &[u8], now: Instant) -> ShardKey {
         let shard = self.map.learn(entry.hash_prefix(), shard);
@@ -129,8 +133,9 @@ impl<T> Pacer<T> {
         shard
     }
 
-    /// Credits a stored entry to the release rate of the shard that stored it, and to the window of the lane that sent
-    /// it.
+    /// Credits a stored entry to the release rate of the shard that stored it, and to the window of the lane (the
+    /// pacing state of a throttled shard) that sent it. The rate determines how much the sink admits for that shard,
+    /// and the window how much may be in flight to it.
     fn widen_window(&mut self, entry: &QueuedEntry<T>, shard: ShardKey, now: Instant) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
             lane.release_rate.add(entry.reserved_bytes(), now);
@@ -141,10 +146,12 @@ impl<T> Pacer<T> {
         }
     }
 
-    /// Records that an entry was throttled, and narrows the window of its lane.
+    /// Records that an entry was throttled, and narrows the window of its shard's lane, which limits the bytes in
+    /// flight to that shard. If a full shard keeps throttling the entry, the lane sends nothing else during the entry's
+    /// backoff, so that other entries cannot starve it.
     ///
     /// Returns `true` if the shard is only full, rather than refusing everything: it stored other records within the
-    /// last two seconds.
+    /// last two seconds. The caller then does not increase the backoff, unless `max_attempts` is set.
     pub(super) fn on_throttled(&mut self, entry: &mut QueuedEntry<T>, now: Instant) -> bool {
         self.ensure_lane(entry.hash_prefix(), now).throttled_at = now;
         let Some(lane) = self.sending_lane(entry, self.map.nearest(entry.hash_prefix())) else { return false };
@@ -160,8 +167,8 @@ impl<T> Pacer<T> {
         is_full
     }
 
-    /// Removes and returns the entries whose delivery timeout has passed, and drops the lanes that are no longer
-    /// needed.
+    /// Removes and returns the entries whose delivery timeout has passed while they waited for a throttled shard, and
+    /// stops pacing the shards that no longer need it.
     pub(super) fn handle_timeouts(&mut self, timeout: Duration, now: Instant) -> Vec<QueuedEntry<T>> {
         let mut expired = Vec::new();
         self.lanes.retain(|_, lane| {
@@ -207,8 +214,9 @@ impl<T> Pacer<T> {
         lane.filter(|lane| lane.hashes.contains(&entry.hash_prefix()))
     }
 
-    /// Returns the lane of the shard nearest to `hash`, after creating it if necessary and extending it to cover
-    /// `hash`.
+    /// Returns the lane (the pacing state of a throttled shard) of the shard nearest to `hash`, after creating it if
+    /// necessary and extending it to cover `hash`. The nearest known shard is a guess, because the result of a
+    /// throttled entry has no shard id.
     fn ensure_lane(&mut self, hash: u64, now: Instant) -> &mut PacingLane<T> {
         let lane = self.lanes.entry(self.map.nearest(hash)).or_insert_with(|| PacingLane {
             hashes: hash..=hash,

@@ -46,8 +46,8 @@ impl<T> RequestPacker<T> {
         if self.bundles.len() < limits.records { limits.bytes.saturating_sub(self.bytes) } else { 0 }
     }
 
-    /// Returns whether an entry fits, as a new Kinesis record or in its shard's open bundle. The first entry of a
-    /// request is exempt from the byte limit.
+    /// Returns whether an entry fits into the request, as a new Kinesis record or in the open bundle (the aggregate
+    /// being filled) of its predicted `shard`. The first entry of a request is exempt from the byte limit.
     #[inline]
     pub(super) fn fits(&self, entry: &QueuedEntry<T>, shard: Option<usize>, limits: RequestLimits) -> bool {
         self.bundles.is_empty() && limits.records > 0
@@ -60,8 +60,9 @@ impl<T> RequestPacker<T> {
         self.bundles.len() >= limits.records && !self.open_bundles.is_empty()
     }
 
-    /// Adds an entry that [`fits`](Self::fits), and counts the attempt. The entry joins its shard's open bundle if
-    /// possible, and otherwise starts a new bundle.
+    /// Adds an entry that [`fits`](Self::fits) to the request, and counts the attempt. The entry joins the open bundle
+    /// (the aggregate being filled) of its predicted `shard` if possible, and otherwise starts a new bundle, which is
+    /// one Kinesis record.
     #[inline]
     pub(super) fn push(&mut self, mut entry: QueuedEntry<T>, shard: Option<usize>, limits: RequestLimits) {
         entry.attempts += 1;
@@ -83,7 +84,9 @@ impl<T> RequestPacker<T> {
         self.bundles.push(Bundle::new(entry));
     }
 
-    /// Returns the index of the open bundle that an entry can join, and the size of that bundle with the entry.
+    /// Returns the index of the open bundle (the aggregate being filled for `shard`) that an entry can join, and the
+    /// size of that bundle with the entry. Returns `None` if there is no such bundle, or if the bundle or the request
+    /// would grow too large.
     fn bundle_for(
         &self,
         entry: &QueuedEntry<T>,

@@ -34,8 +34,9 @@ impl<T> ShardBacklog<T> {
         self.queues[usize::from(entry.first.route.is_quiet_key)].insert(entry.first.serial, (entry, now));
     }
 
-    /// Removes the next entry if it `fits`. The two queues alternate, but a head entry with two or more attempts has
-    /// priority.
+    /// Removes the next entry for a throttled shard if it `fits`. The queues of busy keys and of quiet keys (with no
+    /// other unsettled record) alternate, so that a hot key cannot starve the other keys. But a head entry with two or
+    /// more attempts has priority.
     pub(super) fn pop_if(&mut self, fits: impl Fn(&QueuedEntry<T>) -> bool) -> Option<QueuedEntry<T>> {
         let next = self.heads().min_by_key(|(queue, entry, _)| (entry.attempts < 2, *queue == self.last_served));
         self.last_served = next.filter(|(_, entry, _)| fits(entry))?.0;
@@ -57,7 +58,8 @@ impl<T> ShardBacklog<T> {
         self.heads().map(|(_, entry, _)| entry).min_by_key(|entry| entry.first.serial)
     }
 
-    /// Removes and returns the matching entries, with their exempt wait added to their delivery timeout.
+    /// Removes and returns the matching entries from a throttled shard's backlog. Each entry's delivery timeout is
+    /// extended by the time that it waited while the shard was still storing records.
     pub(super) fn remove(&mut self, matches: impl Fn(&QueuedEntry<T>) -> bool) -> Vec<QueuedEntry<T>> {
         let mut removed = Vec::new();
         for queue in &mut self.queues {
@@ -74,8 +76,9 @@ impl<T> ShardBacklog<T> {
         self.queues.into_iter().flatten().map(|(_, (entry, _))| entry)
     }
 
-    /// Returns, for each non-empty queue, its index, its oldest entry, and the effective start of that entry's delivery
-    /// timeout.
+    /// Returns, for each non-empty queue of a throttled shard's backlog, its index, its oldest entry, and the effective
+    /// start of that entry's delivery timeout, which excludes the time that the entry waited while the shard was still
+    /// storing records.
     fn heads(&self) -> impl Iterator<Item = (usize, &QueuedEntry<T>, Instant)> {
         self.queues.iter().enumerate().filter_map(|(queue, entries)| {
             let (entry, queued_at) = entries.values().next()?;
@@ -83,7 +86,8 @@ impl<T> ShardBacklog<T> {
         })
     }
 
-    /// Removes the oldest entry of a queue, and extends its delivery timeout by the exempt part of its wait.
+    /// Removes the oldest entry of a queue, and extends its delivery timeout by the time that it waited while the
+    /// throttled shard was still storing records.
     fn pop(&mut self, queue: usize) -> Option<QueuedEntry<T>> {
         let (_, (mut entry, queued_at)) = self.queues[queue].pop_first()?;
         entry.extend_timeout(self.exempt_wait(queued_at));

@@ -68,8 +68,8 @@ impl Throughput {
         Self { since: now, amount: 0 }
     }
 
-    /// Adds an amount. Older data decays first: the measured period and its amount are halved until the period is
-    /// within `MAX_AVERAGING_PERIOD`.
+    /// Adds an amount to the moving average. Older data decays first: the measured period and its amount are halved
+    /// until the period is within `MAX_AVERAGING_PERIOD`.
     pub(super) fn add(&mut self, amount: usize, now: Instant) {
         while now - self.since > MAX_AVERAGING_PERIOD {
             self.since += (now - self.since) / 2;

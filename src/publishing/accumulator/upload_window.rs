@@ -49,7 +49,8 @@ impl UploadWindow {
         !self.is_narrowed && self.gateway.as_ref().is_some_and(GatewayProbe::has_backlog)
     }
 
-    /// Narrows the window after a call got no response. A call that failed within `SLOW_CALL_THRESHOLD` is ignored.
+    /// Narrows the upload window, the limit on bytes in flight, after a call got no response, because a slow uplink may
+    /// be overloaded. A call that failed within `SLOW_CALL_THRESHOLD` is ignored.
     ///
     /// A single timeout may be a fluke, so it only sets the window to half of `in_flight_bytes`. But a record's
     /// `delivery_timeout` covers only a few timed-out calls, so further timeouts shrink a large window faster.
@@ -71,8 +72,8 @@ impl UploadWindow {
         self.gateway = None;
     }
 
-    /// Narrows the window after a gateway timed out a call, during which `concurrent_bytes` of other requests
-    /// succeeded.
+    /// Narrows the upload window, the limit on bytes in flight, after a gateway timed out a call, during which
+    /// `concurrent_bytes` of other requests succeeded.
     ///
     /// The window is unchanged if the call failed quickly, if few bytes are in flight, or if at least as many bytes got
     /// through concurrently. In the last two cases the server behind the gateway is slow, and a narrow window would
@@ -102,7 +103,8 @@ impl UploadWindow {
         }
     }
 
-    /// Widens the window as far as a successful call justifies. `demand` is the bytes in flight or ready to be sent.
+    /// Widens the upload window, the limit on bytes in flight, as far as a successful call justifies. `demand` is the
+    /// bytes in flight or ready to be sent.
     ///
     /// A small request is fast on any uplink. During a backlog, it therefore proves only its own rate, or capacity for
     /// one more request of its size. Without a backlog no request can prove a rate, so each fast response doubles the

@@ -44,6 +44,7 @@ pub(in crate::publishing) struct Reservation {
 /// Whether a record can be admitted, and if not, why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ShareAvailability {
+    /// The record can be admitted now.
     Free,
     /// The record's key or shard already holds its share.
     OverShare,
@@ -66,6 +67,8 @@ pub(super) struct CapacityShares {
 }
 
 impl CapacityShares {
+    /// Creates the accounting for a sink's capacity of `limit` bytes. It assumes `ASSUMED_SHARDS` shards of equal size
+    /// until responses show the real shards.
     pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -77,8 +80,9 @@ impl CapacityShares {
         }
     }
 
-    /// Returns whether a record of `bytes` can be admitted. `key_bytes` is the capacity that its key has already
-    /// reserved.
+    /// Returns whether a record of `bytes` can be admitted. If not, either its key and shard already hold their share
+    /// of the capacity (`ShareAvailability::OverShare`), which blocks only such records, or the whole sink lacks space
+    /// (`ShareAvailability::Full`). `key_bytes` is the capacity that its key has already reserved.
     #[inline]
     pub(super) fn availability(&self, route: Route, key_bytes: usize, bytes: usize) -> ShareAvailability {
         let (shard, shard_bytes) = self.shards[self.range_owners[range_index(route)] as usize];

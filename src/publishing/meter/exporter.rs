@@ -87,6 +87,7 @@ impl PublishMeter {
         describe(&METRICS);
     }
 
+    /// Creates the `PublishMeter` that exports one sender's publishing metrics, labelled with `stream`.
     pub(in crate::publishing) fn new(stream: &Arc<str>) -> Self {
         let labels = [("stream", Arc::clone(stream))];
         let mut meter = Self {

@@ -28,8 +28,8 @@ impl OldestAge {
         Self { stream: Arc::clone(stream), age: Duration::ZERO, id: NEXT_ID.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Replaces this sender's age, and passes the maximum age for its stream to `export`. `export` runs under the lock,
-    /// so that a stale value cannot overwrite a newer value.
+    /// Replaces the age of this sender's oldest unsettled record, and passes the maximum age among all senders to its
+    /// stream to `export`. `export` runs under the lock, so that a stale value cannot overwrite a newer value.
     pub(super) fn update(&mut self, age: Duration, export: impl FnOnce(Duration)) {
         let entry = |age, id| (Arc::clone(&self.stream), age, id);
         let mut ages = lock(&AGES);

@@ -40,12 +40,15 @@ struct MissingRecord {
 /// The kind of failure that blocks a record: an earlier record of its key, or another part of the same delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureAhead {
+    /// An earlier record of the same key has failed, and has not been resubmitted yet.
     EarlierRecord,
+    /// Another part of the same delivery has failed.
     Sibling,
 }
 
 impl<T> FailedKey<T> {
-    /// Removes and yields, in order, the waiting records that have no missing record before them.
+    /// Removes and yields, in order, the waiting records that have no missing record before them. A missing record is a
+    /// record of this key that failed to publish, and whose redelivery has not been resubmitted yet.
     fn take_unblocked(&mut self) -> impl Iterator<Item = (WaitOrder, T)> {
         let first_missing = self.missing.keys().next().copied();
         std::iter::from_fn(move || {
@@ -64,7 +67,8 @@ impl<T> FailedKeys<T> {
         self.0.is_empty()
     }
 
-    /// Records that the record or part at `position` was nacked, which blocks the later records of `key`.
+    /// Records that the record or part at `position` was nacked, which blocks the later records of `key`. It counts as
+    /// missing until its redelivery is sent.
     pub(super) fn mark_missing(&mut self, key: u64, position: SourceOffset) {
         let key = self.0.entry(key).or_insert_with(|| FailedKey { missing: BTreeMap::new(), waiting: BTreeMap::new() });
         let mut parts = key.missing.remove(&position.record_id).map(|missing| missing.parts).unwrap_or_default();
@@ -72,7 +76,9 @@ impl<T> FailedKeys<T> {
         key.missing.insert(position.record_id, MissingRecord { last_failed: position, parts });
     }
 
-    /// Returns the failure that blocks the record of `key` at `position`, if any.
+    /// Returns the publish failure that blocks the record of `key` at `position`, if any: another part of the same
+    /// delivery has failed (`FailureAhead::Sibling`), or an earlier record of the key has failed and awaits its
+    /// redelivery (`FailureAhead::EarlierRecord`).
     pub(super) fn failure_ahead(&self, key: u64, position: &SourceOffset) -> Option<FailureAhead> {
         let missing = &self.0.get(&key)?.missing;
         if missing.get(&position.record_id).is_some_and(|own| own.last_failed.is_sibling_of(position)) {
@@ -86,8 +92,9 @@ impl<T> FailedKeys<T> {
         self.0.get_mut(&key).expect("a record of the key is missing").waiting.insert(order, record);
     }
 
-    /// Records that the record at `position` of the key `id` is being sent, so that it is no longer missing. Returns
-    /// the records that this unblocks, in order.
+    /// Records that the record at `position` of the key `id` is being sent. If it had failed before, it is no longer
+    /// missing, so the later records of its key need not wait for its redelivery. Returns the records that this
+    /// unblocks, in order.
     pub(super) fn on_send(&mut self, id: u64, position: &SourceOffset) -> Vec<T> {
         let Some(key) = self.0.get_mut(&id) else { return Vec::new() };
         if let Some(missing) = key.missing.get_mut(&position.record_id) {
@@ -103,8 +110,8 @@ impl<T> FailedKeys<T> {
         unblocked
     }
 
-    /// Stops waiting for each key's oldest missing records while `is_gone` reports that they will not be redelivered.
-    /// Returns the records that this unblocks, in order.
+    /// Stops waiting for each key's oldest missing records (failed records that await a redelivery) while `is_gone`
+    /// reports that they will not be redelivered. Returns the later records that this unblocks, in order.
     pub(super) fn forget_missing(&mut self, is_gone: impl Fn(RecordId) -> bool) -> Vec<T> {
         let mut unblocked = BTreeMap::new();
         self.0.retain(|_, key| {

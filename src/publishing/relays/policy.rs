@@ -22,14 +22,18 @@ pub(super) enum SendPolicy {
 /// How a sink treats a record after an earlier record of its key has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyFailurePolicy {
+    /// Holds the record back until the failed record is redelivered.
     Wait,
+    /// Leaves the record unsent, because the shard's next reader will read both records again.
     GiveBack,
+    /// Sends the record without the failed record, because no reader would read it again.
     Send,
 }
 
 /// Whether the program is still submitting a source's records to the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::publishing) enum SinkInputState {
+    /// The program may submit further records.
     Open,
     /// A handle was closed since the last record, or all handles were dropped. The program may be about to exit.
     Closed,
@@ -37,10 +41,11 @@ pub(in crate::publishing) enum SinkInputState {
     Failed,
 }
 
-/// Returns whether to send, hold back or give back the records of a source (P6).
+/// Returns whether a sink sends, holds back or gives back the relayed records of a source shard (P6).
 ///
 /// The records are given back if the lease has ended and another reader or the next start will read them again. They
-/// are held back while an expired lease may still be renewed.
+/// are held back while an expired lease may still be renewed. Otherwise they are sent. `SendPolicy::SendUntilTaken`
+/// sends them only until another reader takes the released lease.
 pub(super) fn send_policy(status: SourceStatus, input_state: SinkInputState) -> SendPolicy {
     use SourceReadStatus::{Completed, Running, Stopped};
     match (status.validity, status.read_status, status.restart_position) {

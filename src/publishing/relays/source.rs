@@ -27,8 +27,11 @@ pub(in crate::publishing) struct RelayOutbox {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RelayDecision {
     Send,
+    /// Holds the record back until its expired lease is renewed or lost.
     AwaitLease,
+    /// Holds the record back until an earlier failed record of its key is redelivered.
     AwaitRedelivery,
+    /// Nacks the delivery without sending the record or counting an attempt.
     GiveBack,
 }
 
@@ -52,7 +55,8 @@ pub(super) struct RelaySource {
 }
 
 impl RelaySource {
-    /// Creates a source without records. Call [`refresh_policy`](Self::refresh_policy) before using it.
+    /// Creates the sink's state for one source, a generation of a shard whose deliveries are relayed, without records.
+    /// Call [`refresh_policy`](Self::refresh_policy) before using it.
     pub(super) fn new(lease: SourceLease) -> Self {
         Self {
             lease,
@@ -72,8 +76,9 @@ impl RelaySource {
         !self.suspended.is_empty()
     }
 
-    /// Returns the action for a record. The lease's policy takes precedence over any earlier failure of the record's
-    /// key.
+    /// Returns whether a relayed record is sent, waits for a lease renewal or for the redelivery of an earlier failed
+    /// record of its key, or is given back unsent. The lease's policy takes precedence over any earlier failure of the
+    /// record's key.
     pub(super) fn decide(&self, record: &SinkRecord) -> RelayDecision {
         match self.policy {
             SendPolicy::GiveBack => return RelayDecision::GiveBack,
@@ -88,8 +93,8 @@ impl RelaySource {
         }
     }
 
-    /// Counts and dispatches a new record. If it may be sent, it is the first record that this call adds to
-    /// `outbox.to_send`.
+    /// Counts a new relayed record, and sends it, holds it back or gives it back. If it may be sent, it is the first
+    /// record that this call adds to `outbox.to_send`.
     pub(super) fn submit(&mut self, mut record: BoxedSinkRecord, outbox: &mut RelayOutbox) {
         self.record_count += 1;
         self.input_state = SinkInputState::Open;
@@ -97,7 +102,8 @@ impl RelaySource {
         self.dispatch(record, outbox);
     }
 
-    /// Dispatches a new, recalled or released record, followed by all held-back records that it unblocks.
+    /// Dispatches a new, recalled or released record, followed by all held-back records that it unblocks. To dispatch a
+    /// relayed record is to hold it back, or to move it to `outbox` to be sent or given back.
     pub(super) fn dispatch(&mut self, record: BoxedSinkRecord, outbox: &mut RelayOutbox) {
         // Go depth first, so that the records that a record unblocks are dispatched before any record that follows it.
         let mut stack = Vec::new();
@@ -111,7 +117,8 @@ impl RelaySource {
     }
 
     /// Moves one record to `outbox` or holds it back, as [`decide`](Self::decide) determines. Returns the held-back
-    /// records that sending it unblocks.
+    /// records that sending it unblocks. A record that is given back because of a failure of its key blocks the later
+    /// records of that key in turn.
     fn dispatch_one(&mut self, mut record: BoxedSinkRecord, outbox: &mut RelayOutbox) -> Vec<BoxedSinkRecord> {
         let key = record.route.key;
         let position = source_position(&record);
@@ -142,7 +149,8 @@ impl RelaySource {
         Vec::new()
     }
 
-    /// Recomputes the policies from the lease's current status. `SendPolicy::GiveBack` is final.
+    /// Recomputes from the source lease's current status how its relayed records are treated. `SendPolicy::GiveBack`,
+    /// which leaves them unsent for the shard's next reader, is final.
     pub(super) fn refresh_policy(&mut self, now: Instant) {
         if self.policy != SendPolicy::GiveBack
             && let Some(status) = self.lease.status(now)
@@ -153,8 +161,8 @@ impl RelaySource {
         }
     }
 
-    /// Dispatches the held-back records again under the current policies, so that records with nothing left to wait for
-    /// move to `outbox`.
+    /// Dispatches the held-back relayed records again under the current policies, so that records that no longer wait
+    /// for a lease renewal or a redelivery move to `outbox`. The sink calls this at each lease check.
     ///
     /// If the sink is closing and no later start would read the records again, they stop waiting for the failed records
     /// of their keys, because they would otherwise be lost (P6).

@@ -57,6 +57,7 @@ pub(in crate::publishing) struct ListResponse {
 /// The schedule of the next listing.
 #[derive(Clone, Copy, Debug)]
 enum NextListing {
+    /// No listing has been requested for this map yet, so a listing is due immediately.
     First,
     At(Instant),
     InFlight,
@@ -82,7 +83,8 @@ pub(in crate::publishing) struct ListedShardMap {
 }
 
 impl ListedShardMap {
-    /// Creates an empty map. A wait for a listing takes at most half of `timeout`, the delivery timeout.
+    /// Creates an empty map of a stream's shard hash ranges, for aggregation across keys. A wait for a listing takes at
+    /// most half of `timeout`, the delivery timeout.
     pub(in crate::publishing) fn new(timeout: Duration) -> Self {
         Self {
             ranges: HashMap::default(),
@@ -135,7 +137,8 @@ impl ListedShardMap {
         self.warning.take()
     }
 
-    /// Ends the wait for a listing if its deadline has passed, and raises a warning.
+    /// Ends the wait for a listing if its deadline has passed, and raises a warning. The sink then resumes sending
+    /// without a complete shard map.
     pub(in crate::publishing) fn handle_timeout(&mut self, now: Instant) {
         if self.wait_deadline.take_if(|until| *until <= now).is_some() {
             self.warning = Some(PublishWarning::NoShardMap(None));
@@ -210,7 +213,8 @@ impl ListedShardMap {
     }
 
     /// Marks the shard that was predicted for `hash_key` as closed. If the map was complete until now, this also
-    /// schedules an immediate listing and starts a wait for it.
+    /// schedules an immediate listing and starts a wait for it. Called when a record was stored in a shard that the map
+    /// does not know, which indicates a split or merge.
     fn mark_shard_closed(&mut self, hash_key: u128, now: Instant) {
         let Some(index) = self.predict(hash_key) else { return };
         if self.covers_all_hashes() {
@@ -247,7 +251,7 @@ impl ListedShardMap {
     }
 
     /// Stops predicting shards because the stream ignores partition keys. Raises a warning, and schedules another check
-    /// after `REFRESH_INTERVAL`.
+    /// after `REFRESH_INTERVAL`. Records are sent without aggregation in the meantime.
     fn stop_predicting(&mut self, now: Instant) {
         self.ignores_keys = true;
         self.open.clear();

@@ -119,8 +119,9 @@ impl SinkShared {
         self.settled_watermark.close();
     }
 
-    /// Notifies the completions of settled and given-back records, recycles the settled records' memory, and advances
-    /// `settled_watermark`.
+    /// Passes the results of settled records to their callers, their ackers or the sink's failure queue, and nacks the
+    /// deliveries of given-back records. Then recycles the settled records' memory and advances `settled_watermark`,
+    /// which wakes flushes and submitters that wait for capacity.
     ///
     /// The completions run without the lock, because a wakeup can drop a task, and that drop can call back into the
     /// sink.

@@ -30,6 +30,7 @@ pub(super) struct SinkState {
 }
 
 impl SinkState {
+    /// Creates the state of an empty sink. `bytes` is its capacity, `max_in_flight_bytes`.
     pub(super) fn new(stream: Arc<str>, rules: PublishRules, bytes: usize) -> Self {
         Self {
             admission: Admission::new(bytes),
@@ -62,8 +63,8 @@ impl SinkState {
         (wait_id, should_wake_sender || is_first_relayed)
     }
 
-    /// Checks the leases of the relayed records, and queues the records that this releases. `is_closing` means that a
-    /// handle is being closed, so the program may be about to exit.
+    /// Checks the source leases of the relayed records, and queues for sending the held-back records that this
+    /// releases. `is_closing` means that a handle is being closed, so the program may be about to exit.
     pub(super) fn check_leases(&mut self, is_closing: bool, now: Instant) {
         let input_state = if self.is_closed && self.failures.has_just_reported {
             SinkInputState::Failed
@@ -77,7 +78,8 @@ impl SinkState {
     }
 
     /// Removes the relayed records that must not be sent from admission and the accumulator, and returns them to
-    /// `relays`. Returns whether any record was removed.
+    /// `relays`. Returns whether any record was removed. The cause is an expired or ended source lease, or a failure of
+    /// an earlier record of the same key.
     pub(super) fn recall(&mut self, now: Instant) -> bool {
         if !self.relays.needs_recall {
             return false;
@@ -100,7 +102,8 @@ impl SinkState {
         true
     }
 
-    /// Queues the relayed records that are no longer held back.
+    /// Queues for sending the relayed records that are no longer held back for a lease renewal or a redelivery. Counts
+    /// them in `readmitted`, so that a running flush also waits for them.
     fn readmit(&mut self, now: Instant) {
         while let Some(item) = self.relays.outbox.to_send.pop_front() {
             self.readmitted += 1;
@@ -165,6 +168,7 @@ impl SinkState {
         }
     }
 
+    /// Returns the sink's statistics, including the records that wait for capacity or are held back.
     pub(super) fn stats(&self, now: Instant) -> PublishStats {
         PublishStats {
             waiting: self.admission.waiting_count() + self.relays.held_back_count(),
