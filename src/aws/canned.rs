@@ -88,6 +88,8 @@ impl Canned {
 }
 
 impl HttpConnector for Canned {
+    /// Records the request, and returns the next queued response of this test client. Hangs forever if no response is
+    /// left.
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let target = request.headers().get("x-amz-target").unwrap_or_default();
         let operation = target.rsplit('.').next().unwrap_or_default();

@@ -53,7 +53,8 @@ fn is_connection_lost<E>(error: &SdkError<E, HttpResponse>) -> bool {
 }
 
 /// Returns whether the service rejected an argument. For GetShardIterator and SubscribeToShard, that argument must be
-/// the starting position, because earlier calls have shown that the stream and the shard are valid.
+/// the starting position, because earlier calls have shown that the stream and the shard are valid. The caller then
+/// reports `FailureKind::InvalidPosition`.
 fn is_invalid_argument<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
     matches!(
         error,
@@ -62,7 +63,8 @@ fn is_invalid_argument<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse
 }
 
 /// Returns whether the service recognizes the credentials but does not authorize this call. Any other denial means that
-/// the service rejects the credentials themselves, as it does for a few seconds after they are created or rotated.
+/// the service rejects the credentials themselves, as it does for a few seconds after they are created or rotated. A
+/// publisher retries only that second kind of denial.
 fn is_action_forbidden<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
     let SdkError::ServiceError(response) = error else { return false };
     let forbidden_codes = [

@@ -104,7 +104,8 @@ pub(crate) async fn load(overrides: &AwsOverrides, service: &str) -> Result<SdkC
     Ok(config)
 }
 
-/// Returns a configuration whose credentials provider always fails with `reason`, so that no request can be signed.
+/// Returns a configuration whose credentials provider always fails with `reason`, so that no request can be signed. The
+/// broker that `connect` returns after an interrupting signal uses it as a placeholder.
 pub(crate) fn failing_config(reason: &'static str) -> SdkConfig {
     let refuse = move || ready(Err(CredentialsError::not_loaded(reason)));
     SdkConfig::builder()

@@ -222,6 +222,8 @@ impl CredentialsLifetime {
         }
     }
 
+    /// Returns whether cached credentials are fresh, due for a background refresh, or no longer usable. The deadline is
+    /// checked on both clocks, because the monotonic clock may not advance while the host is suspended.
     fn freshness(&self, now: Instant, unix_now: i64) -> CredentialsFreshness {
         if self.deadline.is_some_and(|(end, unix_end)| now >= end || unix_now >= unix_end) {
             CredentialsFreshness::Expired
@@ -249,7 +251,8 @@ impl BackgroundCredentials {
         Self(Arc::new(CredentialsInner { provider, state: Mutex::default(), warnings: WarningLimiter::default() }))
     }
 
-    /// Waits up to `limit` for usable credentials. The load continues in the background after a timeout.
+    /// Waits up to `limit` for usable credentials. The load continues in the background after a timeout. Each call runs
+    /// this first, so that a slow load does not count towards the call's own timeout.
     ///
     /// If the cached credentials may be used past their expiry, the wait is capped at [`MAX_WAIT_IF_EXTENSIBLE`], and a
     /// timeout extends their lifetime instead of returning an error.

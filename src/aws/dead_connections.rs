@@ -27,6 +27,8 @@ impl Intercept for DeadConnections {
         "DeadConnections"
     }
 
+    /// Poisons the connection of an attempt that timed out, so that later calls do not reuse a connection that may be
+    /// dead.
     fn read_after_attempt(
         &self,
         context: &FinalizerInterceptorContextRef<'_>,

@@ -33,6 +33,9 @@ impl StandardCredentials {
 }
 
 impl ProvideCredentials for StandardCredentials {
+    /// Loads credentials from the SDK's default chain. The chain is kept only if it returned expiring credentials,
+    /// because it holds the tokens to refresh them. Otherwise the next load rebuilds it, and so picks up rotated keys
+    /// in the profile files.
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,

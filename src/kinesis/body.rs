@@ -28,7 +28,8 @@ struct BodyGate {
 }
 
 /// Runs `call`, and cancels it before its response body is received if `admits` returns `false` for the body's length.
-/// In that case, returns the length as the error.
+/// In that case, returns the length as the error. A shard reader uses this to avoid receiving a page that does not fit
+/// into its memory budget.
 ///
 /// The length is the `Content-Length` header capped at [`MAX_PREALLOCATED_BYTES`], or zero if the header is missing.
 pub(crate) async fn with_body_admission<T>(

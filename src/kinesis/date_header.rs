@@ -33,6 +33,8 @@ impl Intercept for ResponseTime {
         "ResponseTime"
     }
 
+    /// Stores the time from the response's `Date` header, so that the caller can use the service's clock instead of the
+    /// local clock.
     fn read_before_deserialization(
         &self,
         context: &BeforeDeserializationInterceptorContextRef<'_>,

@@ -73,7 +73,9 @@ pub(crate) struct DescribeLimiter {
 
 impl DescribeLimiter {
     /// Describes `stream`, queueing behind earlier callers. Throttled calls are retried with backoff, so the outcome is
-    /// a throttling error only after [`THROTTLE_RETRY_TIMEOUT`].
+    /// a throttling error only after [`THROTTLE_RETRY_TIMEOUT`]. Subscriptions use this when they start, because the
+    /// whole account shares a low DescribeStreamSummary quota. A call that takes longer than `MAX_LOCK_HOLD` lets the
+    /// next caller proceed.
     pub(crate) async fn describe_queued(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
         let (deadline, mut delays) = (Instant::now() + THROTTLE_RETRY_TIMEOUT, retry_delays());
         let (mut guard, mut has_warned) = (None, false);

@@ -27,7 +27,7 @@ impl FrameReader {
     }
 
     /// Returns the next frame's total length in bytes, read from its prefix, without consuming the frame. Returns
-    /// `None` at the end of the stream.
+    /// `None` at the end of the stream. This lets the reader reserve memory before it receives a large event.
     pub(super) async fn peek_length(&mut self) -> Result<Option<usize>, BoxError> {
         self.fill_to(size_of::<u32>()).await?;
         Ok(self.frame.first_chunk().map(|length| u32::from_be_bytes(*length) as usize))

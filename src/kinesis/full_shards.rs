@@ -64,9 +64,10 @@ impl ThrottleRun {
 impl ThrottlingStream {
     /// Counts the throttled and stored entries of one response. `stored_in` yields the shard ID of each stored entry.
     ///
-    /// Returns the ID and counts of a shard that has become full, if any, and then ignores responses for
-    /// [`WARNING_INTERVAL`]. A run that reaches [`FULL_AFTER`] with too small a share of throttled entries is
-    /// discarded.
+    /// Returns the ID and counts of a shard that has become full, if any, for the caller to warn about, and then
+    /// ignores responses for [`WARNING_INTERVAL`]. A run is a period in which one shard keeps throttling. A run that
+    /// reaches [`FULL_AFTER`] shows a full shard, unless too small a share of its entries was throttled, in which case
+    /// it is discarded.
     fn record_response<'a>(
         &mut self,
         throttles: &ShardThrottles,

@@ -112,6 +112,7 @@ fn parse_record(record: &Value) -> Option<RawRecord> {
     })
 }
 
+/// Parses an entry of `ChildShards` as an open shard. Returns `None` if its id or its parents are invalid.
 fn parse_child_shard(shard: &Value) -> Option<ListedShard> {
     let id = |id: &Value| id.as_str().map(ShardId::from);
     let range = shard["HashKeyRange"]["StartingHashKey"].as_str().zip(shard["HashKeyRange"]["EndingHashKey"].as_str());

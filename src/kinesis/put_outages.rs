@@ -31,7 +31,8 @@ struct Outage {
 }
 
 impl PutOutages {
-    /// Records the response to a publish request that took `elapsed`.
+    /// Records the response to a publish request that took `elapsed`, in order to log when publishing to `stream` keeps
+    /// failing and when it recovers. This does not affect retries.
     ///
     /// Once an outage has lasted for [`WARN_AFTER`], each kind of failure is logged once. A response with at least one
     /// stored record ends the outage.

@@ -41,6 +41,7 @@ pub(crate) struct PutResults {
 enum PutResultEntry {
     /// A stored entry, as the byte ranges of its shard ID and sequence number in the response body.
     InResponse([Range<usize>; 2]),
+    /// A failed entry, or a stored entry that the CBOR fast path did not parse.
     Other(Box<Result<PutReceipt, ServiceFailure>>),
 }
 
@@ -99,6 +100,7 @@ impl PutResults {
         self.entries.len()
     }
 
+    /// Yields the result of each PutRecords entry in request order: its shard ID and sequence number, or its failure.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Result<PutReceiptRef<'_>, &ServiceFailure>> {
         self.entries.iter().map(|entry| match entry {
             PutResultEntry::InResponse([shard, number]) => Ok(PutReceiptRef {

@@ -107,7 +107,8 @@ impl PageRecords {
         Ok(builder.finish())
     }
 
-    /// Copies the records of several responses into one buffer.
+    /// Copies the records of several responses into one buffer. The fan-out reader uses this to join small events into
+    /// one page.
     pub(crate) fn concat(all: &[Self]) -> Result<Self, TooLarge> {
         let bytes = all.iter().map(|records| records.buffer.len()).sum();
         let mut builder = RecordsBuilder::with_capacity(all.iter().map(Self::len).sum(), bytes);
@@ -184,7 +185,8 @@ impl PageRecords {
         })
     }
 
-    /// Attaches `owned` to the buffer, so that it is dropped together with the last slice of the buffer.
+    /// Attaches `owned` to the buffer, so that it is dropped together with the last slice of the buffer. The reader
+    /// attaches a guard that counts the page's bytes for as long as any of its records is alive.
     pub(crate) fn with_owned<T: Send + 'static>(self, owned: T) -> Self {
         let buffer = Bytes::from_owner(OwningBuffer { bytes: self.buffer, _owned: owned });
         Self { buffer, ..self }

@@ -173,6 +173,8 @@ impl Service for SdkService {
         self.target.endpoint.as_deref()
     }
 
+    /// Calls DescribeStreamSummary. Logs a warning that names the endpoint if no response arrives within
+    /// `DESCRIBE_WARNING_DELAY`, and keeps waiting.
     fn describe<'a>(&'a self, stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         Box::pin(async move {
             self.wait_for_credentials(Action::DescribeStreamSummary).await?;
@@ -287,6 +289,7 @@ struct StreamParams {
 }
 
 impl StreamParams {
+    /// Passes `stream` as `StreamARN` if it is an ARN, and as `StreamName` otherwise.
     fn new(stream: &str) -> Self {
         let (name, arn) =
             if is_arn(stream) { (None, Some(stream.to_owned())) } else { (Some(stream.to_owned()), None) };
@@ -294,6 +297,7 @@ impl StreamParams {
     }
 }
 
+/// Converts the SDK's stream status. An active or updating stream is usable, and so is a stream with an unknown status.
 fn convert_stream_status(status: &types::StreamStatus) -> StreamStatus {
     match status {
         types::StreamStatus::Creating => StreamStatus::Creating,
@@ -323,6 +327,8 @@ fn convert_child_shard(shard: types::ChildShard) -> ListedShard {
     ListedShard { id: shard.shard_id.into(), parents, closed: false, hash_keys: hash_range }
 }
 
+/// Sets the iterator type of a GetShardIterator call, and its timestamp or sequence number, so that reading starts at
+/// `origin`.
 fn with_starting_position(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorFluentBuilder {
     match origin {
         Origin::Horizon => call.shard_iterator_type(ShardIteratorType::TrimHorizon),

@@ -44,8 +44,8 @@ pub(crate) fn is_aggregated(blob: &[u8]) -> bool {
     contents(blob).is_some()
 }
 
-/// Validates `blob` as an aggregated record and returns its summary, or `None` for a plain record. A blob without the
-/// magic number costs one comparison.
+/// Validates `blob` as a KPL aggregated record and returns its summary (the number of user records, and whether their
+/// key indices are valid), or `None` for a plain record. A blob without the magic number costs one comparison.
 pub(crate) fn contents(blob: &[u8]) -> Option<AggregateSummary> {
     let (message, trailer) = blob.strip_prefix(MAGIC)?.split_last_chunk::<TRAILER_LEN>()?;
     let is_checksum_valid = !message.is_empty() && Md5::digest(message).as_slice() == trailer;

@@ -18,7 +18,8 @@ impl ShardHashRange {
     }
 
     /// Returns whether a record with the given keys belongs to this shard. If the explicit hash key is not a number,
-    /// the shard cannot be determined, and the result is `true`.
+    /// the shard cannot be determined, and the result is `true`. Deaggregation uses this to discard the user records of
+    /// an aggregate that belong to another shard.
     pub(crate) fn contains_record(&self, partition_key: &str, explicit_hash_key: Option<&str>) -> bool {
         let hash_key = match explicit_hash_key.map(str::parse) {
             Some(Ok(hash_key)) => hash_key,
@@ -36,7 +37,8 @@ impl ShardHashRange {
         self.last
     }
 
-    /// Returns whether `ranges`, in the given order, cover the whole hash key space without gaps or overlaps.
+    /// Returns whether `ranges`, in the given order, cover the whole hash key space without gaps or overlaps. The
+    /// publisher uses this to check that it knows all open shards.
     pub(crate) fn cover_key_space(ranges: &[Self]) -> bool {
         ranges.first().is_some_and(|lowest| lowest.first == 0)
             && ranges.last().is_some_and(|highest| highest.last == u128::MAX)

@@ -47,12 +47,17 @@ const UPLOAD_CHUNK_BYTES: usize = 16 << 10;
 /// The type of a call, which determines whether it may be aborted on a stall or sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PooledCallKind {
+    /// GetRecords, which is hedged if it gets no response, and fails if its body stalls.
     Read,
+    /// SubscribeToShard, which fails if its body stalls after `STALL_DETECTION_WARM_UP`.
     Subscription,
+    /// Any other call. The pool never resends it, and does not check its body for stalls.
     Other,
 }
 
 impl PooledCallKind {
+    /// Classifies a request by its Kinesis operation. Only GetRecords is sent again if it gets no response, and only
+    /// GetRecords and SubscribeToShard fail if their response body stalls.
     pub(super) fn from_request(request: &HttpRequest) -> Self {
         match request.headers().get("x-amz-target") {
             Some("Kinesis_20131202.GetRecords") => Self::Read,
@@ -83,6 +88,7 @@ pub(super) struct WatchedCall {
 }
 
 impl WatchedCall {
+    /// Creates a `WatchedCall`, a call on a pooled HTTP client that fails once `dead_signal` reports a dead connection.
     pub(super) fn new(
         guard: ClientCallGuard,
         kind: PooledCallKind,
@@ -147,7 +153,7 @@ struct WatchedBody {
 
 impl WatchedBody {
     /// Returns `Ready` once no data has arrived for [`BODY_STALL_TIMEOUT`] plus [`STALL_GRACE`]. Stays pending while
-    /// stall detection is off.
+    /// stall detection is off. The caller then treats the connection as dead, and fails the response body.
     fn poll_stall(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             self.stall_state = match self.stall_state {
@@ -167,6 +173,9 @@ impl Body for WatchedBody {
     type Data = Bytes;
     type Error = BoxError;
 
+    /// Polls the response body, and reports each frame to the pooled client as a sign that its connection is alive.
+    /// Fails if the body stalls or the connection is found to be dead. For a shard subscription, stall detection starts
+    /// with the first frame after `STALL_DETECTION_WARM_UP`.
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         if frame.is_pending() {

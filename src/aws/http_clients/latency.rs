@@ -32,6 +32,8 @@ pub(super) struct PoolLatencyTracker {
 }
 
 impl PoolLatencyTracker {
+    /// Creates a latency tracker for an HTTP client pool. `min_threshold` is how long a client may wait for data before
+    /// it gets a liveness check, while the service is not slow.
     pub(super) fn new(min_threshold: Duration) -> Self {
         Self {
             min_threshold,
@@ -49,7 +51,8 @@ impl PoolLatencyTracker {
     }
 
     /// Records a response to a request sent at `sent_at`, which ended a `silence` on its connection. A fast response
-    /// resets the silence threshold, and a slow response raises it or marks uploads as slow.
+    /// resets the silence threshold, and a slow response raises it or marks uploads as slow. The threshold is how long
+    /// a pooled client may wait for data before it gets a liveness check.
     ///
     /// Only the part of the silence after `sent_at` counts, because earlier silence is no evidence that the service is
     /// slow.

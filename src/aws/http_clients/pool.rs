@@ -94,6 +94,8 @@ struct ClientPoolShared {
 }
 
 impl ClientPool {
+    /// Creates an empty pool of HTTP clients, which `new_client` adds to on demand. A client that waits for data for
+    /// `silence_threshold` gets a liveness check.
     pub(crate) fn new(
         new_client: impl Fn() -> SharedHttpClient + Send + Sync + 'static,
         silence_threshold: Duration,
@@ -144,6 +146,8 @@ struct PoolConnector {
 }
 
 impl HttpConnector for PoolConnector {
+    /// Sends a request on a pooled client with spare capacity. A large body is sent in chunks, so that its upload stops
+    /// when the call ends. A GetRecords call that gets no response is hedged: sent again on a new client.
     fn call(&self, mut request: HttpRequest) -> HttpConnectorFuture {
         let is_upload = request.body().content_length() >= Some(MIN_UPLOAD_BYTES);
         if is_upload && request.headers().contains_key("content-length") {
@@ -252,8 +256,9 @@ impl PoolConnector {
         use_client(&client)
     }
 
-    /// Starts a liveness check whenever `client` has been silent for too long. Completes once its connection is found
-    /// to be dead.
+    /// Starts a liveness check whenever `client` has waited for data for too long. Completes once its connection is
+    /// found to be dead. This is not a background task: each call in flight polls its own instance, and fails when it
+    /// completes.
     async fn monitor_until_dead(self, client: Arc<PooledClient>) {
         let checks = async {
             loop {
@@ -280,9 +285,10 @@ impl PoolConnector {
     /// Checks the connection of a client that has been silent since `since`, and evicts the client if the connection is
     /// dead.
     ///
-    /// The check ends without an eviction if the client receives any data or its probe completes. The connection is
-    /// dead if only the control probe gets a response. The control probe is skipped if a slow upload could explain the
-    /// silence. If the check times out, the client is removed from the pool only if it has no calls in flight.
+    /// The check sends a probe, an unsigned `GET /`, on the client, and then a control probe on another client. It ends
+    /// without an eviction if the client receives any data or its probe completes. The connection is dead if only the
+    /// control probe gets a response. The control probe is skipped if a slow upload could explain the silence. If the
+    /// check times out, the client is removed from the pool only if it has no calls in flight.
     async fn check_liveness(self, check: LivenessCheckGuard, since: Instant) {
         let client = &check.0;
         let bytes_received = client.bytes_received();
@@ -302,7 +308,8 @@ impl PoolConnector {
     }
 
     /// Sends an unsigned `GET /` on `client`, and returns whether any HTTP response arrived. A transport error also
-    /// ends the client's silence, because the client has then discarded the connection.
+    /// ends the client's silence, because the client has then discarded the connection. A liveness check uses this to
+    /// test a connection, so an error status counts as a response too.
     async fn probe(&self, client: &PooledClient) -> bool {
         let Ok(request) = HttpRequest::get(format!("{}/", client.origin)) else { return false };
         let (sent_at, response) = (Instant::now(), self.send(client, request).await);
@@ -311,7 +318,8 @@ impl PoolConnector {
     }
 
     /// Probes `origin` with other clients until a probe gets a response, and then waits for a grace period. When this
-    /// completes, the silent client would have received a response too if its connection were alive.
+    /// completes, the silent client would have received a response too if its connection were alive. The liveness check
+    /// then evicts that client.
     async fn run_control_probe(&self, origin: &str) {
         sleep(CONTROL_PROBE_DELAY).await;
         loop {

@@ -41,6 +41,7 @@ pub(super) struct ClientActivity {
 }
 
 impl PooledClient {
+    /// Wraps an HTTP client as an idle member of the pool, for calls to `origin` only.
     pub(super) fn new(http: SharedHttpClient, origin: &str) -> Arc<Self> {
         let activity = ClientActivity {
             calls: 0,
@@ -57,8 +58,8 @@ impl PooledClient {
         *lock(&self.activity)
     }
 
-    /// Records that data has arrived, and wakes a running liveness check. Returns the length of the silence that the
-    /// data ended.
+    /// Records that data has arrived on this client's connection, and wakes a running liveness check, which then ends.
+    /// Returns how long the client had been waiting for data.
     pub(super) fn on_bytes_received(&self) -> Duration {
         let (now, mut activity) = (Instant::now(), lock(&self.activity));
         let silence = activity.silent_since.map_or(Duration::ZERO, |since| now - since);
@@ -77,7 +78,7 @@ impl PooledClient {
     }
 
     /// Counts a call as in flight until the returned guard is dropped, and starts the silence timer unless it is
-    /// already running.
+    /// already running. That timer measures how long the client has waited for data, and triggers a liveness check.
     pub(super) fn start_call(self: &Arc<Self>, is_upload: bool) -> ClientCallGuard {
         let mut activity = lock(&self.activity);
         activity.calls += 1;
@@ -113,6 +114,8 @@ pub(super) struct ClientCallGuard {
 }
 
 impl Drop for ClientCallGuard {
+    /// Ends the call. If it was the client's last call but got no response, the silence timer keeps running, so that a
+    /// dead connection is detected even if its calls are cancelled.
     fn drop(&mut self) {
         let mut activity = lock(&self.client.activity);
         activity.calls -= 1;

@@ -104,6 +104,7 @@ impl<O: CborOperation> Intercept for Exchange<O> {
         "Cbor"
     }
 
+    /// Replaces the JSON request body that the SDK serialized with its CBOR form, before the request is signed.
     fn modify_before_retry_loop(
         &self,
         context: &mut BeforeTransmitInterceptorContextMut<'_>,
@@ -118,6 +119,8 @@ impl<O: CborOperation> Intercept for Exchange<O> {
         Ok(())
     }
 
+    /// Prepares a CBOR response for the SDK, which reads only JSON. A success gets this exchange as its deserializer,
+    /// and an error body is converted to JSON so that the SDK can build its typed error. Other responses are unchanged.
     fn modify_before_deserialization(
         &self,
         context: &mut BeforeDeserializationInterceptorContextMut<'_>,
@@ -139,6 +142,8 @@ impl<O: CborOperation> Intercept for Exchange<O> {
 }
 
 impl<O: CborOperation> DeserializeResponse for Exchange<O> {
+    /// Decodes a successful CBOR response, and keeps it for `take_response`. The SDK gets only an empty placeholder
+    /// output.
     fn deserialize_nonstreaming_with_config(&self, response: &HttpResponse, _: &ConfigBag) -> OutputOrError {
         let body = response.body().try_clone().and_then(|body| body.collect().now_or_never()?.ok());
         match O::decode_response(&body.unwrap_or_default().to_bytes()) {

@@ -46,6 +46,8 @@ pub(in crate::kinesis) struct FormatNegotiator {
 }
 
 impl CborSupport {
+    /// Returns whether a call at `now` should be sent in CBOR rather than JSON. While the server's support is
+    /// undecided, CBOR is tried except during the backoff after ambiguous refusals.
     fn is_cbor(self, now: Instant) -> bool {
         match self {
             Self::Decided(format) => format == WireFormat::Cbor,
@@ -53,7 +55,9 @@ impl CborSupport {
         }
     }
 
-    /// Returns the new state after a call was refused in CBOR and then succeeded in JSON.
+    /// Returns the new state after a call was refused in CBOR and then succeeded in JSON. A definite refusal selects
+    /// JSON permanently. An ambiguous refusal may be a transient fault, so from the second such refusal on, JSON is
+    /// used only for a growing backoff. A format that is already decided stays.
     fn after_refusal(self, refusal: CborRefusal, now: Instant) -> Self {
         match (self, refusal) {
             (Self::Undecided { .. }, CborRefusal::Definite) => Self::Decided(WireFormat::Json),
@@ -69,6 +73,8 @@ impl CborSupport {
 }
 
 impl FormatNegotiator {
+    /// Creates the negotiator of a connection's wire format. If JSON is `wanted`, CBOR is never tried. Otherwise calls
+    /// start in CBOR, and fall back to JSON if the server refuses it.
     pub(in crate::kinesis) fn new(wanted: WireFormat) -> Self {
         let undecided = CborSupport::Undecided { refusals: 0, json_until: None };
         let support = if wanted == WireFormat::Json { CborSupport::Decided(wanted) } else { undecided };
@@ -94,7 +100,8 @@ impl FormatNegotiator {
     }
 
     /// Records a successful JSON response. `refusal` is how the server refused the same call in CBOR, or `None` if CBOR
-    /// was not tried, in which case nothing changes.
+    /// was not tried, in which case nothing changes. A definite refusal switches the connection to JSON permanently,
+    /// and repeated ambiguous refusals switch it temporarily.
     pub(in crate::kinesis) fn on_json_response(&self, refusal: Option<CborRefusal>) {
         let Some(refusal) = refusal else { return };
         let mut support = lock(&self.support);

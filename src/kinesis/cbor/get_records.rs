@@ -65,6 +65,7 @@ impl<'b> PageReader<'b> {
         Self { body, records: RecordsBuilder::new(body.clone()), has_times_in_seconds: false, has_malformed: false }
     }
 
+    /// Decodes the whole CBOR body of a GetRecords response. Null and unknown members are skipped.
     fn read(mut self) -> Result<GetRecordsResponse, Error> {
         let (mut next_iterator, mut millis_behind, mut children) = (None, None, Vec::new());
         read_map(&mut Decoder::new(self.body), |d, name| {

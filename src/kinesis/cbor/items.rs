@@ -153,6 +153,8 @@ pub(super) enum CborTimestamp {
 }
 
 impl CborTimestamp {
+    /// Reads a CBOR timestamp, skipping any tags, and infers from its magnitude whether it is in seconds or
+    /// milliseconds.
     pub(super) fn read(d: &mut Decoder<'_>) -> Result<Self, Error> {
         while d.datatype()? == Type::Tag {
             d.tag()?;

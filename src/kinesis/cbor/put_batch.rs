@@ -30,8 +30,8 @@ pub(crate) struct BatchWriter {
 }
 
 impl BatchWriter {
-    /// Creates a writer for exactly `len` entries, whose data and keys total at most `bytes`. Reuses the `spare` buffer
-    /// if it has about the right capacity.
+    /// Starts the CBOR body of a PutRecords request for exactly `len` entries, whose data and keys total at most
+    /// `bytes`. Reuses the `spare` buffer if it has about the right capacity.
     pub(crate) fn new(stream: &str, len: usize, bytes: usize, spare: Vec<u8>) -> Self {
         let max_size = stream.len() + bytes + (len + 1) * ENTRY_OVERHEAD;
         let mut buffer =
@@ -100,7 +100,8 @@ impl PutBatch {
         self.len
     }
 
-    /// Decodes the entries from the body. Their data are slices of the batch's buffer.
+    /// Decodes the entries from the body. Their data are slices of the batch's buffer. The JSON fallback and the
+    /// PutRecord path need them as separate values.
     pub(crate) fn entries(&self) -> Vec<PutEntry> {
         let mut entries = Vec::with_capacity(self.len);
         let read = read_map(&mut Decoder::new(&self.body), |d, name| match name {

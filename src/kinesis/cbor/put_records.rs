@@ -35,6 +35,9 @@ pub(in crate::kinesis) struct PutRecords(pub(in crate::kinesis) PutBatch);
 impl CborOperation for PutRecord {
     type Response = PutReceipt;
 
+    /// Encodes a PutRecord request in CBOR: the members that the SDK serialized in `json`, followed by the record. The
+    /// record's data then becomes a slice of the body, so that the call holds only one copy and can still fall back to
+    /// JSON.
     fn encode_request(&self, json: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
         let PutEntry { partition_key, explicit_hash_key, data } = &mut *lock(&self.0);
         let mut e = Encoder::new(Vec::with_capacity(json.len() + data.len() + partition_key.len() + ENTRY_OVERHEAD));
@@ -69,6 +72,7 @@ impl CborOperation for PutRecords {
         Ok(self.0.body.clone())
     }
 
+    /// Decodes a CBOR PutRecords response into one result per entry, in request order.
     fn decode_response(body: &Bytes) -> Result<PutResults, Error> {
         let mut results = PutResults::for_response(body.clone());
         read_map(&mut Decoder::new(body), |d, name| match name {

@@ -29,6 +29,8 @@ impl<'j, T: JsonMembers<'j>> Visitor<'j> for JsonObject<T> {
         f.write_str("an object")
     }
 
+    /// Passes each member of a JSON object to `read_member`, and fails if a known member occurs twice. `seen` has one
+    /// bit per known member.
     fn visit_map<A: MapAccess<'j>>(mut self, mut members: A) -> Result<Self, A::Error> {
         let mut seen = 0;
         while let Some(name) = members.next_key()? {

@@ -44,6 +44,8 @@ struct JsonPage<'j> {
 }
 
 impl<'j> JsonMembers<'j> for JsonPage<'j> {
+    /// Reads one member of a GetRecords response or a subscription event. Returns the member's bit, with which the
+    /// caller detects duplicates, or 0 for an unknown member.
     fn read_member<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
         let bit;
         match name {
@@ -95,6 +97,8 @@ struct JsonRecord<'j> {
 }
 
 impl<'j> JsonMembers<'j> for JsonRecord<'j> {
+    /// Reads one member of a record. Returns the member's bit, with which the caller detects duplicates, or 0 for an
+    /// unknown member.
     fn read_member<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
         let bit;
         match name {

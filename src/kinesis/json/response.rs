@@ -34,8 +34,9 @@ impl ResponseReader {
         lock(&self.page).take()
     }
 
-    /// Parses `body` and stores the page. Returns the body for the SDK to deserialize: [`EMPTY_PAGE`] on success, and
-    /// the unchanged `body` otherwise.
+    /// Parses the JSON `body` of a GetRecords response with the library's faster parser, and stores the page for
+    /// `take_page`. Returns the body for the SDK to deserialize: [`EMPTY_PAGE`] on success, and the unchanged `body`
+    /// otherwise.
     fn read(&self, body: Bytes) -> Bytes {
         let Some(page) = page::parse_page(&body) else { return body };
         *lock(&self.page) = Some(page);
@@ -48,6 +49,8 @@ impl Intercept for ResponseReader {
         "ResponseReader"
     }
 
+    /// Routes the body of a successful GetRecords response through the library's faster JSON parser before the SDK sees
+    /// it.
     fn modify_before_deserialization(
         &self,
         context: &mut BeforeDeserializationInterceptorContextMut<'_>,

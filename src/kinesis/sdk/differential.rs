@@ -36,6 +36,8 @@ impl SdkParser {
         records::convert_page(self.client.get_records().shard_iterator("i").send().await.ok()?).ok()
     }
 
+    /// Parses `payload` as a subscription event with the SDK's parser, by serving it as a canned response, for
+    /// comparison with the library's parser. Returns `None` if the SDK rejects it.
     async fn parse_event(&self, payload: &[u8]) -> Option<FanOutEvent> {
         let frame =
             events::encode_frame(&events::event_message(events::RECORDS_EVENT_TYPE, Bytes::copy_from_slice(payload)))

@@ -75,6 +75,8 @@ impl Intercept for BodyTaker {
         "BodyTaker"
     }
 
+    /// Takes the event stream of a successful SubscribeToShard response, so that the library reads its frames itself.
+    /// The SDK gets a channel as its body, and decodes only the frames that the library forwards.
     fn modify_before_deserialization(
         &self,
         context: &mut BeforeDeserializationInterceptorContextMut<'_>,
@@ -113,6 +115,7 @@ struct EventReader {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EventReaderState {
+    /// The next frame's size has not been announced.
     Idle,
     /// The next frame's size has been announced, so the next poll receives the frame.
     Announced,
@@ -122,7 +125,8 @@ enum EventReaderState {
 
 impl EventReader {
     /// Returns the next event, preceded by an announcement of its size if it is large. Returns `None` at the end of the
-    /// stream. Unknown event types are skipped.
+    /// stream. Unknown event types are skipped. The announcement lets the reader wait for capacity before the event is
+    /// received.
     async fn next(&mut self) -> Result<Option<FanOutItem>, ServiceFailure> {
         while self.state != EventReaderState::Finished {
             let length = self.frames.peek_length().await.map_err(connection_failure)?;
@@ -184,6 +188,7 @@ pub(super) fn encode_frame(message: &Message) -> Result<Bytes, BoxError> {
     Ok(frame.into())
 }
 
+/// Converts a subscription event that the SDK parsed. Its `continuation` is `None` at the end of the shard.
 pub(super) fn convert_event(event: SubscribeToShardEvent) -> Result<FanOutEvent, ServiceFailure> {
     // The SDK reports a missing sequence number as an empty string.
     let continuation = Some(event.continuation_sequence_number).filter(|number| !number.is_empty());

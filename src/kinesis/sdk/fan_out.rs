@@ -36,7 +36,8 @@ use crate::{
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl SdkService {
-    /// Returns the configuration override that gives one subscription its own HTTP client.
+    /// Returns the configuration override that gives one subscription its own HTTP client. On a shared HTTP/2
+    /// connection, subscriptions that are not being read would fill the receive window and stall all other calls.
     fn subscription_overrides(&self) -> Builder {
         let mut overrides = Builder::new();
         overrides.set_http_client(self.http_clients.new_pool(EVENT_SILENCE_THRESHOLD));
@@ -89,6 +90,8 @@ impl FanOutService for SdkService {
         })
     }
 
+    /// Calls SubscribeToShard once, on a dedicated connection unless the user supplied an HTTP client, and returns the
+    /// event stream. Fails if the first frame does not start within `FIRST_FRAME_TIMEOUT`.
     fn subscribe<'a>(
         &'a self,
         consumer_arn: &'a str,
@@ -113,6 +116,8 @@ impl FanOutService for SdkService {
         })
     }
 
+    /// Checks with a SubscribeToShard dry run that this program may subscribe, without displacing an existing
+    /// subscription to the shard.
     fn subscribe_dry_run<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> ServiceFuture<'a, ()> {
         Box::pin(async move {
             self.wait_for_credentials(Action::SubscribeToShard).await?;
@@ -130,6 +135,7 @@ impl FanOutService for SdkService {
     }
 }
 
+/// Converts the SDK's status of a fan-out consumer. An unknown status counts as still being created.
 fn convert_consumer_status(status: &types::ConsumerStatus) -> ConsumerStatus {
     match status {
         types::ConsumerStatus::Active => ConsumerStatus::Active,
@@ -138,6 +144,7 @@ fn convert_consumer_status(status: &types::ConsumerStatus) -> ConsumerStatus {
     }
 }
 
+/// Converts `origin`, the position at which reading starts, to the `StartingPosition` of a SubscribeToShard request.
 fn starting_position(origin: &Origin) -> Result<StartingPosition, ServiceFailure> {
     let position = StartingPosition::builder();
     let position = match origin {

@@ -205,7 +205,9 @@ impl SdkService {
     }
 
     /// Classifies the result of a call sent in CBOR, and reports a successful response's format to the negotiator.
-    /// Errors other than a refusal of CBOR are returned as failures.
+    /// Errors other than a refusal of CBOR are returned as failures. A JSON response to a CBOR request counts as a
+    /// definite refusal of CBOR, but its output is used. Only `ExchangeOutcome::Refused` makes the caller send the call
+    /// again in JSON.
     fn classify_exchange<O: CborOperation, J, E>(
         &self,
         action: Action,
@@ -266,6 +268,7 @@ fn convert_record(record: types::Record) -> RawRecord {
     }
 }
 
+/// Converts an entry to the SDK's type, for a PutRecords call in JSON.
 fn request_entry(entry: PutEntry) -> Result<types::PutRecordsRequestEntry, BuildError> {
     types::PutRecordsRequestEntry::builder()
         .partition_key(entry.partition_key)

@@ -19,6 +19,7 @@
 pub(super) enum ProtobufValue<'a> {
     Varint(u64),
     Bytes(&'a [u8]),
+    /// A 32-bit or 64-bit value. No known field has such a type, so the value is skipped.
     Fixed,
 }
 
@@ -136,6 +137,7 @@ fn read_varint(input: &mut &[u8]) -> Option<u64> {
     None
 }
 
+/// Consumes `length` bytes from `input` and returns them, or returns `None` if `input` is too short.
 fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     let (front, rest) = input.split_at_checked(length)?;
     *input = rest;

@@ -56,6 +56,7 @@ impl UserRecords {
 impl Iterator for UserRecords {
     type Item = UserRecord;
 
+    /// Parses the next user record (protobuf field 3) of the aggregate, and looks up its keys in the key tables.
     fn next(&mut self) -> Option<UserRecord> {
         loop {
             let mut rest = &self.message[self.offset..];
