@@ -84,7 +84,8 @@ impl ShardRange {
     }
 
     /// Merges another range of the same shard and generation into this range. Only the earlier checkpoint hold is kept,
-    /// because it protects the later records too.
+    /// because it protects the later records too. A hold keeps the shard's checkpoint before the held record until the
+    /// `AckSet` is settled.
     fn merge(&mut self, mut other: Self) {
         if let Some((own_hold, other_hold)) = self.hold.zip(other.hold) {
             let (first, later) = if own_hold.record_id <= other_hold.record_id {
@@ -280,7 +281,8 @@ impl AckSet {
     /// is empty.
     ///
     /// `settled_end` is the last of the settled records that directly follow the set. After this call, the set's
-    /// position covers the settled records too.
+    /// position covers the settled records too. A fold calls this when it is complete, to determine the position that
+    /// the sink stores with it.
     pub(crate) fn extend_end(&mut self, settled_end: Option<RecordPosition>) -> Option<(u64, RecordPosition)> {
         let range = self.ranges.values_mut().next()?;
         if let Some(settled_end) = settled_end.filter(|settled_end| range.last.0 < settled_end.0) {
@@ -289,8 +291,9 @@ impl AckSet {
         Some((range.epoch, range.last.clone()))
     }
 
-    /// Discards the set without settling its records or rewinding its shards. Use this when the records are still
-    /// unsettled and are being redelivered.
+    /// Discards the `AckSet` without settling its records or rewinding its shards. Use this when the records are still
+    /// unsettled and are being redelivered. A fold that is rebuilt from redelivered records calls this, because a plain
+    /// drop would nack the set.
     pub(crate) fn discard(mut self) {
         for range in mem::take(&mut self.ranges).into_values() {
             range.hold.into_iter().for_each(|hold| range.shard.release_hold(hold, range.records));
@@ -340,6 +343,8 @@ impl AckSet {
         mem::take(&mut self.ranges).into_values().map(ShardRange::ack).collect()
     }
 
+    /// Nacks every range of this `AckSet` and empties the set, so that its shards are read again from their
+    /// checkpoints.
     fn nack_all(&mut self, reason: &NackReason) {
         for range in mem::take(&mut self.ranges).into_values() {
             range.nack(reason);

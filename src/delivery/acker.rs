@@ -88,6 +88,11 @@ impl Acker {
     }
 
     /// Moves the delivery to `stage`, and returns whether its record is complete and in order at that stage (A12).
+    ///
+    /// A stage counts the resequencers that a delivery has reached. The result is `StageArrival::InOrder` for an
+    /// unsplit record with no earlier record missing, `StageArrival::Complete` if the whole record has arrived but may
+    /// have to wait for earlier records, `StageArrival::Partial` if other parts are still upstream, and
+    /// `StageArrival::Stale` if the attempt has failed or the record is superseded.
     #[inline]
     pub(super) fn move_to_stage(&mut self, stage: ResequenceStage) -> StageArrival {
         let before = mem::replace(&mut self.delivered.stage, stage);
@@ -232,6 +237,9 @@ thread_local! {
 }
 
 impl Drop for Acker {
+    /// Handles an acker that is dropped without an outcome. A panic nacks the record as a failed attempt. A drop while
+    /// the library cancels calls nacks the record without using an attempt. Any other drop acks or nacks, as `on_drop`
+    /// specifies.
     fn drop(&mut self) {
         if self.delivered.settled {
             return;

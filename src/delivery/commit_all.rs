@@ -46,7 +46,9 @@ pub async fn commit_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>)
     wait_for_checkpoints(settled).await
 }
 
-/// Waits for the checkpoints that cover the `settled` records of each shard, and returns the weakest result.
+/// Waits for the checkpoints that cover the `settled` records of each shard, and returns the weakest result:
+/// `Commit::Stored` only if stored checkpoints cover every record. This is the waiting half of `commit_all` and
+/// `AckSet::commit`.
 pub(super) async fn wait_for_checkpoints(settled: Vec<(Arc<Shard>, Vec<RecordId>)>) -> Result<Commit, KinesisError> {
     let pending: Vec<_> =
         settled.into_iter().map(|(shard, record_ids)| (shard.commit_settled(&record_ids), shard)).collect();
@@ -79,8 +81,8 @@ fn settle_all<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(A
     shards
 }
 
-/// Groups the ackers' record IDs by shard. Consecutive deliveries usually belong to the same shard, so the shard is
-/// looked up only once per run.
+/// Groups the ackers' record IDs by shard, so that each shard is locked only once to settle them. Consecutive
+/// deliveries usually belong to the same shard, so the shard is looked up only once per run of such deliveries.
 fn group_by_shard(ackers: &[Acker]) -> Vec<(Arc<Shard>, Vec<RecordId>)> {
     let mut shards: Vec<(Arc<Shard>, Vec<RecordId>)> = Vec::new();
     let mut index_by_shard: BTreeMap<usize, usize> = BTreeMap::new();

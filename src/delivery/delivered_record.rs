@@ -124,6 +124,8 @@ impl Deref for DeliveryUnit {
 }
 
 impl DeliveredRecord {
+    /// Creates the `DeliveredRecord` for an unsettled delivery of a record or a part, with no failure history. Stores
+    /// the circuit breaker's current tick, which orders this delivery relative to failures.
     #[inline]
     pub(super) fn new(handle: ShardHandle, record: DeliveryUnit, attempts: u32) -> Self {
         Self {
@@ -195,8 +197,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Opens an entry in the verdict log when an attempt at a whole record starts. The log is enabled only in tests
-    /// (feature `testing`).
+    /// Opens an entry in the verdict log when an attempt at a whole record starts. The log records the outcome of each
+    /// attempt for tests of handlers, and is enabled only in such tests (feature `testing`).
     #[inline]
     pub(super) fn open_verdict(&mut self) {
         let Self { handle: ShardHandle { state: shard, .. }, record, verdict, .. } = self;
@@ -206,7 +208,8 @@ impl DeliveredRecord {
     }
 
     /// Updates the record's failure history with any successes that the breaker has seen since the record failed. Call
-    /// this when the next attempt starts.
+    /// this when the next attempt starts. The history is the breaker's evidence of whether the record or the sink is at
+    /// fault.
     pub(super) fn refresh_history(&mut self) {
         let breaker = &self.handle.state.context.breaker;
         breaker.refresh_history(&mut self.history);
@@ -215,7 +218,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Records that `step` is passing ownership of the delivery to its user function.
+    /// Records that `step` is passing ownership of the delivery to its user function, so that the circuit breaker
+    /// attributes a later ack or nack by that function to `step`.
     ///
     /// Does nothing for a part. Downstream code may treat the parts of a record differently, so only a whole record is
     /// evidence that the function works.
@@ -228,7 +232,7 @@ impl DeliveredRecord {
     }
 
     /// Reports the `owning_call`, if any, to the breaker as successful, because the delivery has passed that call's
-    /// step.
+    /// step. The `owning_call` is the last call that gave a user function ownership of this delivery.
     #[inline]
     pub(super) fn leave_call(&mut self) {
         if let Some(call) = self.owning_call.take() {
@@ -236,8 +240,8 @@ impl DeliveredRecord {
         }
     }
 
-    /// Reports to the breaker that the whole record has reached a resequencer or a fold. This counts as a success of
-    /// the user code upstream of that `stage`.
+    /// Reports to the circuit breaker that the whole record has reached a resequencer or a fold. This counts as a
+    /// success of the user code upstream of that `stage`, and can therefore end an outage of that code.
     #[inline]
     pub(super) fn on_stage_reached(&self, stage: ResequenceStage) {
         let context = &self.handle.state.context;
@@ -339,8 +343,8 @@ impl DeliveredRecord {
         if let DeliveryUnit::Part(_, rank) = self.record { Some(rank.id()) } else { None }
     }
 
-    /// Reports a failed attempt or a rejection to the watchdog, and resets `failure_scope`. Other kinds of nack are not
-    /// reported.
+    /// Reports a failed attempt or a rejection to the watchdog, which detects stalls, and resets `failure_scope`. Other
+    /// kinds of nack are not reported.
     fn report_to_watchdog(&mut self, nack: Nack, decided: Disposition, reason: &NackReason, location: RetryLocation) {
         let is_in_batch = mem::replace(&mut self.failure_scope, FailureScope::Record) == FailureScope::Batch;
         if nack.symptom().is_some() || nack == Nack::Reject {
@@ -357,8 +361,13 @@ impl DeliveredRecord {
         }
     }
 
-    /// Returns the record's disposition if the record stays with the adapter that holds it, or `None` if the nack must
-    /// be forwarded.
+    /// Decides whether a nacked record stays with the adapter that holds it, for a retry in place. Returns the record's
+    /// disposition if it stays, or `None` if the nack must be forwarded to the shard or the split record.
+    ///
+    /// With `RetryLocation::Stream`, the record never stays. With the other locations, it stays if this instance gives
+    /// it another attempt, and `RetryLocation::Step` may shorten the delay. With `RetryLocation::HolderInOrder`, it
+    /// also stays if this instance cannot resolve it any more, so that the adapter can nack it together with the
+    /// records queued behind it.
     ///
     /// `decided` is the result of `decide`, which does not consider whether this instance still holds the shard.
     fn in_place_disposition(&self, nack: Nack, decided: Disposition, location: RetryLocation) -> Option<Disposition> {
@@ -375,7 +384,8 @@ impl DeliveredRecord {
     }
 
     /// Reports a failure to the circuit breaker, and checks whether the attempt is exempt because the sink may be at
-    /// fault (B2, B3).
+    /// fault (B2, B3). An exempt attempt does not count towards `max_attempts`, so that an outage does not turn good
+    /// records into dead letters.
     ///
     /// Returns the delay before the next attempt if this attempt is exempt. Returns `None` if the attempt counts, or if
     /// the nack is not a failed attempt.
@@ -519,7 +529,9 @@ impl SplitRecord {
         Self { whole, bytes_per_part, is_written: false.into(), outcomes: outcomes.into() }
     }
 
-    /// Applies `update` to the stages of the open parts, and reports any change in the record's stage to the shard.
+    /// Applies `update` to the stages of the open (unsettled) parts, and reports any change in the record's stage to
+    /// the shard. A stage counts the resequencers that a part has reached, and the shard uses the record's stage to
+    /// tell resequencers which records are still missing.
     ///
     /// Returns the record's stage, which is the minimum over its open parts. Returns `None` if a part has failed or no
     /// part is open.
@@ -553,7 +565,8 @@ impl SplitRecord {
 
     /// Records that a fold is about to take a part. `stores_position` is `true` if a sink stores the fold's position.
     ///
-    /// Returns whether this is the last open part, or `None` if the record will be redelivered anyway.
+    /// Returns `Some(true)` if this is the last unsettled part, `Some(false)` if other parts remain, and `None` if a
+    /// part was nacked, so that the record will be redelivered anyway.
     pub(super) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let mut outcomes = lock(&self.outcomes);
         outcomes.is_folded |= stores_position && !outcomes.is_retried;
@@ -568,6 +581,8 @@ impl SplitRecord {
 }
 
 impl Drop for SplitRecord {
+    /// Resolves the whole record once its last part is gone: settles the record if no part was nacked, and otherwise
+    /// forwards the most severe nack among the parts to the shard.
     fn drop(&mut self) {
         let outcomes = mem::take(self.outcomes.get_mut().unwrap_or_else(PoisonError::into_inner));
         let whole = &mut self.whole;

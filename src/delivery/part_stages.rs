@@ -12,8 +12,8 @@ pub(super) struct PartStages {
 }
 
 impl PartStages {
-    /// Adds `parts` open parts at `stage`. The count for the first stage is implicit: it is `open` minus the later
-    /// stages.
+    /// Adds `parts` open (unsettled) parts of a split record at `stage`, which counts the resequencers that they have
+    /// reached. The count for the first stage is implicit: it is `open` minus the later stages.
     pub(super) fn add(&mut self, stage: ResequenceStage, parts: usize) {
         self.open += parts;
         match self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
@@ -23,7 +23,8 @@ impl PartStages {
         }
     }
 
-    /// Removes one open part from `stage`, because the part has an outcome or is moving to another stage.
+    /// Removes one open (unsettled) part of a split record from the count for the resequencing `stage`, because the
+    /// part has an outcome or is moving to another stage.
     pub(super) fn remove(&mut self, stage: ResequenceStage) {
         self.open -= 1;
         if let Some((_, count)) = self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
@@ -35,7 +36,8 @@ impl PartStages {
         self.open
     }
 
-    /// Returns the record's stage, which is the minimum stage of its open parts, or `None` if no part is open.
+    /// Returns the split record's resequencing stage, which is the minimum stage of its open (unsettled) parts, or
+    /// `None` if no part is open. A record has reached a resequencer only once all these parts have.
     pub(super) fn min_stage(&self) -> Option<ResequenceStage> {
         if self.open > self.later_stages.iter().map(|(_, count)| count).sum() {
             return Some(ResequenceStage::DELIVERED);

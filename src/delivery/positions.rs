@@ -31,9 +31,10 @@ pub(crate) fn sink_positions<T>(deliveries: &[Delivery<T>]) -> Vec<(&Delivery<T>
 /// Returns the last of `deliveries`, which share one shard and epoch, and the position that a sink may store with them.
 /// Returns `None` if `deliveries` is empty.
 ///
-/// The position must not skip a record that has yet to reach the sink (Z4). Unless the batch is known to be exact, this
-/// function scans the shard's unsettled records and stops before the first record that the position may not pass. The
-/// position is `None` if no record can be covered.
+/// The position must not skip a record that has yet to reach the sink (Z4). A batch of whole records that have passed
+/// `in_order` is exact: its position is that of its last record. For any other batch, this function scans the shard's
+/// unsettled records and stops before the first record that the position may not pass. The position is `None` if no
+/// record can be covered.
 fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Option<SinkPosition>)> {
     deliveries.sort_by_key(|delivery| record_id_of(delivery));
     let last = *deliveries.last()?;
@@ -75,7 +76,7 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
 }
 
 /// Returns the first record that must be settled before a sink may store the position of this batch, or `None` if no
-/// record blocks the batch.
+/// record blocks the batch. `process` with `in_order` delays the call for a batch while this returns a record.
 ///
 /// The `deliveries` must belong to one generation and be in shard order. A record whose parts were separated by key
 /// does not block the batch, because its remaining parts follow in later batches.
@@ -94,6 +95,8 @@ pub(crate) fn blocking_record<T>(deliveries: &[Delivery<T>]) -> Option<BlockingR
     shard.position_limit(record_id_of(last).generation(), passes).ok()?.blocker_for(record_id_of(last))
 }
 
+/// Classifies a delivery as regrouped (taken out of shard order), a part of a split record, or a whole record. The
+/// batch's shape, which is the maximum over its deliveries, limits the position that a sink may store.
 fn batch_shape<T>(delivery: &Delivery<T>) -> BatchShape {
     match (delivery.is_regrouped(), delivery.is_part()) {
         (true, _) => BatchShape::Regrouped,
@@ -107,7 +110,8 @@ fn record_id_of<T>(delivery: &Delivery<T>) -> RecordId {
 }
 
 /// Returns the IDs of the records that have all their open parts among `deliveries`, which must be sorted. A record is
-/// also included if its first delivery satisfies `counts_as_whole`.
+/// also included if its first delivery satisfies `counts_as_whole`. A sink position may pass these records, because the
+/// batch writes all that is left of them.
 fn whole_records<T>(deliveries: &[&Delivery<T>], counts_as_whole: impl Fn(&Delivery<T>) -> bool) -> Vec<RecordId> {
     let records = deliveries.chunk_by(|one, next| record_id_of(one) == record_id_of(next));
     let whole = records.filter(|parts| counts_as_whole(parts[0]) || parts[0].open_parts() == Some(parts.len()));

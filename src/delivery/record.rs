@@ -604,7 +604,8 @@ impl<T> Delivery<T> {
         !self.is_redelivery() && self.handle().state.is_inherited_unsettled(self.handle().record_id)
     }
 
-    /// Returns `true` if the record's failure history suggests that it is a poison record.
+    /// Returns `true` if the record's failure history suggests that it is a poison record, as opposed to a victim of an
+    /// outage.
     pub(crate) fn is_suspect(&self) -> bool {
         self.acker
             .delivered
@@ -653,10 +654,12 @@ impl<T> Delivery<T> {
         self.acker.move_to_stage(stage)
     }
 
-    /// Records that a fold is about to take this delivery. `stores_position` is `true` if a sink stores the fold's
-    /// position.
+    /// Records that a fold is about to take this delivery, which counts as reaching the sink. `stores_position` is
+    /// `true` if a sink stores the fold's position.
     ///
-    /// Returns whether this delivery completes its record, or `None` if the record will be redelivered anyway.
+    /// Returns `Some(true)` if this delivery is a whole record or its last unsettled part, and `Some(false)` if other
+    /// parts remain. Returns `None` if another part was nacked, so that the record will be redelivered anyway. The
+    /// caller then nacks this delivery instead of folding it.
     #[inline]
     pub(crate) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let context = &self.handle().state.context;
@@ -668,7 +671,9 @@ impl<T> Delivery<T> {
         Some(is_whole)
     }
 
-    /// Returns `true`, and logs a warning, if an earlier attempt at this record has already reached the sink.
+    /// Returns `true`, and logs a warning, if an earlier attempt at this record has already reached the sink. The
+    /// caller then discards the affected fold or rewinds the shard, because the sink cannot take the record again in
+    /// order.
     ///
     /// The call clears the flag, so only the first delivery that is checked in each attempt returns `true`.
     #[inline]
@@ -691,7 +696,8 @@ impl<T> Delivery<T> {
         self.acker.nack_unseen();
     }
 
-    /// Nacks the delivery as a failure of `step`.
+    /// Nacks the delivery as a failure of `step`. Adapters that retry a failed call themselves use this instead of a
+    /// plain nack.
     ///
     /// If `location` keeps the record in the caller's adapter, returns the delivery and the delay before its next
     /// attempt. Returns `None` if the nack was forwarded to the shard or the split record.
@@ -727,8 +733,9 @@ impl<T> Delivery<T> {
         Some(self)
     }
 
-    /// Registers `watch` to be notified of the record's outcome, on behalf of the given key `queue`. A redelivery
-    /// reuses the entry of its first delivery.
+    /// Registers `watch` to be notified of the record's outcome, on behalf of the given key `queue`. A keyed step such
+    /// as `buffer_by_key` uses the outcome to decide when the key's next record may start. A redelivery reuses the
+    /// entry of its first delivery.
     pub(crate) fn track_outcome(&mut self, watch: &OutcomeWatch, queue: u64) -> Arc<TrackedOutcome> {
         let record_key = self.handle().key();
         let part = self.rank().id();

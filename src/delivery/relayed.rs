@@ -79,6 +79,7 @@ pub(crate) enum LeaseValidity {
     Held,
     /// The lease has expired. Another instance may have taken it, or a renewal may still succeed (E3).
     Expired,
+    /// This instance has released or lost the lease, or its subscription cannot settle records any more.
     Ended,
 }
 
@@ -117,6 +118,8 @@ pub(crate) struct SourceLease {
 }
 
 impl SourceLease {
+    /// Creates a weak handle to the lease under which the acker's record was delivered. A publishing sink keeps this
+    /// `SourceLease` to check later whether this instance still holds the record's shard.
     pub(crate) fn from_acker(acker: &Acker) -> Self {
         let handle = &acker.delivered.handle;
         Self {
@@ -128,7 +131,8 @@ impl SourceLease {
         }
     }
 
-    /// Updates `latest` if the acker's record comes later in the source.
+    /// Updates `latest`, the last record that the publishing sink has received from this shard, if the acker's record
+    /// comes later. `has_successor_in` compares `latest` with the checkpoint of the shard's next owner.
     pub(crate) fn update_latest(&mut self, acker: &Acker) {
         let record_id = acker.delivered.handle.record_id;
         if record_id > self.latest.0 {
@@ -136,7 +140,9 @@ impl SourceLease {
         }
     }
 
-    /// Returns `true` if the lease row shows a later owner that is working on the records of this source.
+    /// Returns `true` if the lease row shows a later owner that is working on the records of this source, which is the
+    /// shard from which a publishing sink received them. The sink checks this after the lease has ended, to detect that
+    /// another instance has taken over these records.
     ///
     /// An owner whose checkpoint is already past these records does not count, because it may have skipped them, for
     /// example with `start_at`.
@@ -160,7 +166,8 @@ impl SourceLease {
     }
 
     /// Returns `true` if the record is settled and this instance still delivers its generation. The end of a generation
-    /// does not settle a record.
+    /// does not settle a record. A publishing sink uses this to release the records that wait behind a failed record
+    /// with the same key.
     pub(crate) fn is_settled(&self, record_id: RecordId) -> bool {
         // Check the assignment last: `is_open` is also false once the generation has ended, which may happen between
         // the two checks.
@@ -170,7 +177,8 @@ impl SourceLease {
     }
 
     /// Returns a snapshot of the source's lease and subscription at `now`, or `None` if the shard's state has been
-    /// dropped.
+    /// dropped. The publishing sink decides from this snapshot whether to send the shard's records or leave them to
+    /// another reader.
     pub(crate) fn status(&self, now: Instant) -> Option<SourceStatus> {
         let shard = self.state.upgrade()?;
         let context = &shard.context;

@@ -42,6 +42,7 @@ pub(crate) struct ShardHandle {
 pub(crate) enum StepEvent<'a> {
     /// A handler is called with a batch that starts with the handle's record.
     BatchStarted,
+    /// A failed batch is split into halves, to find the bad record.
     BatchHalved,
     /// The sink has refused this many items of one call because it is overloaded (B13).
     Overloaded(usize, &'a NackReason),
@@ -132,7 +133,8 @@ impl ShardHandle {
     }
 
     /// Returns how far a sink position may extend if it may pass the blocking records for which `passes` returns
-    /// `true`. Fails if the generation has ended.
+    /// `true`. Fails if the generation has ended, meaning that the shard was lost or reopened. A fold uses this to
+    /// decide whether it is complete.
     pub(crate) fn position_limit(
         &self,
         passes: impl FnMut(&BlockingRecord) -> bool,
@@ -204,7 +206,7 @@ impl ShardHandle {
         self.state.take_failed_in_sink(self.record_id)
     }
 
-    /// Records that the sink has stored `position`. Positions of other shards are ignored.
+    /// Records that the sink has stored `position`. Positions of shards other than this handle's shard are ignored.
     ///
     /// A seek or a reset overrides the sink's position only until the sink stores a newer position, so this may end the
     /// override (Z1).
@@ -261,7 +263,9 @@ impl ShardHandle {
         self.state.context.lifecycle.can_settle()
     }
 
-    /// Returns `true` if the drain of a requested close has timed out, so that no delivery can be settled any more.
+    /// Returns `true` if the drain of a requested close has timed out, so that no delivery can be settled any more. A
+    /// call that runs in a spawned task checks this before each poll and stops, because another instance may own the
+    /// shard by then.
     pub(crate) fn is_drain_expired(&self) -> bool {
         let lifecycle = &self.state.context.lifecycle;
         !lifecycle.is_running()

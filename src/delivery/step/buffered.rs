@@ -45,6 +45,7 @@ impl<T> Buffered<Vec<Delivery<T>>> {
 }
 
 impl<C: Default + IntoIterator<Item: Into<Acker>>> Drop for Buffered<C> {
+    /// Nacks the buffered records without using an attempt, because no handler has seen them.
     fn drop(&mut self) {
         for record in self.take() {
             record.into().nack_unseen();
@@ -103,7 +104,8 @@ pub(crate) struct FlowControlHold {
 }
 
 impl FlowControlHold {
-    /// Creates a hold that only [keeps the read open](Self::keep_read_open).
+    /// Creates a `FlowControlHold` for running work, which buffers no records. The hold only [keeps a bounded read
+    /// open](Self::keep_read_open), because the work may still nack a record.
     #[inline]
     pub(crate) fn for_work(shard: &ShardHandle) -> Self {
         let mut hold = Self::default();
@@ -142,7 +144,8 @@ impl FlowControlHold {
     }
 
     /// Returns `true` if the subscription is waiting for this hold to be released, because a shard has reached
-    /// `max_buffered_bytes` or a bounded read has nothing left to yield.
+    /// `max_buffered_bytes` or a bounded read has nothing left to yield. A batch that is being filled then closes
+    /// early, because waiting would not bring more records.
     pub(crate) fn blocks_subscription(&self) -> bool {
         self.earlier_runs.iter().chain(&self.last_run).any(WaitingBytesGuard::is_shard_full)
             || self.read.as_ref().is_some_and(|read| read.0.has_yielded_all())
@@ -159,8 +162,8 @@ impl FlowControlHold {
         }
     }
 
-    /// Starts a new run of records from `shard`, counting `bytes` for its first record. The previous run's bytes stay
-    /// counted.
+    /// Starts a new run of consecutive records from `shard`, and counts `bytes` for its first record towards the
+    /// shard's waiting bytes. The previous run's bytes stay counted.
     fn start_run(&mut self, shard: &ShardWaitingBytes, bytes: usize) {
         if let Some(earlier) = self.last_run.replace(shard.track_bytes(bytes)) {
             self.earlier_runs.push(earlier);
@@ -188,6 +191,7 @@ impl BackpressureGuard {
 }
 
 impl Drop for BackpressureGuard {
+    /// Lifts this guard's backpressure. Wakes the shard if no other guard keeps it from delivering.
     fn drop(&mut self) {
         if let Some(stopped) = &self.listed_in {
             stopped.remove(self.shard.serial);
@@ -221,6 +225,7 @@ impl OpenReadGuard {
 }
 
 impl Drop for OpenReadGuard {
+    /// Releases this guard on a bounded read. The last guard wakes the subscription, which may now end.
     fn drop(&mut self) {
         if self.0.pipeline.pending_work.fetch_sub(1, Ordering::Release) == 1 {
             self.0.events.wake();

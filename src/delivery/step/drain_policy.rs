@@ -52,7 +52,9 @@ pub(crate) struct DrainPolicy {
 }
 
 impl DrainPolicy {
-    /// Returns how long the step may make no progress before it cancels its calls, or `None` if it waits indefinitely.
+    /// Returns how long a step whose input has ended or failed may make no progress before it cancels its calls, or
+    /// `None` if it waits indefinitely. `wait` says what the step is waiting for. A wait for another step of this
+    /// library has no timeout, because that step enforces its own.
     ///
     /// `drain` is the subscription's `drain_timeout`, and `has_max_attempts` is `true` if `max_attempts` is set.
     pub(crate) fn progress_timeout(self, wait: DrainWait, drain: Duration, has_max_attempts: bool) -> Option<Duration> {
@@ -101,8 +103,9 @@ impl NoProgressTimer {
         self.last_check = None;
     }
 
-    /// Adds the time since the last check, and returns when to check again. Returns `None` once there has been no
-    /// progress for `limit`. Without a limit, the timer is reset and never expires.
+    /// Adds the time since the last check to the step's time without progress, and returns when to check again. Returns
+    /// `None` once there has been no progress for `limit`, and the step then cancels its calls. Without a limit, the
+    /// timer is reset and never expires.
     pub(super) fn check(&mut self, limit: Option<Duration>, now: Instant) -> Option<Instant> {
         let Some(limit) = limit else {
             self.reset();
@@ -120,14 +123,16 @@ impl NoProgressTimer {
 /// The state of the one-time warning that `handle` is still running long after its input has ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SlowDrainWarning {
+    /// No warning is pending, because the step has not seen its input end.
     Inactive,
+    /// The step has been finishing its items since this time.
     PendingSince(Instant),
     Reported,
 }
 
 impl SlowDrainWarning {
-    /// Cancels a pending warning, because the input is open. An input can be open again after it has ended, as when the
-    /// first stream of a `chain` ends.
+    /// Cancels a pending warning that `handle` is slow to finish after the end of its input, because the input is open.
+    /// An input can be open again after it has ended, as when the first stream of a `chain` ends.
     #[inline]
     pub(crate) fn reset(&mut self) {
         if let Self::PendingSince(_) = self {
@@ -135,8 +140,8 @@ impl SlowDrainWarning {
         }
     }
 
-    /// Returns `true` exactly once, when the warning is due. The first call starts the timer, and the warning is due
-    /// `drain` later.
+    /// Returns `true` exactly once, when it is time to warn that `handle` is still running long after its input has
+    /// ended. The first call starts the timer, and the warning is due `drain` later.
     pub(super) fn take_if_due(&mut self, drain: Duration, now: Instant) -> bool {
         match *self {
             Self::Inactive => *self = Self::PendingSince(now),

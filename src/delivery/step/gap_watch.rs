@@ -46,8 +46,10 @@ struct GapProbes {
 }
 
 impl GapWatch {
-    /// Reports to the watchdog that the adapter is still waiting for `gap`. If a probe is due and a bound or
-    /// backpressure has stopped the shard, lets the shard deliver extra records.
+    /// Reports to the watchdog that the adapter is still waiting for `gap`, a missing record that is still upstream. If
+    /// a probe is due and a bound or backpressure has stopped the shard, lets the shard deliver extra records. A probe
+    /// here is such a group of extra records. It prevents a deadlock if the missing record is itself waiting for later
+    /// records, as in `chunks(64)`.
     ///
     /// The probe size doubles each time, up to `MAX_PROBE_RECORDS`. At most `max_in_flight` extra records are admitted
     /// per gap.

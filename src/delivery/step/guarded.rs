@@ -51,7 +51,8 @@ pub(crate) fn nack_before_sink<T>(delivery: Delivery<T>, nack: impl FnOnce(Deliv
     }
 }
 
-/// Calls a step's synchronous user function, which borrows `delivery`, in a cleared poll scope.
+/// Calls a step's synchronous user function, which borrows `delivery`, in a cleared poll scope. The pipeline's
+/// thread-local poll state then does not affect subscriptions that the function reads.
 ///
 /// A success is reported to the breaker. A panic is returned as a `CaughtPanic` unless it is fatal, in which case it is
 /// rethrown.

@@ -36,7 +36,8 @@ pub(super) struct HoldBack {
 }
 
 impl HoldBack {
-    /// Stores the waker of a stream that has held back, to be woken by `release`.
+    /// Stores the waker of an upstream stream that has held back its items because this step is full. `release` wakes
+    /// the stream once the step has capacity.
     ///
     /// A waker that matches `step_waker` is not stored, because its stream is polled whenever the step polls its
     /// source.
@@ -46,7 +47,7 @@ impl HoldBack {
         }
     }
 
-    /// Wakes all streams that have held back, so that they continue.
+    /// Wakes all upstream streams that have held back their items while this step was full, so that they continue.
     #[inline]
     pub(super) fn release(&mut self) {
         if !self.wakers.is_empty() {
@@ -95,7 +96,9 @@ impl StoppedShards {
         !self.is_empty() && lock(&self.0.by_serial).contains_key(&shard.key().shard)
     }
 
-    /// Records that the shard was stopped because its items are waiting behind busy keys.
+    /// Records that the shard was stopped because its items are waiting behind busy keys, meaning keys whose earlier
+    /// items are unfinished. An upstream `split_each` with other keys may then still yield parts. Does nothing if the
+    /// shard is not stopped.
     pub(crate) fn mark_busy_keys(&self, shard: &ShardHandle) {
         if !self.is_empty()
             && let Some(stop) = lock(&self.0.by_serial).get_mut(&shard.key().shard)
@@ -104,8 +107,9 @@ impl StoppedShards {
         }
     }
 
-    /// Returns `true` if the shard is stopped for the caller, and then registers `waker` to be woken when the shard may
-    /// continue.
+    /// Returns `true` if the step that owns this list has stopped the shard, so that the caller, an upstream
+    /// `split_each`, must hold back the shard's parts. In that case, also registers `waker` to be woken when the shard
+    /// may continue.
     ///
     /// A shard that was stopped because of busy keys does not count as stopped if the caller `has_other_keys`.
     pub(super) fn register_if_stopped(&self, shard: &ShardHandle, has_other_keys: bool, waker: &Waker) -> bool {
@@ -120,14 +124,15 @@ impl StoppedShards {
         true
     }
 
-    /// Adds a hold on the shard with this serial number. The shard stays stopped until all its holds are removed.
+    /// Adds a hold on the shard with this `serial`, the number that identifies the shard's state. The shard stays
+    /// stopped, so that an upstream `split_each` holds back its parts, until all its holds are removed.
     pub(super) fn add(&self, serial: usize) {
         self.0.holds.fetch_add(1, Relaxed);
         lock(&self.0.by_serial).entry(serial).or_default().holds += 1;
     }
 
-    /// Removes a hold on the shard with this serial number. Removing the last hold wakes the streams that are waiting
-    /// for the shard, after the lock is released.
+    /// Removes a hold that keeps the shard with this `serial` stopped. Removing the last hold wakes the upstream
+    /// streams that are waiting for the shard, after the lock is released.
     pub(super) fn remove(&self, serial: usize) {
         self.0.holds.fetch_sub(1, Relaxed);
         let mut wakers = Vec::new();

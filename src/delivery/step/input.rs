@@ -57,6 +57,8 @@ pub(crate) struct StepInput {
 }
 
 impl StepInput {
+    /// Creates the `StepInput` through which a pipeline step polls its source. No subscription has been discovered yet,
+    /// so the input may still turn out to be a channel.
     pub(crate) fn new(role: StepRole) -> Self {
         Self {
             role,
@@ -87,10 +89,11 @@ impl StepInput {
     }
 
     /// Runs `f`, which polls the source, within this step's poll scope, and adds any subscriptions that the poll
-    /// discovers.
+    /// discovers. The poll scope is thread-local state through which steps and subscriptions communicate across the
+    /// user's combinators.
     ///
-    /// If the step `is_full`, the scope requests a hold-back from upstream. The caller must report the result with
-    /// `on_item` or `on_end`.
+    /// If the step `is_full`, the scope requests a hold-back: upstream steps keep running their calls, but start no new
+    /// work. The caller must report the result with `on_item` or `on_end`.
     #[inline]
     pub(crate) fn poll<R>(&mut self, is_full: bool, cx: &mut Context<'_>, f: impl FnOnce(&mut Context<'_>) -> R) -> R {
         if !is_full {
@@ -139,7 +142,7 @@ impl StepInput {
     }
 
     /// Starts or stops measuring the time in which the step has no free slot. Call this whenever the step is about to
-    /// wait.
+    /// wait. The time is reported as the `saturated_time` statistic.
     #[inline]
     pub(crate) fn set_saturated(&mut self, is_saturated: bool) {
         for source in self.sources.iter_mut().filter(|source| source.saturation.is_some() != is_saturated) {
@@ -148,7 +151,8 @@ impl StepInput {
     }
 
     /// Sets whether all bounded reads among the sources must stay open (B6). Used by steps that cannot see which shards
-    /// their items belong to.
+    /// their items belong to. A step that writes chunks sets this during a call, so that the read does not end before
+    /// the call can nack its records.
     pub(crate) fn keep_reads_open(&mut self, is_needed: bool) {
         for source in &mut self.sources {
             source.open_read = if is_needed { OpenReadGuard::for_subscription(&source.context) } else { None };
@@ -164,7 +168,8 @@ impl StepInput {
     }
 
     /// Returns the `drain_timeout` of a subscription in which a close or a hand-over is waiting for outcomes, or `None`
-    /// if no shard is draining.
+    /// if no shard is draining. Steps that work on chunks use this to flush early, or to nack rows that are waiting for
+    /// a retry.
     ///
     /// Also registers the caller to be woken when the next shard starts to drain or becomes blocked (B16).
     pub(crate) fn poll_drain(&mut self, cx: &Context<'_>) -> Option<Duration> {
@@ -241,7 +246,8 @@ impl StepInput {
         }
     }
 
-    /// Adds a subscription to `sources`, and informs it if the pipeline ends in `handle` or `process_chunks`.
+    /// Adds a subscription to `sources`, the subscriptions behind this step's input. If this step is `handle` or
+    /// `process_chunks`, also records in the subscription that its pipeline ends in that step.
     ///
     /// `is_polled` is `true` if the step's polls reach the subscription, and `false` if it was discovered from a
     /// delivery.
@@ -297,7 +303,8 @@ impl StepInput {
     }
 
     /// Announces to the downstream steps, up to `handle`, that this step's input has ended and that the step still has
-    /// this many `items`.
+    /// this many `items`. The downstream steps then start their drain timeouts, although their own input has not ended
+    /// yet.
     pub(crate) fn announce_end(&mut self, items: usize) {
         for source in self.sources.iter_mut().filter(|source| self.role != StepRole::Handle && source.feeds_handle()) {
             source.announced_end = Some(InputEndGuard::new(&source.context.pipeline.input_end, items));
@@ -409,7 +416,8 @@ impl StepInput {
             && !self.contexts().any(|context| context.lifecycle.can_settle())
     }
 
-    /// Returns `Ready` once the step must cancel its work and end (L9).
+    /// Returns `Ready` once the step must cancel its work and end, because a close has run out of time for its drain
+    /// (L9).
     ///
     /// This is the case when all subscriptions have closed [past their drain](Self::is_drain_expired), and this step
     /// `has_calls` running, some step still held deliveries, or a signal requested the close. Otherwise the idle step

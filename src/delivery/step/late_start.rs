@@ -30,6 +30,11 @@ pub(crate) enum StartPhase<'a> {
 
 /// Returns whether the call for the handle's record may start, and records the decision. If the result is `false`, the
 /// caller must nack the record.
+///
+/// When the record gets its slot, it starts unless its shard is suspended, or is leaving and the record fills no gap
+/// before an already started record. At the call's first poll, only a close can refuse the start: if deliveries cannot
+/// be settled any more, if the close was requested after the call got its slot, or if an earlier record of the shard
+/// will get no call.
 #[inline]
 pub(crate) fn admit_start(shard: &ShardHandle, phase: StartPhase<'_>) -> bool {
     let starts = match phase {
@@ -77,8 +82,9 @@ struct StartFrontier {
 }
 
 impl StartFrontiers {
-    /// Treats `record` as started, so that it and all earlier records of its shard count as gaps that may be filled
-    /// during a drain.
+    /// Treats `record` as started, by advancing its shard's frontier, which is the last record that this step has
+    /// started. That record and all earlier records of the shard then count as gaps: they may still start during a
+    /// drain, because the checkpoint cannot pass them.
     #[inline]
     pub(crate) fn advance_to(&mut self, record: RecordKey) {
         let frontier =
@@ -88,8 +94,9 @@ impl StartFrontiers {
         }
     }
 
-    /// Returns whether the handle's record may start under `assignment`. If the assignment allows new work, the record
-    /// always starts and advances the frontier.
+    /// Returns whether the call for the handle's record may start under `assignment`. If the assignment allows new
+    /// work, the record always starts and advances the frontier, which is the shard's last started record. Otherwise
+    /// the shard is leaving this instance, and `admit_while_leaving` decides.
     #[inline]
     fn admit(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
         if !assignment.allows_new_work() {
@@ -102,7 +109,9 @@ impl StartFrontiers {
     /// Returns whether the handle's record may start although its shard is leaving this instance.
     ///
     /// The record starts only if it fills a gap before the frontier or was overtaken by an error, and only while the
-    /// shard is draining, for half of `drain_timeout` from the first such record (B1).
+    /// shard is draining, for half of `drain_timeout` from the first such record (B1). The frontier is the shard's last
+    /// started record. Nacking a record before the frontier would hold back the checkpoint, so the next owner would
+    /// repeat finished work.
     #[cold]
     fn admit_while_leaving(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
         let record = shard.key();

@@ -44,8 +44,8 @@ pub(crate) struct OverloadDelay {
 }
 
 impl OverloadBackoff {
-    /// Starts tracking the refusals of an item or batch from `shard`. Call `on_refusal` for each refusal, including the
-    /// first.
+    /// Starts tracking the refusals of an item or batch from `shard` by an overloaded sink. Call `on_refusal` for each
+    /// refusal, including the first.
     pub(crate) fn start(shard: &ShardHandle, initial_delay: Duration, now: Instant) -> Self {
         let id = lock(&shard.state.context.watchdog.overloads).new_id(shard.state.serial);
         let early_retry_at = now + EARLY_RETRY_INTERVAL;
@@ -60,7 +60,8 @@ impl OverloadBackoff {
         }
     }
 
-    /// Records a refusal, reports it to the watchdog, and returns when to retry.
+    /// Records that an overloaded sink has refused the item or batch, reports the refusal to the watchdog, and returns
+    /// when to retry. A refusal uses no attempt.
     ///
     /// `first` is the first refused record. `retry_after` is the delay that the sink requested, or zero if it requested
     /// none.
@@ -115,7 +116,8 @@ impl OverloadBackoff {
         status.is_suspended || !status.assignment.allows_new_work()
     }
 
-    /// Sets a refused delivery aside and returns `None` if it has exceeded `max_age`. Otherwise returns the delivery.
+    /// Sets a delivery that an overloaded sink has refused aside, and returns `None`, if it has exceeded `max_age`.
+    /// Otherwise returns the delivery, which may be retried.
     pub(crate) fn expire_if_too_old<T>(&self, mut delivery: Delivery<T>, now: Instant) -> Option<Delivery<T>> {
         let delivered = &mut delivery.acker.delivered;
         let shard = &delivered.handle.state;
@@ -146,8 +148,8 @@ impl<T> Delivery<T> {
     }
 }
 
-/// Returns the jittered backoff after the `nth` consecutive refusal, which is at least the delay that the sink
-/// `requested`.
+/// Returns the jittered backoff after the `nth` consecutive refusal by an overloaded sink, which is at least the delay
+/// that the sink `requested`.
 ///
 /// The requested delay gets jitter too, so that items that were given the same delay are not all retried at the same
 /// time.

@@ -102,8 +102,8 @@ impl<F: FnMut()> Drop for RestoreOnDrop<F> {
     }
 }
 
-/// Makes `step` the polling step until the returned guard is dropped. Subscriptions that are polled meanwhile register
-/// with this step.
+/// Makes `step` the polling step of this thread until the returned guard is dropped. Subscriptions that are polled
+/// meanwhile register with this step, which is how a step discovers the subscriptions behind its input.
 #[inline]
 pub(super) fn enter_step(step: StepId, role: StepRole) -> impl Drop {
     let outer = POLLING_STEP.get();
@@ -116,8 +116,9 @@ pub(super) fn enter_step(step: StepId, role: StepRole) -> impl Drop {
 
 /// Exposes the shards that `step` has stopped to upstream streams, until the returned guard is dropped.
 ///
-/// A full step passes its waker as `waker_if_full`. The scope then also requests a hold-back, and dropping the guard
-/// moves the wakers of the streams that held back into `step`.
+/// A full step passes its waker as `waker_if_full`. The scope then also requests a hold-back, so that upstream streams
+/// start no new work. Dropping the guard moves the wakers of the streams that held back into `step`, which wakes them
+/// once it has capacity.
 #[inline]
 pub(super) fn hold_back(step: &mut HoldBack, waker_if_full: Option<&Waker>) -> impl Drop {
     let (outer, has_stops) = (SCOPE.get(), !step.stopped.is_empty());
@@ -143,7 +144,8 @@ pub(super) fn hold_back(step: &mut HoldBack, waker_if_full: Option<&Waker>) -> i
     })
 }
 
-/// Runs user code outside the pipeline's poll scope, because that code may read unrelated subscriptions.
+/// Runs user code outside the pipeline's poll scope, because that code may read unrelated subscriptions. The poll scope
+/// is the thread-local state that steps and subscriptions exchange during a poll. It is restored afterwards.
 #[inline]
 pub(crate) fn with_cleared_scope<R>(run: impl FnOnce() -> R) -> R {
     // Fast path: the last step of a pipeline calls this for each record, and has nothing to clear.
@@ -154,7 +156,8 @@ pub(crate) fn with_cleared_scope<R>(run: impl FnOnce() -> R) -> R {
     run()
 }
 
-/// Clears the polling step and the scope, and returns a guard that restores both.
+/// Clears this thread's polling step and poll scope, so that user code does not see the pipeline's state. Returns a
+/// guard that restores both.
 fn clear() -> impl Drop {
     let (poller, outer) = (POLLING_STEP.take(), SCOPE.replace(PollScope::EMPTY));
     RestoreOnDrop(move || {
@@ -169,7 +172,7 @@ pub(crate) struct StepRegistration(Option<PollingStep>);
 
 impl StepRegistration {
     /// Registers the subscription with the steps that are polling it, unless they are the same as last time. Call this
-    /// on each poll.
+    /// on each poll. This lets a step discover the subscription even if it yields no delivery.
     #[inline]
     pub(crate) fn register(&mut self, context: &Arc<SubscriptionContext>) {
         if let Some(poller) = POLLING_STEP.get().filter(|poller| self.0 != Some(*poller)) {
@@ -182,7 +185,8 @@ impl StepRegistration {
     }
 
     /// Returns `true` if the `handle`, `process_chunks` or `try_for_each_chunk` that reads this subscription is
-    /// currently polling its input.
+    /// currently polling its input. The subscription checks this when it is dropped: if a combinator drops it during
+    /// such a poll, it closes with a drain, because the step keeps working on its deliveries.
     pub(crate) fn is_polled_by_terminal_step(&self) -> bool {
         let pollers = self.0.zip(POLLING_STEP.get());
         pollers.is_some_and(|(known, poller)| {
@@ -223,7 +227,8 @@ pub(crate) fn is_held_back() -> bool {
     SCOPE.get().is_held_back
 }
 
-/// Like [`is_held_back`], but also wakes the caller once the full step has capacity again.
+/// Returns `true` if a downstream step is full, like [`is_held_back`], but also wakes the caller once the full step has
+/// capacity again. The caller must start no new work in the meantime.
 #[inline]
 pub(crate) fn poll_held_back(cx: &Context<'_>) -> bool {
     if is_held_back() {
@@ -246,7 +251,8 @@ pub(crate) fn poll_stopped(shard: &ShardHandle, has_other_keys: bool, cx: &Conte
     any_later_step(|stopped| stopped.register_if_stopped(shard, has_other_keys, cx.waker()))
 }
 
-/// Returns `true` if `has_stopped` holds for the stopped-shards list of any downstream step in the current scope.
+/// Returns `true` if `has_stopped` holds for the stopped-shards list of any downstream step in the current scope. A
+/// step stops a shard when it wants no more items from that shard.
 #[inline]
 fn any_later_step(has_stopped: impl Fn(&StoppedShards) -> bool) -> bool {
     let stops = SCOPE.get().stopped_lists as usize;
@@ -261,7 +267,7 @@ pub(crate) fn intended_wait(wait: Duration) -> Duration {
 }
 
 /// Declares to upstream streams that the caller intentionally holds its items for up to `wait`, until the returned
-/// guard is dropped.
+/// guard is dropped. The watchdog does not count this time towards a stall.
 #[inline]
 pub(crate) fn linger(wait: Duration) -> impl Drop {
     let outer = SCOPE.get();

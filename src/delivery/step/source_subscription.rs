@@ -45,6 +45,9 @@ pub(super) struct SourceSubscription {
 }
 
 impl SourceSubscription {
+    /// Creates the `SourceSubscription` with which a step tracks one subscription behind its input, including futures
+    /// for the close report and the drain deadline. `is_polled` is `true` if the step's polls reach the subscription,
+    /// and `false` if it was discovered only from a delivery, as behind a channel.
     pub(super) fn new(context: &Arc<SubscriptionContext>, is_polled: bool) -> Self {
         let lifecycle = Arc::clone(&context.lifecycle);
         let report = maybe_done::<SyncBoxFuture<_>>(Box::pin(async move { lifecycle.wait_over().await }));
@@ -109,7 +112,7 @@ impl SourceSubscription {
     }
 
     /// Returns an error if the subscription failed, if a checkpoint may not have been stored, or if a bounded read that
-    /// must reach its stop is incomplete.
+    /// must reach its stop is incomplete. `handle` returns this result to the user once the subscription has closed.
     pub(super) fn outcome(&self) -> Result<(), KinesisError> {
         if let Some(error) = self.context.fatal_error.get() {
             return Err(error.clone());

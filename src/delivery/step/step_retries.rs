@@ -48,7 +48,8 @@ pub(crate) struct SavedAttempts {
 }
 
 impl SavedAttempts {
-    /// Saves the delivery's attempt count and failure history. Call this before the first nack in the step.
+    /// Saves the delivery's attempt count and failure history, so that a step's retries in place do not count against
+    /// the downstream sink. Call this before the first nack in the step.
     ///
     /// The delivery's history is cleared, so that a failure elsewhere does not make it suspect in this step. The record
     /// is also detached from its page, because it is about to wait.
