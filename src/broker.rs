@@ -142,6 +142,8 @@ impl KinesisBroker {
         Self::with_config(Some(Box::new(config)))
     }
 
+    /// Creates a `KinesisBroker` with the default settings: the consumer `default`, a random owner id and an in-memory
+    /// lease store. If `config` is `None`, `connect` loads the configuration from the SDK's standard chain.
     fn with_config(config: Option<Box<SdkConfig>>) -> Self {
         Self {
             config,

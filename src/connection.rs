@@ -189,7 +189,7 @@ impl Connection {
     /// for the same consumer and stream.
     ///
     /// A newly registered subscription shares its `siblings` with any subscription that has the same consumer, owner
-    /// and lease store.
+    /// and lease store. `siblings` is the state that such subscriptions to different streams have in common.
     fn try_register(
         &self,
         broker: BrokerId,
@@ -216,7 +216,7 @@ impl Connection {
 
     /// Closes the subscriptions of `broker`, and the connection too if no other broker is left. Then flushes the
     /// records that `PublishSink`s have accepted. Returns a report for each subscription, including subscriptions that
-    /// closed earlier.
+    /// closed earlier. This implements `ConnectedKinesisBroker::shutdown`.
     pub(crate) async fn leave(&self, broker: BrokerId) -> Vec<CloseReport> {
         let started_at = Instant::now();
         let own = self.mark_leaving(broker);

@@ -16,7 +16,7 @@ pub(crate) struct ConnectionSettings {
 
 impl ConnectionSettings {
     /// Logs a warning that lists the settings that differ from `in_use`, the settings with which the connection was
-    /// opened.
+    /// opened. Clones of a broker share one connection, so these settings of a later clone have no effect.
     pub(crate) fn warn_if_ignored(&self, in_use: &Self) {
         let differences = [
             ("endpoint", self.access.endpoint != in_use.access.endpoint),

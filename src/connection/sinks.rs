@@ -71,7 +71,8 @@ impl SinkRegistry {
 }
 
 /// Waits until the deadline of a shutdown that started to close `subscriptions` at `started_at`. This is the latest of
-/// their close deadlines (L9), or is based on the default drain timeout if there are no subscriptions.
+/// their close deadlines (L9), or is based on the default drain timeout if there are no subscriptions. This deadline
+/// limits how long the shutdown waits for `PublishSink`s to send their records.
 pub(super) async fn wait_for_deadline(subscriptions: &[Arc<SubscriptionContext>], started_at: Instant) {
     if subscriptions.is_empty() {
         sleep_until(started_at + DEFAULT_DRAIN_TIMEOUT + CLOSE_MARGIN).await;

@@ -43,11 +43,12 @@ impl CoopYield {
         self.poll_yield(now, cx)
     }
 
-    /// The slow path of `poll_proceed`, once the busy time is used up. Normally returns `Pending` once and restarts the
-    /// busy period.
+    /// Makes a subscription that has been continuously ready for `MAX_BUSY_TIME` yield to the runtime. This is the slow
+    /// path of `poll_proceed`. Normally returns `Pending` once and restarts the busy period.
     ///
     /// While the task is starving other tasks, returns `Pending` for up to `MAX_PENDING_POLLS` polls in a row. The poll
-    /// that ends such a run returns `Ready`.
+    /// that ends such a run returns `Ready`. A single `Pending` is not enough, because a combinator such as
+    /// `buffer_unordered` hides it.
     #[cold]
     fn poll_yield(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
         // A waker with null data wakes no task. A caller with such a waker, such as `now_or_never`, does not yield on

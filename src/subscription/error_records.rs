@@ -56,8 +56,13 @@ struct ObservedErrorHandling {
 }
 
 impl ErrorRecord {
-    /// Moves through every phase whose condition is met, and records timed-out waits in `observed`. Returns whether the
-    /// error counts as handled, so that its record can be settled.
+    /// Checks whether the program has handled the error in which this record was yielded. Moves through every phase
+    /// whose condition is met, and records timed-out waits in `observed`. Returns whether the error counts as handled,
+    /// so that its record can be settled.
+    ///
+    /// The phases wait, in order, for the program to drop or keep the error, for the records delivered up to then to
+    /// pass its steps, and for evidence that the sink still accepts input. An error that ends the program must not
+    /// settle its record.
     fn advance(&mut self, observed: &mut ObservedErrorHandling, shards: &Shards, now: Instant) -> bool {
         // During a close, `handle` and `process_chunks` keep polling and discard further errors, so a dropped error is
         // no evidence that it was handled.
@@ -125,8 +130,8 @@ impl ErrorRecords {
         false
     }
 
-    /// Advances the latest error to its next phase if the program has dropped it. Call this on the poll that follows an
-    /// error.
+    /// Advances the latest error that carries a record to its next phase if the program has dropped it, which is the
+    /// first sign that the program handles the error and continues. Call this on the poll that follows an error.
     pub(super) fn check_error_dropped(&mut self) {
         if let Some(last) = self.pending.last_mut()
             && matches!(&last.phase, ErrorHandlingPhase::AwaitingProgram(text) if text.strong_count() == 0)
@@ -135,7 +140,8 @@ impl ErrorRecords {
         }
     }
 
-    /// Settles the records whose errors count as handled, if a check is due. Call this when the stream is polled.
+    /// Settles the records that were yielded inside errors, once the program has handled those errors. Does nothing
+    /// unless a check is due. Call this when the stream is polled.
     pub(super) fn settle_handled(&mut self, shards: &Shards, now: Instant) {
         if self.due_at.is_none_or(|at| now < at) {
             return;

@@ -26,7 +26,9 @@ pub(super) enum ReadEndAction {
 }
 
 impl FinalSettleWait {
-    /// Decides whether a bounded read that has delivered all records should wait, flush or end.
+    /// Decides whether a bounded read that has delivered all records should wait, flush or end. Waiting lets a nacked
+    /// record be redelivered before the stream ends. A flush also makes later steps emit their unfinished batches and
+    /// chunks.
     ///
     /// The read ends once all records are settled, or once `unsettled` has not changed for a timeout. The timeout is
     /// longer while a resequencer or a fold waits for a record.

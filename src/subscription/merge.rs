@@ -59,8 +59,8 @@ impl ShardTurnQueue {
         self.0.push(pages.into_future());
     }
 
-    /// Returns a turn for the next shard that has a page ready, or `None` if there is no such shard. Page streams that
-    /// have ended are dropped.
+    /// Returns a turn, in which one shard delivers the records of one page, for the next queued shard that has a page
+    /// ready. Returns `None` if there is no such shard. Page streams that have ended are dropped.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         while let Poll::Ready(Some((next, later_pages))) = self.0.poll_next_unpin(cx) {
             if let Some((shard, page)) = next {
@@ -89,6 +89,8 @@ pub(super) struct Merge {
 }
 
 impl Merge {
+    /// Creates an empty `Merge`, which interleaves the pages of all shards into one stream of records. The coordinator
+    /// sends the page stream of each shard that it opens through `opened`.
     pub(super) fn new(opened: mpsc::UnboundedReceiver<PageStream>) -> Self {
         Self {
             opened: opened.into(),
@@ -107,7 +109,7 @@ impl Merge {
     }
 
     /// Returns whether every shard's page stream has ended and is fully delivered, and no record is waiting for its
-    /// error to be handled.
+    /// error to be handled. A bounded read can end only then.
     pub(super) fn is_empty(&self) -> bool {
         self.current.is_none()
             && self.page_finished.0.is_empty()
@@ -116,7 +118,8 @@ impl Merge {
     }
 
     /// Gives the turn to the next shard that has a page ready, and parks the rest of the current page. Returns
-    /// `Pending` if no shard is ready, in which case the current turn continues.
+    /// `Pending` if no shard is ready, in which case the current turn continues. Shards that finished their last page
+    /// have priority for a limited time, so that a quiet shard does not wait behind all lagging shards.
     pub(super) fn poll_page(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(pages)) = self.opened.poll_next_unpin(cx) {
             self.page_finished.push(pages);
@@ -132,23 +135,24 @@ impl Merge {
         Poll::Ready(())
     }
 
-    /// Returns the next turn from `page_finished`, and starts that queue's priority period unless it has already
-    /// started.
+    /// Returns the next turn from `page_finished`, the queue of shards that are new or delivered their whole page in
+    /// their last turn. Starts the period in which that queue has priority, unless it has already started.
     fn poll_finished(&mut self, now: Instant, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.page_finished.poll_turn(cx)?;
         self.finished_first_until.get_or_insert(now + TURN_DURATION);
         Some(turn)
     }
 
-    /// Returns the next turn from `page_unfinished`, and gives the priority back to `page_finished`.
+    /// Returns the next turn from `page_unfinished`, the queue of shards whose last turn ended in the middle of a page.
+    /// Gives the priority back to the shards that finished their pages.
     fn poll_unfinished(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.page_unfinished.poll_turn(cx)?;
         self.finished_first_until = None;
         Some(turn)
     }
 
-    /// Starts the timer of a new turn, or switches to a waiting shard if the current turn has expired. Call this before
-    /// each record.
+    /// Starts the timer of a new turn, or switches to a waiting shard if the current turn has expired, so that one
+    /// shard's page does not keep the other shards waiting. Call this before each record.
     #[inline]
     pub(super) fn rotate_if_due(&mut self, now: Instant, cx: &mut Context<'_>) {
         if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_none_or(|at| at <= now)) {
@@ -239,8 +243,9 @@ impl Merge {
         }
     }
 
-    /// Handles a record that the shard did not allow to be delivered. Depending on `decision`, this parks the page,
-    /// discards mismatched inherited acks, skips a record that an earlier owner acknowledged, or drops a stale page.
+    /// Handles a record that the shard did not allow to be delivered. Depending on `decision`, this parks the page for
+    /// a later turn, skips a record that an earlier owner acknowledged, or drops a stale page. If the acks that an
+    /// earlier owner stored do not match the shard's records, it discards those acks.
     #[cold]
     fn on_delivery_denied(&mut self, decision: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };
@@ -282,7 +287,7 @@ impl Merge {
         }
     }
 
-    /// Discards all pages, and aborts the reads.
+    /// Discards all pages, and aborts the reads. The subscription calls this when its stream ends.
     pub(super) fn clear(&mut self) {
         self.current = None;
         self.page_finished.0.clear();

@@ -25,14 +25,16 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ShutdownRequest {
     None,
+    /// The first signal has arrived: subscriptions close, and wait for their deliveries in flight.
     Drain(Instant),
+    /// A later signal has arrived: subscriptions stop waiting for their deliveries in flight.
     EndDrain(Instant),
 }
 
 impl ShutdownRequest {
-    /// Returns the state after a signal at `now`, or `None` if the signal is a duplicate within `SIGNAL_DEBOUNCE`.
-    /// Duplicates occur when a platform signals both a script and its child process, and the script also forwards its
-    /// signal.
+    /// Returns the shutdown state after a signal at `now`: the first signal starts the drain, and a later signal ends
+    /// the drain early. Returns `None` if the signal is a duplicate within `SIGNAL_DEBOUNCE`. Duplicates occur when a
+    /// platform signals both a script and its child process, and the script also forwards its signal.
     fn after_signal(self, now: Instant) -> Option<Self> {
         match self {
             Self::None => Some(Self::Drain(now)),

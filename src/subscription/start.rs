@@ -56,6 +56,7 @@ const DEFAULT_RECORD_KIB: i32 = 1_024;
 struct FailedStartGuard<'a>(Option<&'a SubscriptionContext>);
 
 impl Drop for FailedStartGuard<'_> {
+    /// Marks the subscription as finished if its start failed or was cancelled, so that nothing waits for it to close.
     fn drop(&mut self) {
         if let Some(context) = self.0 {
             context.lifecycle.finish(CloseReport::new(&context.stream, &context.consumer));
@@ -121,7 +122,7 @@ pub(crate) async fn start_with(
 }
 
 /// Checks the streams, and resolves the start and stop positions against the service's clock. Waits if the start is
-/// slightly in the future.
+/// slightly in the future. Returns the stream information and the start positions with which the coordinator starts.
 async fn plan_start(
     context: &SubscriptionContext,
     limiter: &DescribeLimiter,

@@ -109,6 +109,8 @@ pub struct Subscription {
 }
 
 impl Subscription {
+    /// Creates a `Subscription` that has yielded nothing yet. The coordinator sends the page stream of each shard that
+    /// it opens through `opened`.
     pub(crate) fn new(
         context: Arc<SubscriptionContext>,
         shards: Arc<Shards>,
@@ -313,7 +315,8 @@ impl Subscription {
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx).map(|()| None))
     }
 
-    /// Sums up the unsettled records of all shards.
+    /// Sums up the unsettled records of all shards. A bounded read that has delivered all records uses the summary to
+    /// decide whether to keep waiting for outcomes, and a dropped subscription reports the count.
     fn unsettled(&self) -> UnsettledSummary {
         let stage = self.context.last_stage();
         self.shards.all().iter().map(|shard| shard.unsettled_summary(stage)).fold(
@@ -408,8 +411,8 @@ impl Subscription {
     }
 
     /// Turns a due redelivery into an item: a `Delivery` for a retry, or an `AttemptsSpent` error for a record that has
-    /// exhausted its attempts. Returns `None` if the record's generation is over, if the redelivery is postponed, or if
-    /// the record is too old.
+    /// exhausted its attempts. Returns `None` if the record is superseded or its shard is leaving, if the redelivery is
+    /// postponed, or if the record is too old.
     fn redeliver(&mut self, redelivery: Redelivery, now: Instant) -> Option<Item> {
         let nacked = redelivery.record();
         let shard = self.shards.get(&nacked.shard)?;
@@ -482,6 +485,8 @@ impl FusedStream for Subscription {
 }
 
 impl Drop for Subscription {
+    /// Starts closing the subscription. The close waits for deliveries in flight only if a combinator drops the
+    /// subscription while `handle` or a chunk-writing step polls it.
     fn drop(&mut self) {
         self.context.pipeline.abandoned_deliveries.on_subscription_drop(self.end);
         // If a combinator drops the subscription while `handle` or a chunk-writing step polls it, that step keeps
