@@ -58,8 +58,9 @@ impl Collector {
         WatchedSender { collector: self, key, stored: 0 }
     }
 
-    /// Takes a snapshot of each subscription, and queues the subscription and publishing lines that are due for
-    /// `trigger`. Unregisters the subscriptions that have ended.
+    /// Takes a snapshot of each subscription, and queues the CloudWatch metric lines for subscriptions and publishing
+    /// that are due for `trigger`. Unregisters the subscriptions that have ended. This runs once a second, when a
+    /// broker shuts down, and when the collector's task is dropped.
     pub(super) fn report(&self, trigger: ReportTrigger) {
         lock(&self.subscriptions).retain_mut(|subscription| {
             let stats = (subscription.snapshot)();

@@ -58,7 +58,7 @@ struct OutputProgress {
 }
 
 impl OutputProgress {
-    /// Returns the deadline for a flush that starts at `now`.
+    /// Returns the deadline for a flush of the metric lines that starts at `now`.
     ///
     /// An exit can flush several times. If the writer is blocked or failing, these flushes reuse the first deadline,
     /// because each would otherwise delay the exit by another `FLUSH_TIMEOUT`.
@@ -79,7 +79,8 @@ struct FlushWait {
 }
 
 impl Output {
-    /// Starts the worker thread and the writer thread for `writer`.
+    /// Starts the two threads that write CloudWatch metric lines to `writer`. The writer thread makes the calls that
+    /// may block, which leaves the worker thread free to log a warning about a blocked write.
     pub(super) fn start(writer: impl io::Write + Send + 'static) -> io::Result<Self> {
         let (jobs, queue) = mpsc::sync_channel(MAX_QUEUED);
         let progress = Arc::default();
@@ -100,7 +101,7 @@ impl Output {
         self.queue(&mut lock(&self.progress.state), Some(line));
     }
 
-    /// Queues a retry of the failed lines, if there are any. Never waits for the writer.
+    /// Queues a retry of the metric lines whose writes have failed, if there are any. Never waits for the writer.
     pub(super) fn retry_failed_lines(&self) {
         let mut progress = lock(&self.progress.state);
         if progress.needs_retry {
@@ -108,7 +109,8 @@ impl Output {
         }
     }
 
-    /// Retries the failed lines, and blocks until all queued jobs are finished, for at most `FLUSH_TIMEOUT`.
+    /// Retries the failed lines, and blocks until all queued jobs are finished, for at most `FLUSH_TIMEOUT`. A shutdown
+    /// calls this, so that the last metric lines are written before the process exits.
     #[expect(clippy::disallowed_methods, reason = "the wait blocks a thread, so tokio's clock does not apply")]
     pub(super) fn flush(&self) {
         let mut progress = lock(&self.progress.state);
@@ -159,7 +161,8 @@ impl OutputWorker {
         }
     }
 
-    /// Retries the failed lines, and then writes `line`. Without a new line, retries a failed flush instead.
+    /// Retries the metric lines whose writes have failed, and then writes `line`. Without a new line, retries a failed
+    /// flush instead.
     fn run_job(&mut self, line: Option<String>) {
         // Stop retrying at the first failure. The failed line moves to the back of the queue, so that a line that the
         // writer always refuses does not block the other lines.

@@ -52,8 +52,9 @@ impl PublishTally {
         SenderKey(self.senders.insert(TalliedSender { stream, snapshot, reported_failures: 0 }))
     }
 
-    /// Removes a sender, and adds its unreported failures to the stream's totals. Its in-flight records count as
-    /// failed, except for `stored` records, which succeeded.
+    /// Removes a sender (a sink, or a call to `publish` or `publish_all`), and adds its unreported failures to the
+    /// stream's totals for the next metric line. Its in-flight records count as failed, except for `stored` records,
+    /// which succeeded.
     pub(super) fn remove_sender(&mut self, key: SenderKey, stored: u64) {
         let sender = self.senders.remove(key.0);
         let stats = (sender.snapshot)();
@@ -62,9 +63,11 @@ impl PublishTally {
         totals.failed += failed.saturating_sub(sender.reported_failures);
     }
 
-    /// Returns one line for each stream, and resets the totals. Returns no lines for a tick at which none are due.
+    /// Returns one CloudWatch line with the publishing metrics for each stream, and resets the totals. Returns no lines
+    /// for a tick at which none are due.
     ///
-    /// On [`ReportTrigger::Exit`], records that are still in flight count as failed.
+    /// On [`ReportTrigger::Exit`], the collector's task is being dropped, as in a runtime shutdown, so records that are
+    /// still in flight count as failed.
     pub(super) fn take_lines(&mut self, trigger: ReportTrigger) -> Vec<MetricLine> {
         if trigger == ReportTrigger::Tick && !self.schedule.tick() {
             return Vec::new();

@@ -68,16 +68,18 @@ impl Reporter {
         }
     }
 
-    /// Registers a sender with the current runtime's collector until the returned guard is dropped. Returns `None`
-    /// outside a runtime, or if the settings are invalid, which `connect` reports.
+    /// Includes a sender (a sink, or a call to `publish` or `publish_all`) in the publishing metrics of the current
+    /// runtime's collector, until the returned guard is dropped. Returns `None` outside a runtime, or if the settings
+    /// are invalid, which `connect` reports.
     pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
         Handle::try_current().ok()?;
         let collector = self.local_collector().ok()?;
         Some(collector.watch_sender(Arc::clone(stream), snapshot))
     }
 
-    /// Queues the publishing lines and the last lines of ended subscriptions, and waits up to `FLUSH_TIMEOUT` for them
-    /// to be written.
+    /// Queues the CloudWatch lines for publishing and the last lines of ended subscriptions, and waits up to
+    /// `FLUSH_TIMEOUT` for them to be written. A broker calls this when it shuts down. The collectors keep running for
+    /// its clones.
     pub(crate) async fn shutdown(self: Arc<Self>) {
         let collectors: Vec<_> = lock(&self.collectors).values().cloned().collect();
         for collector in collectors {
@@ -89,8 +91,8 @@ impl Reporter {
         }
     }
 
-    /// Returns the current runtime's collector. The first call on a runtime creates the collector and spawns its task.
-    /// Fails if the settings are invalid.
+    /// Returns the current runtime's collector, which turns statistics into CloudWatch metric lines. The first call on
+    /// a runtime creates the collector and spawns its task. Fails if the settings are invalid.
     fn local_collector(self: &Arc<Self>) -> Result<Arc<Collector>, KinesisError> {
         let output = self.metrics.checked_output()?;
         let runtime = Handle::current().id();
@@ -124,7 +126,8 @@ struct CollectorTask {
 }
 
 impl CollectorTask {
-    /// Runs the collector once a second for as long as it is needed.
+    /// Runs the collector once a second for as long as it is needed, to queue the CloudWatch metric lines that are due.
+    /// Also retries failed lines once a minute.
     async fn run(self) {
         // The interval catches up on missed ticks, so a busy runtime does not stretch the one-minute period.
         let mut ticks = interval_at(Instant::now() + TICK, TICK);
@@ -149,6 +152,8 @@ impl CollectorTask {
 }
 
 impl Drop for CollectorTask {
+    /// Unregisters the runtime's collector, and blocks until its last metric lines are written or the flush times out.
+    /// This happens in the destructor because a runtime that shuts down drops its tasks without polling them again.
     fn drop(&mut self) {
         if let Some(reporter) = self.reporter.upgrade() {
             lock(&reporter.collectors).remove(&self.runtime);

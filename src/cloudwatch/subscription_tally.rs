@@ -31,6 +31,8 @@ struct EventTotals {
 }
 
 impl SubscriptionTally {
+    /// Creates an empty `SubscriptionTally`, which accumulates one subscription's counts between CloudWatch metric
+    /// lines. `health_limits` determine when a line reports the subscription as stalled.
     pub(super) fn new(health_limits: HealthLimits) -> Self {
         Self {
             health_limits,
@@ -47,7 +49,9 @@ impl SubscriptionTally {
         self.has_ended
     }
 
-    /// Adds a snapshot to the counts. Returns a line if one is due for `trigger`, or if the subscription has ended.
+    /// Adds a snapshot to the counts. Returns a CloudWatch metric line if one is due for `trigger`, or if the
+    /// subscription has ended. A line is due at the start and then once a minute. `ReportTrigger::Exit` means that the
+    /// collector's task is being dropped, which counts as the end of the subscription.
     pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<MetricLine> {
         self.deltas.add(&stats, |shard| [shard.acked, shard.spent]);
         self.has_ended = trigger == ReportTrigger::Exit || stats.state == SubscriptionState::Ended;

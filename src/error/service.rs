@@ -119,6 +119,8 @@ impl fmt::Display for CallTarget {
 }
 
 impl ServiceFailure {
+    /// Creates a `ServiceFailure` for a failed Kinesis call, without a source, an HTTP status or a target. A very long
+    /// `detail` is truncated.
     pub(crate) fn new(action: Action, kind: FailureKind, detail: impl AsRef<str>) -> Self {
         let detail = truncate(detail.as_ref()).into();
         Self {

@@ -31,7 +31,8 @@ pub(crate) enum Recovery {
 
 impl KinesisError {
     /// Returns the work that this error interrupts, and whether recovery needs an operator. Returns `None` if the error
-    /// is not a failed call for any [`SubscriptionWork`], or concerns only one malformed lease row.
+    /// is not a failed call for any [`SubscriptionWork`], or concerns only one malformed lease row. The failure tracker
+    /// groups ongoing failures by this work, and escalates them to `Lasting` errors if they may need an operator.
     pub(crate) fn interrupted_work(&self) -> Option<(SubscriptionWork, Recovery)> {
         match self {
             // A malformed row blocks only its own shard, and the other shards continue.
@@ -56,7 +57,8 @@ impl StoreError {
         self.recovery() != Recovery::Automatic
     }
 
-    /// Classifies this failure by whether it can clear without an operator.
+    /// Classifies this lease store failure by whether it can clear without an operator. `Recovery::Uncertain` means
+    /// that it may be transient but needs an operator if it persists, as with missing credentials or a full disk.
     pub(crate) fn recovery(&self) -> Recovery {
         match self.kind() {
             StoreErrorKind::Unusable => Recovery::NeedsOperator,

@@ -101,8 +101,8 @@ impl FailureTracker {
         error.into_lasting(now - since)
     }
 
-    /// Sets the error for a shard that cannot be read because of its lease row, as a failure that needs an operator.
-    /// `None` means that there is no such shard, and clears the failure.
+    /// Sets the error for a shard that cannot be read because its lease row is malformed or is held for another stream,
+    /// as a failure that needs an operator. `None` means that there is no such shard, and clears the failure.
     pub(crate) fn set_row_error(&mut self, error: Option<KinesisError>, now: Instant) {
         let Some(last_error) = error else { return self.on_success(SubscriptionWork::ReadRows) };
         let since = self.ongoing.get(&SubscriptionWork::ReadRows).map_or(now, |ongoing| ongoing.since);
@@ -120,7 +120,8 @@ impl FailureTracker {
         self.ongoing.get(&work).map(|ongoing| &ongoing.last_error)
     }
 
-    /// Returns one entry for each kind of work that is currently failing.
+    /// Returns one entry for each kind of work that is currently failing, such as listing shards or writing leases. The
+    /// statistics report these entries as `failing`.
     pub(crate) fn ongoing(&self, now: Instant) -> Vec<OngoingFailure> {
         let ongoing = self.ongoing.values();
         let failing = |ongoing: &FailingWork| OngoingFailure {

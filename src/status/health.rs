@@ -269,8 +269,8 @@ impl SubscriptionStats {
         self.shards.iter().filter(|shard| !shard.paused)
     }
 
-    /// Returns the stall to report under `limits`, if any. Checks in order of priority for failing work, a failing
-    /// sink, reads without a response, unsettled records and unowned shards.
+    /// Returns the stall that the health status reports under `limits`, if any. Checks in order of priority for failing
+    /// work, a failing sink, reads without a response, unsettled records and unowned shards.
     fn find_stall(&self, limits: &HealthLimits) -> Option<Stall> {
         let failing = self.failing.iter().max_by_key(|failure| failure.lasted);
         if let Some(failure) = failing.filter(|failure| failure.lasted > limits.failing) {

@@ -19,7 +19,8 @@ pub(crate) enum MetricKind {
     Histogram,
 }
 
-/// Registers the name, kind, unit and description of each metric with both recorders.
+/// Registers the name, kind, unit and description of each metric with the recorders of both `metrics` 0.24 and 0.25,
+/// because an exporter installs a recorder for only one version.
 pub(crate) fn describe(descriptions: &[(&'static str, MetricKind, Unit, &'static str)]) {
     for &(name, kind, unit, text) in descriptions {
         metrics::with_recorder(|recorder| match kind {
@@ -62,6 +63,8 @@ impl Series {
         Self(metrics::Key::from_parts(metric, labels_0_24), metrics_0_25::Key::from_parts(metric, labels_0_25))
     }
 
+    /// Registers this series as a counter with the recorders of both `metrics` 0.24 and 0.25, and returns a handle that
+    /// updates both.
     pub(crate) fn counter(&self) -> Counter {
         Counter(
             metrics::with_recorder(|recorder| recorder.register_counter(&self.0, &METADATA_0_24)),
@@ -69,6 +72,8 @@ impl Series {
         )
     }
 
+    /// Registers this series as a gauge with the recorders of both `metrics` 0.24 and 0.25, and returns a handle that
+    /// updates both.
     pub(crate) fn gauge(&self) -> Gauge {
         Gauge(
             metrics::with_recorder(|recorder| recorder.register_gauge(&self.0, &METADATA_0_24)),

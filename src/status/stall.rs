@@ -160,8 +160,11 @@ pub(crate) struct StallContext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StallAction {
     None,
+    /// Warn that the record has been unsettled for long, or that its call appears to hang. This is not yet a stall.
     WarnOld,
+    /// Warn that the record has stalled its shard.
     WarnStalled,
+    /// End the subscription with an error, because an adapter has waited too long for the record.
     EndSubscription,
 }
 
@@ -177,6 +180,10 @@ pub(crate) struct StallAssessment {
 
 /// Computes how long `record` has stalled its shard, and whether the watchdog should log a warning or end the
 /// subscription. Time that batches and folds hold the record intentionally does not count as a stall.
+///
+/// The action is `StallAction::EndSubscription` if an adapter has waited too long for the record,
+/// `StallAction::WarnStalled` if the record holds up its shard or keeps failing, and `StallAction::WarnOld` if it has
+/// merely been unsettled for long or its call appears to hang. `record.holder` says which component has the record.
 pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAssessment {
     if record.holder == HeldBy::Overload {
         // The health check uses the same limit for every kind of stall. Shift the time, so that `stalled_for` reaches
@@ -219,7 +226,8 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
 
 impl StallAssessment {
     /// Returns a key that orders a shard's assessments by severity. Among stalled records with the same action, a
-    /// record that keeps failing ranks higher, because a failure explains the stall better than a wait.
+    /// record that keeps failing ranks higher, because a failure explains the stall better than a wait. The watchdog
+    /// reports only the assessment with the highest key.
     pub(crate) fn severity_key(&self) -> impl Ord + use<> {
         let is_stalled = self.stalled_for >= STALL_LIMIT;
         (self.action, is_stalled, is_stalled && self.keeps_failing(), self.stalled_for)
@@ -240,8 +248,9 @@ impl StallAssessment {
         format!("{self}{}", self.last_failure_suffix())
     }
 
-    /// Returns the error with which [`StallAction::EndSubscription`] ends the subscription. The error has to be fatal,
-    /// because an error that left the stream open could get stuck in the same step as the record.
+    /// Returns the error with which [`StallAction::EndSubscription`] ends the subscription, once an adapter has waited
+    /// too long for a record while the shard could deliver nothing more. The error has to be fatal, because an error
+    /// that left the stream open could get stuck in the same step as the record.
     pub(crate) fn error(&self, shard: &ShardId) -> KinesisError {
         let problem = match self.record.holder {
             HeldBy::AckSet => format!(
@@ -266,6 +275,8 @@ impl StallAssessment {
 }
 
 impl fmt::Display for StallAssessment {
+    /// Writes why the unsettled record is waiting and how to fix that, for logs and the health status. An outage or a
+    /// repeated failure takes precedence over the description of the record's holder.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_exhausted = matches!(self.record.holder, HeldBy::DeadLetter | HeldBy::Error);
         let is_retried = !is_exhausted && self.record.failure.is_some();

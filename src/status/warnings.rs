@@ -51,8 +51,8 @@ struct WarningKey {
 }
 
 impl<'a> WarningCause<'a> {
-    /// Creates a cause that is identified by `message` alone, without an error variant or a failure kind. Its first
-    /// occurrence is logged at WARN.
+    /// Creates a `WarningCause`, by which repeats of a warning are recognized and rate-limited. The cause is identified
+    /// by `message` alone, without an error variant or a failure kind. Its first occurrence is logged at WARN.
     pub(crate) fn for_message(message: &'static str) -> Self {
         Self {
             key: WarningKey { message, action: "", error: None, kind: None },
@@ -72,8 +72,9 @@ impl<'a> WarningCause<'a> {
         Self { key, recovery: kind.recovery(), reason: None }
     }
 
-    /// Creates the cause for a subscription error. Each variant of [`KinesisError`] is a separate cause, and `Read` and
-    /// `List` errors are further distinguished by their [`FailureKind`].
+    /// Creates the `WarningCause` by which repeated log lines for a subscription error are rate-limited. Each variant
+    /// of [`KinesisError`] is a separate cause, and `Read` and `List` errors are further distinguished by their
+    /// [`FailureKind`].
     pub(crate) fn for_error(message: &'static str, error: &KinesisError) -> Self {
         let kind = match error {
             KinesisError::Read { source, .. } | KinesisError::List { source, .. } => Some(source.kind()),
@@ -152,8 +153,9 @@ impl WarningCounts {
         false
     }
 
-    /// Returns the causes that repeated during a `SUMMARY_INTERVAL` that has elapsed, and restarts their counts.
-    /// Removes the causes that did not repeat, so that their next occurrence is logged in full again.
+    /// Returns the warning causes that repeated during a `SUMMARY_INTERVAL` that has elapsed, so that the caller logs a
+    /// summary line for each, and restarts their counts. Removes the causes that did not repeat, so that their next
+    /// occurrence is logged in full again.
     fn take_due(&mut self, now: Instant) -> Vec<(WarningKey, RepeatCount)> {
         let mut due = Vec::new();
         self.0.retain(|key, causes| {
@@ -174,7 +176,8 @@ impl WarningCounts {
 pub(crate) struct WarningLimiter(Mutex<WarningCounts>);
 
 impl WarningLimiter {
-    /// Records an occurrence of `cause`, and returns the severity at which to log it.
+    /// Records an occurrence of `cause`, and returns the severity at which to log it: DEBUG for a repeat of a logged
+    /// failure, and otherwise ERROR if the failure needs an operator, or WARN if it may clear without one.
     pub(crate) fn severity(&self, cause: WarningCause<'_>) -> Severity {
         match cause.recovery {
             _ if !lock(&self.0).should_log(cause, Instant::now()) => Severity::Repeated,
@@ -193,7 +196,8 @@ impl WarningLimiter {
         }
     }
 
-    /// Logs a summary line with the repeat count for each cause whose summary is due.
+    /// Logs a summary line with the repeat count for each warning cause whose summary is due. The repeats themselves
+    /// were logged only at DEBUG. No timer drives the summaries, so the limiter's owner calls this regularly.
     pub(crate) fn log_repeats(&self, stream: Option<&str>) {
         let stream = stream.map(tracing::field::display);
         let now = Instant::now();
