@@ -47,7 +47,9 @@ pub(crate) struct HeldShard<'a> {
 /// The state of the hand-over request for a held shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HandOverRequest<'a> {
+    /// No instance has requested the shard, and this instance may request it.
     None,
+    /// The named instance has requested the shard, which counts toward that instance's share.
     By(&'a str),
     /// The shard cannot move to this instance: its owner did not release it on request, its owner is another client
     /// such as the KCL, or this instance would not take it if it were free.
@@ -82,7 +84,8 @@ pub(crate) struct Balance<'a> {
 }
 
 impl<'a> Balance<'a> {
-    /// Computes every instance's share from the `held` shards.
+    /// Computes every instance's share of one stream (its lease count and load) from the `held` shards, as the basis
+    /// for choosing the leases to request. A requested shard counts toward its requester, not its owner.
     ///
     /// `own` is the share that the instance `me` holds or is about to hold, excluding the shards in `held` that it has
     /// requested.
@@ -127,7 +130,9 @@ impl<'a> Balance<'a> {
         }
     }
 
-    /// Returns all instances with a share in any stream, and this instance's lease count over all streams.
+    /// Returns all instances with a share in any stream, and this instance's lease count over all streams. The
+    /// rebalancer compares this result between planner passes: after a change, it evens out uneven loads without first
+    /// waiting for the imbalance to last.
     pub(crate) fn members(&self) -> (BTreeSet<Arc<str>>, usize) {
         let here = self.shares.keys().map(|owner| Arc::from(*owner));
         (here.chain(self.other_streams.keys().cloned()).collect(), self.total_share(self.me).leases)
@@ -182,8 +187,9 @@ impl<'a> Balance<'a> {
 pub(crate) struct PendingHandOvers(BTreeMap<ShardId, (u64, Instant)>);
 
 impl PendingHandOvers {
-    /// Replaces the pending requests with the requests by `me` that `rows` show. A request keeps its age, minus the
-    /// `unobserved` time, while its row's epoch is unchanged.
+    /// Replaces the pending hand-over requests with the requests by `me` that the freshly read `rows` show, so that a
+    /// request that the owner ignores can time out. While its row's epoch is unchanged, a request keeps its age, minus
+    /// the `unobserved` time in which the lease table could not be read.
     pub(crate) fn observe(&mut self, rows: &[Lease], me: &Arc<str>, unobserved: UnobservedTime, now: Instant) {
         let open = rows.iter().filter(|row| row.wanted_by.as_ref() == Some(me) && row.owner.as_ref() != Some(me));
         let requests = open.map(|row| {

@@ -91,7 +91,9 @@ impl Drop for Coordinator {
     }
 }
 
-/// Spawns the coordinator task. The task sends the result of the startup on `ready` when the first pass is done.
+/// Spawns the coordinator task, which lists the shards, takes their leases and starts their readers. `subscribe` waits
+/// on `ready`, which receives the result of the startup once the first planner pass has read the lease rows and opened
+/// the shards.
 pub(crate) fn start(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -180,8 +182,9 @@ impl Coordinator {
         }
     }
 
-    /// Passes `input` to the planner, with a snapshot of this instance's local state, and publishes the stream's
-    /// updated lease shares to the sibling subscriptions (E7).
+    /// Passes `input` to the planner, with a snapshot of this instance's local state. Then publishes every instance's
+    /// lease share of this stream to the sibling subscriptions, which read the consumer's other streams and balance
+    /// over all streams (E7).
     fn handle_input(&mut self, input: PlannerInput) {
         let (shards, health, now) = (self.shards.all(), &self.context.read_health, Instant::now());
         let siblings = self.context.siblings();
@@ -325,8 +328,9 @@ impl Coordinator {
         let _ = self.pending_reply.take().map(|caller| caller.send(result));
     }
 
-    /// Applies the decision made after a startup pass: lets `subscribe` return, logs the store error before a retry, or
-    /// fails `subscribe` with that error and waits for the close.
+    /// Applies the planner's decision after an attempt to read the lease table and open the shards during startup.
+    /// `StartDecision::Started` lets `subscribe` return, `StartDecision::Retry` logs the store error before the next
+    /// attempt, and `StartDecision::Failed` fails `subscribe` with that error and waits for the close.
     async fn apply_start_decision(&mut self, decision: StartDecision) {
         let mut errors = self.context.ongoing_failures().into_iter().map(|failing| failing.error);
         match (decision, errors.find(|error| matches!(error, KinesisError::Store { .. }))) {

@@ -15,7 +15,8 @@ pub(super) struct DueQueue {
 }
 
 impl DueQueue {
-    /// Sets the due time of `shard`, replacing any previous due time. `None` removes the shard from the queue.
+    /// Sets when the renewer next checks `shard` for a due store call, replacing any previous due time. `None` removes
+    /// the shard from the queue.
     pub(super) fn set(&mut self, shard: &ShardId, at: Option<Instant>) {
         let before = match at {
             Some(at) if self.by_shard.get(shard) == Some(&at) => return,
@@ -35,7 +36,8 @@ impl DueQueue {
         self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Removes and returns the shards that are due at or before `deadline`.
+    /// Removes and returns the shards that are due at or before `deadline`. The renewer then checks each of them for a
+    /// store call to make.
     pub(super) fn take_due(&mut self, deadline: Instant) -> Vec<ShardId> {
         let mut taken = Vec::new();
         while let Some(first) = self.by_time.pop_first() {

@@ -52,7 +52,9 @@ impl TableReadTracker {
         Self { interval, outage_threshold: (3 * interval).max(ttl / 2), last_response_at: None }
     }
 
-    /// Records a successful read, and returns how much of the time since the previous read does not count.
+    /// Records a successful read of the lease table, and returns how much of the time since the previous read does not
+    /// count toward the expiry of other instances' leases. A long gap suggests that the store was unavailable, so that
+    /// owners could not renew either. `UnobservedTime::Outage` restarts every expiry timer.
     ///
     /// The duration of the read itself counts as observed time: a large table is slow to read, but owners can still
     /// renew their leases.
@@ -70,8 +72,9 @@ impl TableReadTracker {
 }
 
 impl UnobservedTime {
-    /// Returns the start time of a timer that has run from `since` to `now`, moved forward to exclude the unobserved
-    /// time. An outage restarts the timer at `now`.
+    /// Returns the start time of a timer that has run from `since` to `now`, moved forward to exclude the time in which
+    /// the lease table could not be read. An outage restarts the timer at `now`. This keeps a store failure from making
+    /// leases expire or hand-over requests time out.
     pub(crate) fn adjust_start(self, since: Instant, now: Instant) -> Instant {
         match self {
             Self::Partial(time) => (since + time).min(now),
@@ -111,7 +114,8 @@ pub(crate) fn effective_ttl(owner_ttl: Option<Duration>, observer_ttl: Duration)
 
 impl ObservedLease {
     /// Returns whether the owner has not written to `row` since this observation. A hand-over request by another
-    /// instance increments the counter once, but does not show that the owner is alive.
+    /// instance increments the counter once, but does not show that the owner is alive. An unchanged row keeps its
+    /// expiry timer running.
     fn is_unchanged(&self, row: &Lease) -> bool {
         let request_writes = u64::from(self.wanted_by != row.wanted_by);
         self.owner == row.owner
@@ -126,7 +130,9 @@ impl ExpiryTracker {
         self.requested_at = Some(at);
     }
 
-    /// Records the state of all rows, and forgets rows that no longer exist.
+    /// Records the state of all `rows` after a read of the lease table, and forgets rows that no longer exist. A write
+    /// by its owner restarts a lease's expiry timer. Otherwise the timer keeps running, minus the `unobserved` time in
+    /// which the table could not be read.
     pub(crate) fn observe(&mut self, rows: &[Lease], unobserved: UnobservedTime, now: Instant) {
         let seen = rows.iter().map(|row| {
             let last = self.seen.get(&row.key.shard);

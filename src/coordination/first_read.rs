@@ -18,18 +18,20 @@ pub(crate) const UNREAD_TABLE_THRESHOLD: Duration = Duration::from_secs(50);
 pub(super) enum FirstTableRead {
     NotStarted,
     DueAt(Instant),
+    /// A read has succeeded, or the error has been logged.
     DoneOrReported,
 }
 
 impl FirstTableRead {
-    /// Starts the timer for the error when the first read starts. Later calls have no effect.
+    /// Starts the timer after which the coordinator logs that the lease table has never been read. Called whenever a
+    /// table read starts, but only the first call has an effect.
     pub(super) fn start(&mut self, now: Instant) {
         if *self == Self::NotStarted {
             *self = Self::DueAt(now + UNREAD_TABLE_THRESHOLD);
         }
     }
 
-    /// Returns when to log the error, or `None` if the timer is not running.
+    /// Returns when to log the error that the lease table has never been read, or `None` if the timer is not running.
     pub(super) fn due_at(self) -> Option<Instant> {
         match self {
             Self::DueAt(at) => Some(at),
@@ -38,8 +40,8 @@ impl FirstTableRead {
     }
 }
 
-/// Returns the subscription's endpoints, with the Kinesis endpoint filled in. The lease store adds its own endpoint
-/// during a read that runs inside [`Endpoints::scope`].
+/// Returns the subscription's endpoints, which diagnostics name, with the Kinesis endpoint filled in. The lease store
+/// adds its own endpoint during a read that runs inside [`Endpoints::scope`].
 pub(crate) fn endpoints(context: &SubscriptionContext) -> Arc<Endpoints> {
     let endpoints = Arc::clone(&context.siblings().endpoints);
     if let Some(kinesis) = context.service.endpoint() {

@@ -35,6 +35,8 @@ pub(crate) enum LeaseProgress {
 }
 
 impl From<Option<&Checkpoint>> for LeaseProgress {
+    /// Classifies a lease row's checkpoint as `LeaseProgress`. A timestamp of 0 or less stands for the oldest record,
+    /// so it counts as not started, like a missing checkpoint.
     fn from(checkpoint: Option<&Checkpoint>) -> Self {
         match checkpoint {
             None | Some(Checkpoint::Since(..=0)) => Self::NotStarted,
@@ -80,7 +82,8 @@ pub(crate) struct InitialShards {
 }
 
 impl InitialShards {
-    /// Records the `listed` shards, and decides for each whether `start` skips it if it has never been read.
+    /// Records the `listed` shards as the shards that existed when the subscription started. Decides for each whether
+    /// it is skipped if it has never been read, which is the case if it is closed and `start` would open it at the tip.
     pub(crate) fn new<'a>(start: &ResolvedStart, listed: impl IntoIterator<Item = &'a ListedShard>) -> Self {
         let shards =
             listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.skips_if_closed(&shard.id)));
@@ -106,6 +109,10 @@ impl InitialShards {
 
     /// Returns the [`Ancestry`] of a ready shard, which determines where it opens without a checkpoint.
     /// `is_parent_read` is whether the consumer has read any of the shard's parents.
+    ///
+    /// A shard of the first listing with no parent read is `Ancestry::Root`. With a parent read, it is
+    /// `Ancestry::NewLineage` if no ancestor had a lease row when this subscription started. Any other shard, including
+    /// a shard that appeared later, is `Ancestry::KnownLineage`.
     fn ancestry(&self, shard: &ShardId, is_parent_read: bool) -> Ancestry {
         match (is_parent_read || !self.skip_if_unread.contains_key(shard), self.new_lineages.contains(shard)) {
             (false, _) => Ancestry::Root,
@@ -122,7 +129,8 @@ impl InitialShards {
 /// The parents of every listed shard.
 type ParentMap<'a> = BTreeMap<&'a ShardId, &'a [ShardId]>;
 
-/// Returns the readiness of every listed shard.
+/// Returns the readiness of every listed shard: whether it may be read now, waits for its parents, was read to its end,
+/// has a malformed row, or is skipped because it closed before a start at the tip.
 ///
 /// `row_progress` holds the progress of every row, including rows of shards that are no longer listed.
 ///

@@ -100,6 +100,7 @@ const MAX_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The progress of the subscription's startup. `subscribe` returns when the phase becomes `Running`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartupPhase {
+    /// The first pass is waiting for the first listing of the shards.
     AwaitsListing,
     /// The first pass started at this time, and `subscribe` is still waiting.
     Starting(Instant),
@@ -258,6 +259,7 @@ impl Planner {
         }
     }
 
+    /// Queues a listing of the shards, and records it as in flight.
     fn start_listing(&mut self) {
         self.listings.on_started();
         self.newer_stream.on_listing_started();
@@ -267,7 +269,8 @@ impl Planner {
     /// Applies the result of a listing, and schedules the next listing. Resets all shard state if the stream was
     /// recreated.
     ///
-    /// Returns whether a pass should follow, because the listing showed something new or other work was waiting for it.
+    /// Returns whether a planner pass, which reads the lease rows and opens shards, should follow because the listing
+    /// showed something new or other work was waiting for it.
     fn on_listing(
         &mut self,
         ListingResult { started_at, created, shards }: ListingResult,
@@ -313,8 +316,8 @@ impl Planner {
         !self.state.settings.is_scripted && self.listings.is_eager(now) && self.state.stream.lacks_child_shards(local)
     }
 
-    /// Starts a seek to `target`, and a pass that plans it. The seek fails immediately with `NotHeld` if `target` names
-    /// a shard that this instance cannot reposition.
+    /// Starts a seek to `target`, and a planner pass that reads the lease rows and repositions the shards. The seek
+    /// fails immediately with `NotHeld` if `target` names a shard that this instance cannot reposition.
     fn on_seek(&mut self, target: ResolvedStart, local: &LocalState, now: Instant) {
         if let Some(shard) = target.named_shard().filter(|shard| !local.view(shard).can_reposition()) {
             let error = KinesisError::NotHeld { stream: Arc::clone(&self.state.identity.stream), shard: shard.clone() };
@@ -327,7 +330,9 @@ impl Planner {
         self.start_pass(now);
     }
 
-    /// Starts a pass if `due_at` has been reached or a pass is requested, and otherwise schedules it.
+    /// Starts a pass (a read of the lease table, followed by opening and requesting shards) if `due_at` has been
+    /// reached or a pass is requested, and otherwise schedules it. The first pass waits for the first listing, but only
+    /// until `due_at`.
     ///
     /// Requested passes are rate limited, unless there are new shards to read, which never wait.
     fn start_pass_if_due(&mut self, mut due_at: Instant, is_pass_requested: bool, now: Instant) {
@@ -347,7 +352,8 @@ impl Planner {
         if now >= due_at { self.start_pass(now) } else { self.pass = PassState::Due(due_at) }
     }
 
-    /// Starts a pass by queuing a read of the lease table, which is eventually consistent if the fleet is idle (E9).
+    /// Starts a pass, the planner's round of opening and requesting shards, by queuing a read of the lease table. The
+    /// read is eventually consistent, and so cheaper, if recent passes have found nothing to do (E9).
     fn start_pass(&mut self, now: Instant) {
         let triggered_at = if self.phase == StartupPhase::Running { now } else { self.listings.completed_at() };
         let consistency = self.activity.consistency();
@@ -356,8 +362,9 @@ impl Planner {
         self.actions.push_back(PlannerAction::ReadRows(consistency));
     }
 
-    /// Handles the result of an eventually consistent read (E9). Ends the pass if the rows, which may be stale, show
-    /// that there is still nothing to do. Otherwise restarts the pass with a consistent read.
+    /// Handles the result of the cheap, eventually consistent table read that the planner makes while the fleet is idle
+    /// (E9). Ends the pass if the rows, which may be stale, show that there is still no shard to open or request.
+    /// Otherwise restarts the pass with a consistent read.
     fn on_eventual_read(&mut self, leases: Leases, local: &LocalState, now: Instant) {
         if self.activity == FleetActivity::Idle && self.state.table.has_same_owners(&leases) {
             self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);
@@ -370,8 +377,9 @@ impl Planner {
         self.start_pass(now);
     }
 
-    /// Returns whether a full pass over the last rows would do nothing: the fleet is in a steady state, and there is no
-    /// shard to open, request or look up.
+    /// Returns whether a full planner pass over the last rows would do nothing: the fleet is in a steady state, and
+    /// there is no shard to open, request or look up. While that lasts, the planner switches to cheaper and rarer reads
+    /// of the lease table.
     fn has_nothing_to_do(&mut self, local: &LocalState) -> bool {
         let (ctx, mut takes) = (self.state.context(local), TakePlan::default());
         let is_steady = self.phase == StartupPhase::Running && self.resets.is_idle() && activity::is_steady_state(ctx);
@@ -382,10 +390,11 @@ impl Planner {
             && self.shards_to_look_up(local).is_empty()
     }
 
-    /// Continues the pass with the result of the table read, or ends the pass if the read failed.
+    /// Continues the pass (the planner's round of opening and requesting shards) with the result of the table read, or
+    /// ends the pass if the read failed.
     ///
     /// If the read took at least a renewal interval and some shard has not been listed recently, the pass first waits
-    /// up to one interval for a fresh listing.
+    /// up to one interval for a fresh listing. A shard without a row may only be taken if a recent listing showed it.
     fn on_rows(&mut self, rows: Result<Leases, StoreError>, local: &LocalState, now: Instant) {
         let (shards, interval) = (&self.state.stream.shards, self.state.settings.renew_interval);
         let is_stale = || shards.takeable().any(|shard| !shards.was_seen_recently(&shard.id, now));
@@ -464,8 +473,8 @@ impl Planner {
         }
     }
 
-    /// Runs the stage of a pass that follows the lookups: stops reading removed shards, hands over requested shards,
-    /// and opens shards.
+    /// Runs the stage of a planner pass that follows the table read and the lookups of unlisted shards: stops reading
+    /// removed shards, hands over the shards that other instances requested, and opens shards.
     fn act_on_rows(&mut self, local: &LocalState, now: Instant) {
         self.actions.push_back(removed::store_ends_action(self.state.context(local)));
         let defers_losses = removed::defers_losses(self.state.context(local), &self.resets);
@@ -488,8 +497,8 @@ impl Planner {
         self.state.stream.readiness(&self.state.table, local, self.resets.progress_overrides(self.state.context(local)))
     }
 
-    /// Queues the steps that open the ready shards and write the first rows of a reset. Also updates the gauges and the
-    /// shards' readiness.
+    /// Queues the steps that take and open the ready shards, and that write the first rows of a reset (a seek or a
+    /// forced start). Also updates the gauges and the shards' readiness.
     fn open_shards(&mut self, local: &LocalState, now: Instant) {
         let (ctx, mut takes, mut ready_shards) = (self.state.context(local), TakePlan::default(), Vec::new());
         if self.state.stream.is_initialized() {
@@ -529,8 +538,8 @@ impl Planner {
         self.queue_open_steps(steps);
     }
 
-    /// Queues an `Open` action for `steps`. During startup, sets each reader's deadline for its first iterator (L5).
-    /// Logs every checkpoint that a reset overwrites.
+    /// Queues an `Open` action for `steps`. During startup, sets the deadline until which `subscribe` waits for each
+    /// reader's first iterator (L5). Logs every checkpoint that a seek or a forced start overwrites.
     fn queue_open_steps(&mut self, mut steps: Vec<OpenStep>) {
         let deadline = (self.phase != StartupPhase::Running).then(|| self.started_at + FIRST_PASS_TIMEOUT);
         for step in &mut steps {
@@ -544,8 +553,9 @@ impl Planner {
         self.actions.push_back(PlannerAction::Open(steps));
     }
 
-    /// Records the outcomes of the open steps, and queues the reset writes whose parents are now written. If there are
-    /// no further steps, continues the pass with rebalancing.
+    /// Records the outcomes of the steps that took or repositioned shards. A seek or a forced start writes its rows
+    /// parents first, so this queues the writes whose parents are now written. If there are no further steps, continues
+    /// the planner pass with rebalancing.
     fn on_opened(&mut self, outcomes: Vec<(OpenStep, OpenOutcome)>, local: &LocalState, now: Instant) {
         let has_outcomes = !outcomes.is_empty();
         self.pass_info.has_unconfirmed_take |=
@@ -572,8 +582,9 @@ impl Planner {
         if steps.is_empty() { self.rebalance_and_clean_up(local, now) } else { self.queue_open_steps(steps) }
     }
 
-    /// Runs the last stage of a pass, after the takes. Requests leases, starts a read probe if one is due, checks
-    /// whether a bounded read is complete, and cleans up after removed shards.
+    /// Runs the last stage of a planner pass, after the free leases were taken. Requests leases from other instances,
+    /// checks whether a bounded read is complete, and cleans up after removed shards. If this instance holds no lease
+    /// and its reads have failed, also starts a read probe when due, to test whether it can read again.
     fn rebalance_and_clean_up(&mut self, local: &LocalState, now: Instant) {
         let PassState::Opening(requestable) = &self.pass else { return };
         let ctx = self.state.context(local);
@@ -615,7 +626,9 @@ impl Planner {
         self.actions.push_back(PlannerAction::EndPass);
     }
 
-    /// Completes a waiting seek or `subscribe` call if its result is known, and schedules the next pass.
+    /// Completes a waiting seek or `subscribe` call if its result is known, and schedules the next pass over the lease
+    /// rows. That is normally the next routine table read, or the expiry of another instance's lease if that comes
+    /// first.
     fn on_pass_ended(&mut self, local: &LocalState, now: Instant) {
         self.actions
             .extend(self.resets.take_seek_result(&self.state.identity.stream, now).map(PlannerAction::CompleteSeek));

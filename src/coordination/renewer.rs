@@ -94,8 +94,9 @@ pub(crate) fn start(context: Arc<SubscriptionContext>, shards: Arc<Shards>, coor
     tokio::spawn(run(context, shards, coordinator));
 }
 
-/// Returns the future that runs the renewer. During a close, the future ends the subscription once `coordinator` has
-/// exited and every lease is released, or at the close's deadline.
+/// Returns the future that runs the renewer, which renews this instance's leases, stores checkpoints and releases
+/// leases. During a close, the future ends the subscription once `coordinator` has exited and every lease is released,
+/// or at the close's deadline.
 pub(crate) fn run(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -175,7 +176,8 @@ impl LeaseRenewer {
         }
     }
 
-    /// Runs the event loop that makes the due store calls, until no store call is in flight and `done` returns `true`.
+    /// Runs the event loop that makes the due store calls (renewals, checkpoints and releases), until no store call is
+    /// in flight and `done` returns `true`.
     async fn work_until(&mut self, done: impl Fn(&Shards) -> bool) {
         let context = Arc::clone(&self.context);
         let mut scan_interval = interval(context.settings.round_interval());
@@ -195,7 +197,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Dispatches the calls of `shards`, which woke the renewer to request an immediate write.
+    /// Starts the due store calls of `shards`, which woke the renewer to request an immediate write.
     fn dispatch_woken(&mut self, shards: &BTreeSet<ShardId>) {
         for shard_id in shards {
             if let Some(shard) = self.shards.get(shard_id) {
@@ -204,7 +206,8 @@ impl LeaseRenewer {
         }
     }
 
-    /// Dispatches the calls of the shards that are due now or within `TIMER_SLACK`.
+    /// Starts the store calls (renewals, checkpoints and releases) of the shards that are due now or within
+    /// `TIMER_SLACK`.
     fn dispatch_due(&mut self) {
         for shard_id in self.due.take_due(Instant::now() + TIMER_SLACK) {
             if let Some(shard) = self.shards.get(&shard_id) {
@@ -223,8 +226,9 @@ impl LeaseRenewer {
         }
     }
 
-    /// Starts the shard's position update and store call, if they are due. If no store call is due, or the call must
-    /// wait for [`MAX_BOUNDED_CALLS`], schedules the shard's next check instead.
+    /// Starts the shard's position update to the sink and its store call (a renewal, a checkpoint or a release), if
+    /// they are due. If no store call is due, or the call must wait for [`MAX_BOUNDED_CALLS`], schedules the shard's
+    /// next check instead.
     fn dispatch(&mut self, shard: &Arc<Shard>) {
         let now = Instant::now();
         if let Some((generation, update)) = shard.next_position_update(now) {
@@ -258,8 +262,8 @@ impl LeaseRenewer {
         );
     }
 
-    /// Applies the response to a store call, and starts the shard's next call. If the call was bounded, gives its
-    /// capacity to a waiting shard.
+    /// Applies the response to a store call, and starts the shard's next call. If the call counted toward the
+    /// concurrency limit `MAX_BOUNDED_CALLS`, gives its capacity to a waiting shard.
     fn on_response(&mut self, (shard, op, sent_at, result): StoreResponse) {
         if result.is_ok() {
             self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
@@ -338,8 +342,8 @@ impl LeaseRenewer {
         }
     }
 
-    /// Ends the shard's lease term. If the subscription is closing, first adds the shard's unsettled deliveries to the
-    /// close report.
+    /// Ends the shard's lease term, after the lease was released or lost, or when the close runs out of time. If the
+    /// subscription is closing, first adds the shard's unsettled deliveries to the close report.
     fn retire_shard(&mut self, shard: &Shard) {
         if !self.context.lifecycle.is_running() {
             shard.report_unsettled(&mut self.report);
@@ -368,6 +372,8 @@ struct RenewerExitGuard {
 }
 
 impl Drop for RenewerExitGuard {
+    /// Ends the subscription if the renewer exits without having finished it, as after a panic or a runtime shutdown.
+    /// The leases that are still held are reported as unsaved, and are left to expire.
     fn drop(&mut self) {
         if self.context.lifecycle.is_over() {
             return;
@@ -393,8 +399,8 @@ impl Drop for RenewerExitGuard {
     }
 }
 
-/// Writes a position update to the shard's sink, and records the result in the shard. Returns the shard, so that the
-/// renewer can dispatch its next call.
+/// Writes a position update, which advances the sink's stored position without writing records, and records the result
+/// in the shard. Returns the shard, so that the renewer can dispatch its next call.
 async fn send_position_update(shard: Arc<Shard>, generation: u64, update: PositionUpdate) -> Arc<Shard> {
     if let Some(calls) = SinkCalls::for_shard(&shard) {
         shard.on_position_update_result(generation, &update, calls.update_position(&update).await);

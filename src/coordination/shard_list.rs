@@ -61,9 +61,9 @@ enum ShardSource {
     /// A new child names the shard as a parent, so the shard's own parents are unknown. The shard is probably new too,
     /// and about to be listed.
     Child,
-    /// Like `Child`, but a lookup has found the shard.
+    /// Like `ShardSource::Child`, but a lookup has found the shard.
     ChildAndLookup,
-    /// Like `Child`, but the child is in the first listing. Such a parent has usually expired long ago.
+    /// Like `ShardSource::Child`, but the child is in the first listing. Such a parent has usually expired long ago.
     FirstListingChild,
 }
 
@@ -162,8 +162,9 @@ impl ShardList {
         self.shards.is_empty()
     }
 
-    /// Records that a page of the listing in flight showed `shard` at time `at`. Has no effect on unknown or inferred
-    /// shards.
+    /// Records that a page of the listing in flight showed `shard` at time `at`, because a shard without a lease row
+    /// may only be taken if it was seen recently. Has no effect on unknown shards, or on inferred shards, which are
+    /// known only from a row or a child.
     pub(crate) fn record_sighting(&mut self, shard: &ShardId, at: Instant) {
         if let Some(known) = self.shards.get_mut(shard) {
             known.seen_at = known.seen_at.map(|seen_at| seen_at.max(at));
@@ -213,7 +214,11 @@ impl ShardList {
         removed
     }
 
-    /// Applies the results of lookups, and returns the shards that they prove removed.
+    /// Applies the results of looking up, in Kinesis, the shards that were missing from a listing. Returns the shards
+    /// that the lookups prove removed.
+    ///
+    /// Only an inferred shard, which Kinesis has never shown, can be removed here: if it is known from its lease row or
+    /// as a parent in the first listing, and is not found. For such a parent, a refused lookup is enough.
     pub(crate) fn apply_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, now: Instant) -> Vec<RemovedShard> {
         let parents: BTreeSet<ShardId> = self.shards().flat_map(|shard| shard.parents.iter().cloned()).collect();
         let mut removed = Vec::new();
@@ -253,7 +258,8 @@ impl ShardList {
     }
 
     /// Adds, as inferred shards, the parents that `first_listing` names but does not contain, except for the shards in
-    /// `rows`, which have lease rows. `listed_at` is the time of that listing.
+    /// `rows`, which have lease rows. `listed_at` is the time of that listing. An inferred shard is not read until
+    /// Kinesis confirms that it exists, but its children wait for it.
     pub(crate) fn add_unlisted_parents(
         &mut self,
         first_listing: &[ListedShard],
@@ -267,14 +273,16 @@ impl ShardList {
     }
 
     /// Forgets the parents that were missing from the first listing and are not in `needed`, as if the listing had
-    /// never named them.
+    /// never named them. The planner calls this once, at initialization, to keep only the parents that it is about to
+    /// look up.
     pub(crate) fn forget_unlisted_parents(&mut self, needed: &[ShardId]) {
         let needed: BTreeSet<&ShardId> = needed.iter().collect();
         self.shards.retain(|id, known| known.source != ShardSource::FirstListingChild || needed.contains(id));
     }
 
     /// Adds the `parents` of new shards as inferred shards, unless they are already known or removed. The listings must
-    /// have missed such parents.
+    /// have missed such parents. An inferred shard is not read until Kinesis confirms that it exists, but its children
+    /// wait for it.
     fn add_parents(&mut self, parents: impl IntoIterator<Item = ShardId>, now: Instant) {
         for id in parents {
             if !self.removed.contains(&id) {
@@ -295,8 +303,8 @@ impl ShardList {
         }
     }
 
-    /// Adds the unknown shards in `rows` as inferred shards that are missing since `listed_at`, because the listing may
-    /// have missed them.
+    /// Adds the unknown shards in the lease `rows` as inferred shards that are missing since `listed_at`, because the
+    /// listing may have missed them. Their children wait until Kinesis confirms them or they count as removed.
     ///
     /// Skips a shard that was not read to its end although one of its children was read. Such a shard must have been
     /// removed earlier.
@@ -309,7 +317,8 @@ impl ShardList {
         }
     }
 
-    /// Adds the unknown `shards`, whose rows are malformed, as inferred shards that are missing since `listed_at`.
+    /// Adds the unknown `shards`, whose lease rows are malformed, as inferred (unconfirmed) shards that are missing
+    /// from the listings since `listed_at`, so that their children wait for them.
     pub(crate) fn add_unreadable<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>, listed_at: Instant) {
         for id in shards {
             self.shards.entry(id.clone()).or_insert_with(|| KnownShard::inferred(id, &[], ShardSource::Row, listed_at));

@@ -32,9 +32,11 @@ use crate::{
 /// (L5).
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks whether each of `shards` exists in Kinesis, by requesting an iterator for it.
+/// Checks whether each of `shards` exists in Kinesis, by requesting an iterator for it. The planner requests this for
+/// shards that are missing from the last listing, to tell an expired shard from an incomplete listing.
 ///
-/// A shard is omitted from the result if its call fails transiently or times out. The next pass looks it up again.
+/// A shard is omitted from the result if its call fails transiently or times out. The next planner pass looks it up
+/// again.
 pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, LookupResult)> {
     let look_up = |shard: ShardId| async move {
         let Err(failure) = context.service.get_shard_iterator(&context.stream, &shard, &Origin::Latest).await else {
@@ -51,8 +53,8 @@ pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>)
     lookups.take_until(timeout(LOOKUP_TIMEOUT, context.lifecycle.wait_closing())).collect().await
 }
 
-/// Lists the shards, and reports the error if the listing fails. Fetches the stream's creation time first if a failed
-/// call has requested a stream check.
+/// Lists the shards for the planner, and reports the error if the listing fails. If a stream check was requested, first
+/// fetches the stream's creation time, from which the planner detects that the stream was deleted and recreated.
 pub(super) async fn list(
     context: Arc<SubscriptionContext>,
     sightings: Sightings,
@@ -71,7 +73,8 @@ pub(super) async fn list(
     ListingResult { started_at, created, shards: shards.ok() }
 }
 
-/// Returns the stream's creation time in Unix milliseconds, or `None` if it is unavailable.
+/// Returns the stream's creation time in Unix milliseconds, or `None` if it is unavailable. The planner compares it
+/// with the known time to detect a recreated stream.
 ///
 /// If the call fails, the check is requested again. The error is not reported here, because the listing that follows
 /// reports it.
@@ -107,7 +110,8 @@ async fn list_or_detect_deletion(
 /// The shards seen so far by the listing in flight, each with the time when its page arrived.
 pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
 
-/// Fetches every page of the listing, and adds each page's shards to `sightings` as the page arrives.
+/// Fetches every page of the listing, and returns all shards. Also adds each page's shards to `sightings` as the page
+/// arrives, so that the planner knows that they still exist before a slow listing is complete.
 async fn list_all_pages(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, ServiceFailure> {
     let mut pages = ListingPages::default();
     loop {

@@ -71,6 +71,8 @@ pub(super) struct ShardOpener {
 }
 
 impl ShardOpener {
+    /// Creates a `ShardOpener`, which takes leases and starts readers for the coordinator. The page stream of each new
+    /// reader is sent to the subscription on `pages_sender`.
     pub(super) fn new(
         context: Arc<SubscriptionContext>,
         shards: Arc<Shards>,
@@ -86,8 +88,11 @@ impl ShardOpener {
         }
     }
 
-    /// Executes `steps` concurrently, and returns each step with its outcome. Steps that have not started when the
-    /// subscription closes are skipped, and omitted from the result.
+    /// Opens the shards of the planner's `steps` concurrently, and returns each step with its outcome. Steps that have
+    /// not started when the subscription closes are skipped, and omitted from the result.
+    ///
+    /// Remembers each take (the write that acquires a lease) that got no response, because the store may have applied
+    /// it.
     pub(super) async fn open_all(&mut self, mut steps: Vec<OpenStep>) -> Vec<(OpenStep, OpenOutcome)> {
         for step in steps.iter_mut().filter(|step| step.purpose == OpenPurpose::Resume && step.acks.is_none()) {
             step.acks = step.take.as_ref().and_then(|take| self.unconfirmed.acks_for(take));
@@ -284,8 +289,9 @@ impl ShardOpener {
         reader
     }
 
-    /// Waits until the lease row stores the position of a reset, and returns the step's outcome. If the shard is not
-    /// going to be read, also waits up to one renewal interval for its lease to be released.
+    /// Waits until the lease row stores the new position of a seek or a forced start (`OpenPurpose::Reset`), and
+    /// returns the step's outcome. If the shard is not going to be read (`opening` is `None`), also waits up to one
+    /// renewal interval for its lease to be released.
     async fn wait_until_stored(
         &self,
         OpenedGeneration { opening, progress }: OpenedGeneration,
@@ -318,8 +324,9 @@ impl ShardOpener {
         stream::iter(unconfirmed).for_each_concurrent(MAX_CONCURRENT_CALLS, |take| this.retake_and_release(take)).await;
     }
 
-    /// Repeats a take that got no response. If either attempt was applied, starts a lease term and drains the shard
-    /// immediately, so that the renewer releases the lease.
+    /// On close, repeats a take (the write that acquires a lease) that got no response. If either attempt was applied,
+    /// starts a lease term and drains the shard immediately, so that the renewer releases the lease and no other
+    /// instance has to wait for it to expire.
     async fn retake_and_release(&self, SentTake { take, acks, .. }: SentTake) {
         let sent = DualInstant::now();
         let lease = match self.context.call_store_with_timeout("take", self.context.store.take(&take)).await {

@@ -36,8 +36,9 @@ enum ReadProbeOutcome {
     RequestAccepted,
 }
 
-/// Runs a read probe on `shard`, and records the result in the subscription's read health. After a success, requests a
-/// pass, so that the instance can take leases again.
+/// Tests with a read probe on `shard` whether this instance, which holds no lease and whose reads have failed, can read
+/// from Kinesis again. Records the result in the subscription's read health. After a success, requests a planner pass,
+/// so that the instance can take leases again.
 pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
     let outcome = match timeout(READ_PROBE_TIMEOUT, probe_shard(&context, &shard)).await {
         Ok(Ok(outcome)) => Ok(outcome),
@@ -58,7 +59,9 @@ pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
     context.wakeups.request_pass();
 }
 
-/// Makes the calls that a reader would make, and discards the records.
+/// Tests whether this instance can read `shard`: makes the calls that a reader would make, and discards the records.
+/// `ReadProbeOutcome::ReadSucceeded` proves that reads work, while `ReadProbeOutcome::RequestAccepted` only shows that
+/// the service is reachable.
 ///
 /// With enhanced fan-out, a real subscription would take the shard away from the instance that reads it, so this makes
 /// a dry run instead. If the dry run fails and `or_polling` is set, falls back to a polling read.

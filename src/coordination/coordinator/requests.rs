@@ -22,8 +22,8 @@ pub(super) async fn request_leases(context: &SubscriptionContext, rows: Vec<Leas
     stream::iter(rows).for_each_concurrent(MAX_CONCURRENT_CALLS, |row| request_lease(context, row)).await;
 }
 
-/// Writes a hand-over request into `row`, and retries if the owner only renewed the lease in the meantime. Failures are
-/// only logged.
+/// Asks the current owner to hand its shard over to this instance, by writing a request into `row`. Retries if the
+/// owner only renewed the lease in the meantime. Failures are only logged.
 async fn request_lease(context: &SubscriptionContext, mut row: Lease) {
     let shard_id = row.key.shard.clone();
     for _ in 0..MAX_WRITE_ATTEMPTS {
@@ -69,8 +69,8 @@ pub(super) async fn withdraw_all(context: &SubscriptionContext) {
     stream::iter(requested).for_each_concurrent(MAX_CONCURRENT_CALLS, |row| withdraw_request(context, row)).await;
 }
 
-/// Removes this instance's hand-over request from `row`, and retries while the row changes but still holds the request.
-/// Failures are only logged.
+/// Removes this instance's hand-over request from `row` when the subscription closes, and retries while the row changes
+/// but still holds the request. Failures are only logged.
 async fn withdraw_request(context: &SubscriptionContext, mut row: Lease) {
     for _ in 0..MAX_WRITE_ATTEMPTS {
         match context.call_store_with_timeout("withdraw_ask", context.store.withdraw_ask(&row.key, row.seen())).await {
@@ -87,7 +87,8 @@ async fn withdraw_request(context: &SubscriptionContext, mut row: Lease) {
     }
 }
 
-/// Stores `SHARD_END` in each of `rows` whose shard Kinesis reports as not found (H6).
+/// Stores `SHARD_END` in each of `rows` whose shard Kinesis reports as not found (H6). These shards expired before they
+/// were read to their end, and the stored end keeps later starts from reporting the same loss again.
 ///
 /// A shard that is merely missing from the listings must still be read, so each shard is looked up first. Failures are
 /// ignored: the next start then reports the lost shard again.
@@ -110,7 +111,8 @@ pub(super) async fn store_shard_ends(context: &SubscriptionContext, rows: Vec<Le
     stream::iter(rows).for_each_concurrent(MAX_CONCURRENT_CALLS, end).await;
 }
 
-/// Deletes `rows` concurrently. A failed deletion is retried by the pass that follows the next listing.
+/// Deletes the obsolete lease `rows` of removed shards or of an older stream, concurrently. A failed deletion is
+/// retried by the planner pass that follows the next listing.
 pub(super) async fn delete_rows(context: &SubscriptionContext, rows: Vec<Lease>) {
     let delete = |row: Lease| async move {
         if let Err(error) = context.call_store_with_timeout("delete", context.store.delete(&row.key, row.seen())).await

@@ -49,8 +49,8 @@ impl StreamStartInfo {
         self.service_now.advanced_by(self.captured_at.elapsed())
     }
 
-    /// Resolves the initial position (`latest` by default) and the forced start, if any, against the service's time at
-    /// the start of the subscription.
+    /// Builds the planner's start positions. Resolves the initial position (`latest` by default) and the forced start
+    /// (`start_at`, which overrides checkpoints), if any, against the service's time at the start of the subscription.
     pub(super) fn planner_start(
         &self,
         StartSettings { forced, initial, is_initial_ago }: StartSettings,

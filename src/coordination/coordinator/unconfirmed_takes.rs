@@ -32,10 +32,11 @@ impl UnconfirmedTakes {
         self.sent.push(take);
     }
 
-    /// Checks the unconfirmed takes against freshly read `rows`, and then forgets the takes.
+    /// Checks in the freshly read `rows` which of the takes (writes that acquire a lease) without a response were
+    /// applied, and then forgets the takes.
     ///
-    /// If a row shows that its take was applied, the take's inherited acks are kept until the lease gets its next
-    /// owner.
+    /// If a row shows that its take was applied, the acks that the previous owner had stored in the row are kept until
+    /// the lease gets its next owner. This instance's next take then still skips these records.
     pub(super) fn resolve<'a>(&mut self, rows: impl Iterator<Item = &'a Lease>) {
         for row in rows {
             let shard = &row.key.shard;
@@ -55,7 +56,8 @@ impl UnconfirmedTakes {
         (*epoch == take.seen?.epoch).then(|| acks.clone())
     }
 
-    /// Removes all unconfirmed takes, and returns the takes that a close must repeat.
+    /// Removes all takes (writes that acquire a lease) that got no response, and returns the takes that a close must
+    /// repeat in order to release any lease that they acquired.
     ///
     /// Omits a take that would create its row and is older than `lease_ttl`. Another instance may have finished the
     /// shard and deleted its row since then, and repeating the take would recreate the row.
@@ -64,7 +66,8 @@ impl UnconfirmedTakes {
     }
 }
 
-/// Returns whether `row` is exactly as `take` would leave it, apart from a hand-over request by another instance.
+/// Returns whether `row` is exactly as `take` would leave it, apart from a hand-over request by another instance. This
+/// shows that a take whose response was lost did acquire the lease.
 ///
 /// A row with further writes does not match, because another process with the same owner id may be renewing it (E4).
 /// Until that process's first write, its take is indistinguishable from `take`.

@@ -31,14 +31,19 @@ const IDLE_INTERVAL_MULTIPLIER: u32 = 3;
 /// Tracks how long passes have found nothing to do. The fleet counts as `Idle` after two TTLs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum FleetActivity {
+    /// The last pass had work left, or an event has requested a pass.
     #[default]
     Busy,
+    /// Passes have found nothing to do since this time, but for less than two TTLs.
     QuietSince(Instant),
+    /// Routine reads of the lease table are eventually consistent, and most instances make them less often.
     Idle,
 }
 
 impl FleetActivity {
-    /// Updates the state after a pass. Any pass with work left resets the state to `Busy`.
+    /// Updates the state after a planner pass over the lease rows. Once passes have found nothing to do for two TTLs,
+    /// the state becomes `Idle`, in which the planner reads the lease table more cheaply and less often. Any pass with
+    /// work left resets the state to `Busy`.
     pub(super) fn record_pass(&mut self, has_nothing_to_do: bool, settings: &Settings, now: Instant) {
         *self = match *self {
             _ if !has_nothing_to_do => Self::Busy,
@@ -72,7 +77,8 @@ fn is_watcher(PassContext { table, settings, .. }: PassContext<'_>) -> bool {
 }
 
 /// Returns whether the fleet is in a steady state: every held lease is being renewed and is not requested, nothing is
-/// failing, and no cleanup is pending. A bounded read is never in a steady state.
+/// failing, and no cleanup is pending. A bounded read is never in a steady state. Only then may the planner switch to
+/// cheaper and rarer reads of the lease table.
 pub(super) fn is_steady_state(ctx: PassContext<'_>) -> bool {
     let PassContext { stream, table, local, settings, .. } = ctx;
     let is_steady = |row: &Lease| {

@@ -27,7 +27,11 @@ pub(super) enum FirstStart {
 }
 
 impl FirstStart {
-    /// Finds the earliest start time that `rows` hold, either in a `began/1` mark or as a timestamp checkpoint.
+    /// Finds when the consumer first started, which `latest` and `ago` count from for a shard without a checkpoint.
+    /// That is the earliest start time that `rows` hold, either in a `began/1` mark or as a timestamp checkpoint.
+    ///
+    /// Returns `FirstStart::Now` if no row has a checkpoint, so that this start is the first, and `FirstStart::Unknown`
+    /// if the consumer has started before but no row still holds the time.
     pub(super) fn from_rows(rows: &[&Lease]) -> Self {
         if rows.iter().all(|row| row.checkpoint.is_none()) {
             return Self::Now;
@@ -45,7 +49,9 @@ impl FirstStart {
     }
 }
 
-/// Returns the time of the first start, if any of `steps` writes that time into a row as its initial checkpoint.
+/// Returns the time of the consumer's first start, if any of `steps` writes that time into a row as its initial
+/// checkpoint. The held rows keep this time in a mark until these writes are done, so that an instance that joins
+/// meanwhile can still find it.
 pub(super) fn time_to_store(steps: &[OpenStep]) -> Option<i64> {
     let initial_steps = steps.iter().filter(|step| step.purpose == OpenPurpose::Initial);
     earliest(initial_steps.filter_map(|step| step.position.checkpoint.time()))

@@ -123,12 +123,14 @@ pub(crate) enum PlannerAction {
     Leave(ShardId),
     /// Hand this row's shard over to the named instance, which requested it.
     HandOver(Lease, Arc<str>),
+    /// Drop the local state of a shard that was removed from the stream.
     Forget(ShardId),
     Report(Option<ShardId>, KinesisError),
     /// Report a loss. Unless the subscription is tolerant, it does not yield the error before the given time.
     ReportDeferred(Instant, KinesisError),
     /// Set or clear the error about a shard that cannot be read because of its lease row.
     SetHeldBackError(Option<KinesisError>),
+    /// End the subscription with this error.
     Fail(KinesisError),
     UpdateGauges(FleetGauges),
     /// Clear any recorded failure of this kind of work. No such calls are being made, so no success would ever clear
@@ -137,6 +139,7 @@ pub(crate) enum PlannerAction {
     /// Set whether a bounded read has read all its records.
     SetAllRead(bool),
     CompleteSeek(Result<(), KinesisError>),
+    /// Reply with `PlannerInput::PassEnded`, because all earlier actions of the pass have been performed.
     EndPass,
     ApplyStartDecision(StartDecision),
 }
@@ -152,8 +155,11 @@ pub(crate) struct FleetGauges {
 /// Whether `subscribe` returns, waits for another pass or fails, as decided after each startup pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartDecision {
+    /// `subscribe` returns successfully.
     Started,
+    /// `subscribe` keeps waiting, and another pass follows soon.
     Retry,
+    /// `subscribe` fails with the lease store's error.
     Failed,
 }
 

@@ -29,8 +29,9 @@ pub(super) enum NameCollisionCheck {
 }
 
 impl NameCollisionCheck {
-    /// Checks the latest rows for a name collision. Once a collision has lasted for two TTLs, logs it once, and returns
-    /// the error for the health status for as long as the collision lasts.
+    /// Checks the latest rows for a name collision: a live instance holds one of this stream's shard ids for another
+    /// stream of the same name, for example in another region. Once a collision has lasted for two TTLs, logs it once,
+    /// and returns the error for the health status for as long as the collision lasts.
     pub(super) fn check(
         &mut self,
         PassContext { stream, table, settings, .. }: PassContext<'_>,

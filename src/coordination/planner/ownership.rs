@@ -49,8 +49,9 @@ struct OwnedEpochs {
 }
 
 impl EpochOwnership {
-    /// Adopts the rows that an earlier process left under the owner id `me`. Only the first call, for the first read of
-    /// the table, has an effect.
+    /// Adopts the rows that an earlier process left under the owner id `me`, so that a restarted instance can take its
+    /// leases back without waiting for them to expire. Only the first call, for the first read of the table, has an
+    /// effect.
     pub(super) fn adopt(&mut self, rows: &[Lease], me: &Arc<str>) {
         if !self.has_adopted {
             self.has_adopted = true;
@@ -60,7 +61,9 @@ impl EpochOwnership {
         }
     }
 
-    /// Records that `take` was sent, so the epoch that it produces belongs to this process.
+    /// Records that `take`, the write that acquires a lease, was sent, so the epoch that it produces belongs to this
+    /// process. A row with this owner id and an epoch that this process does not own points to another process with the
+    /// same id.
     pub(super) fn on_take_sent(&mut self, take: &Take) {
         let seen = take.seen.map_or(0, |seen| seen.epoch);
         let before_take = self.owns_epoch(&take.key.shard, seen).then_some(seen);
@@ -98,8 +101,9 @@ impl EpochOwnership {
         newest.is_some_and(|newest| newest < row.epoch)
     }
 
-    /// Returns a row of a duplicate process to which this process must yield, if there is one. `alive` contains the
-    /// unexpired rows with this instance's owner id.
+    /// Returns a row of a duplicate process (another process with the same owner id) to which this process must yield
+    /// by failing with `DuplicateOwner`, if there is one. `alive` contains the unexpired rows with this instance's
+    /// owner id.
     ///
     /// Both processes see the same rows, and the process that holds the lowest shard id continues. A process whose
     /// lease was taken by the other detects that with `is_overtaken`, so this function decides between two processes

@@ -14,6 +14,7 @@ use crate::{
 pub(super) enum PassState {
     /// No pass is in progress. The next pass starts at this time.
     Due(Instant),
+    /// The pass is reading the lease table.
     Reading(Consistency),
     /// The table read was so slow that the last listing is too old to take a shard without a row. The pass keeps the
     /// rows and waits for another listing, until the given time. Otherwise, with a table that is always slow, every
@@ -23,6 +24,7 @@ pub(super) enum PassState {
     LookingUp,
     /// The pass is opening shards. The set contains the shards that this instance may request from other instances.
     Opening(BTreeSet<ShardId>),
+    /// The pass is waiting until the coordinator has performed its last actions.
     Ending,
 }
 
@@ -43,6 +45,7 @@ pub(super) struct PassInfo {
 }
 
 impl PassInfo {
+    /// Creates the `PassInfo` for a planner pass that is about to read the lease rows.
     pub(super) fn new(triggered_at: Instant, rows_requested_at: Instant) -> Self {
         Self {
             triggered_at,

@@ -23,7 +23,8 @@ impl PassRateLimiter {
         Self { interval, used_until: now }
     }
 
-    /// Acquires a permit for a requested pass, if the rate limit allows a pass at `now`.
+    /// Acquires a permit for a planner pass that an event requested ahead of schedule, if the rate limit allows a pass
+    /// at `now`. Passes are limited because each pass reads the whole lease table.
     ///
     /// # Errors
     ///

@@ -61,10 +61,11 @@ struct ImbalanceTracker {
 }
 
 impl ImbalanceTracker {
-    /// Records the state seen by a pass, and returns whether shards should move.
+    /// Records the state seen by a planner pass, and returns whether to request shards now to even out the instances'
+    /// loads. `members` is the set of instances, with this instance's lease count.
     ///
     /// Shards move if the loads have been uneven for two `window`s, or if they are uneven and `members` changed within
-    /// the last `window`.
+    /// the last `window`. The wait keeps a brief spike from moving a shard.
     fn should_rebalance(
         &mut self,
         is_uneven: bool,
@@ -113,7 +114,9 @@ impl Rebalancer {
     }
 }
 
-/// Determines from `row` who holds its shard, or is about to, and whether the shard can be requested.
+/// Determines from `row` who holds its shard, or is about to, and whether the shard can be requested, as input for
+/// balancing. `HandOverRequest::None` means that this instance may request the shard, `HandOverRequest::By` that it
+/// already counts toward a requester, and `HandOverRequest::Unmovable` that it stays with its owner.
 ///
 /// Returns `None` if the row counts toward no instance's share. That includes this instance's own shards unless another
 /// instance has requested them, because the caller counts these shards from the more accurate local state.

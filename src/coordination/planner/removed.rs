@@ -18,7 +18,8 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Returns the shards that are missing from the last listing and whose records the consumer may still need.
+/// Returns the shards that are missing from the last listing and whose records the consumer may still need. The planner
+/// looks them up in Kinesis before it opens any shard, to tell an expired shard from an incomplete listing.
 pub(super) fn shards_to_look_up(ctx: PassContext<'_>, resets: &PendingResets) -> Vec<ShardId> {
     let PassContext { stream, table, local, settings, .. } = ctx;
     if stream.shards.missing().next().is_none() {
@@ -35,8 +36,8 @@ pub(super) fn shards_to_look_up(ctx: PassContext<'_>, resets: &PendingResets) ->
     stream.shards.missing().filter(is_needed).cloned().collect()
 }
 
-/// Returns whether the `ShardGone` errors for shards that a lookup found to be lost are deferred (H6). They are
-/// deferred if any ready shard is not a child of a lost shard.
+/// Returns whether the `ShardGone` errors for lost shards, which a lookup found to be removed before they were read to
+/// their end, are yielded after a delay (H6). They are deferred if any ready shard is not a child of a lost shard.
 ///
 /// The error normally precedes the records of the lost shard's children. But a job that exits on the error must first
 /// receive the other shards' records, or these records expire too. A bounded read has its own rule for this case (H7).

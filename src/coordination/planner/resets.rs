@@ -67,6 +67,7 @@ struct RowReset {
 /// The next step for a row whose parents' rows have been written.
 enum RowResetStep {
     Write,
+    /// Decide again in a later pass, for example because the owner may be dead.
     Wait,
     /// Leave the row unchanged, because the shard belongs to another instance.
     Skip,
@@ -96,8 +97,8 @@ pub(super) struct PendingResets {
 }
 
 impl PendingResets {
-    /// Creates the state, with a pending forced start if `forced` holds the position of `start_at`. The forced start
-    /// waits until `until` for other owners' leases to expire.
+    /// Creates the tracker of pending resets (seeks and forced starts), with a pending forced start if `forced` holds
+    /// the position of `start_at`. The forced start waits until `until` for other owners' leases to expire.
     pub(super) fn new(forced: Option<ResolvedStart>, until: Instant) -> Self {
         Self {
             unplanned: forced.map(|target| (target, ResetCause::ForcedStart(until))).into_iter().collect(),
@@ -105,7 +106,7 @@ impl PendingResets {
         }
     }
 
-    /// Starts a seek to `target`. No other seek may be in progress.
+    /// Registers a seek to `target`, whose row writes the next planner pass plans. No other seek may be in progress.
     pub(super) fn start_seek(&mut self, target: ResolvedStart, now: Instant) {
         let (target_shard, failed, iterator_failures) =
             (target.named_shard().cloned(), BTreeSet::new(), BTreeMap::new());
@@ -161,8 +162,8 @@ impl PendingResets {
         }
     }
 
-    /// Updates the resets for the freshly read rows of a new pass: plans the unplanned resets, and drops the writes for
-    /// removed shards.
+    /// Updates the resets (seeks and forced starts) for the freshly read rows of a new planner pass: selects the shards
+    /// and positions of the resets that have none yet, and drops the writes for removed shards.
     pub(super) fn start_pass(&mut self, ctx: PassContext<'_>) {
         self.sent.clear();
         self.rows.retain(|shard, _| ctx.stream.shards.contains(shard));
@@ -181,8 +182,9 @@ impl PendingResets {
         }
     }
 
-    /// Computes the new position of every shard that a reset to `target` affects, and adds a pending write for each
-    /// row. A row that already holds `SHARD_END` is not written again with `SHARD_END`. A seek's timeout restarts here.
+    /// Computes the new position of every shard that a reset (a seek or a forced start) to `target` affects, and adds a
+    /// pending write for each row. A row that already holds `SHARD_END` is not written again with `SHARD_END`. A seek's
+    /// timeout restarts here.
     fn plan(&mut self, target: &ResolvedStart, cause: ResetCause, ctx: PassContext<'_>) {
         let PassContext { stream, table, .. } = ctx;
         let cause =
@@ -220,8 +222,8 @@ impl PendingResets {
     /// Returns the initial positions of the shards in `to_visit`, and of the ancestors that they wait for, if they have
     /// no checkpoint and no pending reset.
     ///
-    /// These rows must be written too: once a shard has a checkpoint, its ancestors without a row would count as read
-    /// (H6).
+    /// A seek or a forced start must write these rows too: once a shard has a checkpoint, its ancestors without a row
+    /// would count as read (H6).
     fn initial_positions(
         &self,
         mut to_visit: Vec<ShardId>,
@@ -251,7 +253,8 @@ impl PendingResets {
         self.rows.contains_key(shard) || self.sent.contains_key(shard)
     }
 
-    /// Returns the shard progress that overrides the last rows read when readiness is computed.
+    /// Returns the progress of the shards that a seek or a forced start is repositioning. It overrides the last rows
+    /// read when the planner computes which shards are ready.
     ///
     /// A row written in this pass has its new progress. A row that is still to be written never counts as ended, so its
     /// children wait. Its new position is not used yet, because an unwritten position implies nothing about the shard's
@@ -268,7 +271,8 @@ impl PendingResets {
         written.chain(self.rows.keys().map(unended))
     }
 
-    /// Returns the rows to write now, each with its new position and the deadline for the write.
+    /// Returns the lease rows that a seek or a forced start can write now, each with its new position and the deadline
+    /// for the write.
     ///
     /// Visits the pending rows parents first, and holds back a row until its parents are written. Also drops the rows
     /// that belong to other instances, and fails the rows that a seek cannot write.
@@ -316,8 +320,8 @@ impl PendingResets {
         due
     }
 
-    /// Drops the pending write for a shard that belongs to another instance. If the seek in progress names that shard,
-    /// the seek fails with `NotHeld`.
+    /// Drops the pending write of a seek or a forced start for a shard that belongs to another instance. If the seek in
+    /// progress names that shard, the seek fails with `NotHeld`.
     fn skip_peer_shard(&mut self, shard: &ShardId, ctx: PassContext<'_>) {
         self.rows.remove(shard);
         if let Some(seek) = self.seek.as_mut().filter(|seek| seek.target_shard.as_ref() == Some(shard)) {
@@ -335,13 +339,16 @@ impl PendingResets {
         Some(seek)
     }
 
+    /// Gives up repositioning `shard` because its lease row could not be written. The seek in progress, if any, later
+    /// fails with its first such `error`.
     fn on_store_failure(&mut self, shard: &ShardId, error: StoreError) {
         if let Some(seek) = self.mark_failed(shard) {
             seek.store_error.get_or_insert(error);
         }
     }
 
-    /// Records the outcome of an open step. Ignores a step whose shard is not part of a reset.
+    /// Records the outcome of a step that opened a shard at a new position. Ignores a step whose shard is not part of a
+    /// reset (a seek or a forced start).
     ///
     /// A failed write stays pending and is retried, except that a seek gives up on a shard whose iterator could not be
     /// fetched.
@@ -379,12 +386,13 @@ impl PendingResets {
 }
 
 impl RowReset {
-    /// Decides whether to write this row now, wait, skip it or fail, based on who holds the lease and on what has
-    /// happened to the row since the reset was planned.
+    /// Decides whether a reset (a seek or a forced start) writes its position into this row now, waits, leaves the row
+    /// to another instance (`RowResetStep::Skip`) or fails. The decision depends on who holds the lease, and on what
+    /// has happened to the row since the reset was planned.
     ///
     /// A forced start waits for a peer or a malformed row only until its deadline, and then skips the row. It waits
-    /// without limit for an inferred shard to be confirmed or removed. A seek keeps waiting in any case, and
-    /// `take_seek_result` enforces its deadline.
+    /// without limit for an inferred shard, which no listing has shown, to be confirmed or removed. A seek keeps
+    /// waiting in any case, and `take_seek_result` enforces its deadline.
     fn next_step(&self, shard: &ShardId, PassContext { stream, table, local, .. }: PassContext<'_>) -> RowResetStep {
         let (ResetCause::ForcedStart(deadline) | ResetCause::Seek(deadline)) = self.cause;
         let is_forced_start = matches!(self.cause, ResetCause::ForcedStart(_));
@@ -414,7 +422,7 @@ impl RowReset {
     }
 
     /// Returns whether another instance has settled records of the shard, or replayed the shard to its end, since the
-    /// reset was planned.
+    /// seek or forced start was planned. If so, the row is left unchanged, so that this progress is not overwritten.
     fn was_read_since(&self, row: &Lease, table: &LeaseTable) -> bool {
         let (epoch, checkpoint) =
             self.original_row.as_ref().map_or((0, None), |row| (row.epoch, row.checkpoint.as_ref()));
@@ -423,7 +431,8 @@ impl RowReset {
         row.epoch > epoch && (is_settled && row.checkpoint.as_ref() != checkpoint || is_replayed)
     }
 
-    /// Returns the deadline for a write that starts at `now`.
+    /// Returns the deadline for storing a new position in the row, for a write that starts at `now`. A forced start
+    /// (`start_at`) allows one renewal interval per attempt, and a seek uses its overall deadline.
     fn write_deadline(&self, ctx: PassContext<'_>, now: Instant) -> Instant {
         match self.cause {
             ResetCause::ForcedStart(_) => now + ctx.settings.renew_interval,

@@ -72,7 +72,7 @@ impl ListingSchedule {
         self.state = ListingState::InFlight { needs_repeat: false };
     }
 
-    /// Moves the next listing forward to `at` if it is due later. Has no effect while a listing is in flight.
+    /// Makes the next listing of the shards due no later than `at`. Has no effect while a listing is in flight.
     pub(super) fn schedule_by(&mut self, at: Instant) {
         if let ListingState::Waiting { due } = &mut self.state {
             *due = at.min(*due);
@@ -80,7 +80,8 @@ impl ListingSchedule {
     }
 
     /// Requests a listing, for example because a shard ended or was not found. The listing is due immediately, or as
-    /// soon as the listing in flight ends. Also extends the eager period.
+    /// soon as the listing in flight ends. Also extends the eager period, in which a listing that lacks the children of
+    /// an ended shard is repeated quickly.
     pub(super) fn request(&mut self, now: Instant) {
         self.extend_eager_period(now);
         self.state = match self.state {
@@ -95,9 +96,9 @@ impl ListingSchedule {
         self.eager_until = now + self.interval;
     }
 
-    /// Records whether a pass needs a fresh listing (`needs_fresh_listing`), because it could not take shards that no
-    /// recent listing showed. If so, a listing is due immediately, unless a listing is in flight or the pass directly
-    /// followed a listing.
+    /// Records whether a planner pass needs a fresh listing (`is_needed`), because it could not take shards without a
+    /// lease row that no recent listing showed. If so, a listing is due immediately, unless a listing is in flight or
+    /// the pass directly followed a listing.
     pub(super) fn record_stale_sightings(&mut self, is_needed: bool, follows_listing: bool, now: Instant) {
         self.needs_fresh_listing = is_needed;
         if is_needed && !follows_listing && !self.is_in_flight() {

@@ -18,9 +18,15 @@ const FAILING_READ_TIMEOUT: Duration = Duration::from_mins(1);
 /// extend the wait.
 const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decides how `subscribe` continues, given the `failures` that are ongoing after a startup pass.
+/// Decides whether `subscribe` returns (`StartDecision::Started`), waits for another attempt or fails, given the
+/// `failures` that are ongoing after the planner has tried to read the lease table and take leases.
 ///
-/// `is_slow` is whether the read of the lease table took too long. `waited` is the time since the first pass started.
+/// A store failure that needs an operator fails the start immediately. A failing table read is retried for
+/// `FAILING_READ_TIMEOUT` and then fails the start, while a slow read lets `subscribe` return after
+/// `SLOW_READ_TIMEOUT`.
+///
+/// `is_slow` is whether the read of the lease table took too long. `waited` is the time since the first attempt
+/// started.
 pub(super) fn decide(
     failures: impl IntoIterator<Item = (SubscriptionWork, Recovery)>,
     is_slow: bool,

@@ -58,6 +58,8 @@ enum DiscoveryPhase {
 }
 
 impl StreamState {
+    /// Creates the planner's `StreamState`, with no known shards, at startup or after the stream was recreated. `start`
+    /// is where shards without a checkpoint open.
     pub(super) fn new(created: Option<i64>, start: ResolvedStart) -> Self {
         let (shards, held_by_others) = (ShardList::default(), BTreeSet::new());
         Self {
@@ -131,7 +133,9 @@ impl StreamState {
         !older_stream_rows.is_empty()
     }
 
-    /// Adds the shards that have a lease row but that this instance has not listed yet, as inferred shards.
+    /// Adds the shards that have a lease row but that this instance has not listed yet, as inferred shards, whose
+    /// existence is unconfirmed. The planner calls this during a seek, so that the seek also covers shards that the
+    /// listing missed.
     pub(super) fn add_unlisted(&mut self, table: &LeaseTable) {
         let is_present = |row: &&Lease| row.is_of_stream(self.created) && !self.shards.is_removed(&row.key.shard);
         let rows: Vec<&Lease> = table.rows().filter(is_present).collect();
@@ -143,8 +147,9 @@ impl StreamState {
         table.row(shard).filter(|row| row.is_of_stream(self.created))?.checkpoint.as_ref()
     }
 
-    /// Returns the readiness of every known shard, or `None` before initialization. The progress in `overrides` is
-    /// newer than the rows in `table`, and takes precedence.
+    /// Returns the readiness of every known shard (whether it may be read now, given its parents' progress), or `None`
+    /// until both the shards and the lease rows are known. `overrides` holds the progress that a seek or a forced start
+    /// implies. It is newer than the rows in `table`, and takes precedence.
     pub(super) fn readiness<'a>(
         &'a self,
         table: &'a LeaseTable,

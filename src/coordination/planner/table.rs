@@ -27,6 +27,7 @@ pub(super) enum LeaseHolder {
     Reserved,
     /// Another instance, or a duplicate process with the same owner id (E4), holds the lease, and it has not expired.
     Peer,
+    /// The row names another owner, or a duplicate process, but has not changed for a TTL.
     Expired,
 }
 
@@ -59,6 +60,7 @@ pub(super) struct LeaseTable {
 }
 
 impl LeaseTable {
+    /// Creates the planner's view of the lease table for the instance `me`, with no rows until the first read.
     pub(super) fn new(me: Arc<str>, settings: &Settings, now: Instant) -> Self {
         Self {
             me,
@@ -116,6 +118,9 @@ impl LeaseTable {
 
     /// Returns who holds the lease of `shard`, as of the last read. A row with this instance's owner id counts as
     /// `Mine` only if its epoch belongs to this process (E4).
+    ///
+    /// A lease that was released for a hand-over is `Mine` if this instance requested it. If another instance did, it
+    /// is `LeaseHolder::Reserved` for two renewal intervals, and then free.
     pub(super) fn holder(&self, shard: &ShardId) -> LeaseHolder {
         let Some(row) = self.row(shard) else { return LeaseHolder::Free };
         match (&row.owner, &row.wanted_by) {
@@ -167,7 +172,8 @@ impl LeaseTable {
     }
 
     /// Returns whether `leases` has the same shards, owners and epochs as the last rows, and no malformed row. Renewals
-    /// and checkpoints may differ.
+    /// and checkpoints may differ. If so, an eventually consistent read shows no change of ownership, and an idle
+    /// planner may skip the consistent read.
     pub(super) fn has_same_owners(&self, leases: &Leases) -> bool {
         let is_same = |new: &Lease| {
             self.row(&new.key.shard).is_some_and(|old| (old.epoch, &old.owner) == (new.epoch, &new.owner))
@@ -205,7 +211,8 @@ impl LeaseTable {
         self.rows().any(|row| self.has_other_owner(row) && !self.is_unchanged_for(&row.key.shard, self.ttl))
     }
 
-    /// Returns how long a lease must have been free before this instance takes it (R10).
+    /// Returns how long a lease must have been free before this instance, whose reads from Kinesis have failed, takes
+    /// it (R10).
     ///
     /// Returns `None` if this instance can read, or if no other instance holds or requests an unexpired lease. The
     /// delay only serves to let healthy peers take a lease first.

@@ -59,8 +59,9 @@ pub(super) struct TakePlan {
 }
 
 impl TakePlan {
-    /// Adds a candidate for each ready shard whose lease can be taken and that is not part of a reset. Adds the ready
-    /// shards that other instances hold to `requestable`.
+    /// Adds a candidate for opening for each ready shard whose lease can be taken, unless a seek or a forced start is
+    /// repositioning the shard. Adds the ready shards that other instances hold to `requestable`, from which the
+    /// rebalancer picks hand-over requests.
     pub(super) fn add_ready(&mut self, ctx: PassContext<'_>, readiness: &ReadinessMap, resets: &PendingResets) {
         let PassContext { stream, table, local, .. } = ctx;
         let take_delay = table.take_delay(local);
@@ -80,8 +81,8 @@ impl TakePlan {
         }
     }
 
-    /// Adds a candidate for each row that a reset writes now. `due` holds each shard with its new position and the
-    /// deadline for storing it.
+    /// Adds a candidate for opening for each lease row that a reset (a seek or a forced start) writes now. `due` holds
+    /// each shard with its new position and the deadline for storing it.
     ///
     /// A candidate gets a reader only if the shard is ready and this instance may read it. Otherwise only the row is
     /// written.
@@ -132,16 +133,18 @@ impl TakePlan {
         self.candidates.is_empty() && self.stale_sightings == 0 && !self.has_given_up
     }
 
-    /// Returns whether `shard` has a row or was listed recently, and so is safe to take. Otherwise increments
-    /// `stale_sightings`.
+    /// Returns whether `shard` has a row or was listed recently, and so is safe to take. Any other shard may have been
+    /// read to its end and had its row deleted. It is counted in `stale_sightings`, which makes the planner list the
+    /// shards again.
     fn check_fresh(&mut self, PassContext { stream, table, .. }: PassContext<'_>, shard: &ListedShard) -> bool {
         let is_fresh = table.row(&shard.id).is_some() || stream.shards.was_seen_recently(&shard.id, table.read_at);
         self.stale_sightings += usize::from(!is_fresh);
         is_fresh
     }
 
-    /// Turns the candidates into steps, with only as many new readers as `max_leases` allows. Returns the steps, and
-    /// the number of shards that stay unowned for lack of capacity.
+    /// Turns the candidates into the steps that take and open shards, with only as many new readers as `max_leases`
+    /// allows. A candidate beyond that limit is dropped, or only writes its row if its position must be stored. Returns
+    /// the steps, and the number of shards that stay unowned for lack of capacity.
     pub(super) fn drain_steps(&mut self, ctx: PassContext<'_>) -> (Vec<OpenStep>, usize) {
         let mut capacity = ctx.settings.max_leases.saturating_sub(ctx.local.count(ShardView::counts_toward_max_leases));
         let needs_capacity = |step: &OpenStep| step.take.is_some() && step.reader.is_some();

@@ -27,8 +27,8 @@ pub(super) struct UnreadableRowReporter {
 }
 
 impl UnreadableRowReporter {
-    /// Returns the rows that are due to be reported, and marks them as reported at `now`. `rows` must contain all
-    /// currently unreadable rows: any other row is forgotten.
+    /// Returns the malformed lease rows that are new or were last reported at least `REPORT_INTERVAL` ago, and marks
+    /// them as reported at `now`. `rows` must contain all currently unreadable rows: any other row is forgotten.
     fn due_reports<'a>(&mut self, rows: &'a [UnreadableLease], now: Instant) -> Vec<&'a UnreadableLease> {
         self.reported_at.retain(|shard, _| rows.iter().any(|row| row.key.shard == *shard));
         let mut due = Vec::new();
@@ -58,8 +58,8 @@ impl UnreadableRowReporter {
     }
 }
 
-/// Returns the error for the first known shard that is blocked by its unreadable row. A shard that this instance is
-/// still reading does not count as blocked.
+/// Returns the error for the first known shard that is blocked by its malformed lease row, which the subscription
+/// records as an ongoing failure. A shard that this instance is still reading does not count as blocked.
 pub(super) fn held_back_error(
     PassContext { identity, stream, table, local, .. }: PassContext<'_>,
 ) -> Option<KinesisError> {
@@ -68,6 +68,7 @@ pub(super) fn held_back_error(
     table.unreadable.iter().find(is_held_back).map(|row| row_error(&identity.stream, row))
 }
 
+/// Builds the store error that reports the malformed lease row `row`.
 fn row_error(stream: &Arc<str>, row: &UnreadableLease) -> KinesisError {
     KinesisError::Store {
         stream: Arc::clone(stream),
