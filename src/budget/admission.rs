@@ -125,6 +125,7 @@ enum GrantState {
 }
 
 impl ReadBudget {
+    /// Creates a `ReadBudget` that allows `limit` bytes for a subscription's reads in flight and undelivered pages.
     pub(crate) fn new(limit: usize) -> Self {
         Self(Arc::new(Mutex::new(BudgetState {
             limit,
@@ -156,7 +157,8 @@ impl ReadBudget {
         self.admit_at(self.next_queue_position(), forecast, None).await
     }
 
-    /// Allocates a new position at the back of the admission queue.
+    /// Allocates a new position at the back of the admission queue. A fan-out reader keeps its position across
+    /// resubscriptions, so that it does not have to queue from the back again.
     pub(crate) fn next_queue_position(&self) -> AdmissionPosition {
         let mut state = self.state();
         state.last_position += 1;
@@ -205,10 +207,11 @@ impl ReadBudget {
         self.state().page_share()
     }
 
-    /// Marks the pages that have been parked for too long as stalled, and admits the reads that this unblocks.
+    /// Marks the pages that have been parked (unable to be delivered) for too long as stalled, and admits the reads
+    /// that this unblocks. The watchdog calls this periodically.
     ///
-    /// Returns how long the first queued read has waited, if only parked pages are blocking it. Otherwise returns
-    /// `None`.
+    /// Returns how long the first queued read has waited, if only parked pages are blocking it, so that the watchdog
+    /// can warn of a long wait. Otherwise returns `None`.
     pub(crate) fn recheck(&self, now: Instant) -> Option<Duration> {
         self.update(|state| state.parked.mark_stalled(state.held_bytes.saturating_sub(state.limit), now));
         let state = self.state();
@@ -261,7 +264,8 @@ impl BudgetState {
     /// has to wait.
     ///
     /// A read that does not fit within the limit is still admitted if it fits within a quarter of the limit without the
-    /// stalled pages, or if waiting would free no capacity.
+    /// stalled pages, or if waiting would free no capacity. A page is stalled if its shard has been unable to deliver
+    /// it for a long time.
     fn check_admission(&self, forecast: Forecast) -> Option<AdmittedRead> {
         if self.on_time_reads + self.late_reads >= MAX_IN_FLIGHT_READS {
             return None;
@@ -287,16 +291,20 @@ impl BudgetState {
         (has_capacity || !self.can_progress()).then_some(admission)
     }
 
-    /// Divides half of the limit evenly among the live grants, the queued reads and one more read. Polls at the tip are
-    /// not counted, because most of them return no page.
+    /// Returns the target size of one page in bytes: half of the limit, divided evenly among the live grants, the
+    /// queued reads and one more read. Polls at the tip are not counted, because most of them return no page.
     fn page_share(&self) -> usize {
         self.limit.max(MIN_EFFECTIVE_LIMIT)
             / 2
             / ((self.grants + self.waiting.len()).saturating_sub(self.tip_polls) + 1)
     }
 
-    /// Returns whether waiting is likely to free capacity: a page can be delivered, a read is on time, or a parked page
-    /// is not stalled yet. Also returns `true` if reads are late and the one excess grant is already taken.
+    /// Returns whether waiting is likely to free capacity: a page can be delivered, a read is on time, or a parked
+    /// (undeliverable) page has not waited long enough to count as stalled. If not, the budget admits a read beyond its
+    /// limit to avoid a deadlock.
+    ///
+    /// Also returns `true` if reads are late (possibly hanging) and the one excess grant for that case is already
+    /// taken.
     fn can_progress(&self) -> bool {
         self.ready_pages > 0
             || self.on_time_reads > 0
@@ -304,7 +312,8 @@ impl BudgetState {
             || self.late_reads > 0 && self.excess_grants > 0
     }
 
-    /// Adds a grant in this state to the budget's counters.
+    /// Adds a grant in this state to the budget's counters. A read counts with its reservation, even if it is late
+    /// (possibly hanging). A page counts with its size, even if it is parked (not deliverable at present).
     fn add_grant(&mut self, grant_state: GrantState) {
         self.grants += 1;
         match grant_state {
@@ -324,7 +333,8 @@ impl BudgetState {
         }
     }
 
-    /// Removes a grant in this state from the budget's counters.
+    /// Removes a grant in this state from the budget's counters, when the grant changes state or is dropped. This
+    /// reverses `add_grant`.
     fn remove_grant(&mut self, grant_state: GrantState) {
         self.grants -= 1;
         match grant_state {
@@ -387,7 +397,8 @@ pub(crate) struct ExtraReservation {
 }
 
 impl ExtraReservation {
-    /// Tries to reserve enough for a response of `bytes`, and returns whether the response may be received.
+    /// Tries to reserve enough for a response of `bytes`, which may be larger than its read reserved. Returns whether
+    /// the response may be received. If not, the reader discards it and reads it again later.
     ///
     /// An excess of up to [`MAX_UNRESERVED_BYTES`] is always accepted. A larger excess is refused if the held and
     /// reserved bytes would exceed seven quarters of the limit (or of [`MIN_EFFECTIVE_LIMIT`], if that is larger).
@@ -409,6 +420,7 @@ impl ExtraReservation {
 }
 
 impl Drop for ExtraReservation {
+    /// Returns the extra bytes that an oversized response reserved to the budget, which may admit waiting reads.
     fn drop(&mut self) {
         let taken = *self.extra_bytes.get_mut();
         if taken > 0 {
@@ -430,8 +442,8 @@ pub(crate) struct ReadGrant {
 }
 
 impl ReadGrant {
-    /// Returns an empty [`ExtraReservation`], for a response that exceeds this grant's reservation. Keep it until the
-    /// page is [marked ready](Self::mark_ready).
+    /// Returns an empty [`ExtraReservation`], through which a response that exceeds this grant's reservation reserves
+    /// the difference. Keep it until the page is [marked ready](Self::mark_ready).
     pub(crate) fn extra_reservation(&self) -> ExtraReservation {
         let (GrantState::InFlight { reservation }
         | GrantState::Late { reservation }
@@ -446,7 +458,7 @@ impl ReadGrant {
     }
 
     /// Tries to add `bytes` to the reservation of an in-flight read without waiting, and returns whether that
-    /// succeeded.
+    /// succeeded. A fan-out reader uses this to append further events to a page.
     ///
     /// The bytes must fit within the limit, or within a quarter of the limit if stalled pages are not counted.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
@@ -463,8 +475,8 @@ impl ReadGrant {
         true
     }
 
-    /// Marks the in-flight read as late. It keeps its reservation, but if all reads are late, the budget may admit one
-    /// more read.
+    /// Marks the in-flight read as late, which means that it may be hanging. It keeps its reservation, but if all reads
+    /// are late, the budget may admit one more read.
     pub(crate) fn mark_late(&mut self) {
         if let GrantState::InFlight { reservation } = self.state {
             self.transition(GrantState::Late { reservation });
@@ -479,7 +491,8 @@ impl ReadGrant {
     }
 
     /// Marks a ready page as parked: it cannot be delivered at present, for example because its shard has reached a
-    /// bound. A page that stays parked eventually counts as stalled.
+    /// bound. A page that stays parked eventually counts as stalled, which lets other shards read beyond the budget's
+    /// limit.
     pub(crate) fn park(&mut self) {
         if let GrantState::Ready { bytes } = self.state {
             let park_id = self.budget.state().parked.insert(bytes, Instant::now());
@@ -505,6 +518,7 @@ impl ReadGrant {
 }
 
 impl Drop for ReadGrant {
+    /// Returns the bytes of this grant's read or page to the budget, which may admit waiting reads.
     fn drop(&mut self) {
         self.budget.update(|state| {
             state.remove_grant(self.state);

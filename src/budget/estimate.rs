@@ -54,7 +54,8 @@ pub(crate) enum Forecast {
 }
 
 impl Forecast {
-    /// Returns the forecast for the next read, after a response of `bytes` arrived at `now`.
+    /// Returns the forecast of the next response's size, after a response of `bytes` arrived at `now`. The forecast
+    /// determines how much of the read budget the shard's next read reserves.
     pub(crate) fn after_response(self, bytes: usize, is_at_tip: bool, now: Instant) -> Self {
         let previous = if let Self::Behind { page_bytes } = self { page_bytes } else { 0 };
         match is_at_tip {
@@ -94,7 +95,7 @@ pub(crate) fn records_that_fit(limit: usize, records: u64, bytes: u64) -> u32 {
 }
 
 /// Returns the most bytes that producers can have written to a shard between `since` and `now`, capped at the size of
-/// the largest response.
+/// the largest response. This bounds the next response of a shard whose reader was at the tip at `since`.
 fn max_bytes_written(since: Instant, now: Instant) -> usize {
     let micros = now.saturating_duration_since(since).as_micros();
     let bytes = micros.saturating_mul(BYTES_PER_SECOND as u128) / 1_000_000;
@@ -115,7 +116,8 @@ pub(super) struct ResponseSizeStats {
 }
 
 impl ResponseSizeStats {
-    /// Creates the initial statistics for a budget of `limit` bytes.
+    /// Creates the initial response size statistics for a read budget of `limit` bytes. The estimate for a shard's
+    /// first read starts high, so that only a few first reads are in flight until responses show their real size.
     pub(super) fn new(limit: usize) -> Self {
         Self {
             first_read_bytes: (limit / INITIAL_CONCURRENT_READS).clamp(MIN_ESTIMATE_BYTES, MAX_RESPONSE_BYTES),
@@ -123,8 +125,9 @@ impl ResponseSizeStats {
         }
     }
 
-    /// Records the size of the response to a read with this forecast. A larger size raises the estimate immediately,
-    /// and a smaller size lowers it gradually.
+    /// Records the size of the response to a read with this forecast, to size the reservations of later reads. A larger
+    /// size raises the estimate immediately, and a smaller size lowers it gradually. Only a shard's first reads
+    /// (`Forecast::Unknown`) and reads at the tip are recorded.
     pub(super) fn record_response(&mut self, forecast: Forecast, bytes: usize, now: Instant) {
         match forecast {
             Forecast::Unknown => {

@@ -36,22 +36,25 @@ pub(super) struct ParkedPages {
 }
 
 impl ParkedPages {
+    /// Records that a page of `bytes` was parked at `now`, because its shard cannot deliver it at present. Returns the
+    /// ID with which to remove the page.
     pub(super) fn insert(&mut self, bytes: usize, now: Instant) -> ParkId {
         self.last_id += 1;
         self.recent.insert(ParkId(self.last_id), (now, bytes));
         ParkId(self.last_id)
     }
 
-    /// Removes a parked page of `bytes`. A page that is missing from `recent` has stalled, so its size is subtracted
-    /// from `stalled_bytes`.
+    /// Removes a parked page of `bytes`, which has become deliverable or was dropped. A page that is missing from
+    /// `recent` has stalled (was parked for too long), so its size is subtracted from `stalled_bytes`.
     pub(super) fn remove(&mut self, park_id: ParkId, bytes: usize) {
         if self.recent.remove(&park_id).is_none() {
             self.stalled_bytes -= bytes;
         }
     }
 
-    /// Marks the pages that have been parked for too long as stalled. The threshold grows with `excess`, the bytes held
-    /// beyond the limit.
+    /// Marks the pages that have been parked (unable to be delivered) for too long as stalled, which lets other shards
+    /// read beyond the budget's limit. The threshold grows with `excess`, the bytes held beyond the limit, so that
+    /// memory grows ever more slowly while a sink hangs.
     pub(super) fn mark_stalled(&mut self, excess: usize, now: Instant) {
         let doublings = u32::try_from(excess / BYTES_PER_DOUBLING).unwrap_or(u32::MAX);
         let threshold = MIN_STALL_THRESHOLD.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_STALL_THRESHOLD);

@@ -50,6 +50,8 @@ struct ShardWaitingBytesInner {
 }
 
 impl WaitingBytes {
+    /// Creates the `WaitingBytes` counter for a subscription's delivered records that wait in an adapter, for
+    /// redelivery or to become dead letters. The `shards` share `limit` bytes.
     pub(crate) fn new(limit: usize, shards: ShardCount) -> Self {
         Self(Arc::new(WaitingBytesInner {
             limit,
@@ -59,7 +61,8 @@ impl WaitingBytes {
         }))
     }
 
-    /// Creates the counter for one shard. `capacity_freed` is notified when that shard may have capacity again.
+    /// Creates the counter for the bytes of one shard's waiting records, which also count toward the subscription's
+    /// total. `capacity_freed` is notified when that shard may have capacity again.
     pub(crate) fn for_shard(&self, capacity_freed: Arc<Notify>) -> ShardWaitingBytes {
         ShardWaitingBytes(Arc::new(ShardWaitingBytesInner {
             subscription: self.clone(),
@@ -85,7 +88,8 @@ impl ShardWaitingBytes {
         self.track_bytes(record.bytes())
     }
 
-    /// Counts a record of `bytes` as waiting until the returned guard is dropped.
+    /// Counts a delivered record of `bytes` as waiting inside the library, until the returned guard is dropped. A shard
+    /// with too many waiting bytes delivers no new records.
     #[inline]
     pub(crate) fn track_bytes(&self, bytes: usize) -> WaitingBytesGuard {
         let mut guard = WaitingBytesGuard { shard: self.clone(), bytes: 0 };
@@ -101,8 +105,8 @@ impl ShardWaitingBytes {
     }
 
     // Kept out of line: `is_full` runs on every delivery and every ack, and most shards have no waiting bytes.
-    /// Returns whether a shard with `own` waiting bytes has used up its share, or the subscription has reached twice
-    /// the limit.
+    /// Returns whether a shard with `own` bytes of waiting records must stop delivering new records: it has used up its
+    /// share of the limit, or the subscription has reached twice the limit.
     #[inline(never)]
     fn is_full_with(&self, own: usize) -> bool {
         let all = &*self.0.subscription.0;
@@ -125,7 +129,7 @@ pub(crate) struct WaitingBytesGuard {
 }
 
 impl WaitingBytesGuard {
-    /// Adds another record of the same shard, of size `bytes`, to this guard.
+    /// Counts another waiting record of the same shard, of size `bytes`, until this guard is dropped.
     #[inline]
     pub(crate) fn add(&mut self, bytes: usize) {
         let bytes = bytes + WAITING_RECORD_OVERHEAD;
@@ -146,6 +150,8 @@ impl WaitingBytesGuard {
 }
 
 impl Drop for WaitingBytesGuard {
+    /// Stops counting the guard's records as waiting, and wakes shards that the limit on waiting bytes may have
+    /// blocked. Wakes all shards if the total crosses one of the `WAKE_STEPS` steps, and otherwise only this shard.
     fn drop(&mut self) {
         let ShardWaitingBytesInner { subscription, bytes, capacity_freed } = &*self.shard.0;
         let WaitingBytesInner { limit, bytes: all_bytes, any_capacity_freed, .. } = &*subscription.0;

@@ -51,8 +51,9 @@ impl CatchUpTurns {
         Self(Arc::new(Mutex::new(TurnState { max_turns, held: BTreeMap::new(), last_id: 0, waiting: VecDeque::new() })))
     }
 
-    /// Waits for a turn, in FIFO order. If the sink is not behind, the call grants a turn even if the maximum number of
-    /// turns is already held.
+    /// Waits, in FIFO order, for a catch-up turn, which permits a lagging shard to read. Turns limit how many lagging
+    /// shards read at the same time while the sink is the bottleneck. If the sink is not behind, the call grants a turn
+    /// even if the maximum number of turns is already held.
     ///
     /// # Cancel safety
     ///
@@ -66,8 +67,9 @@ impl CatchUpTurns {
         turn.await.expect("the queue lives as long as this future, and drops no sender that is awaited")
     }
 
-    /// Expires idle turns. If the sink is not behind, also grants turns beyond the maximum to waiting shards, up to
-    /// half of `max_turns` per call.
+    /// Expires the catch-up turns (permits for lagging shards to read) that have gone unused for too long. If the sink
+    /// is not behind, also grants turns beyond the maximum to waiting shards, up to half of `max_turns` per call. The
+    /// watchdog calls this periodically.
     pub(crate) fn recheck(&self, is_sink_behind: bool, now: Instant) {
         self.update(|state| {
             state.held.retain(|_, used_at| now < *used_at + TURN_IDLE_TIMEOUT);
@@ -75,8 +77,8 @@ impl CatchUpTurns {
         });
     }
 
-    /// Applies `change` to the state, then grants the free turns to waiting shards. `change` returns the minimum number
-    /// of turns to grant, even if fewer are free.
+    /// Applies `change` to the state, then grants the free catch-up turns (permits to read) to waiting lagging shards.
+    /// `change` returns the minimum number of turns to grant, even if fewer are free.
     fn update(&self, change: impl FnOnce(&mut TurnState) -> usize) {
         let mut state = lock(&self.0);
         let count = change(&mut state).max(state.max_turns.saturating_sub(state.held.len()));
@@ -110,7 +112,8 @@ pub(crate) struct CatchUpTurn {
 }
 
 impl CatchUpTurn {
-    /// Marks the turn as used, and returns whether the shard may make another read in it.
+    /// Marks the catch-up turn as used, and returns whether the lagging shard may make another read in it. If not, the
+    /// shard must queue for a new turn.
     ///
     /// Returns `false` if the turn has expired. While the sink is behind, also returns `false` if more than `max_turns`
     /// are held, or if this turn has used up its bytes or time and other shards are waiting.
@@ -125,6 +128,7 @@ impl CatchUpTurn {
 }
 
 impl Drop for CatchUpTurn {
+    /// Frees this catch-up turn, so that the next waiting lagging shard may read.
     fn drop(&mut self) {
         self.turns.update(|state| {
             state.held.remove(&self.id);

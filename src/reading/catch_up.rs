@@ -34,8 +34,11 @@ impl Drop for AwaitsTurnGuard<'_> {
 }
 
 impl CatchUpState {
-    /// Waits for a catch-up turn if the next read needs one. Only a lagging shard waits, and only once its burst or its
-    /// current turn has ended.
+    /// Waits for a catch-up turn if the next read needs one. Turns limit how many lagging shards read at the same time
+    /// while the sink is the bottleneck.
+    ///
+    /// Only a lagging shard waits, and only once its current turn or its burst has ended. The burst is the first
+    /// `MAX_TURN_BYTES` after the shard was last at its tip.
     pub(super) async fn wait_for_turn(&mut self, forecast: Forecast, shard: &Shard) {
         let context = &shard.context;
         match (forecast, &*self) {
@@ -57,7 +60,8 @@ impl CatchUpState {
         }
     }
 
-    /// Adds the size of a page to the current burst or turn.
+    /// Counts a page of `bytes` against what a lagging shard may read before it has to queue again: its current
+    /// catch-up turn, or the burst that is allowed without a turn after the shard leaves its tip.
     pub(super) fn record_bytes(&mut self, bytes: usize) {
         match self {
             Self::NoTurn => {}

@@ -49,10 +49,11 @@ pub(crate) async fn initialize(context: &SubscriptionContext, stream_arn: &str) 
     Ok(())
 }
 
-/// Checks whether `used`, the consumer that a reader subscribed with, still exists, and registers a named consumer
-/// again if it does not.
+/// Checks whether `used`, the fan-out consumer that a reader subscribed with, still exists, and registers a named
+/// consumer again if it does not. Called after an attempt to subscribe has failed with "not found".
 ///
-/// Returns `true` if the subscription has stopped using `used`, through this call or an earlier change.
+/// Returns `true` if the subscription has stopped using `used`, through this call or an earlier change, so that a retry
+/// can succeed.
 pub(crate) async fn refresh(context: &SubscriptionContext, used: &ActiveConsumer) -> Result<bool, ServiceFailure> {
     let mut last_check = context.fan_out_consumer.last_check.lock().await;
     if context.fan_out_consumer.get().as_ref() != Some(used) {
@@ -78,7 +79,7 @@ pub(crate) async fn refresh(context: &SubscriptionContext, used: &ActiveConsumer
     Ok(has_changed)
 }
 
-/// Deregisters the consumer. A consumer that does not exist is not an error.
+/// Deregisters the enhanced fan-out consumer, for `deregister_fan_out`. A consumer that does not exist is not an error.
 pub(crate) async fn deregister(service: &dyn Service, stream: &str, fan_out: &FanOut) -> Result<(), ServiceFailure> {
     let arn = match &fan_out.consumer {
         FanOutConsumer::Arn(arn) => Arc::clone(arn),

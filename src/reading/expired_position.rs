@@ -85,8 +85,11 @@ impl ExpiredPositionDetector {
         self.required_from.is_some()
     }
 
-    /// Advances `read_until` past a page that will be delivered. Starts the grace period on the first page, and again
-    /// when a recheck finds its record.
+    /// Advances `read_until` past a page that will be delivered, so that a later page can be checked for records that
+    /// expired in between.
+    ///
+    /// On the first page, and again when a recheck finds that Kinesis still retains its record, also starts the grace
+    /// period for a reader at the edge of the retention period, where records expire just ahead of it.
     pub(crate) fn record_page(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
         self.read_until = self.read_until.max(records.positions().next_back().and_then(|(_, arrived_at)| arrived_at));
         let is_record_retained = self
@@ -104,7 +107,8 @@ impl ExpiredPositionDetector {
     }
 
     /// Checks whether records may have expired between `resume` and `page`, the page that was read from there.
-    /// `retention` is in milliseconds.
+    /// `retention` is in milliseconds. The result is `Continuity::Unknown` if the position has expired but no loss is
+    /// proven, and `Continuity::NeedsRecheck` if the reader must first read again at the position's record.
     ///
     /// The stop time of an earlier bounded read can rule out a loss, or reduce it to a warning. It can also cause a
     /// warning, if that time has expired and the reader has no position whose expiry would reveal a loss.
@@ -134,10 +138,12 @@ impl ExpiredPositionDetector {
         self.required_from >= Some(now.saturating_sub(retention).saturating_sub(TOLERANCE_MILLIS))
     }
 
-    /// Classifies the page that was read from `resume`, without regard to earlier bounded reads.
+    /// Classifies whether records expired unread between `resume` and the page that was read from there, without regard
+    /// to earlier bounded reads. `Continuity::Unknown` means that the position has expired but no loss is proven.
     ///
-    /// A loss requires that the position may have expired, and that the page's first record is close to the horizon. If
-    /// `resume` names a record, a recheck must also fail to find that record.
+    /// A loss requires that the position may have expired, and that the page's first record is close to the horizon
+    /// (the current time minus `retention`). If `resume` names a record, a recheck, which reads again at that record,
+    /// must also fail to find it.
     fn classify_page(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
         let (first, arrived_at) = match page.records.positions().next() {
             Some((first, Some(arrived_at))) => (Some(first), arrived_at),
@@ -197,7 +203,8 @@ fn mean_gap(page: PageTimes<'_>, horizon: i64) -> i64 {
 }
 
 /// Returns the longest gap between records, in milliseconds, that is normal for this page's traffic: twice the longest
-/// gap within the page.
+/// gap within the page. The expiry check takes a longer gap between the retention horizon and the page's first record
+/// as a sign that the shard was idle, and reports no loss.
 ///
 /// A page with fewer than two records has no gap to measure. The result is then 0 at the tip, and `i64::MAX` otherwise.
 fn max_expected_gap(page: PageTimes<'_>) -> i64 {

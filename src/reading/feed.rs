@@ -76,8 +76,9 @@ impl FanOutFeed {
         self.had_events
     }
 
-    /// Waits for the next message without consuming it. Returns the event's size on the wire if the event is large and
-    /// has only been announced, and `None` otherwise.
+    /// Waits for the next message of the fan-out subscription without consuming it. Returns the event's size on the
+    /// wire if the event is large and has only been announced, so that the reader can reserve capacity before receiving
+    /// it. Returns `None` for any other message, and if the subscription has ended.
     ///
     /// # Cancel safety
     ///
@@ -95,7 +96,8 @@ impl FanOutFeed {
         self.had_events && (self.peeked.is_some() || !self.events.is_empty())
     }
 
-    /// Waits for the next event, and returns it if `reserve` accepts its size in bytes.
+    /// Waits for the next fan-out event, and returns it if `reserve` accepts its size in bytes. The reader uses this to
+    /// append queued events to a page while the budget has capacity.
     ///
     /// Returns `None` for a refused event, a failure or the end of the shard, all of which remain available to
     /// [`next`](Self::next). Also returns `None` if the subscription has ended.
@@ -133,8 +135,9 @@ impl FanOutFeed {
         matches!(&self.peeked, Some(FeedMessage::Announced { accept, .. }) if accept.is_closed())
     }
 
-    /// Returns the next event, and accepts it first if it was only announced. Returns `None` once the subscription has
-    /// ended, either after its five minutes or because it was not drained.
+    /// Returns the next fan-out event. If only the size of a large event was announced so far, first lets the receiving
+    /// task fetch it. Returns `None` once the subscription has ended, either after its five minutes or because it was
+    /// not drained.
     ///
     /// # Cancel safety
     ///

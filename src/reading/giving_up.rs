@@ -44,6 +44,7 @@ pub(crate) struct ReadFailureStreak {
 pub(crate) enum ReadRetryDecision {
     /// Retry the call after this backoff.
     Retry(Duration),
+    /// Stop reading and release the lease, so that another instance can try.
     GiveUp,
 }
 
@@ -63,7 +64,8 @@ impl ReadFailureStreak {
     }
 
     /// Records a call that was sent at `sent_at` and failed at `now`, and decides whether to retry or to give up the
-    /// lease.
+    /// lease. Giving up only helps if another instance can take the shard, so a reader without live peers retries for
+    /// much longer, and gives up only once all its deliveries are settled.
     pub(crate) fn on_failure(&mut self, sent_at: Instant, now: Instant, context: GiveUpContext) -> ReadRetryDecision {
         self.count = self.count.saturating_add(1);
         self.duration += mem::take(&mut self.last_backoff) + (now - sent_at);

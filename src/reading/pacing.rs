@@ -87,7 +87,8 @@ pub(crate) struct ReadPacer {
 }
 
 impl ReadPacer {
-    /// Creates a pacer. A `reads_per_second` of 0 is treated as 1.
+    /// Creates a `ReadPacer`, which rate limits the GetRecords calls of one shard. A `reads_per_second` of 0 is treated
+    /// as 1.
     pub(crate) fn new(reads_per_second: u32, poll_interval: Duration) -> Self {
         Self {
             reads_per_second: usize::try_from(reads_per_second).unwrap_or(usize::MAX).max(1),
@@ -153,7 +154,8 @@ impl ReadPacer {
     }
 
     /// Returns whether an empty response with this lag shows no movement: it is neither closer to the tip than the
-    /// earlier empty responses, nor more than [`LAG_JITTER`] further away.
+    /// earlier empty responses, nor more than [`LAG_JITTER`] further away. The shard is then probably idle, so the
+    /// reader waits a poll interval instead of reading again immediately.
     ///
     /// Returns `false` from [`RETENTION_LAG_THRESHOLD`] on, where a constant lag does not rule out progress.
     fn is_lag_unchanged(&self, lag: Duration) -> bool {
@@ -162,7 +164,8 @@ impl ReadPacer {
     }
 
     /// Returns the delay between this outcome and the next read. `elapsed` is the time since the service received the
-    /// request, which counts towards the delay for a page's bytes.
+    /// request, which counts towards the delay for a page's bytes. An empty response from a lagging shard needs no
+    /// delay, unless its lag is unchanged.
     fn delay_after(&mut self, outcome: ReadOutcome, elapsed: Duration, now: Instant) -> Duration {
         match outcome {
             ReadOutcome::Page { bytes, lag } => {

@@ -59,6 +59,7 @@ pub(crate) struct PageFacts {
 /// The reader's next action after a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AfterPage {
+    /// The reader continues with the next iterator or the current fan-out subscription.
     Continue,
     /// The reader needs a new iterator or subscription.
     Reopen,
@@ -75,7 +76,8 @@ impl PageFacts {
         self.behind.map_or(self.fill == PageFill::Empty, |behind| behind.is_zero())
     }
 
-    /// Returns whether an immediate further read would show nothing new.
+    /// Returns whether an immediate further read would show nothing new. If so, the reader waits before its next poll,
+    /// and a bounded read may stop at this page.
     ///
     /// That is not the case after a full page, at the tip of a closed shard (the next read shows its end), or if `stop`
     /// needs an empty response to confirm the tip.
@@ -88,7 +90,8 @@ impl PageFacts {
     }
 
     /// Returns the time before which all records have been read, for a bounded read that stops with this page. Returns
-    /// `None` if that time is unknown.
+    /// `None` if that time is unknown. The time is recorded so that the next bounded read does not take the expiry of
+    /// earlier records for a loss.
     pub(crate) fn stop_time(&self, stop: Option<&StopPoint>) -> Option<i64> {
         match stop {
             Some(StopPoint::Time(end)) => Some(*end),

@@ -27,7 +27,8 @@ impl QuietStretch {
 
     /// Records a read that was sent at or after `service_time` and found no records up to the tip.
     ///
-    /// Returns the new quiet mark, or `None` while the mark would be so close to the last record that opening there
+    /// Returns the new quiet mark, the time until which the shard is known to have no further records, so that a later
+    /// iterator can start there. Returns `None` while the mark would be so close to the last record that opening there
     /// could repeat that record.
     pub(crate) fn record_empty_read(&mut self, service_time: i64) -> Option<i64> {
         let (first_empty_at, until) =

@@ -97,8 +97,8 @@ struct FillRate {
 }
 
 impl FillRate {
-    /// Adds a page to the estimate. The time span over which its records were written is the time since the previous
-    /// page plus the decrease in lag.
+    /// Adds a page to the estimate of the rate at which producers write to the shard. The time span over which the
+    /// page's records were written is the time since the previous page plus the decrease in lag.
     fn record_page(&mut self, quota_time: Duration, lag: Duration, now: Instant) {
         if let Some((at, lag_before)) = self.last_page.replace((now, lag)) {
             let written = (now - at).saturating_add(lag_before).as_secs_f64() - lag.as_secs_f64();
@@ -107,8 +107,9 @@ impl FillRate {
         }
     }
 
-    /// Returns the minimum and maximum share while another consumer competes for the quota. Both rise with the shard's
-    /// write rate.
+    /// Returns the minimum and maximum fraction of the shard's byte quota that this reader uses while another consumer
+    /// competes for the quota. Both rise with the shard's write rate, so that the reader of a busy shard does not keep
+    /// falling behind.
     fn share_bounds(&self) -> (f64, f64) {
         // No rate can be measured before the second page, or if all records were written at the same time.
         let fill_ratio = if self.written_secs > 0.0 { self.quota_secs / self.written_secs } else { 0.0 };
@@ -136,7 +137,8 @@ pub(crate) struct QuotaShare {
 }
 
 impl QuotaShare {
-    /// Creates the state of a new reader. Different values of `seed` give different jitter.
+    /// Creates the `QuotaShare` of a new reader, which assumes that no other consumer competes for the shard's byte
+    /// quota. Different values of `seed` give different jitter.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             fill_rate: FillRate::default(),
@@ -151,7 +153,8 @@ impl QuotaShare {
         }
     }
 
-    /// Records that a read was sent at `at`. The time for which the quota was unused before that reduces the idle debt.
+    /// Records that a read was sent at `at`. The time for which the shard's byte quota was unused before that reduces
+    /// the idle debt, the idle time that this reader still has to leave to other consumers.
     pub(crate) fn on_read_sent(&mut self, at: Instant) {
         if let Some(free_at) = self.quota_free_at.take()
             && self.idle_debt_secs > 0.0
@@ -162,8 +165,8 @@ impl QuotaShare {
 
     /// Records that the read sent at `sent_at` was throttled.
     ///
-    /// If even a shard that counts strictly should have accepted the read, another consumer is the cause, and the share
-    /// is lowered.
+    /// If even a shard that counts its byte quota strictly (2 MB per second, from the response) should have accepted
+    /// the read, another consumer is the cause, and this reader lowers its share of the quota.
     pub(crate) fn on_throttled(&mut self, sent_at: Instant) {
         if self.strict_quota_free_at.take().is_none_or(|free_at| free_at <= sent_at) {
             let (min_share, max_share) = self.fill_rate.share_bounds();
@@ -177,8 +180,9 @@ impl QuotaShare {
     /// Records a page that arrived at `now`, and returns how long the next read must wait to stay within the reader's
     /// share of the byte quota.
     ///
-    /// The delay is the page's remaining quota time, plus an idle gap once the idle debt has reached
-    /// [`MIN_IDLE_GAP_SECS`].
+    /// The delay is the rest of the time that the page's bytes take at the quota. Each page also adds to the idle debt,
+    /// the time that a lagging reader leaves to other consumers. Once the debt has reached [`MIN_IDLE_GAP_SECS`], it is
+    /// added to the delay as a single gap.
     pub(crate) fn on_page(&mut self, page: PageCost, now: Instant) -> Duration {
         let is_within = |since: Option<Instant>, time| since.is_some_and(|since| now < since + time);
         let strict_time =

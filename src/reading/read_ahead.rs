@@ -83,10 +83,11 @@ impl ReadAhead {
         }
     }
 
-    /// Waits until the remainder of the previous page can be delivered.
+    /// Waits until the shard has capacity for the remainder of the previous page, which was only partly delivered.
+    /// Fails if the reader's generation has ended.
     ///
-    /// A page that is read in the meantime has to wait behind that remainder, so it is parked. Otherwise it would keep
-    /// other shards from reading.
+    /// A page that is read in the meantime has to wait behind that remainder, so it is parked: marked in the read
+    /// budget as not deliverable at present. Otherwise it would keep other shards from reading.
     async fn wait_for_remainder_capacity(&mut self) -> Result<(), GenerationOver> {
         let (shard, generation) = (Arc::clone(&self.shard), self.generation);
         select! {
@@ -113,8 +114,8 @@ async fn read_page(reader: ShardReader, not_before: Option<Instant>) -> Option<(
 
 /// Produces the next item of the page stream, once the shard can deliver it. Returns `None` when the stream ends.
 ///
-/// The item is the parked remainder of the previous page, if there is any. Otherwise it is the page that was read
-/// ahead, and the following read is started.
+/// The item is the undelivered (parked) remainder of the previous page, if there is any. Otherwise it is the page that
+/// was read ahead, and the following read is started.
 async fn yield_page(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
     let shard = Arc::clone(&ahead.shard);
     let waiting_shards = &shard.context.pipeline.waiting_shards;

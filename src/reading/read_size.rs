@@ -59,8 +59,8 @@ pub(crate) struct ReadSize {
 }
 
 impl ReadSize {
-    /// Returns the number of records to request, at least 1. `byte_cap` is the size at which the budget has capped this
-    /// read, if any.
+    /// Returns the number of records that a GetRecords call requests, at least 1. `byte_cap` is the size at which the
+    /// budget has capped this read, if any. The result is halved `halvings` times, because earlier reads timed out.
     pub(crate) fn record_limit(self, byte_cap: Option<usize>) -> u32 {
         let record_cap =
             byte_cap.zip(self.record_bytes).map(|(bytes, record_bytes)| bytes / (record_bytes + RECORD_OVERHEAD));
@@ -108,7 +108,8 @@ impl ReadSize {
         TARGET_PAGE_BYTES.max((5 << 19) / self.reads_per_second.max(1) as usize)
     }
 
-    /// Returns the forecast adjusted to this read's record limit, which may be larger or smaller than the last read's.
+    /// Returns the forecast of the response size, for which the read budget reserves bytes. It is adjusted to this
+    /// read's record limit, which may be larger or smaller than the last read's.
     ///
     /// For a lagging shard, the forecast also allows for records that suddenly grow because a producer turns on
     /// aggregation.

@@ -65,8 +65,9 @@ const LATE_READ_THRESHOLD: Duration = Duration::from_secs(5);
 /// Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetShardIterator.html>.
 const ITERATOR_TTL: Duration = Duration::from_secs(290);
 
-/// Awaits `call`, and marks `grant` as late if the call takes longer than [`LATE_READ_THRESHOLD`], so that a hanging
-/// call cannot block the reads of other shards. The threshold does not cancel the call.
+/// Awaits `call`, and marks `grant`, the call's reservation in the read budget, as late if the call takes longer than
+/// [`LATE_READ_THRESHOLD`]. The budget may then admit another read, so that a hanging call cannot block the reads of
+/// other shards. The threshold does not cancel the call.
 async fn await_with_grant<T>(grant: Option<&mut ReadGrant>, call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     if let Some(grant) = grant {
@@ -403,7 +404,7 @@ impl ShardReader {
     }
 
     /// Returns where a new iterator or fan-out subscription starts: after the last event's continuation, or else at the
-    /// quiet mark, or else at `resume_at`.
+    /// quiet mark (the time until which the shard is known to have no further records), or else at `resume_at`.
     ///
     /// The continuation is exact even if no record has been read yet, which avoids rereading a second of old records
     /// each time the subscription is renewed.

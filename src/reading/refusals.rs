@@ -48,8 +48,12 @@ pub(crate) enum SubscribeRefusalKind {
 }
 
 impl SubscribeRefusals {
-    /// Records and classifies a failed attempt to subscribe. A failure of a kind that is not a refusal ends the streak,
-    /// and is an ordinary error.
+    /// Records and classifies a failed attempt to subscribe with enhanced fan-out. A failure of a kind that is not a
+    /// refusal ends the streak, and is an ordinary error.
+    ///
+    /// An "in use" refusal (`NotReady`) is `SubscribeRefusalKind::Expected` during a grace period, and is retried
+    /// without a report. Refusals that last for `POLLING_FALLBACK_DELAY` are `SubscribeRefusalKind::Persistent`, which
+    /// lets the reader fall back to polling.
     pub(crate) fn on_refusal(&mut self, kind: FailureKind, now: Instant) -> SubscribeRefusalKind {
         use FailureKind::{ConsumerNotFound, Denied, NotReady, Rejected, Throttled};
         if !matches!(kind, ConsumerNotFound | Denied | NotReady | Rejected | Throttled) {

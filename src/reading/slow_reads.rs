@@ -31,7 +31,7 @@ pub(crate) struct SlowReadDetector {
 
 impl SlowReadDetector {
     /// Records a read. Returns `true` if the lag has grown over the observation window although all reads were full and
-    /// were sent at the maximum rate.
+    /// were sent at the maximum rate. The reader then warns that its reads request too few records.
     ///
     /// `lag` is the shard's lag after this read, or `None` if the read returned fewer records than it
     /// requested.

@@ -31,10 +31,10 @@ const MAX_JOINED_PAGE_BYTES: usize = 2 << 20;
 /// The time allowed for taking already arrived events from the connection.
 const JOIN_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Waits for a grant for an event of `bytes`, which replaces `held_grant`.
+/// Waits for a grant of buffer capacity for a fan-out event of `bytes`. The new grant replaces `held_grant`.
 ///
 /// The event queues in the main budget at `queue_position`. A small event also queues in the small-event budget, and
-/// takes whichever grant comes first.
+/// takes whichever grant comes first, so that the large events of other shards cannot starve a quiet shard.
 pub(super) async fn admit(
     context: &SubscriptionContext,
     queue_position: AdmissionPosition,
@@ -51,7 +51,8 @@ pub(super) async fn admit(
 }
 
 /// Appends the small events that are queued in `feed` to the small event `first`, as long as `grant` can grow to cover
-/// them. Returns the number of events appended.
+/// them. Returns the number of events appended. A shard delivers only one page per turn, so with one page per event, it
+/// could fall behind.
 pub(super) async fn join_queued(first: &mut FanOutEvent, feed: &mut FanOutFeed, grant: &mut ReadGrant) -> usize {
     let mut bytes = held_bytes(&first.records);
     if bytes > MAX_SMALL_EVENT_BYTES || first.continuation.is_none() {

@@ -66,7 +66,9 @@ impl StuckIteratorDetector {
         }
     }
 
-    /// Returns whether a suspect iterator is stuck, which means that its lag has stayed at about `retention` or more.
+    /// Returns whether a suspect iterator, which returns no records and gets no closer to the tip, is stuck at an
+    /// expired position: its lag has stayed at about `retention` or more. If so, the reader restarts at the oldest
+    /// record.
     ///
     /// If it is not stuck, it is observed for another minute, and only new responses count: after the retention was
     /// raised, the lag of a stuck iterator rises with it.

@@ -166,7 +166,8 @@ impl ShardReader {
         }
     }
 
-    /// Restarts at the oldest record, because the position is refused or its iterator is stuck.
+    /// Restarts at the oldest record, because Kinesis refuses the position (`source`), or because its iterator never
+    /// returns records (`source` is `None`). Both suggest that the position has expired.
     ///
     /// Reports a lost checkpoint, unless this reader has read no record yet and the previous bounded read had already
     /// read every expired record. In that case, only warns.
@@ -205,7 +206,8 @@ impl ShardReader {
     }
 
     /// Sends a pending `CheckpointLost` error to the subscription, once the lease row or the sink has a new position. A
-    /// program that exits on the error then makes progress at its next start.
+    /// program that exits on the error then makes progress at its next start. The read loop calls this before each
+    /// read, and usually no error is pending.
     ///
     /// The wait for the lease row is limited to one `renew_interval`.
     pub(super) async fn report_loss(&mut self) {
@@ -238,7 +240,8 @@ impl ShardReader {
         });
     }
 
-    /// Returns whether the reader is still at the record that `start_at` or `initial_position` names.
+    /// Returns whether the reader is still at the record that `start_at` or `initial_position` names. If that record
+    /// has expired, it was not a checkpoint, so the expiry check reports no lost checkpoint.
     fn is_at_configured_record(&self) -> bool {
         let settings = &self.context.settings;
         settings.start_at.iter().chain(&settings.initial_position).any(|position| match &position.0 {
@@ -254,7 +257,8 @@ impl ShardReader {
     /// accordingly.
     ///
     /// Returns `true` if the response can be used. Returns `false` if it must be discarded because the shard is
-    /// reopened, either for a recheck or at the oldest record.
+    /// reopened: at the position's record, to check whether Kinesis still retains it, or at the oldest record after a
+    /// loss.
     pub(super) async fn check_continuity(&mut self, response: &ReadResponse) -> bool {
         let context = Arc::clone(&self.context);
         let now = context.service_clock.lower_bound(Instant::now());
@@ -320,8 +324,8 @@ impl ShardReader {
         );
     }
 
-    /// Makes the read loop reopen the shard exactly at `resume_at`, by discarding the source, the quiet stretch and the
-    /// fan-out continuation.
+    /// Makes the read loop reopen the shard exactly at `resume_at`. Discards the source, and both shortcuts to a later
+    /// start: the known stretch without records, and the fan-out continuation.
     fn reset_cursor(&mut self) {
         self.cursor = ReadCursor::Unopened;
         self.quiet = QuietStretch::default();

@@ -143,16 +143,17 @@ impl ShardReader {
         }
     }
 
-    /// Waits for a grant for an event of `bytes`, which replaces `held_grant`. Reuses the reader's position in the
-    /// admission queue, if it has a position.
+    /// Waits until the read budget grants capacity for a fan-out event of `bytes`. The new grant replaces `held_grant`.
+    /// Reuses the reader's position in the admission queue, if it has a position, so that a reader that had to
+    /// resubscribe does not queue from the back again.
     async fn admit_event(&mut self, bytes: usize, held_grant: Option<ReadGrant>) -> ReadGrant {
         let queue_position =
             *self.fan_out.queue_position.get_or_insert_with(|| self.context.budget.next_queue_position());
         small_events::admit(&self.context, queue_position, bytes, held_grant).await
     }
 
-    /// Returns the grant for the records of `event`, and waits for capacity if `grant` is `None`. Returns `None` if
-    /// the event has no records.
+    /// Returns the read budget's grant for the records of a fan-out `event`, and waits for capacity if `grant` is
+    /// `None`. Returns `None` if the event has no records.
     ///
     /// If the event was already queued when the reader came for it (`was_queued`), the small events queued behind it
     /// are appended to `event`, so that they form one page.

@@ -30,8 +30,8 @@ const LOG_TARGET: &str = "kinesis_stream::reading::reader::call";
 const MAX_HALVINGS: u32 = MAX_READ_RECORDS.ilog2();
 
 impl ShardReader {
-    /// Waits for a catch-up turn and for capacity in the budget, then makes one GetRecords call and processes its
-    /// result.
+    /// Waits for a catch-up turn if the shard lags, and for capacity in the read budget. Then makes one GetRecords call
+    /// and processes its result.
     ///
     /// A response that is too large for the budget is discarded and read again. A timeout halves the record limit of
     /// later reads, and each timely response undoes one halving.

@@ -43,6 +43,8 @@ pub(super) struct ReadResponse {
 }
 
 impl ReadResponse {
+    /// Converts the result of a GetRecords call for up to `limit` records into a `ReadResponse`. A missing next
+    /// iterator becomes `ReadCursor::End`, which `on_response` still has to confirm as the end of the shard.
     pub(super) fn from_fetched(fetched: FetchedPage, limit: u32, requested_at: Instant) -> Self {
         let behind = response_lag(&fetched);
         let FetchedPage { records, next_iterator: next, children, .. } = fetched;
@@ -139,7 +141,9 @@ impl ShardReader {
         }
     }
 
-    /// Advances the time-based watermarks (B8) and the quiet stretch (R14) after an empty response at the tip.
+    /// Records, after an empty response at the tip, that the shard had no further records at that time. This advances
+    /// the time-based watermarks (B8) and the quiet mark, from which a later iterator can start instead of scanning the
+    /// empty stretch again (R14).
     fn record_idle(&mut self, facts: &PageFacts) {
         if facts.behind != Some(Duration::ZERO) {
             return;
@@ -167,8 +171,8 @@ impl ShardReader {
         self.shard.set_not_found(false);
     }
 
-    /// Removes the records beyond the stop point of a bounded read, if any. Returns the facts about the page, and the
-    /// truncated response.
+    /// Removes the records beyond the stop point of a bounded read, if any. Returns the facts from which every reader,
+    /// bounded or not, decides whether to continue, reopen, stop or end, together with the truncated response.
     fn cut_at_stop(&self, mut response: ReadResponse) -> (PageFacts, ReadResponse) {
         let ReadResponse { records, next, response_lag, limit, requested_at } = &mut response;
         let fill =

@@ -95,7 +95,8 @@ impl ShardReader {
     }
 
     /// Makes one attempt at the pending sink claim, and reports a failure. Returns `Claimed` immediately if no claim is
-    /// pending.
+    /// pending. `SinkClaimOutcome::Failed` means that the claim must be retried, and `SinkClaimOutcome::LeaseGivenUp`
+    /// that the reader must stop.
     pub(super) async fn try_claim_sink(&mut self) -> SinkClaimOutcome {
         let (Some(pending_claim), Some(calls)) = (self.pending_claim.clone(), SinkCalls::for_shard(&self.shard)) else {
             return SinkClaimOutcome::Claimed;
@@ -117,8 +118,8 @@ impl ShardReader {
         }
     }
 
-    /// Claims the shard in the sink under the lease's epoch and, in `ResolveStart` mode, decides where the reader
-    /// starts.
+    /// Claims the shard in the sink under the lease's epoch, which fences older owners. In `ResolveStart` mode, which
+    /// applies unless a seek or a forced start sets the position, also decides where the reader starts.
     ///
     /// The decision combines the sink's position with the lease row and, if the consumer has not started on this shard,
     /// with the sink's progress on the ancestor shards. Gives up the lease if the sink has a conflicting epoch or an
@@ -271,8 +272,8 @@ impl ShardReader {
         Ok(is_start_lost)
     }
 
-    /// Applies the decision on where the shard opens to the lease row, the reader's origin, the expiry check and the
-    /// log line. Does nothing if the generation has ended.
+    /// Applies the decision on where the shard opens, made after the sink was claimed, to the lease row, the reader's
+    /// origin, the expiry check and the log line. Does nothing if the generation has ended.
     ///
     /// `initial` is the origin of a new consumer.
     fn apply_opening(&mut self, opening: &OpeningDecision<'_>, initial: &Origin) {
@@ -338,8 +339,8 @@ fn lost_rows_error(shard: &ShardId) -> KinesisError {
     KinesisError::invalid("sink", problem)
 }
 
-/// Logs that the sink already has the epoch `held`, which is not below the lease's `epoch`. For a new lease row (epoch
-/// 1), this is expected after an earlier run, and is not a warning.
+/// Logs that a sink claim failed because the sink already has the epoch `held`, which is not below the lease's `epoch`.
+/// For a new lease row (epoch 1), this is expected after an earlier run of the program, and is not a warning.
 fn log_overtaken(epoch: u64, held: u64) {
     if epoch == 1 {
         tracing::info!(
