@@ -49,6 +49,8 @@ pub(super) struct ArchiveCommitter<'a, T, C> {
 }
 
 impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
+    /// Creates the committer for one `Archive::write` call, with one encoding permit per core and one limit on the
+    /// object store requests of all its commits.
     pub(super) fn new(logs: &'a ArchiveLogs, files: &'a Files<T, C>) -> Self {
         let encode_permits = Semaphore::new(thread::available_parallelism().map_or(1, NonZero::get));
         let (warned_file_limit, warned_memory_limit, warned_shadowed_field) = Default::default();

@@ -29,6 +29,8 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Creates an entry for a shard's archive log, with a new random id and no files. A commit adds its files
+    /// afterwards.
     pub(super) fn new(stream: &str, epoch: u64, progress: SinkProgress, naming: FolderNaming) -> Self {
         let id = Uuid::new_v4().simple().to_string();
         let hive_names = naming == FolderNaming::Hive;
@@ -44,8 +46,8 @@ impl Entry {
         if self.hive_names { FolderNaming::Hive } else { FolderNaming::Escaped }
     }
 
-    /// Parses a stored entry. The version is checked first, so that an entry from a newer release is not reported as
-    /// malformed. The error text includes the remedy.
+    /// Parses an entry of a shard's archive log. The version is checked first, so that an entry from a newer release is
+    /// not reported as malformed. The error text includes the remedy.
     pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct EntryVersion {

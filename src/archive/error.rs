@@ -25,19 +25,24 @@ pub(super) enum ArchiveError {
     Path(#[from] object_store::path::Error),
     #[error("cannot encode a file: {0}")]
     Encode(EncodeError),
+    /// Another writer has appended to the shard's log, or the claim has another epoch than the commit.
     #[error("another owner has claimed the shard in the archive")]
     Fenced,
+    /// The store reported a successful copy to this path, but the file is missing or has the wrong size.
     #[error("the store has accepted the copy to {0}, but the file is not there in full")]
     NotCopied(Path),
     #[error("cannot read the log entry {path}: {problem}")]
     Unreadable { path: Path, problem: String },
     #[error("the archive belongs to the stream {0}; give each stream its own prefix")]
     OtherStream(String),
+    /// The store overwrote an existing object despite `PutMode::Create`, so it cannot fence a former owner.
     #[error("the object store ignores conditional puts; use one that supports `If-None-Match: *`")]
     Unconditional,
 }
 
 impl From<ArchiveError> for StoreError {
+    /// Converts an archive error to a `StoreError`, whose kind shows whether an operator has to act. Fencing, an
+    /// incomplete copy and an unrecognized store error are temporary.
     fn from(error: ArchiveError) -> Self {
         let (kind, message) = match &error {
             ArchiveError::Store(error) => classify_store_error(error).unwrap_or((Temporary, "the object store failed")),

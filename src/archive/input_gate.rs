@@ -30,8 +30,9 @@ impl<T> SinkInputGate<T> {
         Self { waiting: BTreeMap::new(), received_while_full: 0, input: StepInput::new(StepRole::Worker) }
     }
 
-    /// Polls for the next item from a shard that is not stopped, and buffers the items of stopped shards. `is_stopped`
-    /// takes a shard's serial number.
+    /// Polls for the archive's next item from a shard that is not stopped, and buffers the items of stopped shards.
+    /// `is_stopped` takes a shard's serial number (its index in the subscription), and is true while the shard has a
+    /// commit queued behind another commit. `is_full` means that the archive is at its memory limit.
     ///
     /// While `is_full` is set, only errors are returned. Up to `MAX_WAITING_ITEMS` items are buffered meanwhile, and
     /// then `source` is not polled. The caller must poll again when the sink regains capacity or a stopped shard
@@ -66,7 +67,8 @@ impl<T> SinkInputGate<T> {
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
     }
 
-    /// Buffers a delivery, and stops its shard for as long as the delivery stays buffered.
+    /// Buffers a delivery that the archive cannot accept yet, and stops further deliveries from its shard for as long
+    /// as the delivery stays buffered.
     fn enqueue(&mut self, delivery: Delivery<T>) {
         let shard = delivery.handle().clone();
         let buffered = BufferedDelivery::new(delivery);
@@ -76,6 +78,7 @@ impl<T> SinkInputGate<T> {
     }
 
     /// Removes the oldest buffered delivery of the first shard that is not stopped, and releases its hold on the shard.
+    /// `is_stopped` is true for a shard from which the archive accepts no items yet.
     fn dequeue(&mut self, is_stopped: impl Fn(usize) -> bool) -> Option<Delivery<T>> {
         let (&shard, queue) = self.waiting.iter_mut().find(|(shard, _)| !is_stopped(**shard))?;
         let first = queue.pop_front();

@@ -65,6 +65,7 @@ impl JsonLines {
     }
 
     /// Parses the file's first line as a JSON object. Returns an empty map if there is no line or it is not an object.
+    /// The archive uses the first line's fields to warn if a folder name hides a field.
     fn parse_first_line<V: DeserializeOwned>(&self) -> BTreeMap<String, V> {
         let lines = serde_json::Deserializer::from_slice(self.blocks.first().map_or(&self.buffer[..], |block| block));
         lines.into_iter().next().and_then(Result::ok).unwrap_or_default()
@@ -109,6 +110,8 @@ impl<T: Serialize> Encoder<T> for JsonLines {
         self.extension
     }
 
+    /// Appends the payload as one line of JSON, and returns the line's length in bytes. If serialization fails, the
+    /// file is unchanged.
     fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
         let start = self.buffer.len();
         if let Err(cause) = serde_json::to_writer(&mut self.buffer, item.payload()) {
@@ -135,6 +138,8 @@ impl<T: Serialize> Encoder<T> for JsonLines {
         self.parse_first_line::<IgnoredAny>().into_keys().collect()
     }
 
+    /// Returns the value of `field` in the file's first line, formatted like a partition value. A null becomes the
+    /// empty string.
     fn first_value(&self, field: &str) -> Option<String> {
         Some(match self.parse_first_line().remove(field)? {
             Value::String(text) => text,

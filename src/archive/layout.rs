@@ -62,6 +62,7 @@ pub(super) enum TimeFolders {
 }
 
 impl TimeFolders {
+    /// Returns the configured names of the time folders, outermost first, such as `date` and `hour`.
     pub(super) fn names(&self) -> &[String] {
         match self {
             Self::Hourly(names) => names,
@@ -71,7 +72,8 @@ impl TimeFolders {
     }
 
     /// Returns the first hour of the time folder that contains the time `millis`, or 0 if there are no time folders.
-    /// Both the hour and `millis` count from the Unix epoch.
+    /// Both the hour and `millis` count from the Unix epoch. The archive uses the hour as part of the key that groups
+    /// items into files.
     #[inline]
     pub(super) fn start_hour(&self, millis: impl FnOnce() -> i64) -> i64 {
         match self {
@@ -152,6 +154,8 @@ pub(super) struct ShardLayout {
 }
 
 impl ShardLayout {
+    /// Builds the paths of a shard's archive folders under `prefix`: its log, its staged (uploaded but unpublished)
+    /// files, and the shared `data/` folder.
     pub(super) fn new(prefix: &Path, shard: &ShardId) -> Self {
         let [data_dir, logs_root, staging_dir] = ["data", "_log", "_staging"].map(|folder| prefix.clone().join(folder));
         let (log_dir, staging_dir) = (logs_root.clone().join(shard.as_str()), staging_dir.join(shard.as_str()));

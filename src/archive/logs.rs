@@ -53,6 +53,7 @@ pub(super) struct ShardLogClaim {
 pub(super) struct ArchiveProgressStore(pub(super) ArchiveLogs, pub(super) Arc<str>);
 
 impl ArchiveLogs {
+    /// Creates the handle to an archive's shard logs under `prefix`, with no claims yet. This does no I/O.
     pub(super) fn new(store: Arc<dyn ObjectStore>, prefix: Path) -> Self {
         Self {
             store,
@@ -94,7 +95,9 @@ impl ArchiveLogs {
         Ok(result)
     }
 
-    /// Returns this instance's claim on the shard, for a commit with `epoch`. Fails if there is no claim.
+    /// Returns this instance's claim on the shard, for a commit with `epoch`. A subscription that does not resume from
+    /// a sink has made no claim, so the shard is claimed here first. Fails if there is no claim, which ends
+    /// `Archive::write`.
     pub(super) async fn claim_for_commit(
         &self,
         shard: &ShardHandle,
@@ -123,7 +126,8 @@ impl ArchiveLogs {
         Ok(())
     }
 
-    /// Appends a log entry without files that applies `update`, and returns the new progress.
+    /// Appends a log entry without files that applies `update`, and returns the new progress. This stores a shard's
+    /// progress when there is nothing to archive, such as its start time or its end.
     ///
     /// Returns `None` if this instance holds no claim with the update's epoch, if the log is behind the position that
     /// it was known to hold, or if another writer has appended an entry.
@@ -148,6 +152,8 @@ impl ProgressStore for ArchiveProgressStore {
         Box::pin(async move { self.0.claim(&self.1, &key.shard, epoch).await.map_err(to_sink_error) })
     }
 
+    /// Returns the epoch and the progress in the last entry of the shard's archive log, without claiming the shard. An
+    /// empty log has epoch 0 and no position.
     fn read<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
         Box::pin(async move {
             match self.0.shard_log(&key.shard).last_entry().await.map_err(to_sink_error)?.map(|last| last.entry) {
@@ -166,6 +172,9 @@ impl ProgressStore for ArchiveProgressStore {
         Box::pin(async move { self.0.write_position_update(&key.shard, update).await.map_err(to_sink_error) })
     }
 
+    /// Returns the time at which the archive first started, as the logs of its oldest shards store it. A reader
+    /// requests this for a shard that has no progress yet, so that a relative initial position such as `latest` skips
+    /// no records since that first start.
     fn other_rows<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         Box::pin(async move {
             Ok(OtherSinkRows {

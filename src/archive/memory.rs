@@ -34,6 +34,8 @@ pub(super) struct ArchiveMemory {
 }
 
 impl ArchiveMemory {
+    /// Creates the memory accounting for one `Archive::write` call, and publishes `limit`, in bytes, in the sink's
+    /// statistics.
     pub(super) fn new(limit: usize, stats: Arc<SinkMemory>) -> Arc<Self> {
         stats.bound.store(limit, Relaxed);
         let (total_bytes, open_bytes, open_folds, commits_in_flight, capacity_waker) = Default::default();
@@ -102,7 +104,8 @@ impl FoldMemory {
         open >= open_limit && (total >= memory.limit || self.bytes >= open_limit / memory.open_folds.load(Relaxed))
     }
 
-    /// Stops counting the fold as open. Its bytes still count towards the total.
+    /// Stops counting the fold (a shard's uncommitted files) as open, because it accepts no more items and is about to
+    /// be committed. Its bytes still count towards the total.
     pub(super) fn seal(&mut self) {
         if self.phase == FoldPhase::Open {
             self.phase = FoldPhase::Sealed;
@@ -111,7 +114,8 @@ impl FoldMemory {
         }
     }
 
-    /// Seals the fold, and counts it as a commit in flight until the reservation is dropped.
+    /// Seals the fold, and counts it as a commit in flight until the reservation is dropped. At the memory limit, the
+    /// archive waits for capacity only while such a commit exists.
     pub(super) fn start_commit(&mut self) {
         self.seal();
         self.phase = FoldPhase::Committing;
@@ -128,6 +132,7 @@ impl FoldMemory {
 }
 
 impl Drop for FoldMemory {
+    /// Releases the fold's share of the archive's memory, and wakes the task that waits for capacity.
     fn drop(&mut self) {
         self.seal();
         self.memory.commits_in_flight.fetch_sub(usize::from(self.phase == FoldPhase::Committing), Relaxed);

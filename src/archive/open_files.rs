@@ -56,6 +56,8 @@ pub(super) struct OpenFiles<C> {
 }
 
 impl<C> OpenFiles<C> {
+    /// Creates a shard's empty set of open archive files, which collects items until the shard's next commit and counts
+    /// their size in `memory`.
     pub(super) fn new(naming: FolderNaming, memory: &Arc<ArchiveMemory>) -> Self {
         Self {
             files: FileEncoders(BTreeMap::new()),

@@ -156,6 +156,11 @@ impl<T: Serialize> Encoder<T> for Parquet {
         "parquet"
     }
 
+    /// Converts the payload to one Parquet row, and returns the row's size in bytes. If the payload does not fit the
+    /// schema, the partial row is discarded.
+    ///
+    /// If the item spells a field in two ways, such as `id` and `ID`, the row is tried again with only the schema's
+    /// spelling matching that field.
     fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
         self.matcher.case_sensitive_paths.clear();
         while let Err(error) =
@@ -170,6 +175,8 @@ impl<T: Serialize> Encoder<T> for Parquet {
         Ok(self.end_row())
     }
 
+    /// Returns the first row's value of a top-level column as text, or `None` if `field` is not such a column or its
+    /// type has no text form.
     fn first_value(&self, field: &str) -> Option<String> {
         let SchemaNodeKind::Group(fields, by_name) = &self.schema.root.kind else { return None };
         let field = &fields[*by_name.get(field)?];
@@ -181,6 +188,8 @@ impl<T: Serialize> Encoder<T> for Parquet {
         self.schema.message.get_fields().iter().map(|field| field.name().to_owned()).collect()
     }
 
+    /// Writes the buffered rows as a Parquet file with one row group, and returns its bytes. Also records which columns
+    /// had values, for the warning about misspelled column names.
     fn finish(mut self) -> Result<Vec<u8>, EncodeError> {
         let is_filled = |index: &usize| self.all_blocks().any(|block| block[*index].has_values());
         lock(&self.usage).record_file(&self.schema.root, &self.matcher, (0..self.columns.len()).filter(is_filled));

@@ -27,14 +27,16 @@ pub(super) struct QueuedCommits {
 }
 
 impl QueuedCommits {
-    /// Counts a queued commit for the shard with this serial number, until the returned guard is dropped.
+    /// Counts a commit that waits behind an earlier commit of its shard, until the returned guard is dropped. The
+    /// archive accepts no items from that shard meanwhile. `shard` is the shard's serial number.
     pub(super) fn add(&self, shard: usize) -> QueuedCommitGuard<'_> {
         *lock(&self.counts_by_shard).entry(shard).or_default() += 1;
         self.has_any.store(true, Relaxed);
         QueuedCommitGuard { queue: self, shard }
     }
 
-    /// Registers the task to be woken when a queued commit starts.
+    /// Registers the task to be woken when a queued commit starts, because the archive may then accept items from that
+    /// commit's shard again.
     #[inline]
     pub(super) fn register(&self, cx: &Context<'_>) {
         if self.has_any.load(Relaxed) {
@@ -56,6 +58,8 @@ pub(super) struct QueuedCommitGuard<'a> {
 }
 
 impl Drop for QueuedCommitGuard<'_> {
+    /// Stops counting the commit as queued, and wakes the archive's input so that it can accept the shard's items
+    /// again.
     fn drop(&mut self) {
         let mut shards = lock(&self.queue.counts_by_shard);
         if let Some(count) = shards.remove(&self.shard).filter(|count| *count > 1) {

@@ -87,6 +87,8 @@ struct SdkCredentials(BackgroundCredentials);
 impl CredentialProvider for SdkCredentials {
     type Credential = AwsCredential;
 
+    /// Loads the broker's AWS credentials for an S3 request. A failure carries `CREDENTIALS_STORE_NAME`, so that the
+    /// archive reports it as a credentials problem.
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let keys = self.0.provide_credentials().await.map_err(|error| object_store::Error::Generic {
             store: CREDENTIALS_STORE_NAME,
@@ -117,6 +119,8 @@ struct AuthFailureDetector {
 
 #[async_trait::async_trait]
 impl HttpService for AuthFailureDetector {
+    /// Sends an S3 request and returns the response unchanged. If the status suggests that S3 refused the credentials,
+    /// also triggers a reload of the credentials.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.client.execute(request).await?;
         // An expired token gives status 400. Only the status is checked, because a response to HEAD has no body with an

@@ -70,6 +70,7 @@ pub(super) struct ShardLog<'a> {
 }
 
 impl<'a> ShardLog<'a> {
+    /// Creates a handle to one shard's commit log and staged files in the archive under `prefix`. This does no I/O.
     pub(super) fn new(
         store: &'a dyn ObjectStore,
         prefix: &'a Path,
@@ -191,7 +192,8 @@ impl<'a> ShardLog<'a> {
     }
 
     /// Returns the archive's start time in Unix milliseconds, as stored in the logs of its oldest shards. Returns
-    /// `None` if these logs have no start time, or if the archive started at the oldest record.
+    /// `None` if these logs have no start time, or if the archive started at the oldest record. A shard without
+    /// progress uses this time in place of a later relative initial position, such as `latest`.
     pub(super) async fn archive_start_time(&self) -> Result<Option<i64>, ArchiveError> {
         for shard in self.list_shards().await?.iter().take(MAX_SEARCHED_LOGS) {
             let last = Self::new(self.store, self.prefix, self.listing_cache, shard).last_entry().await?;
@@ -217,6 +219,7 @@ impl<'a> ShardLog<'a> {
         Ok(None)
     }
 
+    /// Fetches and parses the entry with this `number` from the shard's archive log.
     async fn read_entry(&self, number: u64) -> Result<NumberedEntry, ArchiveError> {
         let path = self.layout.entry_path(number);
         let json = self.store.get(&path).await?.bytes().await?;
@@ -227,6 +230,8 @@ impl<'a> ShardLog<'a> {
     }
 
     /// Tries to append an entry. Returns `None` on success, or the other writer's entry if the number is already taken.
+    /// The caller has then lost the race for the log: a commit is fenced, and a claim continues from the returned
+    /// entry.
     async fn try_append(&self, candidate: &NumberedEntry) -> Result<Option<NumberedEntry>, ArchiveError> {
         if self.create_entry(candidate).await? {
             return Ok(None);
@@ -265,8 +270,9 @@ impl<'a> ShardLog<'a> {
         self.store.list(Some(&self.layout.staging_dir)).map_ok(|file| (file.location, file.size)).try_collect().await
     }
 
-    /// Copies the entry's files that are still in `staged` to `data/`, and deletes each staged file whose copy is
-    /// verified.
+    /// Makes the files of a committed log entry visible to readers: copies the files that are still in `staged` to
+    /// `data/`, and deletes each staged file whose copy is verified. A new owner's claim calls this too, to finish an
+    /// interrupted commit.
     async fn publish(&self, head: &NumberedEntry, staged: &StagedFileSizes) -> Result<(), ArchiveError> {
         let mut copies = Vec::new();
         for (index, file) in head.entry.files.iter().enumerate() {

@@ -76,7 +76,8 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         expect_ok("reading a row", self.second.read(key).await).map(|state| state.epoch)
     }
 
-    /// Returns an open transaction on `first` that has stored `epoch` in the row, but has not committed.
+    /// Returns an open transaction on `first` that has stored `epoch` in the row, but has not committed. The contract
+    /// checks then roll it back, drop it or abandon its commit.
     async fn store_uncommitted(&self, key: &SinkKey, epoch: u64) -> D::Transaction {
         let (mut transaction, _) = expect_ok("locking a row", self.first.begin_and_lock(key, STATE_TIMEOUT).await);
         let state = RowState { epoch, ..RowState::default() }.to_json();
@@ -87,6 +88,8 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         transaction
     }
 
+    /// Checks that the database under test keeps separate state rows for keys that differ in consumer, stream or shard,
+    /// even if only in case.
     async fn each_consumer_stream_and_shard_has_its_own_row(&self) {
         let key = self.key("orders");
         let keys = [
@@ -109,6 +112,8 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         }
     }
 
+    /// Checks fencing in the database under test: a lower epoch does not replace a claim, a new owner sees the
+    /// committed position, and the former owner's update is refused.
     async fn a_stale_epoch_writes_nothing(&self) {
         // The long ARN brings the state close to its maximum length.
         let key = &SinkKey { arn: Some("a".repeat(3_500).into()), ..self.key("stale") };
@@ -133,6 +138,7 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         assert_eq!(stale, None, "an owner that was overtaken still writes: `lock` must read the latest state");
     }
 
+    /// Checks that the database under test discards a stored state when its transaction is rolled back or dropped.
     async fn a_rollback_undoes_the_store(&self) {
         let key = &self.key("rollback");
         expect_ok("a claim", self.first.claim_row(key, 1).await);
@@ -145,6 +151,7 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         assert_eq!(expect_ok("a claim", self.first.claim_row(key, 1).await).epoch, 1, "{rolls_back}");
     }
 
+    /// Checks that a transaction that has locked a state row cannot overwrite a concurrent claim with a higher epoch.
     async fn a_locked_row_loses_no_claim(&self) {
         let key = self.key("lock");
         expect_ok("a claim", self.first.claim_row(&key, 1).await);
@@ -163,6 +170,7 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         assert_eq!(self.epoch(&key).await, Some(3), "{lost}");
     }
 
+    /// Checks that the higher epoch wins when two claims race for a new state row, in either order.
     async fn the_higher_of_two_concurrent_claims_wins(&self) {
         for round in 0..20 {
             let key = self.key(&format!("race-{round}"));
@@ -173,6 +181,7 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         }
     }
 
+    /// Checks that a commit whose future is dropped neither blocks nor overwrites a later claim.
     async fn a_commit_without_a_response_leaves_a_whole_state(&self) {
         let key = &self.key("commit");
         expect_ok("a claim", self.first.claim_row(key, 1).await);
@@ -183,6 +192,8 @@ impl<D: SinkDatabase> DatabaseContractSuite<D> {
         assert_eq!(expect_ok("a claim", self.first.claim_row(key, 1).await).epoch, 3, "{late}");
     }
 
+    /// Checks that the server ends an idle transaction, as left by a dead host, and so releases its row lock. The check
+    /// is skipped for a database that locks all rows at once, such as SQLite.
     async fn an_idle_transaction_frees_its_row(&self) {
         let (key, other) = (self.key("idle"), self.key("beside-idle"));
         expect_ok("a claim", self.first.claim_row(&key, 1).await);

@@ -83,7 +83,8 @@ impl DatabaseFault {
     }
 
     /// Adjusts the fault for a call that writes no user rows, such as `begin` or `lock`. No record can have caused such
-    /// a failure, so faults that point at the batch are mapped to `Outage`, `Denied` or `Setup`.
+    /// a failure, so faults that point at the batch are mapped to `Outage` (the database is unavailable), `Denied` (it
+    /// refuses the login or all writes) or `Setup` (the schema or the permissions are wrong).
     pub(super) fn for_state_call(self) -> Self {
         let fault = match self.fault {
             // A connection pooler uses this SQLSTATE to report that its server is down.
@@ -127,7 +128,8 @@ impl DatabaseFault {
 
 /// Reclassifies a failure of the user's function after the rollback has failed too.
 ///
-/// An ambiguous fault becomes `Outage`, because the function may have kept only the message of a connection error.
+/// An ambiguous fault becomes `Outage`, because the function may have kept only the message of a connection error. The
+/// failed rollback suggests a lost connection, so the batch is retried and no record is blamed.
 pub(crate) fn fault_after_failed_rollback(fault: FaultKind) -> FaultKind {
     let is_ambiguous =
         matches!(fault, FaultKind::Unknown | FaultKind::Rejected | FaultKind::Panicked | FaultKind::Setup);

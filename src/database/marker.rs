@@ -62,7 +62,9 @@ pub(super) struct TransactionMarker<'a, D> {
 
 /// The result of [`TransactionMarker::store`].
 pub(super) enum MarkerOutcome<'a, D: SinkDatabase> {
+    /// The transaction has stored this marker, and is still open.
     Marked(D::Transaction, Box<TransactionMarker<'a, D>>),
+    /// Markers are disabled for this database, so the transaction continues without a marker.
     Unmarked(D::Transaction),
     /// The marker could not be read back, so the transaction was rolled back. The caller should start a new
     /// transaction, which uses the updated `MarkerState`.
@@ -70,8 +72,9 @@ pub(super) enum MarkerOutcome<'a, D: SinkDatabase> {
 }
 
 impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
-    /// Stores a marker in `transaction`, unless markers are disabled. `state` is the row state that the transaction has
-    /// locked, and `lock_started_at` is when `begin_and_lock` was called.
+    /// Stores a marker in `transaction`, unless markers are disabled. A marker is a unique id in the shard's state row,
+    /// which later shows whether the user's function has committed or rolled back the transaction. `state` is the row
+    /// state that the transaction has locked, and `lock_started_at` is when `begin_and_lock` was called.
     ///
     /// Until it is known whether the database supports markers, this also reads the marker back to find out. Fails with
     /// `NotAtomic` if `state` still has a marker from this sink, which means that the user's function committed an
@@ -133,8 +136,10 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         Ok(MarkerOutcome::RolledBack)
     }
 
-    /// Locks the row again in `transaction`, and returns whether it still holds the state with this marker. Also
-    /// records whether `lock` yields, which shows that the driver does not block its thread.
+    /// Locks the row again in `transaction`, and returns whether it still holds the state with this marker, the unique
+    /// id that the transaction stored earlier. `false` means that the write was undone, or that the database does not
+    /// show a transaction its own writes. Also records whether `lock` yields, which shows that the driver does not
+    /// block its thread.
     async fn is_visible_in(&self, transaction: &mut D::Transaction) -> Result<bool, DatabaseFailure> {
         let mut lock = pin!(self.table.database.lock(transaction, self.key));
         let text = if let Some(text) = poll_immediate(&mut lock).await {
@@ -147,8 +152,9 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         Ok(text.is_some_and(|text| RowState::parse(&text, self.key).as_ref() == Ok(&self.state)))
     }
 
-    /// Fails with `NotAtomic` if the marker is gone, because the transaction was rolled back or another transaction has
-    /// changed the row.
+    /// Checks, after the user's function has returned, that its transaction still holds the marker (a unique id) that
+    /// was stored before the call. Fails with `NotAtomic` if the marker is gone, because the transaction was rolled
+    /// back or another transaction has changed the row.
     pub(super) async fn check_still_open(&self, transaction: &mut D::Transaction) -> Result<(), DatabaseFailure> {
         if self.is_visible_in(transaction).await? {
             Ok(())
@@ -157,8 +163,9 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         }
     }
 
-    /// Checks from a second transaction whether the user's function has committed, which would make the marker visible.
-    /// Returns the failure to report if it has, and `None` otherwise.
+    /// Checks from a second transaction whether the user's function has committed, which would make the marker (a
+    /// unique id stored before the call) visible. Returns the failure to report if it has, and `None` otherwise or if
+    /// the check is skipped.
     ///
     /// The check runs only once per sink. It waits at most `limit`, because the second transaction blocks on the row
     /// lock if the first transaction is still open.

@@ -88,7 +88,8 @@ impl FaultKind {
         DatabaseFailure { fault: self, error: reason.to_string().into() }
     }
 
-    /// Returns whether a record's data may have caused this fault.
+    /// Returns whether a record's data may have caused this fault. A batch with such a fault is halved to find the
+    /// record.
     pub(crate) fn may_be_row_error(self) -> bool {
         use FaultKind::{
             BadRow, ForeignKeyViolation, NoPartition, Panicked, Rejected, RepeatedKey, RowOrSetup, UniqueViolation,
@@ -120,9 +121,11 @@ pub(super) enum RecoveryAction {
     Escalate(Option<TrialStrategy>),
     /// Halve the batch. If the batch is a single record, the failure counts as an attempt.
     Halve,
+    /// Reject the record, which is alone in its batch, without further attempts.
     Reject,
     /// Claim the shard again, and resume reading from the stored position.
     Rewind,
+    /// Fail the subscription, and end `write` with an error.
     Abort,
 }
 
@@ -150,8 +153,12 @@ pub(super) struct RecoveryContext {
 /// Chooses how to recover from a failed transaction, based on the fault and the batch's failure history.
 ///
 /// A batch of several records is halved if a record or the batch size may be the cause. A single record is rejected if
-/// the fault or other successful writes show that the record is the cause. `Stale` rewinds the shard. `NotAtomic`
-/// aborts the sink, and so does a setup error before any successful write. Other failures are retried.
+/// the fault or other successful writes show that the record is the cause. `FaultKind::Stale` (the stored claim or
+/// position is not what this instance wrote) rewinds the shard. `NotAtomic` (the user's function ended the transaction)
+/// aborts the sink, and so does a setup error before any successful write. Other failures are retried, and
+/// `RecoveryAction::Escalate` also reports them as needing an operator.
+///
+/// `RecoveryAction::Halve` for a single record counts as one of its attempts.
 pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> RecoveryAction {
     let RecoveryContext {
         is_single_record,
@@ -240,7 +247,8 @@ pub(super) struct ShardFailureTracker {
 }
 
 impl ShardFailureTracker {
-    /// Records a failed transaction, and returns the failure history of its batch.
+    /// Records a failed transaction, and returns the failure history of its batch, from which `choose_recovery` decides
+    /// whether a record or the database is at fault.
     ///
     /// `is_after_lock` is whether `begin` and `lock` succeeded. `started_count` is the number of transactions that the
     /// sink has started so far.

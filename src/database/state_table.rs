@@ -77,6 +77,8 @@ impl<D> Clone for SinkStateTable<D> {
 }
 
 impl<D: SinkDatabase> SinkStateTable<D> {
+    /// Creates the handle to a database sink's state table, with a new random writer id. Each claim stores the id,
+    /// which fences another process with the same epoch.
     pub(super) fn new(database: D) -> Self {
         Self {
             database: Arc::new(database),
@@ -144,7 +146,8 @@ impl<D: SinkDatabase> SinkStateTable<D> {
     }
 
     /// Locks the row and stores the state that `change` returns, retrying on conflicts. Writes nothing if there is no
-    /// row, or if `change` returns `None` or an unchanged state.
+    /// row, or if `change` returns `None` or an unchanged state. Reads, claims and position updates of the sink's state
+    /// table all use this transaction.
     ///
     /// Returns the row's state afterwards (`None` if there is no row), and whether `change` returned a state.
     async fn update(
@@ -199,7 +202,8 @@ impl<D: SinkDatabase> SinkStateTable<D> {
     /// another claim, or is behind the position that it was known to hold.
     ///
     /// If `update` has a positive `started_at` and the database has no table scan, this first stores that time in the
-    /// stream's `*` row, unless that row already has a start time.
+    /// stream's `*` row, unless that row already has a start time. The `*` row stands for the whole stream, so that
+    /// other shards can find out when the consumer first started.
     pub(super) async fn write_position_update(
         &self,
         key: &SinkKey,
@@ -226,6 +230,8 @@ impl<D: SinkDatabase> ProgressStore for SinkStateTable<D> {
         self.read(key).map_ok(|state| state.unwrap_or_default().into()).map_err(to_resume_error).boxed()
     }
 
+    /// Stores a shard's progress in the state table without writing user rows. Returns `None` if this sink no longer
+    /// holds the claim, or the row has lost a confirmed position.
     fn update_position<'a>(
         &'a self,
         key: &'a SinkKey,
@@ -234,6 +240,9 @@ impl<D: SinkDatabase> ProgressStore for SinkStateTable<D> {
         self.write_position_update(key, update).map_err(to_resume_error).boxed()
     }
 
+    /// Returns what the state table holds outside this shard's row. A reader requests this for a shard that has no
+    /// progress yet, mainly for the time at which the consumer first started. Without a table scan, that time comes
+    /// from the `*` row, which stands for the whole stream.
     fn other_rows<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, OtherSinkRows> {
         if let Some(table_scan) = self.table_scan {
             return table_scan(&self.database, key);
@@ -247,6 +256,9 @@ impl<D: SinkDatabase> ProgressStore for SinkStateTable<D> {
         })
     }
 
+    /// Reads the state row under `key`, which names the stream in its other form: by ARN instead of by name, or the
+    /// reverse. This detects progress that was stored under that other form. Returns `None` unless the row exists and
+    /// stores this stream's ARN.
     fn read_stream_alias<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
         Box::pin(async {
             match self.read(key).await {
@@ -265,6 +277,8 @@ pub(super) fn stream_row_key(key: &SinkKey) -> SinkKey {
     SinkKey { shard: "*".into(), ..key.clone() }
 }
 
+/// Returns the `Setup` failure for a row of the sink's state table that is missing or cannot be parsed. The message
+/// names the row's key.
 pub(crate) fn unreadable_row_error(
     SinkKey { consumer, stream, shard, .. }: &SinkKey,
     problem: &str,

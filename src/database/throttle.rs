@@ -50,8 +50,9 @@ impl ConflictThrottle {
     /// Handles a conflict in transaction `number`: switches to one shard at a time, and cuts the batch size to a
     /// quarter. `started_count` is the number of transactions that the sink has started so far.
     ///
-    /// The serial period is four times as long as the previous period if the conflict comes soon after that period
-    /// ended.
+    /// The serial period, in which the sink writes only one shard at a time, is four times as long as the previous
+    /// period if the conflict comes soon after that period ended. A conflict in a transaction that started before the
+    /// limits were last lowered is ignored.
     pub(super) fn on_conflict(&mut self, number: u64, started_count: u64, now: Instant) {
         if number <= self.ignore_conflicts_through {
             return;
@@ -68,8 +69,9 @@ impl ConflictThrottle {
         (self.next_ramp_up_at, self.ignore_conflicts_through) = (Some(now + RAMP_UP_INTERVAL), started_count);
     }
 
-    /// Handles a successful transaction: doubles the limits, up to their maximum, if a ramp-up is due. The number of
-    /// shards stays at one until the serial period has ended.
+    /// Handles a successful transaction: doubles the limits that a conflict has lowered, up to their maximum, if a
+    /// ramp-up is due. The number of concurrent shards stays at one until the serial period (the cool-down after the
+    /// conflict) has ended.
     pub(super) fn on_success(&mut self, now: Instant) {
         if self.next_ramp_up_at.is_none_or(|at| now < at) {
             return;

@@ -56,8 +56,9 @@ pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
 }
 
 impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
-    /// Begins a transaction, locks the shard's row, and stores a marker if markers are enabled. Fails with `Stale` if
-    /// the row is missing or this sink does not hold its claim.
+    /// Begins a transaction, locks the shard's row, and stores a marker if markers are enabled. The marker is a unique
+    /// id that later shows whether the user's function has ended the transaction. Fails with `Stale` if the row is
+    /// missing or this sink does not hold its claim, so that the shard is claimed again.
     ///
     /// An ephemeral (test) subscription has no row, so its transaction locks nothing.
     async fn open(
@@ -149,8 +150,11 @@ impl<'a, D: SinkDatabase, T: Send + Sync> LockedTransaction<'a, D, T> {
         Ok(early_commit)
     }
 
-    /// Stores the state without its marker, and commits. If `has_rows` is set, the stored position advances to the
-    /// batch's position.
+    /// Stores the shard's state without its marker (the id of the open transaction), and commits. If `has_rows` is set,
+    /// the stored position advances to the batch's position.
+    ///
+    /// If the commit fails with an error that could be blamed on a record, but the position is stored anyway or the
+    /// transaction had no rows, the failure becomes `Outage`. The batch is then retried, and no record is rejected.
     async fn commit(self, has_rows: bool) -> Result<(), DatabaseFailure> {
         let Self { table, key, write, time_limit, mut transaction, state, .. } = self;
         if let Some(mut state) = state {

@@ -85,6 +85,7 @@ pub(crate) struct FailedWrite {
 /// How far a transaction got before it failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransactionPhase {
+    /// The transaction failed while it was being opened, before it could call the user's function.
     BeforeLock,
     /// The transaction had started and locked the row.
     AfterLock,
@@ -127,6 +128,8 @@ struct WriteLoopState {
 }
 
 impl WriteLoopState {
+    /// Creates the shared state for one `write` call of a database sink. `limits` are the configured concurrency and
+    /// batch size, which conflicts lower temporarily.
     fn new(limits: WriteLimits) -> Self {
         Self {
             shards: HashMap::new(),
@@ -185,7 +188,7 @@ impl WriteLoopState {
     }
 
     /// Records a successful transaction. `stored` is the committed position, or `None` for a trial, which stores no
-    /// position.
+    /// position. A successful trial is evidence that the shard's failing record is at fault, and not the database.
     fn on_success(&mut self, shard: &ShardHandle, attempt: &TransactionAttempt, stored: Option<SinkPosition>) {
         self.last_success = self.last_success.max(attempt.number);
         self.throttle.on_success(Instant::now());

@@ -58,8 +58,8 @@ impl DeadLetterDestination {
         }
     }
 
-    /// Makes one attempt to write `letter`, and classifies any failure. An error or a timeout of the user's function
-    /// always counts as transient.
+    /// Makes one attempt to write `letter` to the dead-letter stream or the user's function, and classifies any
+    /// failure. An error or a timeout of the user's function always counts as transient.
     pub(super) async fn write(&self, context: &SubscriptionContext, letter: DeadLetter) -> Result<(), WriteFailure> {
         let stream = Arc::clone(&context.stream);
         let (shard, sequence_number) = (letter.record.shard.clone(), letter.record.sequence_number.clone());

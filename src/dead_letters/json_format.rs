@@ -36,6 +36,8 @@ pub(super) fn encode(letter: &DeadLetter, max_bytes: usize) -> Option<Bytes> {
     Some(json.buffer.into())
 }
 
+/// Writes a dead letter as one line of JSON, with its fields in a fixed order. A letter without payload gets the
+/// reference format, which omits the headers and the payload. Fails if the writer's size limit is exceeded.
 fn write_letter(json: &mut SizeLimitedWriter, letter: &DeadLetter) -> io::Result<()> {
     let record = &letter.record;
     json.write_all(b"{\"format\":")?;
@@ -106,6 +108,7 @@ struct SizeLimitedWriter {
 }
 
 impl Write for SizeLimitedWriter {
+    /// Appends `data`, or fails without appending anything if the dead letter's JSON would exceed `max_bytes`.
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         if self.buffer.len() + data.len() > self.max_bytes {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -161,6 +164,8 @@ fn parse_rfc3339_millis(text: &str) -> Result<i64, KinesisError> {
 struct JsonFieldReader(Map<String, Value>);
 
 impl JsonFieldReader {
+    /// Takes the string field `name` out of a dead letter's JSON. Returns `None` if the field is missing or null, and
+    /// fails if it has another type.
     fn optional_text(&mut self, name: &str) -> Result<Option<String>, KinesisError> {
         match self.0.remove(name) {
             None | Some(Value::Null) => Ok(None),
@@ -187,6 +192,8 @@ impl JsonFieldReader {
         }
     }
 
+    /// Takes the original record's headers out of a dead letter's JSON. A missing or null `headers` field means no
+    /// headers.
     fn headers(&mut self) -> Result<Headers, KinesisError> {
         let list = match self.0.remove("headers") {
             None | Some(Value::Null) => Vec::new(),
@@ -216,6 +223,7 @@ impl JsonFieldReader {
         Ok(Some(Box::new(AggregateInfo { sub_sequence_number, explicit_hash_key })))
     }
 
+    /// Takes the required `attempts` field out of a dead letter's JSON: how many times the record was delivered.
     fn attempts(&mut self) -> Result<u32, KinesisError> {
         let attempts = self.0.remove("attempts").as_ref().and_then(Value::as_u64);
         let attempts = attempts.and_then(|attempts| u32::try_from(attempts).ok());

@@ -68,8 +68,8 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
 }
 
 impl DeadLetterWriter {
-    /// Starts writes and handles their results until the subscription is over. If the task ends earlier, as on a panic,
-    /// the guard fails the subscription.
+    /// Runs a subscription's dead-letter task: starts writes and handles their results until the subscription is over.
+    /// If the task ends earlier, as on a panic, the guard fails the subscription.
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
         let _end_guard = FailSubscriptionOnDrop(Arc::clone(&context));
@@ -129,6 +129,8 @@ impl DeadLetterWriter {
         circuit_retry_at.or(recheck_at)
     }
 
+    /// Builds the dead letter for `nacked`, and adds its write to `in_flight`, which the task's loop polls. `now` is
+    /// returned with the result, so that the circuit breaker counts concurrent failures only once.
     fn start_write(&self, shard: Arc<Shard>, nacked: NackedRecord, now: Instant) {
         let (context, destination) = (Arc::clone(&self.context), self.destination.clone());
         self.in_flight.push(
@@ -213,9 +215,9 @@ impl DeadLetterWriter {
         }
     }
 
-    /// Moves the record to the end of the dead-letter queue for a retry, and reports `error`. If the record's
-    /// generation has ended, the record is dropped instead, and `log_lost_records` logs it if a custom sink may have
-    /// passed it.
+    /// Handles a dead-letter write that may succeed later: moves the record to the end of the dead-letter queue for a
+    /// retry, and reports `error`. If the record's generation has ended, because its shard was lost or repositioned,
+    /// the record is dropped instead, and `log_lost_records` logs it if a custom sink may have passed it.
     fn on_write_failed(&self, shard: &Shard, nacked: NackedRecord, error: KinesisError) {
         if shard.nack(nacked, Nack::DeadLetterFailed) == Disposition::Stale {
             shard.log_lost_records(1);

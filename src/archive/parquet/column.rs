@@ -70,7 +70,9 @@ impl Column {
     /// Returns the first row's value of a top-level column, formatted like a partition value. A null becomes the empty
     /// string.
     ///
-    /// Returns `None` if the column is empty, or if its type is not text, integer, boolean or date.
+    /// Returns `None` if the column is empty, or if its type is not text, integer, boolean or date. The archive
+    /// compares the value with the partition of the same name, and does not warn that the folder hides the column if
+    /// they are equal.
     pub(super) fn first_value_text(&self, leaf: LeafType) -> Option<String> {
         if self.definition_levels.first() == Some(&0) {
             return Some(String::new());
@@ -108,7 +110,8 @@ impl Column {
         size(self.row_start_lengths) - before
     }
 
-    /// Removes everything that was appended after the last complete row.
+    /// Removes everything that was appended to this Parquet column after the last complete row. This undoes the partial
+    /// row of an item that does not fit the schema.
     pub(super) fn discard_row(&mut self) {
         let [levels, words, bytes] = self.row_start_lengths;
         self.definition_levels.truncate(levels);

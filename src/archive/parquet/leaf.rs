@@ -194,6 +194,7 @@ fn encode_time(nanos: i128, unit: i128) -> Option<ColumnValue<'static>> {
     encode_integer(VALID_NANOS_RANGE.contains(&nanos).then(|| nanos.div_euclid(unit))?, 64, true)
 }
 
+/// Returns `number` as an integer for a Parquet column, or `None` if it is not exactly a whole number.
 #[inline]
 fn to_integer(number: Scalar<'_>) -> Option<i128> {
     match number {
@@ -203,6 +204,8 @@ fn to_integer(number: Scalar<'_>) -> Option<i128> {
     }
 }
 
+/// Returns `number` as an `f64` for a Parquet float column, rounding if necessary. Returns `None` if it is not a
+/// number, or is JSON text outside the range of an `f64`.
 #[expect(clippy::cast_precision_loss, reason = "the column is of floating point")]
 fn to_float(number: Scalar<'_>) -> Option<f64> {
     match number {

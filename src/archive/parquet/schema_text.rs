@@ -32,7 +32,8 @@ pub(super) fn strip_comments(text: &str) -> String {
 }
 
 /// Returns the 1-based line of the first statement for which `has_error` is true of the text up to and including that
-/// statement. Returns `None` if none is found within `MAX_SEARCHED_STATEMENTS`.
+/// statement. Returns `None` if none is found within `MAX_SEARCHED_STATEMENTS`. The Parquet schema parser reports no
+/// line numbers, so the caller finds the line of an error by parsing ever longer prefixes of the schema.
 pub(super) fn find_error_line(text: &str, has_error: impl Fn(&str) -> bool) -> Option<usize> {
     let mut end = 0;
     let statement = text.split_inclusive(STATEMENT_TERMINATORS).take(MAX_SEARCHED_STATEMENTS).find(|statement| {

@@ -112,6 +112,8 @@ impl<'a> ValueShredder<'a> {
         serde_json::from_str(json).map_err(|_| self.type_mismatch())
     }
 
+    /// Converts `value` to the type of this node's Parquet column and appends it. Fails if the node is not a leaf, or
+    /// if the column does not accept the value.
     #[inline]
     fn write_scalar(&mut self, value: Scalar<'_>) -> ShredResult {
         let SchemaNodeKind::Leaf(leaf) = self.node.kind else { return Err(self.type_mismatch()) };
@@ -154,6 +156,8 @@ impl<'a> ValueShredder<'a> {
         }
     }
 
+    /// Returns the error for a value that does not fit this Parquet schema node. The message names the field and what
+    /// it accepts, but not the value.
     #[cold]
     fn type_mismatch(&self) -> ConversionError {
         self.field_error(match &self.node.kind {
@@ -163,6 +167,8 @@ impl<'a> ValueShredder<'a> {
         })
     }
 
+    /// Returns an `Invalid` error with `problem`, prefixed with this node's field path unless the node is the schema's
+    /// root.
     #[cold]
     fn field_error(&self, problem: impl Display) -> ConversionError {
         ConversionError::Invalid(match &*self.node.path {
@@ -484,6 +490,8 @@ impl ser::SerializeStruct for CompoundShredder<'_> {
     type Ok = ();
     type Error = ConversionError;
 
+    /// Writes one struct field: to the Parquet field of that name if this node is a group, and otherwise as a map entry
+    /// with `name` as its key.
     #[inline]
     fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> ShredResult {
         match &self.shredder.node.kind {
