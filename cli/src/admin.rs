@@ -48,6 +48,7 @@ impl StreamSummary {
 }
 
 impl From<StreamDescriptionSummary> for StreamSummary {
+    /// Converts the SDK's stream description to the summary that the CLI prints, with status and mode in lower case.
     fn from(stream: StreamDescriptionSummary) -> Self {
         let mode = stream.stream_mode_details.map_or(StreamMode::Provisioned, |details| details.stream_mode);
         Self {

@@ -34,6 +34,7 @@ pub(crate) enum CliError {
 }
 
 impl CliError {
+    /// Returns the process exit code for this error, as `EXIT_CODES` lists it in the help.
     fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) => 2,

@@ -37,7 +37,8 @@ impl LeaseTable {
     }
 }
 
-/// Scans all keys of a DynamoDB lease table, and returns the groups that they belong to.
+/// Scans all keys of a DynamoDB lease table, and returns the groups (pairs of consumer and stream) that they belong to.
+/// The CLI uses them to list or suggest consumers.
 async fn scan_groups(table: &str, config: &SdkConfig) -> Result<BTreeSet<LeaseGroup>> {
     let scan = aws_sdk_dynamodb::Client::new(config).scan().table_name(table);
     let mut rows = scan.projection_expression("leaseKey").into_paginator().items().send();
@@ -77,6 +78,7 @@ impl LeaseGroup {
 }
 
 impl fmt::Display for LeaseGroup {
+    /// Writes the command-line options that select this consumer's lease rows, for a hint that the user can copy.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Named { consumer, stream } => write!(f, "--consumer {consumer} --stream {stream}"),

@@ -34,6 +34,7 @@ pub(crate) struct NewStream {
 impl FromStr for NewStream {
     type Err = &'static str;
 
+    /// Parses the `NAME` or `NAME:SHARDS` argument for a stream to create, and checks that Kinesis allows the name.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (name, shards) = text.split_once(':').map_or((text, None), |(name, shards)| (name, Some(shards)));
         let number = |text: &str| text.parse().ok().filter(|shards| *shards > 0);
@@ -47,6 +48,7 @@ impl FromStr for NewStream {
     }
 }
 
+/// Parses the value of `create --retention` into whole hours, within the range that Kinesis allows.
 fn parse_retention_hours(text: &str) -> Result<i32, &'static str> {
     let time = output::parse_duration(text).ok().filter(|time| *time == Duration::from_hours(time.as_secs() / 3_600));
     let hours = time.and_then(|time| i32::try_from(time.as_secs() / 3_600).ok());

@@ -88,7 +88,8 @@ impl Demo {
     }
 }
 
-/// Waits until every instance holds a lease and every lease row has a checkpoint.
+/// Waits until every instance holds a lease and every lease row has a checkpoint. The demo runs its command only after
+/// this, so that the first output shows a working consumer.
 async fn wait_until_assigned(access: &Access) -> Result<()> {
     output::print_stderr(&format!("starting a stream with {} consumers", INSTANCES.len()));
     let consumer = access.consumer().await?;
@@ -102,7 +103,7 @@ async fn wait_until_assigned(access: &Access) -> Result<()> {
     }
 }
 
-/// Runs one instance, which processes one record at a time and takes `work_time` for each.
+/// Runs one of the demo's consumer instances, which processes one record at a time and takes `work_time` for each.
 async fn consume(records: Subscription, work_time: Duration) -> Result<()> {
     let handled = records.tolerant().try_for_each(async |delivery| {
         sleep(work_time).await;
@@ -124,7 +125,8 @@ async fn produce(kinesis: Harness) -> Result<()> {
     Ok(())
 }
 
-/// Splits an open shard every [`SPLIT_INTERVAL`].
+/// Splits an open shard of the demo's stream every [`SPLIT_INTERVAL`], so that the demo shows closed shards and their
+/// children.
 async fn split_periodically(kinesis: Harness) -> Result<()> {
     loop {
         sleep(SPLIT_INTERVAL).await;

@@ -55,7 +55,8 @@ impl LeaseEdit {
     }
 }
 
-/// Fails if a live instance holds any of `shards`.
+/// Fails if a live instance holds any of `shards`. `reset` and `release` call this before they change any row, unless
+/// `--force` is given.
 ///
 /// Polls the rows until a holder renews its lease or all leases have expired, which takes at most one lease time to
 /// live.
@@ -119,8 +120,9 @@ fn as_held(lease: &Lease) -> Held {
     Held::new(lease.key.clone(), lease.owner.clone().unwrap_or_default(), lease.epoch)
 }
 
-/// Takes the lease of one row, provided that the row is unchanged since it was read. With `force`, retries if the row
-/// has changed within the same epoch.
+/// Takes the lease of one row, so that the CLI can edit the row and its holder is fenced. Succeeds only if the row is
+/// unchanged since it was read. With `force`, retries if the row has changed within the same epoch, as it does when its
+/// holder renews the lease.
 async fn take_lease(store: &dyn LeaseStore, edit: &LeaseEdit, owner: &str, force: bool) -> Result<Lease> {
     let mut seen = edit.seen;
     for _ in 0..MAX_TAKE_ATTEMPTS {

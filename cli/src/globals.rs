@@ -9,7 +9,8 @@ use std::{env, iter};
 
 use clap::{Arg, ArgMatches, Command, error::ErrorKind, parser::ValueSource};
 
-/// Returns whether `command`, such as `lag` or `demo lag`, uses the global option with the clap id `option`.
+/// Returns whether `command`, such as `lag` or `demo lag`, uses the global option with the clap id `option`. An unused
+/// option is hidden in that command's help, and causes a note if it is given.
 fn command_uses_option(command: &str, option: &str) -> bool {
     let has_leases = matches!(command, "leases" | "lag" | "top" | "reset" | "release");
     match (command, option) {
@@ -24,6 +25,8 @@ fn command_uses_option(command: &str, option: &str) -> bool {
 
 /// Hides unused global options from the help of each subcommand.
 pub(crate) fn hide_unused(root: Command) -> Command {
+    /// Hides the `globals` that `command` does not use from its help, and recurses into its subcommands. `parent_path`
+    /// is the name of the enclosing command, such as `demo`, or empty.
     fn hide(command: Command, parent_path: &str, globals: &[Arg]) -> Command {
         let name = format!("{parent_path} {}", command.get_name()).trim_start().to_owned();
         let unused = globals.iter().filter(|option| !command_uses_option(&name, option.get_id().as_str()));

@@ -45,7 +45,8 @@ pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
 }
 
 /// Returns whether `text` is a record from `tail --json`, which has all the fields that [`write`] always writes. A dead
-/// letter also has these fields, and is excluded by its additional `format` field.
+/// letter also has these fields, and is excluded by its additional `format` field. `put` checks the first entry of an
+/// input with this, to decide whether to restore records or to publish the lines as payloads.
 pub(crate) fn is_record(text: &str) -> bool {
     serde_json::from_str::<BTreeMap<String, &RawValue>>(text).is_ok_and(|fields| {
         let has = |name: &str| fields.contains_key(name);

@@ -61,6 +61,7 @@ pub(crate) struct KeysOptions {
     of: Vec<String>,
 }
 
+/// Parses the `--from` or `--until` value of `keys`, which may be any position except a record.
 fn parse_time(text: &str) -> Result<PositionArg, String> {
     Some(text.parse::<PositionArg>()?)
         .filter(|it| !it.is_record())

@@ -36,6 +36,8 @@ pub(crate) async fn run(options: &LagOptions, access: &Access, json: bool) -> Re
     printed
 }
 
+/// Prints the table of the `lag` command: each shard's lag and owner. A lag that could not be measured shows as
+/// `unknown`.
 fn print(rows: &[ShardRow]) -> Result<()> {
     let mut table = output::table(&[Number("LAG"), Text("SHARD"), Text("OWNER")]);
     for row in rows {

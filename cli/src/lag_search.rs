@@ -60,7 +60,8 @@ impl LagSearch {
         Self { checkpoint, quiet_until: None, iterator, arrived_at: None, state: LagSearchState::AtTip }
     }
 
-    /// Returns the iterator and the record limit for the next read, or `None` if no further read can change the result.
+    /// Returns the iterator and the record limit for the next read in the search for the first unsettled record, whose
+    /// age is the lag. Returns `None` if no further read can change the result.
     ///
     /// The limit is 2 while the read may start with the checkpoint's own record, which is already settled.
     pub(crate) fn next_read(&self) -> Option<(String, i32)> {
@@ -68,8 +69,9 @@ impl LagSearch {
         Some((self.iterator.clone()?, 1 + i32::from(begins_with_settled)))
     }
 
-    /// Returns the quiet mark's time if the search should skip ahead to it, because the reads so far found no record
-    /// and have not reached that time. Times are in Unix milliseconds.
+    /// Returns the quiet mark's time if the lag search should skip ahead to it, because the reads so far found no
+    /// record and have not reached that time. The quiet mark is the lease row's statement that no record arrived
+    /// between the checkpoint and that time. Times are in Unix milliseconds.
     ///
     /// The first read is never skipped, because it yields the age of the checkpoint.
     pub(crate) fn skip_target(&self, now: i64) -> Option<i64> {
@@ -83,6 +85,7 @@ impl LagSearch {
     }
 
     /// Advances the search with the page that [`next_read`](Self::next_read) requested. `now` is in Unix milliseconds.
+    /// The search ends at the first record after the checkpoint, whose age is the lag.
     pub(crate) fn on_page(&mut self, page: Page, now: i64) {
         let Page { behind, records, next_iterator } = page;
         self.arrived_at = self.arrived_at.or_else(|| records.first()?.1);
@@ -100,7 +103,8 @@ impl LagSearch {
         };
     }
 
-    /// Returns the lag according to the reads so far. `now` is in Unix milliseconds.
+    /// Returns the lag according to the reads so far. `now` is in Unix milliseconds. While the search has found neither
+    /// an unsettled record nor the tip, the lag is only an upper bound.
     pub(crate) fn lag(&self, now: i64) -> ShardLag {
         let (lag, is_upper_bound) = match self.state {
             LagSearchState::NoRecordYet(behind) => (behind, true),

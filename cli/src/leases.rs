@@ -122,6 +122,7 @@ fn unleased_ready_shards<'a>(shards: &'a [Shard], leases: &'a Leases) -> impl It
     open.filter(move |shard| !known.is_empty() && !known.contains(shard) && !waiting.contains(shard))
 }
 
+/// Builds the table that the `leases` command prints, with one line per shard.
 fn table(rows: &[&ShardRow]) -> Table {
     let mut table = output::table(&[
         Text("SHARD"),

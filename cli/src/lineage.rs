@@ -29,6 +29,7 @@ impl Shard {
 }
 
 impl From<types::Shard> for Shard {
+    /// Converts a shard from the SDK's `ListShards` response. A shard with an ending sequence number is closed.
     fn from(shard: types::Shard) -> Self {
         let parents = [shard.parent_shard_id, shard.adjacent_parent_shard_id].into_iter().flatten();
         let range = shard.hash_key_range.map(|range| (range.starting_hash_key, range.ending_hash_key));

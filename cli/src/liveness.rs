@@ -40,7 +40,8 @@ struct RowObservation {
 }
 
 impl LivenessTracker {
-    /// Records the rows as read at `now`, and restarts the timer of each row whose epoch or counter has changed.
+    /// Records the rows as read at `now`, and restarts the timer of each row whose epoch or counter has changed. A row
+    /// keeps the name of a dead owner, so only such a change shows that the holder is alive.
     pub(crate) fn observe(&mut self, rows: &[Lease], now: Instant) {
         for lease in rows {
             let row = lease.seen();
@@ -52,7 +53,9 @@ impl LivenessTracker {
         }
     }
 
-    /// Classifies the holder of `lease` by how long its row has been unchanged.
+    /// Classifies the holder of `lease` by how long its row has been unchanged: dead after a full time to live,
+    /// otherwise live if the row was seen to change, and otherwise `HolderLiveness::Silent`, which means that it is too
+    /// early to decide. A row of another program, such as the KCL, gets a longer time to live.
     pub(crate) fn liveness(&self, lease: &Lease, now: Instant) -> HolderLiveness {
         if lease.owner.is_none() {
             return HolderLiveness::None;

@@ -28,6 +28,8 @@ pub(crate) fn suppress_unread_warnings() {
 struct StderrLogWriter;
 
 impl Write for StderrLogWriter {
+    /// Prints one log event on stderr, with its advice rewritten for the CLI. Warnings about unread records are dropped
+    /// once the command has stopped reading on purpose.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
         let is_unread_warning =

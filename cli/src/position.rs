@@ -171,6 +171,9 @@ impl PositionArg {
 impl FromStr for PositionArg {
     type Err = String;
 
+    /// Parses a stream position from the command line: a name for the oldest or newest record, `SHARD:NUMBER`, a
+    /// duration ago, or an absolute time. A time without a zone is read as UTC, and a time before the launch of Kinesis
+    /// is refused.
     fn from_str(input: &str) -> Result<Self, String> {
         let text = normalize_prefix(input.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase());
         if HORIZON_ALIASES.contains(&text.as_str()) {

@@ -123,6 +123,8 @@ impl PutOptions {
         }
     }
 
+    /// Returns the publisher settings for `put`: the stream, ordered by key unless `--unordered` is given, and
+    /// aggregated with `--aggregate`.
     fn target(&self, stream: &str) -> PublishTo {
         let order = if self.unordered { PublishOrder::Relaxed } else { PublishOrder::ByKey };
         let target = PublishTo::new(stream).order(order);
@@ -144,7 +146,9 @@ struct PutSummary {
 
 /// Why a record was not published.
 enum PutFailure {
+    /// The record is malformed, invalid or refused. `put` reports it and continues.
     Rejected(String),
+    /// The failure is unrelated to the record and would affect every record, so `put` stops.
     Failed(KinesisError),
 }
 
@@ -257,8 +261,9 @@ async fn publish(
     }
 }
 
-/// Publishes one item and then releases its read-ahead permit. Returns the item's origin, and its payload size or the
-/// failure.
+/// Publishes one item and then releases its read-ahead permit, which lets the input thread read on. Returns the item's
+/// place in the input, and its payload size or the failure. `PutFailure::Rejected` concerns only this record, while
+/// `PutFailure::Failed` stops the command.
 async fn send(Item { origin, record, permit }: Item, sink: &PublishSink) -> (Origin, Result<u64, PutFailure>) {
     let sent = async {
         let record = record.map_err(PutFailure::Rejected)?;
@@ -276,6 +281,7 @@ async fn send(Item { origin, record, permit }: Item, sink: &PublishSink) -> (Ori
 }
 
 impl PutSummary {
+    /// Prints the final totals of `put` on stdout, as one line of text or JSON. `time` is how long publishing took.
     fn print(&self, stream: &str, time: Duration, json: bool) -> io::Result<()> {
         let Self { published, bytes, rejected: Rejects { count: rejected, .. }, failed } = *self;
         if json {

@@ -83,7 +83,8 @@ pub(crate) async fn run(options: &ReleaseOptions, access: &Access, json: bool) -
     print(&leases, options.apply, json)
 }
 
-/// Returns an edit that takes and releases `lease` without changing its checkpoint.
+/// Returns an edit that takes and releases `lease` without changing its checkpoint. Taking the lease fences its current
+/// holder, so the edit frees the shard for any instance.
 fn release_edit(lease: &Lease) -> LeaseEdit {
     LeaseEdit {
         key: lease.key.clone(),
@@ -95,6 +96,7 @@ fn release_edit(lease: &Lease) -> LeaseEdit {
     }
 }
 
+/// Prints the leases that `release` has freed or, if `applied` is false, would free.
 fn print(leases: &[Lease], applied: bool, json: bool) -> Result<()> {
     if json {
         for lease in leases {
@@ -113,6 +115,7 @@ fn print(leases: &[Lease], applied: bool, json: bool) -> Result<()> {
     Ok(output::print_line(&summary(leases.len(), applied))?)
 }
 
+/// Returns the last line of the `release` output, for `count` leases. `applied` is false in a dry run.
 fn summary(count: usize, applied: bool) -> String {
     match (count, applied) {
         (1, true) => "1 lease is free. Any instance takes it within seconds.".to_owned(),

@@ -39,6 +39,7 @@ pub(crate) enum State {
 }
 
 impl State {
+    /// Returns the word for this lease state in the `STATE` column.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Live => "live",
@@ -102,6 +103,7 @@ fn text<S: serde::Serializer>(checkpoint: &Option<Checkpoint>, serializer: S) ->
 }
 
 impl ShardRow {
+    /// Creates a shard's report row with only its id and lease state. The caller fills in the lease and lag fields.
     fn new(shard: ShardId, state: State) -> Self {
         Self {
             shard,
@@ -119,6 +121,8 @@ impl ShardRow {
         }
     }
 
+    /// Creates a shard's report row from its lease row, without the lag. A shard that was read to its end is shown as
+    /// ended, regardless of its holder's liveness.
     fn from_lease(lease: &Lease, liveness: HolderLiveness) -> Self {
         let state = match liveness {
             _ if lease.is_ended() => State::Ended,

@@ -102,6 +102,8 @@ async fn ensure_same_stream(stream: &StreamClient, rows: &[Lease]) -> Result<()>
     refused.map_or(Ok(()), |error| Err(CliError::Refused(format!("{FOREIGN_CHECKPOINTS_ERROR}: {error:#}")).into()))
 }
 
+/// Prints the checkpoint changes that `reset` has made or, if `applied` is false, would make. `record` is the record
+/// that `--to` names, if any, which is shown so that the user can verify it.
 fn print(changes: &[CheckpointChange], record: Option<&FoundRecord>, applied: bool, json: bool) -> Result<()> {
     if json {
         for change in changes {
@@ -132,6 +134,7 @@ fn print(changes: &[CheckpointChange], record: Option<&FoundRecord>, applied: bo
     Ok(output::print_line(&summary(changes.len(), applied))?)
 }
 
+/// Returns the last line of the `reset` output, for `count` checkpoints. `applied` is false in a dry run.
 fn summary(count: usize, applied: bool) -> String {
     if applied {
         let subject = if count == 1 { "1 checkpoint was".to_owned() } else { format!("{count} checkpoints were") };

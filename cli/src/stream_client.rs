@@ -147,7 +147,8 @@ impl StreamClient {
     }
 
     /// Measures how far each checkpoint is behind, with at most `max_reads` reads per shard. Each item of `checkpoints`
-    /// has a shard, its checkpoint and the time of its quiet mark.
+    /// has a shard, its checkpoint and the time of its quiet mark, until which the lease row says that no record
+    /// followed the checkpoint.
     ///
     /// `searches` keeps the state between calls: a search resumes where it stopped if its checkpoint is unchanged.
     pub(crate) async fn measure_lags<'a>(
@@ -180,7 +181,7 @@ impl StreamClient {
         lags
     }
 
-    /// Starts a lag search at `checkpoint`.
+    /// Starts a lag search at `checkpoint`, which looks for the first unsettled record. That record's age is the lag.
     ///
     /// Kinesis may reject a checkpoint whose record has expired, as on a shard that was idle for longer than the
     /// retention period. Then none of the retained records has been read, so the search starts at the oldest record.
@@ -192,7 +193,8 @@ impl StreamClient {
         Ok(LagSearch::new(checkpoint, iterator))
     }
 
-    /// Continues a lag search until the lag is exact or `max_reads` reads have been made.
+    /// Continues a lag search, which reads from a checkpoint to the first unsettled record or the tip, until the lag is
+    /// exact or `max_reads` reads have been made. A time range that the lease row marks as empty is skipped.
     async fn advance_search(
         &self,
         shard: &ShardId,
@@ -310,6 +312,8 @@ pub(crate) fn is_position_rejected(error: &anyhow::Error) -> bool {
 }
 
 impl From<GetRecordsOutput> for Page {
+    /// Reduces a `GetRecords` response to the lag, sequence numbers, arrival times and next iterator, which the lag
+    /// search and the arrival rate need.
     fn from(read: GetRecordsOutput) -> Self {
         let behind = u64::try_from(read.millis_behind_latest.unwrap_or_default()).unwrap_or_default();
         let records = read.records.iter().map(|record| (record.sequence_number.clone(), arrived_at(record))).collect();
@@ -345,6 +349,7 @@ impl Intercept for ResponseDate {
         "ResponseDate"
     }
 
+    /// Stores the response's `Date` header in Unix milliseconds, from which the CLI estimates the service's clock.
     fn read_before_deserialization(
         &self,
         context: &BeforeDeserializationInterceptorContextRef<'_>,

@@ -97,6 +97,8 @@ fn consumers(table: &str, groups: &BTreeSet<LeaseGroup>, name_and_arn: [&str; 2]
 }
 
 impl StreamRow {
+    /// Returns the line of `streams --json` for this stream: its summary or the error from describing it, and its
+    /// consumers.
     fn to_json(&self) -> serde_json::Value {
         let mut object = match &self.summary {
             Ok(summary) => json!(summary),
@@ -107,6 +109,8 @@ impl StreamRow {
     }
 }
 
+/// Prints the table of the `streams` command. `has_consumers` adds the `CONSUMERS` column, and is set if a lease table
+/// was given.
 fn print(rows: &[StreamRow], has_consumers: bool) -> Result<()> {
     let headings =
         [Text("STREAM"), Text("STATUS"), Text("MODE"), Number("SHARDS"), Number("RETENTION"), Text("CONSUMERS")];

@@ -65,8 +65,8 @@ pub(crate) struct TailOptions {
 }
 
 impl TailOptions {
-    /// Returns the start position, and the stop position or `None` to follow the stream forever. `now` is in Unix
-    /// milliseconds.
+    /// Returns the start position for `tail`, and the stop position or `None` to follow the stream forever. `now` is in
+    /// Unix milliseconds.
     fn range(&self, now: i64) -> Result<(PositionArg, Option<PositionArg>), CliError> {
         let ends_later = self.until.as_ref().is_none_or(|until| until.millis(now).is_some_and(|end| end > now));
         let default = if ends_later && !self.from_beginning { PositionArg::latest() } else { PositionArg::horizon() };
@@ -169,6 +169,8 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
     printed
 }
 
+/// Prints the records that pass the filters of `tail`, until the subscription ends or `--limit` records have been
+/// printed.
 async fn print_all(mut records: Tolerant, options: &TailOptions, json: bool) -> Result<()> {
     let mut remaining = options.limit.unwrap_or(usize::MAX);
     while remaining > 0 {

@@ -43,6 +43,7 @@ enum KeyAction {
 }
 
 impl KeyAction {
+    /// Returns the action for a key press in the `top` screen, or `None` for a key release or an unbound key.
     fn from_key(key: KeyEvent) -> Option<Self> {
         if key.kind == KeyEventKind::Release {
             return None;

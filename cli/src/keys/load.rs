@@ -26,6 +26,7 @@ pub(super) enum Measure {
 }
 
 impl Load {
+    /// Returns the record count or the byte count of this write load, as `measure` selects.
     pub(super) fn get(self, measure: Measure) -> u64 {
         match measure {
             Measure::Records => self.records,

@@ -92,6 +92,8 @@ struct KeyCounts {
 }
 
 impl KeyCounts {
+    /// Creates empty load counts for one second or one whole scan of a shard, which track at most `max_keys` of the
+    /// heaviest partition keys.
     fn new(max_keys: usize) -> Self {
         Self {
             load: Load::default(),
@@ -162,8 +164,9 @@ impl<'a> LoadCounter<'a> {
         self.shard.hash_keys.1.saturating_sub(self.shard.hash_keys.0) / HASH_BUCKETS as u128 + 1
     }
 
-    /// Closes the oldest per-second counters until at most `max_open` remain, and updates the peak load and the busiest
-    /// second from them.
+    /// Finalizes the oldest per-second counters until at most `max_open` remain, and updates the shard's peak load and
+    /// busiest second from them. The newest seconds stay open, because records are only roughly ordered by arrival
+    /// time.
     fn close_seconds(&mut self, max_open: usize) {
         while self.open_seconds.len() > max_open
             && let Some((second, counts)) = self.open_seconds.pop_first()
@@ -203,7 +206,8 @@ impl<'a> LoadCounter<'a> {
     /// Decides whether a split would spread the shard's load, and at which hash key.
     ///
     /// A shard that was full is evaluated on its busiest second, because that is the load which a split must relieve.
-    /// Any other shard is evaluated on its total load.
+    /// Any other shard is evaluated on its total load. Returns `OneKey` if a single key causes the load, and
+    /// `SplitAdvice::Unknown` if over a tenth of the load was not routed by partition key.
     fn split_advice(&self, busiest: &KeyCounts) -> SplitAdvice {
         let (measure, is_full) = (busiest.load.limiting_measure(), busiest.load.usage() >= FULL_THRESHOLD);
         let counts = if is_full { busiest } else { &self.total };

@@ -52,7 +52,8 @@ impl fmt::Display for InputLocation {
 /// A callback that receives each entry, or the reason why the entry is invalid. It returns `Break` to stop reading.
 pub(super) type Emit<'a> = dyn FnMut(InputLocation, Result<String, String>) -> ControlFlow<()> + 'a;
 
-/// Emits each entry in `text`. If `layout` is `None`, it is detected from the start of the text.
+/// Splits the input of `put` into entries (lines or JSON values, each of which becomes a record), and emits each entry.
+/// If `layout` is `None`, it is detected from the start of the text.
 pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
     let has_line = |head: &[u8]| head.trim_ascii_start().contains(&b'\n');
     let head = read_head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::can_detect(head) })?;
@@ -82,7 +83,8 @@ pub(super) fn split_top_level_values(text: impl Read, emit: &mut Emit<'_>) -> io
 }
 
 /// Reads and returns the start of `text`, stopping when `is_enough` returns true, at [`MAX_HEAD_BYTES`], or at the end
-/// of the input. Fails if the bytes look binary.
+/// of the input. Fails if the bytes look binary. `put` detects the input's layout or CSV separator from these bytes,
+/// and then chains them in front of the rest.
 pub(super) fn read_head(text: &mut impl BufRead, is_enough: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     while head.len() < MAX_HEAD_BYTES && !is_enough(&head) {
@@ -162,6 +164,8 @@ struct LimitedReader<'a, R> {
 }
 
 impl<R: Read> Read for LimitedReader<'_, R> {
+    /// Reads from the input, and fails once the current JSON value exceeds its size budget, so that a huge value is
+    /// never buffered whole.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.text.read(buffer)?;
         let too_large =
@@ -200,6 +204,8 @@ impl<'de> Visitor<'de> for &mut ValueEmitter<'_, '_> {
         f.write_str("an array")
     }
 
+    /// Emits each element of the input's JSON array as soon as it is parsed, so that the array is never in memory as a
+    /// whole.
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<(), A::Error> {
         while let Some(value) = elements.next_element::<Box<RawValue>>()? {
             self.emit_value(&value).map_err(A::Error::custom)?;

@@ -44,7 +44,7 @@ pub(super) fn fail_if_some(problem: Option<String>) -> io::Result<()> {
 }
 
 /// Skips the content of the first `lines` lines but keeps their line endings, so that later lines keep their line
-/// numbers.
+/// numbers. This implements `put --skip-lines`.
 pub(super) fn blank_first_lines(mut text: impl BufRead, mut lines: u32) -> io::Result<impl BufRead> {
     let (mut ends, mut previous) = (Vec::new(), 0);
     while lines > 0 {
@@ -66,6 +66,8 @@ enum Utf16Reader<R> {
 }
 
 impl<R: BufRead> Read for Utf16Reader<R> {
+    /// Transcodes the next UTF-16 input to UTF-8 in `buffer`. If the input is malformed, the text before the damage is
+    /// returned first, and the next call fails.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let (bytes, decoder) = match self {

@@ -20,7 +20,7 @@ pub(super) enum Layout {
     Json,
 }
 
-/// Detects the layout of the text that starts with `head`.
+/// Detects whether the input of `put`, which starts with `head`, is to be split into lines or into JSON values.
 ///
 /// Fails if a JSON document follows other text, because publishing its lines would publish fragments.
 pub(super) fn detect(head: &[u8]) -> Result<Layout, String> {
@@ -50,7 +50,8 @@ pub(super) fn can_detect(head: &[u8]) -> bool {
     line_feeds >= 2 || start.contains(&b'\n') && !may_be_json()
 }
 
-/// Returns whether the text is an array of objects, or starts with a JSON value that spans several lines.
+/// Returns whether the text is an array of objects, or starts with a JSON value that spans several lines. `put` splits
+/// such an input into JSON values instead of lines, so JSON Lines gives `false`.
 fn is_json(head: &[u8]) -> bool {
     let head = head.trim_ascii_start();
     let Some((b'[' | b'{', inside)) = head.split_first() else { return false };
@@ -137,7 +138,8 @@ fn after_comments(head: &[u8]) -> &[u8] {
 }
 
 /// Returns the JSON document that makes up the rest of `head` after some non-JSON lines, if there is such a document.
-/// The document may be incomplete.
+/// The document may be incomplete. `put` refuses such an input and suggests `--skip-lines`, because publishing it line
+/// by line would publish fragments.
 fn after_preamble(head: &[u8]) -> Option<&[u8]> {
     let mut rest = head.trim_ascii_start();
     for _ in 0..MAX_PREAMBLE_LINES {

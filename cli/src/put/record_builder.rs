@@ -88,6 +88,8 @@ pub(super) struct RecordBuilder {
 }
 
 impl RecordBuilder {
+    /// Creates the builder that turns the entries of `put` into records. If `is_aggregated` is set, consecutive records
+    /// share a random key, because only records with the same key can share an aggregate.
     pub(super) fn new(key: KeyOptions, headers: Vec<(String, String)>, is_aggregated: bool) -> Self {
         Self {
             key,
@@ -134,7 +136,8 @@ impl RecordBuilder {
         Ok(Outgoing::new(key, payload))
     }
 
-    /// Returns a random partition key, which is reused for `records_per_key` consecutive calls.
+    /// Returns a random partition key, which is reused for `records_per_key` consecutive calls. `put` uses it for a
+    /// record that has no key, and the reuse lets `--aggregate` pack such records together.
     fn random_key(&mut self) -> String {
         let (key, remaining) =
             if self.current_key.1 == 0 { (Uuid::new_v4(), self.records_per_key) } else { self.current_key };
@@ -143,7 +146,8 @@ impl RecordBuilder {
     }
 }
 
-/// Returns the value at `path` in a JSON object: the content of a string, or a number or boolean exactly as written.
+/// Returns the value at `path` in a JSON object, which `--key-field` uses as the partition key: the content of a
+/// string, or a number or boolean exactly as written.
 ///
 /// A dot in `path` descends into a nested object, unless a field name itself contains that dot.
 fn field(json: &str, path: &str) -> Result<String, String> {

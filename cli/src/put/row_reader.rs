@@ -35,10 +35,12 @@ struct Scanner {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ScanState {
     BeforeField,
+    /// Inside a field without quotes.
     Bare,
     Quoted,
     /// Just after a quote inside a quoted field. The quote ends the field, unless a second quote follows.
     AtQuote,
+    /// In the spaces between a closing quote and the next separator.
     AfterField,
 }
 
@@ -118,6 +120,8 @@ impl Scanner {
 }
 
 impl<R: BufRead> Read for CsvRowReader<R> {
+    /// Passes validated CSV on to the parser, at most one row per call, so that the line number of the parser's current
+    /// row is known.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.row.fill_buf()?.is_empty() {
             self.row = Cursor::new(self.next_row()?);

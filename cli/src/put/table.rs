@@ -27,6 +27,8 @@ const SAMPLE_ROWS: usize = 100;
 /// The maximum number of column names in an error message.
 const MAX_LISTED_COLUMNS: usize = 30;
 
+/// Parses the value of `--separator` for CSV: one ASCII character other than a quote or a line break, or `\t` or `tab`
+/// for a tab.
 pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
     match text.as_bytes() {
         b"\\t" | b"tab" => Ok(b'\t'),
@@ -71,6 +73,8 @@ pub(super) fn split(
     Ok(())
 }
 
+/// Creates the CSV parser for `put`, on top of a reader that validates quotes. It returns the header as an ordinary row
+/// and accepts rows of any width, because the caller checks both.
 fn parser<R: BufRead>(text: R, dialect: Dialect) -> Reader<CsvRowReader<R>> {
     let mut builder = ReaderBuilder::new();
     builder.delimiter(dialect.separator).quoting(dialect.has_quotes).has_headers(false).flexible(true);
@@ -96,7 +100,8 @@ fn used_width(row: &ByteRecord) -> usize {
     row.len() - row.iter().rev().take_while(|field| field.is_empty()).count()
 }
 
-/// Returns the line number, the field count and the [`used_width`] of each of the first [`SAMPLE_ROWS`] rows.
+/// Returns the line number, the field count and the [`used_width`] of each of the first [`SAMPLE_ROWS`] rows. The
+/// sample is used to guess the CSV separator, and to check that the first row is the header.
 fn sample_row_widths(head: &[u8], dialect: Dialect) -> Vec<(u64, usize, usize)> {
     let (mut reader, mut row, mut widths) = (parser(head, dialect), ByteRecord::new(), Vec::new());
     while widths.len() < SAMPLE_ROWS && next_row(&mut reader, &mut row).unwrap_or(false) {

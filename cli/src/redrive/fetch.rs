@@ -26,7 +26,9 @@ const MAX_ATTEMPTS: u32 = 3;
 /// The record that a dead letter refers to, or the reason why it is unavailable.
 pub(super) enum FetchOutcome {
     Record(Outgoing),
+    /// The stream exists, but no longer has the record.
     Expired,
+    /// The source stream does not exist in this account and region.
     NoStream,
     /// The stream was created after the record arrived, so the record was in another stream of the same name.
     NewerStream,
@@ -49,7 +51,8 @@ impl<'a> Fetcher<'a> {
         fetched.with_context(|| format!("cannot fetch the record of the letter from {}", wanted.stream()))
     }
 
-    /// Waits for the previous fetch and its delay, fetches the record, and sets the delay for the next fetch.
+    /// Fetches the original record of a dead letter that has no payload. Waits for the previous fetch and its delay
+    /// first, and sets the delay for the next fetch, because the shard's consumers need the read quota too.
     async fn fetch_rate_limited(&self, wanted: &Record) -> Result<FetchOutcome> {
         let mut next_read = self.next_read.lock().await;
         sleep_until(*next_read).await;
@@ -59,7 +62,9 @@ impl<'a> Fetcher<'a> {
         Ok(fetched)
     }
 
-    /// Reads the record `wanted` from its source stream without rate limiting, or determines why it is unavailable.
+    /// Reads the record `wanted`, whose dead letter has no payload, from its source stream without rate limiting.
+    /// Otherwise determines why it is unavailable: the stream is gone, the stream was recreated after the record
+    /// arrived, or the record has expired.
     async fn fetch_now(&self, wanted: &Record) -> Result<FetchOutcome> {
         let client = StreamClient::new(self.access.client().await?, wanted.stream().to_owned());
         let description = match client.describe().await {

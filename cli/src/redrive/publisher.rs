@@ -31,6 +31,7 @@ pub(super) struct RedrivePublisher {
 }
 
 impl RedrivePublisher {
+    /// Creates the publisher for redriven records. Its batching sink for each target stream is created on first use.
     pub(super) fn new(publisher: Publisher) -> Self {
         Self {
             publisher,

@@ -25,6 +25,7 @@ const FORMAT_HEADER: &str = "kinesis-stream-redrive/1";
 pub(super) struct RedriveId(u128);
 
 impl RedriveId {
+    /// Computes the id under which the redrive log lists a record, so that no later run publishes it to `target` again.
     /// Hashes the record's source position, partition key and payload together with the `target` stream.
     ///
     /// `created` is the creation time of the dead letter stream. It distinguishes that stream from streams of the same
@@ -62,6 +63,7 @@ pub(super) enum RedriveStatus {
 }
 
 impl RedriveStatus {
+    /// Returns the word that stands for this status in the redrive log file.
     fn as_str(self) -> &'static str {
         match self {
             Self::Sending => "sending",
@@ -93,7 +95,8 @@ pub(super) fn default_path(stream: &str) -> Result<PathBuf, CliError> {
 }
 
 impl RedriveLog {
-    /// Loads the log for a dry run, without creating, locking or changing the file. A missing file counts as empty.
+    /// Loads the redrive log, which lists the records that earlier runs published, for a dry run. Does not create, lock
+    /// or change the file. A missing file counts as empty.
     pub(super) fn read(path: &Path) -> Result<Self> {
         let statuses = match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => HashMap::new(),
@@ -107,7 +110,8 @@ impl RedriveLog {
         Ok(Self { path: path.to_owned(), file: None, earlier_runs: statuses, this_run: HashMap::new() })
     }
 
-    /// Opens or creates the log, and locks it so that only one run uses it at a time. Removes an incomplete last line.
+    /// Opens or creates the redrive log, which lists the records that were published again, and locks it so that only
+    /// one run uses it at a time. Removes an incomplete last line.
     pub(super) fn open(path: &Path) -> Result<Self> {
         let open = || -> Result<Self> {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -157,8 +161,8 @@ fn error_context(path: &Path) -> String {
     format!("cannot use {} (--state)", path.display())
 }
 
-/// Parses the log. Returns the last status of each id, and the length in bytes of the complete lines. A full disk or a
-/// crash can leave an incomplete last line, which is ignored.
+/// Parses the redrive log. Returns the last status of each id, and the length in bytes of the complete lines. A full
+/// disk or a crash can leave an incomplete last line, which is ignored.
 fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u64)> {
     let (mut statuses, mut length, mut line) = (HashMap::new(), 0, Vec::new());
     for number in 1_u64.. {
@@ -180,6 +184,8 @@ fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u
     Ok((statuses, length))
 }
 
+/// Parses a line of the redrive log: a status word and a record id of 32 hex digits. Returns `None` if the line is
+/// damaged.
 fn parse_line(line: &str) -> Option<(RedriveId, RedriveStatus)> {
     let (word, id) = line.split_once(' ').filter(|(_, id)| id.len() == 32)?;
     let status = [RedriveStatus::Sending, RedriveStatus::Published, RedriveStatus::Refused]

@@ -45,6 +45,8 @@ struct RunState {
 }
 
 impl<'a> RedriveRun<'a> {
+    /// Creates the state of one `redrive` invocation on the dead-letter stream `stream`. `publisher` is `None` in a dry
+    /// run. With `--limit 0`, the run starts out stopped.
     pub(super) fn new(
         options: &'a RedriveOptions,
         stream: StreamInfo,
@@ -149,8 +151,8 @@ impl<'a> RedriveRun<'a> {
     /// Fetches the original record of a dead letter that has no payload. Returns `None` and counts a reject if the
     /// record is unavailable.
     ///
-    /// If the fetch fails or finds no record, logs the status `Refused`, so that the next run knows that nothing was
-    /// sent.
+    /// If the fetch fails or finds no record, logs the status `RedriveStatus::Refused`, so that the next run knows that
+    /// nothing was sent.
     async fn fetch(&self, letter: &DeadLetter, id: RedriveId, location: &str) -> Result<Option<Outgoing>> {
         let original = letter.record();
         let fetched = self.fetcher.fetch(original).await;
@@ -175,7 +177,8 @@ impl<'a> RedriveRun<'a> {
     }
 
     /// Counts the dead letter, and returns whether its record still needs to be published. If so, logs the record as
-    /// `Sending` and counts it towards `--limit`.
+    /// `Sending` and counts it towards `--limit`. The log entry comes before the publish call, so that a second letter
+    /// for the same record is skipped, and the next run can warn about duplicates after a crash.
     fn claim(&self, letter: &DeadLetter, id: RedriveId) -> Result<bool> {
         let state = &mut *self.state();
         let (is_new, was_in_flight) = (state.log.needs_publish(id), state.log.was_in_flight(id));

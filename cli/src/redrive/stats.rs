@@ -68,7 +68,7 @@ impl LetterCounts {
 }
 
 /// Merges the counts of reasons that differ only in ids, under the masked reason. A reason that is similar to no other
-/// reason keeps its text.
+/// reason keeps its text. The redrive summary uses this when there are too many distinct reasons for its table.
 fn merge_similar_reasons(
     selected: &BTreeMap<(String, String), LetterCounts>,
 ) -> BTreeMap<(String, String), LetterCounts> {
@@ -95,6 +95,7 @@ fn mask_ids(reason: &str) -> String {
 }
 
 impl RedriveStats {
+    /// Creates the empty statistics of a redrive. `rejects` carries the `--show-errors` limit.
     pub(super) fn new(rejects: Rejects) -> Self {
         Self {
             selected: BTreeMap::new(),
@@ -196,6 +197,8 @@ impl RedriveStats {
         })
     }
 
+    /// Prints the notes of a redrive on stderr: rejects that were not listed, records that are not dead letters,
+    /// letters without payload, and records that an earlier run may already have published.
     fn print_warnings(&self) {
         self.rejects.finish();
         if self.other_records > 0 {

@@ -35,7 +35,8 @@ pub(super) async fn translate(stream: &StreamClient, changes: Vec<CheckpointChan
 }
 
 /// Translates a timestamp or an "at record" checkpoint into "after the last record that arrived before that time", or
-/// into the horizon if there is no such record. Other checkpoints are returned unchanged.
+/// into the horizon if there is no such record. Other checkpoints are returned unchanged. `reset` needs this for a KCL
+/// table, because the KCL would read from the oldest record if given either form.
 async fn to_kcl_checkpoint(stream: &StreamClient, shard: &ShardId, checkpoint: Checkpoint) -> Result<Checkpoint> {
     let time = match &checkpoint {
         Checkpoint::Since(time @ 1..) => *time,
@@ -85,7 +86,9 @@ impl LastRecordSearch {
         Self { end, last: None, empty_since: end, step: INITIAL_STEP_MILLIS }
     }
 
-    /// Returns the next time to query, or `None` if the search is finished and `last` is its result.
+    /// Returns the next time to query in the search for the last record before `end`, or `None` if the search is
+    /// finished and `last` is its result. The search steps back exponentially until it finds a record, and then
+    /// bisects.
     fn next_query(&self) -> Option<i64> {
         match self.last {
             Some((_, last)) => (last + 1 < self.empty_since).then(|| last + (self.empty_since - last) / 2),
@@ -93,8 +96,8 @@ impl LastRecordSearch {
         }
     }
 
-    /// Records the result of a query: `first` is the arrival time of the first record since `since`, or `None` if there
-    /// is no record.
+    /// Narrows the search for the last record before `end` with the result of a query: `first` is the arrival time of
+    /// the first record since `since`, or `None` if there is no record.
     fn on_result(&mut self, since: i64, first: Option<i64>) {
         if let Some(time) = first.filter(|time| *time < self.end) {
             // Kinesis seeks by a time that can differ from the arrival time that it reports, so clamp to `since`.

@@ -11,7 +11,8 @@ use crate::{edit::LeaseEdit, lineage::Shard, shard_name, stream_client::StreamIn
 pub(crate) const CONSUMER: &str = "tail";
 
 /// Returns the lease edits that make a subscription read only the `selected` shards, starting at `from`. All other
-/// shards get the checkpoint `ShardEnd`.
+/// shards get the checkpoint `ShardEnd`. `tail --shard` and the fetch in `redrive` apply the edits to a private
+/// in-memory lease store, so no real consumer is affected.
 pub(crate) fn lease_edits(
     stream: &str,
     shards: &[Shard],

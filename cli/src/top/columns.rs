@@ -9,12 +9,18 @@ pub(super) enum Column {
     Number,
     State,
     Owner,
+    /// The throughput stored in the lease row, by which the consumer balances its shards.
     Weight,
     Lag,
+    /// A sparkline of the recent lag.
     Trend,
+    /// The seconds of stream time that the consumer settles per second.
     Speed,
+    /// The estimated time until the shard has caught up.
     DoneIn,
+    /// The age of the record at the checkpoint.
     Age,
+    /// The number of records that arrive per second.
     Records,
 }
 
@@ -34,6 +40,7 @@ const OWNER_BASE_WIDTH: u16 = 12;
 const DROP_ORDER: [Column; 10] = [Id, Trend, Weight, Age, DoneIn, Speed, Owner, State, Records, Lag];
 
 impl Column {
+    /// Returns the column's heading in the shard table of `top`. The lag sparkline has no heading.
     pub(super) fn heading(self) -> &'static str {
         match self {
             Id | Number => "SHARD",
@@ -49,6 +56,8 @@ impl Column {
         }
     }
 
+    /// Returns the width that the column needs in the shard table of `top`, in terminal cells. `contents` has the
+    /// widest text of each variable-width column.
     fn width(self, contents: ContentWidths) -> u16 {
         match self {
             Id => contents.id.max(5),

@@ -56,6 +56,7 @@ pub(super) struct Screen {
 }
 
 impl Screen {
+    /// Creates the state of the `top` screen before its first refresh, sorted by lag and with ended shards hidden.
     pub(super) fn new(stream: &str, consumer: &str) -> Self {
         Self {
             stream: escape::line(stream),
@@ -77,6 +78,8 @@ impl Screen {
         }
     }
 
+    /// Applies a key action to the `top` screen: scrolls, changes the sort order, or toggles the ended shards. The
+    /// event loop handles `Quit` itself.
     pub(super) fn apply(&mut self, action: KeyAction) {
         match action {
             KeyAction::Quit => {}
@@ -107,6 +110,8 @@ impl Screen {
         rows
     }
 
+    /// Draws the whole `top` screen: the title, the instances, the shard table, and a footer with the key help or the
+    /// error of the last refresh.
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
         let instances = self.instances();
         let height = u16::try_from(instances.len().clamp(1, MAX_SHOWN_INSTANCES)).unwrap_or(1) + 2;
@@ -169,6 +174,7 @@ impl Screen {
         instances
     }
 
+    /// Draws the shard table of `top` from the scroll offset on, with as many columns as fit into `area`.
     fn draw_shards(&self, frame: &mut Frame<'_>, area: Rect) {
         let shown = self.visible_rows();
         let max_width = |text: fn(&ShardRow) -> String| {
@@ -196,6 +202,8 @@ impl Screen {
     }
 }
 
+/// Draws the panel of `top` that lists the consumer's instances. `instances` maps each lease owner to its number of
+/// shards and its largest lag.
 fn draw_instances(frame: &mut Frame<'_>, area: Rect, instances: BTreeMap<&str, (usize, Option<Duration>)>) {
     let block = Block::bordered().title(format!(" Instances: {} ", instances.len()));
     if instances.is_empty() {
@@ -211,6 +219,7 @@ fn draw_instances(frame: &mut Frame<'_>, area: Rect, instances: BTreeMap<&str, (
     frame.render_widget(Table::new(instances.into_iter().map(row), widths).block(block), area);
 }
 
+/// Renders one cell in the shard table of `top`. A missing value shows as `-`.
 fn cell(column: Column, row: &ShardRow, rates: &Rates) -> Cell<'static> {
     let text = |text: Option<String>| Cell::from(text.unwrap_or_else(|| "-".to_owned()));
     match column {
@@ -236,6 +245,8 @@ fn cell(column: Column, row: &ShardRow, rates: &Rates) -> Cell<'static> {
     }
 }
 
+/// Returns the style in which `top` shows a lag: green, yellow from `WARNING_LAG`, or bold red from `CRITICAL_LAG`. An
+/// unknown lag is not styled.
 fn lag_style(lag: Option<Duration>) -> Style {
     match lag {
         None => Style::new(),

@@ -46,8 +46,9 @@ struct Sample {
 }
 
 impl Traffic {
-    /// Samples each open shard over the period `time` before `now`, which is in Unix milliseconds. The period is
-    /// clamped to between 1 and 10 seconds. A shard that cannot be read loses its samples, and so has no rate.
+    /// Samples the arrival rate of each open shard for `top`, by reading the records of the period `time` before `now`,
+    /// which is in Unix milliseconds. The period is clamped to between 1 and 10 seconds. A shard that cannot be read
+    /// loses its samples, and so has no rate.
     pub(super) async fn measure(&mut self, stream: &StreamClient, shards: &[Shard], now: i64, time: Duration) {
         let since = now - i64::try_from(time.as_millis()).unwrap_or(i64::MAX).clamp(1_000, 10_000);
         let mut earlier = mem::take(&mut self.0);
@@ -69,8 +70,8 @@ impl Traffic {
 }
 
 impl ArrivalRateMeter {
-    /// Reads one page from `since`, adds a sample for the time up to `until`, and adapts the read limit to the record
-    /// size. Times are in Unix milliseconds.
+    /// Reads one page from `since`, adds a sample of the shard's arrival rate for the time up to `until`, and adapts
+    /// the read limit to the record size. Times are in Unix milliseconds.
     async fn measure(mut self, stream: &StreamClient, shard: &ShardId, since: i64, until: i64) -> Result<Self> {
         let iterator = stream.shard_iterator(shard, &Checkpoint::Since(since)).await?;
         let read = stream.read(shard, iterator, self.limit.unwrap_or(INITIAL_READ_LIMIT)).await?;
@@ -87,8 +88,8 @@ impl ArrivalRateMeter {
 }
 
 impl Sample {
-    /// Builds a sample from a page that was read from `since`. Returns `None` for an empty page that has not reached
-    /// the tip or the end of the shard.
+    /// Builds an arrival rate sample (a record count and the time that it covers) from a page that was read from
+    /// `since`. Returns `None` for an empty page that has not reached the tip or the end of the shard.
     ///
     /// A page that ends before `until` covers only the time up to its last record, but at least one second, because
     /// producers send in bursts and shard limits apply per second.

@@ -52,7 +52,8 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    /// Creates a watcher. Reads the stream and the lease table once, to fail early if either is unusable.
+    /// Creates the watcher that polls leases and lag for `top`. Reads the stream and the lease table once, to fail
+    /// early if either is unusable.
     pub(super) async fn new(access: &Access, lag_interval: Duration) -> Result<Self> {
         let (stream, consumer) = (access.stream().await?, access.consumer().await?);
         let (description, shards, _) = try_join!(stream.describe(), stream.shards(), consumer.leases())?;
@@ -72,7 +73,8 @@ impl Watcher {
         })
     }
 
-    /// Refreshes and sends an update every `period`, until the receiver is dropped.
+    /// Reads the consumer's leases and lag, and sends the rows or the error to the `top` screen every `period`, until
+    /// the receiver is dropped.
     pub(super) async fn run(mut self, period: Duration, updates: mpsc::Sender<ScreenUpdate>) {
         let mut ticks = interval(period.max(Duration::from_millis(100)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
