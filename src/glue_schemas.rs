@@ -147,7 +147,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         result.map_err(|failure| to_handler_error(&failure, id))
     }
 
-    /// Joins the in-flight lookup for `id`, or starts a lookup. Waits for at most [`CALLER_TIMEOUT`] in total.
+    /// Handles a schema cache miss: joins the in-flight lookup for `id`, or starts a lookup. Waits for at most
+    /// [`CALLER_TIMEOUT`] in total.
     async fn wait_for_lookup(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
         let caller_deadline = Instant::now() + CALLER_TIMEOUT;
         let mut permit = None;

@@ -20,8 +20,11 @@ pub(super) type SchemaLookupResult<T> = Result<Arc<T>, SchemaLookupError>;
 /// The reason why a schema lookup failed. The strings describe the cause.
 #[derive(Clone)]
 pub(super) enum SchemaLookupError {
+    /// The registry has no such id. The record uses an attempt.
     NotFound,
+    /// The user's lookup function can never use the schema, so the record is rejected.
     Rejected(String),
+    /// The lookup failed, panicked or timed out, which counts as an outage.
     Unavailable(String),
 }
 

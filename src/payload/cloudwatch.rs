@@ -113,7 +113,8 @@ pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogE
 }
 
 /// Counts the bytes of `json` that are nested more than four levels deep, without parsing it. The four expected levels
-/// are the message, its event array, an event, and the event's extracted fields.
+/// are the message, its event array, an event, and the event's extracted fields. The CloudWatch Logs decoder refuses a
+/// payload with too many such bytes, because parsing them could take a hundred times as much memory.
 fn nested_bytes(json: &[u8]) -> usize {
     let mut depth = 0_usize;
     let mut is_in_string = false;

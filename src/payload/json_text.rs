@@ -125,7 +125,8 @@ fn wrapped_json_hint(text: &[u8]) -> Option<String> {
 }
 
 /// Returns the body of a payload in Spring Cloud Stream's newer framing: a JSON object of headers and then the body,
-/// each prefixed with its length. Returns `None` if `bytes` has another format.
+/// each prefixed with its length. Returns `None` if `bytes` has another format. This is used only to explain why a
+/// payload failed to parse as JSON.
 fn skip_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
     let (headers, rest) = split_length_prefixed(bytes)?;
     let (body, trailing) = split_length_prefixed(rest)?;
@@ -134,7 +135,8 @@ fn skip_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// Skips one header in Spring Cloud Stream's older framing: a name and a value, each prefixed with its length. Returns
-/// the remaining bytes, or `None` if the header is truncated.
+/// the remaining bytes, or `None` if the header is truncated. This is used only to explain why a payload failed to
+/// parse as JSON.
 fn skip_spring_header(bytes: &[u8]) -> Option<&[u8]> {
     let (name_length, rest) = bytes.split_first()?;
     let (_value, rest) = split_length_prefixed(rest.get(usize::from(*name_length)..)?)?;

@@ -8,7 +8,7 @@ pub(super) enum Codec {
 }
 
 impl Codec {
-    /// Returns the format whose magic bytes start `payload`, or `None` if there is no match.
+    /// Returns the compression format whose magic bytes start `payload`, or `None` if there is no match.
     pub(super) fn detect(payload: &[u8]) -> Option<Self> {
         match payload {
             [0x1f, 0x8b, ..] => Some(Self::Gzip),

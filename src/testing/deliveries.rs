@@ -68,7 +68,8 @@ pub(super) fn deliver_all(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts)
     (deliveries, Verdicts::new(context, kinesis, keys))
 }
 
-/// Takes the shard's lease in `store`, opens the shard, and returns the new generation.
+/// Takes the shard's lease in `store`, opens the shard, and returns the new generation, the number that ties deliveries
+/// to this opening. A test delivery has no coordinator that would do this.
 fn take_lease(shard: &Shard, store: &MemoryLeaseStore) -> u64 {
     let context = &shard.context;
     let take = Take::new(context.lease_key(&shard.id), Arc::clone(&context.owner)).with_since(Some(0));

@@ -53,7 +53,8 @@ enum ScriptEntry {
 }
 
 impl ScriptedKinesis {
-    /// Creates a service that serves `items`. Also returns each record's shard and sequence number, in order.
+    /// Creates a fake Kinesis service that serves a test's `items`. Also returns each record's shard and sequence
+    /// number, in order, by which the test finds the record's outcome.
     ///
     /// An error goes into the shard of the preceding record, or into the default shard if no record precedes it.
     ///
@@ -102,8 +103,8 @@ impl ScriptedKinesis {
         ServiceTime(self.started_millis.saturating_add(elapsed))
     }
 
-    /// Returns the index of the first script entry to read from `origin`. Fails if the shard or the sequence number is
-    /// not in the script.
+    /// Resolves a `GetShardIterator` position in the test's script, its list of records and errors: returns the index
+    /// of the first entry to read from `origin`. Fails if the shard or the sequence number is not in the script.
     fn start_index(&self, shard: &ShardId, origin: &Origin) -> Result<usize, ServiceFailure> {
         let failed = |kind| ServiceFailure::new(Action::GetShardIterator, kind, "the test has no such place");
         let entries = self.shards.get(shard).ok_or_else(|| failed(FailureKind::NotFound))?;
@@ -122,8 +123,9 @@ impl ScriptedKinesis {
         start.ok_or_else(|| failed(FailureKind::InvalidPosition))
     }
 
-    /// Reports the consecutive errors that start at `index` to the subscription, once the preceding record has been
-    /// delivered. Returns the index of the first entry after the errors.
+    /// Reports the consecutive errors that start at `index` in a test's script to the subscription, once the preceding
+    /// record has been delivered. This keeps errors and records in the order that the test listed them. Returns the
+    /// index of the first entry after the errors.
     async fn emit_errors(&self, shard: &ShardId, entries: &[ScriptEntry], mut index: usize) -> usize {
         while let Some(ScriptEntry::Error(error)) = entries.get(index) {
             let Some(context) = self.subscription.get().and_then(Weak::upgrade) else { return index };
@@ -165,7 +167,8 @@ impl ScriptedKinesis {
         })
     }
 
-    /// Stores a record that was put to `stream`, and returns a receipt with a generated sequence number.
+    /// Stores a record that was put to `stream` in the fake service, so that the test can read its dead letters.
+    /// Returns a receipt with a generated sequence number.
     fn write(&self, stream: &str, entry: PutEntry) -> PutReceipt {
         let mut written = lock(&self.written);
         written.push((stream.to_owned(), entry));
@@ -175,6 +178,7 @@ impl ScriptedKinesis {
 }
 
 impl ScriptEntry {
+    /// Returns the record in this entry of a test's script, or `None` if the entry is a scripted error.
     fn record(&self) -> Option<&RawRecord> {
         match self {
             Self::Record(record) => Some(record),
@@ -183,7 +187,8 @@ impl ScriptEntry {
     }
 }
 
-/// Returns each record's shard and sequence number, in order.
+/// Returns each test record's shard and sequence number, in order. These are the keys under which the records' outcomes
+/// are stored.
 ///
 /// # Panics
 ///
@@ -240,6 +245,7 @@ impl Service for ScriptedKinesis {
         true
     }
 
+    /// Describes the fake stream of a test subscription, which is always usable, whatever its name.
     fn describe<'a>(&'a self, _stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         let (created_at, retention) = (Some(self.started_millis), None);
         let arn = "arn:aws:kinesis:us-east-1:000000000000:stream/test".into();
@@ -259,6 +265,8 @@ impl Service for ScriptedKinesis {
         async { Ok(()) }.boxed()
     }
 
+    /// Lists the test's shards in one page. All shards are reported as closed, so that the test subscription ends after
+    /// their last records.
     fn list<'a>(&'a self, _from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage> {
         let listed = |id: &ShardId| ListedShard { id: id.clone(), parents: Vec::new(), closed: true, hash_keys: None };
         let page =
@@ -266,6 +274,7 @@ impl Service for ScriptedKinesis {
         async { Ok(page) }.boxed()
     }
 
+    /// Returns an iterator that encodes the shard and the index of `origin` in the test's script.
     fn get_shard_iterator<'a>(
         &'a self,
         _stream: &'a str,

@@ -35,6 +35,7 @@ pub struct TestRecord {
 }
 
 impl TestRecord {
+    /// Creates a test record with `payload`, for its first attempt, with the default shard and partition key.
     pub(super) fn new(payload: Bytes) -> Self {
         Self {
             payload,

@@ -250,7 +250,8 @@ impl RetainedRecord {
         str::from_utf8(self.partition_key.as_ref()?).ok()
     }
 
-    /// Returns the total size in bytes of the record's payload, partition key and headers.
+    /// Returns the total size in bytes of the record's payload, partition key and headers. A record that waits in
+    /// memory counts for this many bytes towards `max_buffered_bytes`.
     pub(crate) fn bytes(&self) -> usize {
         let key = self.partition_key.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();

@@ -80,7 +80,8 @@ impl SinkPosition {
         PositionOrder { epoch: self.epoch, delivery: self.delivery }
     }
 
-    /// Returns a compact value that identifies this position within its shard, for storage in lease rows.
+    /// Returns a compact value that identifies this position within its shard, for storage in lease rows. A sink's mark
+    /// for the end of a shard stores it too, so that the mark is valid only while the sink still has this position.
     ///
     /// This is normally the position's order. Positions with epoch 0 (see [`new`](Self::new)) have no order that
     /// distinguishes them, so their `delivery` is replaced with the FNV-1a hash of the extended sequence number.

@@ -54,7 +54,9 @@ impl DualInstant {
         self.monotonic
     }
 
-    /// Returns how long the host was suspended between `earlier` and this reading, or zero if it was not suspended.
+    /// Returns how long the host was suspended between `earlier` and this reading, or zero if it was not suspended. The
+    /// monotonic clock stops during a suspension, so this is the amount by which the wall clock ran ahead of it. A
+    /// lease may have expired in that time without the monotonic clock showing it.
     #[inline]
     pub(crate) fn suspended_since(self, earlier: Self) -> Duration {
         let wall = u64::try_from(self.wall_millis.saturating_sub(earlier.wall_millis)).unwrap_or_default();

@@ -45,7 +45,9 @@ fn remaining_budget() -> u32 {
     1 + spend_budget(MAX_COUNTED_BUDGET - 1)
 }
 
-/// Consumes up to `max_units` of the task's cooperative budget, and returns the number of units consumed.
+/// Consumes up to `max_units` of the task's tokio cooperative budget, and returns the number of units consumed. Tokio
+/// does not expose the remaining budget, so this is how it is counted. It also lowers the budget for a snapshot, so
+/// that the refill after a yield is detectable.
 fn spend_budget(max_units: u32) -> u32 {
     let mut spent = 0;
     while spent < max_units

@@ -35,7 +35,8 @@ impl CallTimedOut {
 }
 
 /// Runs `call` with a timeout of `limit`. On a timeout, the error records whether at least a third of that time was
-/// spent waiting for a pooled connection, as measured by `track_pool_wait`.
+/// spent waiting for a pooled connection, as measured by `track_pool_wait`. The caller can then advise raising
+/// `max_connections`.
 pub(crate) fn timeout_with_pool_wait<T>(
     limit: Duration,
     call: impl Future<Output = T> + Send,

@@ -19,6 +19,8 @@ impl Debug for ByteCount {
 pub(crate) struct HiddenPayload<'a, T>(pub(crate) &'a T);
 
 impl<T: Debug> Debug for HiddenPayload<'_, T> {
+    /// Writes `..` in place of the payload, so that it stays out of logs. With `{:#?}`, writes the first
+    /// `PREVIEW_CHARS` characters of its `Debug` output.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
             return f.write_str("..");
@@ -39,6 +41,8 @@ struct PreviewWriter<'a, 'b> {
 }
 
 impl Write for PreviewWriter<'_, '_> {
+    /// Forwards `text` until the preview's character limit is reached, and then fails on purpose, so that the rest of
+    /// the payload is never formatted.
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for character in text.chars() {
             self.remaining = self.remaining.checked_sub(1).ok_or(fmt::Error)?;

@@ -43,6 +43,7 @@ impl Stopwatch {
 pub(crate) struct StopwatchGuard(Arc<Mutex<StopwatchState>>);
 
 impl Drop for StopwatchGuard {
+    /// Releases this guard. Dropping the last guard stops the stopwatch, and adds the current period to its total.
     fn drop(&mut self) {
         let mut state = lock(&self.0);
         state.guards -= 1;

@@ -32,6 +32,8 @@ impl<T> Clone for Watched<T> {
 }
 
 impl<T> Watched<T> {
+    /// Creates a `Watched`: a shared value whose changes tasks can wait for, as with a watch channel, but with waiters
+    /// woken in FIFO order.
     pub(crate) fn new(value: T) -> Self {
         Self(Arc::new(WatchedInner {
             state: Mutex::new(WatchedState { value, closed: false }),

@@ -35,7 +35,9 @@ pub(crate) struct YieldPoint {
 /// The rule that decides when a [`YieldPoint`] yields.
 #[derive(Debug)]
 enum YieldRule {
+    /// Yield once the loop has run for `MAX_BUSY_TIME`. `due_at` is set when the clock is first read.
     WithinPoll { due_at: Option<Instant> },
+    /// Yield only if the whole task, including the stream's consumer, has not yielded for a long time.
     BetweenItems(StarvationWatch),
 }
 
@@ -76,8 +78,9 @@ impl YieldPoint {
         };
     }
 
-    /// Reads the clock and applies the yield rule. If a yield is due, resets the state, schedules a wakeup and returns
-    /// `Pending`.
+    /// Reads the clock and applies the yield rule: a loop within one poll yields after `MAX_BUSY_TIME`, and a stream of
+    /// items yields only if its whole task has not yielded for a long time. If a yield is due, resets the state,
+    /// schedules a wakeup and returns `Pending`.
     #[cold]
     fn poll_clock(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let now = Instant::now();

@@ -25,8 +25,8 @@ pub(super) enum Primitive {
 }
 
 impl Decimal {
-    /// Parses a decimal number with an optional sign, fraction and exponent. Returns `None` if `text` is not a number,
-    /// or if the normalized exponent exceeds [`MAX_EXPONENT`] in magnitude.
+    /// Parses the text of a DynamoDB number exactly, with an optional sign, fraction and exponent. Returns `None` if
+    /// `text` is not a number, or if the normalized exponent exceeds [`MAX_EXPONENT`] in magnitude.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let unsigned = mantissa.strip_prefix(['-', '+']).unwrap_or(mantissa);
@@ -46,7 +46,7 @@ impl Decimal {
     }
 
     /// Converts the number to the first of `u64`, `i64` and `f64` that represents it without loss. Returns `None` if
-    /// all three would lose digits.
+    /// all three would lose digits. Callers then pass the number on as a string, so that it is never rounded.
     pub(super) fn to_primitive(&self) -> Option<Primitive> {
         let text = self.to_string();
         let whole = text.parse().map(Primitive::Unsigned).or_else(|_| text.parse().map(Primitive::Signed));

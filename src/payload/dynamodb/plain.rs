@@ -75,6 +75,8 @@ fn sorted_attributes(members: &HashMap<String, AttributeValue>) -> BTreeMap<&str
 struct PlainAttribute<'a>(&'a AttributeValue);
 
 impl Serialize for PlainAttribute<'_> {
+    /// Serializes a DynamoDB attribute as its bare value, without the type tag. Numbers keep all their digits, and map
+    /// keys are sorted.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             AttributeValue::S(text) => serializer.serialize_str(text),
@@ -95,6 +97,8 @@ impl Serialize for PlainAttribute<'_> {
 struct ExactJsonNumber<'a>(&'a str);
 
 impl Serialize for ExactJsonNumber<'_> {
+    /// Serializes a DynamoDB number with all its digits, as a raw JSON number. In a `serde_json::Value`, a number that
+    /// no primitive can hold becomes a string.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let number =
             Decimal::parse(self.0).ok_or_else(|| S::Error::custom(format_args!("{:?} is not a number", self.0)))?;

@@ -38,6 +38,7 @@ enum AttributeDeserializer<'a> {
 }
 
 impl<'a> From<&'a AttributeValue> for AttributeDeserializer<'a> {
+    /// Borrows a DynamoDB attribute as a serde deserializer, which converts it to the user's type.
     fn from(value: &'a AttributeValue) -> Self {
         match value {
             AttributeValue::S(text) => Self::Text(text),
@@ -58,6 +59,7 @@ fn parse_decimal(text: &str) -> Result<Decimal, Error> {
     Decimal::parse(text).ok_or_else(|| Error::custom(format_args!("{text:?} is not a number")))
 }
 
+/// Passes `items` to `visitor` as a serde sequence, for a DynamoDB list, set or binary value.
 fn visit_sequence<'de, V: Visitor<'de>>(
     items: impl Iterator<Item = impl IntoDeserializer<'de>>,
     visitor: V,
@@ -82,6 +84,8 @@ macro_rules! numbers {
 impl<'de> Deserializer<'de> for AttributeDeserializer<'_> {
     type Error = Error;
 
+    /// Passes a DynamoDB attribute to `visitor` in its natural form. A number that no `u64`, `i64` or `f64` holds
+    /// exactly is passed as a string, so that it is never rounded.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self {
             Self::Text(text) | Self::Name(text) => visitor.visit_str(text),
@@ -141,6 +145,8 @@ impl<'de> Deserializer<'de> for AttributeDeserializer<'_> {
         visitor.visit_newtype_struct(self)
     }
 
+    /// Deserializes an externally tagged enum from a DynamoDB attribute: a string names a unit variant, and a map with
+    /// one entry holds a variant with its data.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _: &'static str,
@@ -185,6 +191,7 @@ impl<'de> MapAccess<'de> for ItemAccess<'_> {
         self.current.map(|(name, _)| seed.deserialize(AttributeDeserializer::Name(name))).transpose()
     }
 
+    /// Deserializes the value of the attribute whose name was read last, and prefixes any error with that name.
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
         let (name, value) = self.current.take().ok_or_else(|| Error::custom("a value is read before its key"))?;
         seed.deserialize(AttributeDeserializer::from(value))
