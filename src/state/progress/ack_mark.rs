@@ -45,13 +45,16 @@ const LETTER_RADIX: u64 = 26;
 /// The identity of the last record of a run, as far as it is available when the mark is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunEndRecord<'a> {
+    /// No digest can be written for the record.
     Unknown,
     Number(&'a ExtendedSequenceNumber),
+    /// The hash of the record's sequence number.
     Digest(u64),
 }
 
 impl RunEndRecord<'_> {
-    /// Returns the digest of the record's sequence number, or `None` if the record is unknown.
+    /// Returns the digest of the sequence number of a run's last record, or `None` if the record is unknown. The
+    /// `acks/1` mark stores this hash, so that the next reader can verify that it has counted the same records.
     fn sequence_digest(self) -> Option<u64> {
         match self {
             Self::Unknown => None,
@@ -88,7 +91,8 @@ pub(crate) struct AckMarkContext<'a> {
 }
 
 impl AckMarkContext<'_> {
-    /// Returns `body` followed by a checksum over `body` and this context.
+    /// Returns the `body` of an `acks/1` mark, followed by a checksum over `body`, the shard, the checkpoint and the
+    /// deaggregation mode. The mark then fails to decode if any of these has changed.
     fn append_checksum(&self, body: &str) -> String {
         let unit = match self.aggregates {
             AggregateMode::YieldError => "records",
@@ -127,7 +131,8 @@ pub(crate) struct EncodedAckMark {
     pub(crate) truncated: u64,
 }
 
-/// Encodes `runs` as a mark of at most `limit` bytes, and truncates the runs that do not fit.
+/// Encodes `runs` of settled and unsettled records as an `acks/1` mark of at most `limit` bytes, and truncates the runs
+/// that do not fit. The shard's next owner reads the mark from the lease row, and skips the settled records.
 ///
 /// The mark starts at the offset `from`, because the checkpoint covers every record below it.
 pub(crate) fn encode<'a>(
@@ -207,6 +212,7 @@ pub(crate) enum AckMarkMatch {
         is_settled: bool,
         is_verified: bool,
     },
+    /// The record is not the record that the mark refers to, so the mark must be discarded.
     Mismatch,
 }
 
@@ -222,7 +228,8 @@ pub(crate) struct AckMark {
 }
 
 impl AckMark {
-    /// Decodes a mark. Returns `None` if the text is malformed, or was written in a different [`AckMarkContext`].
+    /// Decodes an `acks/1` mark, which lists the settled records after a checkpoint. Returns `None` if the text is
+    /// malformed, or was written in a different [`AckMarkContext`].
     pub(crate) fn decode(text: &str, mark_context: AckMarkContext<'_>) -> Option<Self> {
         let (body, _) = text.rsplit_once(' ')?;
         if text.len() > MAX_FINAL_MARK_BYTES || mark_context.append_checksum(body) != text {
@@ -261,7 +268,9 @@ impl AckMark {
         &self.runs[self.runs.partition_point(|run| run.end <= offset)..]
     }
 
-    /// Compares the mark with the record that was read at `offset`, which must be below [`end`](Self::end).
+    /// Compares an inherited `acks/1` mark with the record that was read at `offset`, which must be below
+    /// [`end`](Self::end). The result says whether the previous owner settled the record, or is `Mismatch` if the
+    /// mark's sequence digest belongs to a different record.
     pub(crate) fn compare(&self, offset: u64, number: &ExtendedSequenceNumber) -> AckMarkMatch {
         let Some(run) = self.runs_from(offset).first() else { return AckMarkMatch::Mismatch };
         let is_verified = offset + 1 == run.end && run.last != RunEndRecord::Unknown;

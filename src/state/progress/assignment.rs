@@ -32,7 +32,10 @@ impl Assignment {
         self <= Self::Finishing
     }
 
-    /// Combines the lease's assignment with the subscription's lifecycle.
+    /// Combines the lease's assignment with the subscription's lifecycle. A revoked generation stays revoked, and a
+    /// shard that delivers is unchanged while the subscription runs. Any other shard is `Assignment::Finishing` after
+    /// the stop of a bounded read, where work may still start, and otherwise `Assignment::Draining`, where unstarted
+    /// records are left to the next owner.
     ///
     /// `is_running` is false once the subscription is closing. `reached_stop` is true once a bounded read has reached
     /// its stop.

@@ -59,7 +59,9 @@ impl SinkIntakeWatch {
         self.shared.upgrade().map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the sink is waiting for input, or has taken an item since its poll count was `earlier`.
+    /// Returns whether the sink is waiting for input, or has taken an item since its poll count was `earlier`. The
+    /// subscription takes that as evidence that an error which it has yielded did not stop the sink, and then settles
+    /// the error's record.
     ///
     /// If the sink was dropped, returns whether the current task is the sink's task. Only in that case does the poll of
     /// the subscription show that the program has moved on to other code that takes the records.

@@ -152,7 +152,8 @@ pub(crate) struct SettlementNotifier(Arc<TrackedOutcome>, Option<Box<PartNotifie
 struct PartNotifiers(Vec<SettlementNotifier>);
 
 impl SettlementNotifier {
-    /// Returns the entry with which `watch` tracks the record, in the state `Delivered`.
+    /// Registers a record with the `watch` of a keyed step, so that the step learns the record's outcome after passing
+    /// it to the user's code. Returns the entry with which `watch` tracks the record, in the state `Delivered`.
     ///
     /// If `settlement` has no entry for `watch` yet, a new entry is added in front of the entries of other watches. The
     /// notifier is created if `settlement` is `None`.
@@ -228,6 +229,7 @@ impl SettlementNotifier {
 }
 
 impl Drop for SettlementNotifier {
+    /// Reports an unsettled record as lost, so that no keyed step keeps waiting for its redelivery.
     fn drop(&mut self) {
         if self.0.outcome() != RecordOutcome::Settled {
             self.set(RecordOutcome::Lost);

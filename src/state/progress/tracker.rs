@@ -105,8 +105,8 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// Registers the first delivery of the next record, and returns its id. `arrived_at` is the record's arrival time
-    /// in Kinesis, in Unix milliseconds.
+    /// Registers the first delivery of the next record as open (unsettled), and returns its id. `arrived_at` is the
+    /// record's arrival time in Kinesis, in Unix milliseconds.
     #[inline]
     pub(crate) fn deliver(
         &mut self,
@@ -155,7 +155,8 @@ impl Tracker {
         true
     }
 
-    /// Removes the settled entries at the front of the queue, and advances the watermark over them.
+    /// Removes the settled entries at the front of the queue, and advances the watermark over them. The watermark is
+    /// the end of the settled prefix, up to which a checkpoint may be stored.
     fn advance_watermark(&mut self) {
         while let Some(TrackedRecord { last_offset, number, .. }) =
             self.entries.pop_front_if(|entry| entry.is_settled())
@@ -200,6 +201,8 @@ impl Tracker {
             && self.watermark().is_some_and(|watermark| record_id.offset < watermark.end_offset)
     }
 
+    /// Creates the tracker of a shard that has delivered no record yet. It tracks which deliveries are settled, and so
+    /// how far the checkpoint may advance.
     pub(crate) fn new() -> Self {
         Self {
             generation: 0,
@@ -261,8 +264,9 @@ impl Tracker {
         Some(Duration::from_millis(age.unwrap_or(0)).max(now - since))
     }
 
-    /// Assigns an offset to the next record and settles it without a delivery, because an inherited mark lists it as
-    /// settled. The watermark does not pass the record until [`confirm_skipped`](Self::confirm_skipped) is called.
+    /// Assigns an offset to the next record and settles it without a delivery, because the previous owner's `acks/1`
+    /// mark lists it as settled. The watermark does not pass the record until
+    /// [`confirm_skipped`](Self::confirm_skipped) is called.
     pub(crate) fn skip_acked(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) {
         // If the shard has lost records, the mark refers to a different record, and a checkpoint past this record would
         // lose it. So cap the watermark just before the first unconfirmed record.
@@ -299,14 +303,16 @@ impl Tracker {
         self.holds.first_key_value().map_or(self.next_offset, |(offset, _)| *offset)
     }
 
-    /// Returns the number of settled records before the first hold, or in the whole generation if there is no hold.
+    /// Returns the number of settled records before the first record of any open `AckSet`, or in the whole generation
+    /// if no set is open. A change in this count shows that the `acks/1` mark in the lease row is out of date.
     pub(crate) fn settled_before_sets(&self) -> u64 {
         let open =
             if self.has_sets() { self.ack_runs().filter(|run| !run.is_settled).count() } else { self.open_count };
         self.end_before_sets() - open as u64
     }
 
-    /// Returns the records before the first hold as runs for the `acks/1` mark.
+    /// Returns the records before the first checkpoint hold of an `AckSet`, as runs of settled and unsettled records
+    /// for the `acks/1` mark.
     ///
     /// Runs that reach the first unconfirmed skipped record have no known last record. A sequence digest there would
     /// confirm, to the next reader, records that this reader has not confirmed.
@@ -327,8 +333,9 @@ impl Tracker {
     /// Counts an open record as a member of an `AckSet` that belongs to `sink`. The caller settles the record
     /// separately.
     ///
-    /// `hold` is the set's checkpoint hold. If the record is the earliest in the set, the hold moves to it. Returns
-    /// `false` if the id is stale or the record is already settled.
+    /// `hold` is the set's checkpoint hold, which keeps the watermark before the set's first record until the set is
+    /// settled. If the record is the earliest in the set, the hold moves to it. Returns `false` if the id is stale or
+    /// the record is already settled.
     pub(crate) fn join_set(&mut self, record_id: RecordId, sink: SinkId, hold: &mut Option<CheckpointHold>) -> bool {
         let Some(index) = self.find_index(record_id) else { return false };
         let RecordState::Open { delivered_at, arrived_at, .. } = self.entries[index].state else { return false };
@@ -348,8 +355,8 @@ impl Tracker {
         true
     }
 
-    /// Removes the hold of an `AckSet` that contains `records` records, and advances the watermark if possible. Returns
-    /// `false` if the hold is stale.
+    /// Removes the checkpoint hold of an `AckSet` that contains `records` records, and advances the watermark, which
+    /// the hold kept before the set's first record. Returns `false` if the hold is stale.
     pub(crate) fn release_hold(&mut self, CheckpointHold { record_id, sink }: CheckpointHold, records: usize) -> bool {
         let Some((index, holds)) = self.find_index(record_id).zip(self.holds.get_mut(&record_id.offset)) else {
             return false;
@@ -391,8 +398,8 @@ impl Tracker {
         PositionLimit { last: before.map(to_position), blocker: None }
     }
 
-    /// Records that an open record has reached the stage `target`. Returns whether all earlier open records have
-    /// reached it, too.
+    /// Records that an open record has reached the resequencing stage `target`. Returns whether all earlier open
+    /// records have reached it, too, so that the resequencer need not hold the record back.
     #[inline]
     pub(crate) fn reach_stage(&mut self, record_id: RecordId, target: ResequenceStage) -> bool {
         self.arrivals += 1;
@@ -411,7 +418,8 @@ impl Tracker {
     }
 
     /// Implements [`reach_stage`](Self::reach_stage) for the general case, in which the record has to be looked up and
-    /// the gap may have to be searched for.
+    /// the gap may have to be searched for. The gap is the first open record that has not reached the resequencing
+    /// stage `target`. Returns `true` if no gap precedes the record.
     fn reach_stage_slow(&mut self, record_id: RecordId, target: ResequenceStage) -> bool {
         if let Some((stage, _)) = self.stages_mut(record_id) {
             *stage = target;
@@ -425,7 +433,8 @@ impl Tracker {
         }
     }
 
-    /// Lowers the stage of an open record to `target`, so that the record has to reach the later stages again.
+    /// Lowers the resequencing stage of an open record to `target`, as after a nack. The record has to reach the later
+    /// stages again, so their resequencers wait for it again.
     ///
     /// `is_in_sink` means that a part of the record is already in a fold, so that this attempt counts as having reached
     /// the sink.
@@ -438,15 +447,17 @@ impl Tracker {
         }
     }
 
-    /// Returns whether an earlier attempt of the record has reached the sink, and clears that flag.
+    /// Returns whether an earlier attempt of the record has reached the sink, and clears that flag. `true` means that
+    /// the redelivery may repeat data which the sink already has.
     pub(crate) fn take_reached_sink(&mut self, record_id: RecordId) -> bool {
         let Some((_, reset_from @ Some(ResequenceStage::SINK))) = self.stages_mut(record_id) else { return false };
         *reset_from = Some(ResequenceStage::DELIVERED);
         true
     }
 
-    /// Returns the first open record that has not reached the stage `target`. The search resumes at a cursor that is
-    /// cached for each stage.
+    /// Returns the first open record that has not reached the resequencing stage `target`. The resequencer of that
+    /// stage holds back all later records until this record arrives or is settled. The search resumes at a cursor that
+    /// is cached for each stage.
     pub(crate) fn first_gap(&mut self, target: ResequenceStage) -> Option<BlockingRecord> {
         let index = self.gap_cursors.iter().position(|(stage, _)| *stage == target).unwrap_or_else(|| {
             self.gap_cursors.push((target, 0));
@@ -549,7 +560,8 @@ impl Tracker {
     }
 
     /// Returns whether any record that was first delivered at or before `until` is still in flight, and has not reached
-    /// the first resequencer.
+    /// the first resequencer. The subscription checks this before it assumes that an error which it has yielded has
+    /// reached the sink.
     pub(crate) fn has_unstaged_records(&self, until: Instant) -> bool {
         self.entries.iter().any(|entry| match entry.state {
             RecordState::Open { delivered_at, nacked, stage, .. } => {
@@ -560,7 +572,8 @@ impl Tracker {
     }
 
     /// Returns an upper bound on the records from `first` to `last` that the sink has accepted or may still accept.
-    /// `given_up` is the number of given-up records in that range.
+    /// `given_up` is the number of given-up records in that range. The watchdog uses it to decide whether nearly all
+    /// records of the range were given up.
     ///
     /// If no record from `first` on was written, or skipped because of an inherited ack, the settled records in the
     /// range were filtered out and are not counted.
@@ -615,7 +628,7 @@ impl Tracker {
     }
 
     /// Returns the arrival time before which every record was delivered and no record waits for a redelivery, in Unix
-    /// milliseconds.
+    /// milliseconds. The statistics report it as a time-based watermark.
     pub(crate) fn delivered_until(&self) -> Option<i64> {
         let nacked = self.entries.iter().take_while(|_| self.nacked_count > 0).find_map(|entry| match entry.state {
             RecordState::Open { nacked: true, arrived_at, .. } => Some(arrived_at),
@@ -624,7 +637,8 @@ impl Tracker {
         nacked.unwrap_or_else(|| self.undelivered.delivered_until())
     }
 
-    /// Returns the arrival time before which every record is settled or in an `AckSet`, in Unix milliseconds.
+    /// Returns the arrival time before which every record is settled or in an `AckSet`, in Unix milliseconds. The
+    /// statistics report it as a time-based watermark.
     pub(crate) fn acked_until(&self) -> Option<i64> {
         let open = self.entries.iter().find_map(|entry| match entry.state {
             RecordState::Open { arrived_at, .. } => Some(arrived_at),
@@ -633,7 +647,8 @@ impl Tracker {
         open.unwrap_or_else(|| self.delivered_until())
     }
 
-    /// Returns when the oldest unsettled record was first delivered, and when it arrived in Kinesis.
+    /// Returns when the oldest unsettled record was first delivered, and when it arrived in Kinesis. The arrival time
+    /// is in Unix milliseconds. Returns `None` if every delivered record is settled.
     fn oldest_times(&self) -> Option<(Instant, Option<i64>)> {
         match self.entries.front()? {
             TrackedRecord { state: RecordState::Open { delivered_at, arrived_at, .. }, .. } => {
@@ -690,7 +705,7 @@ impl Tracker {
     }
 
     /// Returns the sequence number of the oldest nacked record if `is_nacked` is true. Otherwise returns the sequence
-    /// number of the oldest record that is in flight or in an `AckSet`.
+    /// number of the oldest record that is in flight or in an `AckSet`. The close report lists these records.
     pub(crate) fn oldest_by_nack_state(&self, is_nacked: bool) -> Option<&SequenceNumber> {
         self.entries.iter().find_map(|entry| match entry.state {
             RecordState::Open { nacked, .. } if nacked == is_nacked => Some(entry.number.sequence_number()),
@@ -719,7 +734,8 @@ impl Tracker {
         Some((stage, reset_from))
     }
 
-    /// Builds the [`BlockingRecord`] for an entry that is open or has a hold.
+    /// Builds the [`BlockingRecord`] for an entry that is open, or is the first record of an unsettled `AckSet`.
+    /// Resequencers, sinks and the watchdog use it to find out why the record holds up the shard.
     fn describe_unsettled(&self, entry: &TrackedRecord) -> BlockingRecord {
         let sinks =
             entry.has_hold.then(|| self.holds.get(&entry.last_offset)).flatten().map_or(&[][..], |holds| &holds.sinks);

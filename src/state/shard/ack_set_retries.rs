@@ -60,9 +60,9 @@ impl AckSetRetries {
     /// Records a nacked set, and schedules the retry: immediately after the first failure, and with backoff after later
     /// failures.
     ///
-    /// `other_commit_at` is when another shard last committed. Returns the streak once per `patience` while other
-    /// shards commit although this shard keeps failing. The caller then reports a lasting failure: the sink is not
-    /// down, so waiting does not help (X2).
+    /// `other_commit_at` is when another shard last committed. Returns the streak of consecutive failures once per
+    /// `patience` while other shards commit although this shard keeps failing, and `None` otherwise. The caller then
+    /// reports a lasting failure: the sink is not down, so waiting does not help (X2).
     pub(super) fn on_failure(
         &mut self,
         set: FailedAckSet,
@@ -103,7 +103,8 @@ impl AckSetRetries {
     }
 
     /// Remembers that `record` was written as a dead letter, if a retry may read it again. That is possible only if the
-    /// shard has an open set (`has_sets`) or a set has failed.
+    /// shard has an open set (`has_sets`) or a set has failed. The retry then does not write the same dead letter
+    /// twice.
     pub(super) fn on_dead_letter_written(&mut self, record: ExtendedSequenceNumber, has_sets: bool) {
         if (has_sets || self.streak.is_some()) && self.dead_letters.len() < MAX_TRACKED_DEAD_LETTERS {
             self.dead_letters.insert(record);

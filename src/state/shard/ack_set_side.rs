@@ -29,7 +29,8 @@ impl Shard {
     }
 
     /// Settles an `AckSet` of `records` records, which starts at `hold` and ends at `last`. If the shard has progressed
-    /// beyond its earlier failures, also clears those failures.
+    /// beyond its earlier failures, also clears those failures. This releases the set's checkpoint hold, so that the
+    /// checkpoint may pass its records.
     pub(crate) fn settle_set(&self, hold: CheckpointHold, last: RecordId, records: usize) {
         let has_moved = self.settle(&[], |inner, _| {
             inner.mark_written(last);
@@ -100,6 +101,7 @@ impl Shard {
     }
 
     /// Returns whether the shard was rewound. Once the rewound generation has ended, this call also clears the flag.
+    /// The stream checks this before it ends a bounded read, because a rewound shard has records to deliver again.
     pub(crate) fn take_rewind(&self) -> bool {
         self.with_lock(|inner| {
             let generation = inner.tracker.generation();
@@ -112,7 +114,8 @@ impl Shard {
         self.with_lock(|inner| inner.set_retries.take_retry_at())
     }
 
-    /// Records that a dead letter was written for the record.
+    /// Records that a dead letter was written for the record. Counts it, remembers it so that a rewind does not write
+    /// it again, and lets a sink's position be updated past the record sooner.
     pub(crate) fn on_dead_letter_written(&self, record_id: RecordId, record: ExtendedSequenceNumber) {
         self.with_lock(|inner| {
             inner.counts.dead_letters += 1;

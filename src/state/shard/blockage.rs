@@ -17,6 +17,7 @@ pub(crate) struct Blockage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BlockageCause {
     MaxInFlight,
+    /// The shard's last record was delivered, and its children wait for the unsettled records.
     ShardEnd,
     /// The shard has ended, and one of its records keeps failing although the sink works.
     FailingRecord,
@@ -45,8 +46,9 @@ pub(crate) enum ChunkFit {
 }
 
 impl Blockage {
-    /// Estimates whether a chunk of `chunk_len` items holds the blocking records. Returns `None` if flushing the chunk
-    /// would not help the shard.
+    /// Estimates whether an open chunk of `chunk_len` items holds the unsettled records that keep the shard from
+    /// continuing. The step that fills the chunk uses this to decide whether to flush early. Returns `None` if flushing
+    /// the chunk would not help the shard.
     pub(crate) fn chunk_fit(self, chunk_len: usize) -> Option<ChunkFit> {
         if self.in_flight == 0 {
             return None;
@@ -64,7 +66,8 @@ impl Blockage {
 }
 
 impl Shard {
-    /// Returns the blockage if the shard, or its children, cannot deliver until records are settled.
+    /// Returns the blockage if the shard, or its children, cannot deliver until records are settled: the shard has
+    /// reached `max_in_flight` or its end. Steps that fill chunks use it to decide whether to flush early.
     ///
     /// The bound on bytes is ignored, because records in chunks do not count toward it (A5).
     pub(crate) fn blockage(&self) -> Option<Blockage> {

@@ -57,7 +57,9 @@ impl ClaimConflict {
         self.refused_epoch.take() == Some(epoch)
     }
 
-    /// Records a conflict. Returns the failure to report once per `report_interval`, for as long as conflicts continue.
+    /// Records that another program has claimed this shard in the same sink. Returns the failure to report once per
+    /// `report_interval`, for as long as conflicts continue. A long period without conflicts restarts that timer,
+    /// because a deploy causes brief conflicts too.
     pub(super) fn on_conflict(
         &mut self,
         error: KinesisError,

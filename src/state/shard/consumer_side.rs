@@ -92,7 +92,7 @@ pub(crate) enum PendingCommit {
 
 impl Shard {
     /// Summarizes the unsettled records, for which the end of a bounded read must wait. `stage` is the pipeline's last
-    /// stage.
+    /// resequencing stage, and `has_gap` in the result means that some open record has not reached it.
     pub(crate) fn unsettled_summary(&self, stage: ResequenceStage) -> UnsettledSummary {
         self.with_lock(|inner| UnsettledSummary {
             records: inner.tracker.unsettled_count(),
@@ -102,6 +102,8 @@ impl Shard {
     }
 
     /// Decides whether the next record of a page may be delivered, and registers the delivery in the tracker if so.
+    /// `NotNow` means that the record must wait for capacity, a resume or a lease renewal. `Stale` means that this
+    /// generation delivers no more records.
     #[inline]
     pub(crate) fn deliver(
         &self,
@@ -138,7 +140,8 @@ impl Shard {
         self.settle(record_ids, |inner, settled| self.record_acks(inner, record_ids, settled.count));
     }
 
-    /// Adds `count` acks to the statistics, and marks the records as accepted by the sink.
+    /// Adds `count` acks to the statistics, and marks the records as accepted by the sink. The tracker's copy serves
+    /// the watchdog. The lease term's copy determines which position a `resume_from` sink must hold.
     #[inline]
     fn record_acks(&self, inner: &mut ShardInner, record_ids: &[RecordId], count: u64) {
         inner.counts.acked += count;
@@ -226,8 +229,8 @@ impl Shard {
 impl PendingCommit {
     /// Requests a checkpoint at the current watermark from the renewer.
     ///
-    /// The commit is `Deferred` if the watermark does not cover all of `record_ids`, and `Superseded` if the lease is
-    /// not held.
+    /// The commit is `Deferred` if the watermark does not cover all of `record_ids`, as when an earlier record is still
+    /// unsettled. It is `Superseded` if the lease is not held. Otherwise the result waits for the checkpoint write.
     fn request(inner: &mut ShardInner, record_ids: &[RecordId]) -> Self {
         let Some(term) = &mut inner.term else { return Self::Done(Commit::Superseded) };
         let Some(watermark) = inner.tracker.watermark() else { return Self::Done(Commit::Deferred) };

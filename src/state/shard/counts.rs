@@ -75,8 +75,8 @@ struct UnansweredCalls {
 }
 
 impl ShardCounts {
-    /// Updates the counters for a nacked record. A nack for a failed dead-letter write is ignored, because the record
-    /// was counted when it was given up.
+    /// Updates the shard's statistics for a nacked record. `given_back` counts nacks, and `spent` counts given-up
+    /// records. A nack for a failed dead-letter write is ignored, because the record was counted when it was given up.
     pub(super) fn record_nack(&mut self, nack: Nack, disposition: Disposition) {
         match nack {
             Nack::DeadLetterFailed | Nack::DeadLetterRefused => return,
@@ -106,7 +106,8 @@ impl ShardCounts {
     }
 
     /// Records that a call was sent. `is_read` is true for a read, and false for a call that opens a position in
-    /// Kinesis, claims the shard in the sink, or stores its end there.
+    /// Kinesis, claims the shard in the sink, or stores its end there. The first such call starts the timer for missing
+    /// responses, which the statistics and a warning use.
     pub(crate) fn on_call_sent(&mut self, now: Instant, is_read: bool) {
         let unanswered =
             UnansweredCalls { since: now, has_read: false, is_logged: false, gave_up_at: None, last_throttle: None };

@@ -25,8 +25,8 @@ use crate::{
 const LOG_TARGET: &str = "kinesis_stream::state::shard::ack_side";
 
 impl Shard {
-    /// Checks the next record against the inherited `acks/1` mark, and settles the record if the mark lists it as
-    /// settled.
+    /// Checks the next record against the `acks/1` mark inherited from the previous owner, and settles the record
+    /// without a delivery if the mark lists it as settled.
     ///
     /// Returns `None` if the record should be delivered as usual.
     #[cold]
@@ -57,7 +57,8 @@ impl Shard {
         is_settled.then_some(DeliveryDecision::AlreadyAcked)
     }
 
-    /// Keeps a record out of the `acks/1` mark, because the record is about to be settled without an ack.
+    /// Keeps a record out of the `acks/1` mark, which lists the records that the next owner skips. Called before a
+    /// record is settled without an ack, because only an error has carried it.
     pub(super) fn exclude_from_ack_mark(&self, record_id: RecordId) {
         self.with_lock(|inner| {
             if let Some(acks) = inner.current_term(record_id.generation()).and_then(|term| term.acks.as_mut()) {
@@ -76,8 +77,8 @@ impl Shard {
         });
     }
 
-    /// Discards the inherited mark if it lists more records than were read. Call this when no more records will be
-    /// read.
+    /// Discards the `acks/1` mark inherited from the previous owner if it lists more records than were read, because it
+    /// then does not match the shard. Call this when no more records will be read.
     pub(crate) fn discard_unmatched_acks(&self, generation: u64) {
         let next = self.context.settings.remembers_acks().then(|| self.next_record_id(generation));
         if next.flatten().is_some_and(|next| self.is_inherited_unsettled(next)) {
@@ -92,7 +93,9 @@ impl Shard {
         is_listed && !self.with_lock(|inner| inner.tracker.has_undelivered())
     }
 
-    /// Discards the inherited mark, and logs a warning with `cause`.
+    /// Discards the `acks/1` mark inherited from the previous owner, so that the records which it lists as settled are
+    /// not skipped, and logs a warning with `cause`. With `AfterDiscard::Rewind`, the shard is also read again from its
+    /// checkpoint.
     ///
     /// The shard rewinds regardless of `action` if it has skipped records that no sequence digest has confirmed.
     #[cold]
@@ -109,13 +112,16 @@ impl Shard {
         self.warn_of_discarded_acks(cause);
     }
 
+    /// Warns that the previous owner's remembered acks cannot be used because of `cause`, so that already settled
+    /// records are delivered again.
     pub(super) fn warn_of_discarded_acks(&self, cause: &'static str) {
         let message = "the remembered acks are discarded: the records after the checkpoint repeat";
         let severity = self.context.warnings.severity(WarningCause::for_message(message));
         log_failure!(severity, target: LOG_TARGET, shard = %self.id, cause, "{message}");
     }
 
-    /// Logs a warning if the last stored mark could not list all settled records. Called when the lease was released.
+    /// Logs a warning if the last stored `acks/1` mark could not list all settled records, so that the next owner
+    /// repeats some of them. Called when the lease was released.
     pub(crate) fn warn_if_acks_truncated(&self) {
         let truncated =
             self.with_lock(|inner| inner.term.as_ref()?.acks.as_deref().map(RememberedAcks::truncated_count));
@@ -128,16 +134,18 @@ impl Shard {
         }
     }
 
-    /// Returns the number of records that the inherited mark lists as settled, and the number of settled records that
-    /// did not fit into it. Returns `None` without `remember_acks` or without a lease.
+    /// Returns the number of records that the previous owner's `acks/1` mark lists as settled, and the number of
+    /// settled records that did not fit into it. The reader logs both when it opens the shard. Returns `None` without
+    /// `remember_acks` or without a lease.
     pub(crate) fn inherited_ack_counts(&self) -> Option<(u64, u64)> {
         self.with_lock(|inner| {
             inner.term.as_ref()?.acks.as_ref().map(|acks| (acks.inherited.settled, acks.inherited.truncated))
         })
     }
 
-    /// Returns whether the record lies within the inherited mark. For a delivered record, this means that an earlier
-    /// owner left it unsettled but settled a later record.
+    /// Returns whether the record lies within the `acks/1` mark inherited from the previous owner. For a delivered
+    /// record, this means that an earlier owner left it unsettled but settled a later record. The good records around
+    /// it are skipped, so the circuit breaker does not count its failure toward an outage.
     pub(crate) fn is_inherited_unsettled(&self, record_id: RecordId) -> bool {
         let lists = |term: &mut LeaseTerm| term.acks.as_ref().is_some_and(|acks| acks.is_in_inherited_mark(record_id));
         self.context.settings.remembers_acks()

@@ -168,6 +168,7 @@ pub(crate) struct ShardOpening {
 pub(crate) struct GenerationOver;
 
 impl Shard {
+    /// Creates the state of a `Shard` whose lease this instance does not hold yet.
     pub(crate) fn new(context: Arc<SubscriptionContext>, id: ShardId) -> Self {
         let inner = ShardInner {
             term: None,
@@ -234,8 +235,9 @@ impl Shard {
         self.with_lifecycle(self.with_lock(|inner| inner.assignment(generation)))
     }
 
-    /// Returns the assignment of `generation`, and whether work is suspended because of a pause or an expired lease.
-    /// Takes the lock once, and reads both the monotonic clock and the wall clock.
+    /// Returns the assignment of `generation`, which says what this instance may still do with its records, and whether
+    /// work is suspended because of a pause or an expired lease. A step checks this before it starts work on a record
+    /// that has been waiting. Takes the lock once, and reads both the monotonic clock and the wall clock.
     pub(crate) fn assignment_status(&self, generation: u64) -> AssignmentStatus {
         let now = Instant::now();
         let (lease_assignment, has_expired) = self.with_lock(|inner| {
@@ -246,7 +248,8 @@ impl Shard {
         AssignmentStatus { assignment: self.with_lifecycle(lease_assignment), is_suspended }
     }
 
-    /// Adjusts the lease's assignment for a subscription that is closing or has reached its stop.
+    /// Adjusts the lease's assignment, which says what this instance may still do with the shard's records, for a
+    /// subscription that is closing or has reached its stop.
     pub(super) fn with_lifecycle(&self, lease_assignment: Assignment) -> Assignment {
         // Read `is_running` first. The stop is recorded before the subscription closes, so in this order a close at the
         // stop is never mistaken for an ordinary close.
@@ -302,8 +305,9 @@ impl Shard {
 }
 
 impl ShardInner {
-    /// Returns the assignment of `generation` based on the lease alone. A close affects the result only once the
-    /// renewer has observed the close.
+    /// Returns what this instance may still do with the records of `generation`, based on the lease alone. The
+    /// generation is revoked if it has ended or was rewound, or if the lease is not held. A close affects the result
+    /// only once the renewer has observed the close.
     #[inline]
     pub(super) fn assignment(&self, generation: u64) -> Assignment {
         match &self.term {
@@ -335,7 +339,8 @@ impl ShardInner {
     }
 
     /// Records in the lease term that the sink has accepted the record, as opposed to the record being settled without
-    /// reaching the sink (R14).
+    /// reaching the sink (R14). A `resume_from` sink must then contain the record. `Tracker::mark_written` tracks this
+    /// separately for the watchdog.
     #[inline]
     pub(super) fn mark_written(&mut self, record_id: RecordId) {
         if let Some(term) = self.current_term(record_id.generation()) {

@@ -149,8 +149,9 @@ impl LeaseTerm {
         }
     }
 
-    /// Adopts the previous owner's acks from `mark`, and marks the row dirty so that they are stored again under the
-    /// new epoch. Returns `false` if the mark is invalid.
+    /// Adopts the previous owner's acks from the `acks/1` `mark`, so that the records which it has settled are skipped.
+    /// Marks the row dirty so that the acks are stored again under the new epoch. Returns `false` if the mark is
+    /// invalid.
     pub(super) fn inherit_acks(&mut self, mark: &QuietMark, row: &Lease, settings: &Settings) -> bool {
         let (Some(acks), Some(checkpoint)) = (&mut self.acks, &row.checkpoint) else { return true };
         let mark_context = AckMarkContext { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
@@ -162,7 +163,8 @@ impl LeaseTerm {
         true
     }
 
-    /// Stops listing acks, and marks the row dirty so that the next write removes the stored acks.
+    /// Stops listing settled records in the lease row's `acks/1` mark, and marks the row dirty so that the next write
+    /// removes the stored acks. The next owner then repeats all records after the checkpoint.
     pub(super) fn withdraw_acks(&mut self) {
         if let Some(acks) = &mut self.acks {
             acks.is_withdrawn = true;
@@ -170,8 +172,9 @@ impl LeaseTerm {
         }
     }
 
-    /// Drops the inherited acks, and marks the row dirty so that the next write removes them. With
-    /// [`AfterDiscard::Rewind`], also stops listing acks and starts to leave the shard.
+    /// Drops the acks inherited from the previous owner, so that no further record is skipped, and marks the row dirty
+    /// so that the next write removes them. With [`AfterDiscard::Rewind`], also stops listing acks and starts to leave
+    /// the shard, which is then read again from its checkpoint.
     pub(super) fn discard_acks(&mut self, action: AfterDiscard) {
         let Some(acks) = &mut self.acks else { return };
         **acks = RememberedAcks::default();
@@ -293,8 +296,8 @@ impl LeaseTerm {
         RepositionMark { effective_from: self.record_order(RecordId::first_in(generation)), target }
     }
 
-    /// Applies the resume decision that was derived from the sink's position. If it changes the start checkpoint, a
-    /// write of the lease row becomes due.
+    /// Applies the decision on where to resume, which the reader derived from the sink's position before reading any
+    /// record. If it changes the start checkpoint, a write of the lease row becomes due.
     pub(crate) fn resume(
         &mut self,
         ResumeLeaseUpdate {
@@ -312,7 +315,8 @@ impl LeaseTerm {
         self.sink.empty_sink_checkpoint = empty_sink_checkpoint;
     }
 
-    /// Makes a tentative start checkpoint final, and marks the row dirty.
+    /// Makes a tentative start checkpoint final, and marks the row dirty. A start is tentative if it was taken from the
+    /// initial position before a custom sink was queried for the shard.
     ///
     /// If `sink_knew_shard` is true, the sink has seen the shard before, and the start moves to the oldest record.
     /// Otherwise the checkpoint stays the same.
@@ -333,7 +337,8 @@ impl LeaseTerm {
     }
 
     /// Returns the position update to send to the sink, if an update is due, and marks it as in flight. No other update
-    /// is due until its result is reported.
+    /// is due until its result is reported. A position update advances an exactly-once sink's position over settled
+    /// records that wrote no rows, or stores the shard's end there.
     pub(crate) fn take_position_update(
         &mut self,
         tracker: &Tracker,
@@ -363,7 +368,9 @@ impl LeaseTerm {
         })
     }
 
-    /// Returns the shard's progress in the form that determines whether a position update is due.
+    /// Returns the shard's progress in the form that determines whether an exactly-once sink is due a position update:
+    /// the last record of the settled prefix, whether the shard has ended with all records settled, and whether the
+    /// lease is about to be released.
     fn settled_snapshot(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> SettledPositionSnapshot {
         let last = tracker.watermark().filter(|_| settings.sink_takes_position_updates());
         SettledPositionSnapshot {
@@ -503,7 +510,9 @@ impl LeaseTerm {
         (should_release || soon >= self.renew_at).then_some(StoreOp::Renew)
     }
 
-    /// Returns whether the renewer has to act immediately, rather than in its next round.
+    /// Returns whether the renewer has to act immediately, rather than in its next round. That is the case if the shard
+    /// has ended and is fully settled, if a drain has nothing left in flight, or if a commit or the start of reading
+    /// waits for a write.
     pub(crate) fn is_urgent(&self, tracker: &Tracker) -> bool {
         self.is_drained(tracker)
             || self.leave_at.is_some() && tracker.in_flight_count() == 0
@@ -526,8 +535,9 @@ impl LeaseTerm {
         retry.or_else(|| due().into_iter().flatten().filter(is_ahead).min())
     }
 
-    /// Marks `store_op` as in flight, and returns the mark to store with it, if any. No other call is due until its
-    /// result is reported.
+    /// Marks `store_op` as in flight, and returns the mark to store with it, if any. The mark is a text in the lease
+    /// row. It holds either the remembered acks, or data such as the quiet period and the state of an exactly-once
+    /// sink. No other call is due until the result is reported.
     pub(crate) fn start_store_op(
         &mut self,
         store_op: &StoreOp,
@@ -707,6 +717,7 @@ impl LeaseTerm {
         self.leave_at.is_some()
     }
 
+    /// Returns a copy of the lease term's epoch, expiry and reading state, for use outside the shard's lock.
     pub(super) fn view(&self) -> LeaseTermView {
         LeaseTermView {
             epoch: self.held.epoch,

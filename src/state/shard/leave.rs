@@ -21,7 +21,8 @@ pub(crate) enum LeaveReason {
 
 impl LeaveReason {
     /// Returns the latest time at which the lease is released. Returns `None` if this reason refers to another lease or
-    /// generation, or is a hand-over of a shard that is already draining.
+    /// generation, or is a hand-over of a shard that is already draining. `LeaveReason::Release` allows no time for a
+    /// drain.
     fn deadline(self, inner: &ShardInner, now: Instant) -> Option<Instant> {
         let term = inner.term.as_ref()?;
         let is_current = |generation| generation == inner.tracker.generation();

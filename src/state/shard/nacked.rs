@@ -36,15 +36,16 @@ pub(crate) enum Recipient {
 }
 
 impl Shard {
-    /// Takes back a record that no delivery holds, chooses its disposition, and queues it accordingly. Returns the
-    /// disposition that was applied.
+    /// Takes back a record that no delivery holds, chooses its disposition (such as a retry, a dead letter or an
+    /// error), and queues it accordingly. Returns the disposition that was applied.
     pub(crate) fn nack(&self, record: NackedRecord, nack: Nack) -> Disposition {
         let decided = decide(nack, record.attempts, &self.context.settings);
         self.apply_nack(record, nack, decided)
     }
 
-    /// Takes back an unsettled record, and queues it according to `decided`. Returns the disposition that was applied,
-    /// which differs from `decided` if the shard's assignment does not allow that disposition.
+    /// Takes back an unsettled record, and queues it according to `decided`: for a retry, a dead letter or an error.
+    /// Returns the disposition that was applied, which differs from `decided` if the shard is draining or lost. Also
+    /// reports a given-up record to the watchdog, which detects a run of such records.
     pub(crate) fn apply_nack(&self, record: NackedRecord, nack: Nack, decided: Disposition) -> Disposition {
         let (record_id, awaits_dead_letters) = (record.record_id, self.context.drain_awaits_dead_letters());
         let (disposition, run) = self.with_lock_and_wake(|inner| {
@@ -80,8 +81,8 @@ impl Shard {
         self.with_lock(|inner| self.resolve_disposition(inner, record_id, nack, decided))
     }
 
-    /// Restricts `decided` to what the shard's current assignment allows. For example, a draining shard leaves a retry
-    /// to the next owner.
+    /// Restricts `decided`, the action chosen for a nacked record, to what this instance may still do with the shard.
+    /// For example, a draining shard leaves a retry to the next owner.
     fn resolve_disposition(
         &self,
         inner: &ShardInner,
@@ -121,6 +122,8 @@ impl Shard {
     }
 
     /// Decides whether `recipient` may take a nacked record out of its queue, and marks the record as in flight if so.
+    /// The recipient is the user for a redelivery, the stream if it gives the record up, or the dead-letter writer.
+    /// `NotNow` means that the shard is paused or its lease has expired. `Stale` means that the record must be dropped.
     ///
     /// The shard's bounds do not apply, because the record already counts as open.
     pub(crate) fn dequeue(&self, record_id: RecordId, recipient: Recipient, now: Instant) -> DeliveryDecision {
@@ -182,7 +185,8 @@ impl Shard {
     }
 
     /// Returns whether the shard's unsettled records would prevent the shard, or a bounded read, from ending (L12).
-    /// That is not the case while a bounded read waits for new records before a stop time in the future.
+    /// That is not the case while a bounded read waits for new records before a stop time in the future. If so, an
+    /// outage exempts the failed attempts of these records from `max_attempts` only for a grace period.
     pub(crate) fn is_ending(&self) -> bool {
         let is_bounded = self.context.settings.stop_at.is_some();
         self.with_lock(|inner| {

@@ -21,8 +21,8 @@ fn ensure_not_revoked(inner: &ShardInner, generation: u64) -> Result<(), Generat
 }
 
 impl Shard {
-    /// Records that a record has reached `stage` with all its parts. Returns whether all earlier open records have
-    /// reached the stage, too.
+    /// Records that a record has reached the resequencing `stage` with all its parts. Returns whether all earlier open
+    /// records have reached the stage, too, so that the resequencer need not hold the record back.
     #[inline]
     pub(crate) fn reach_stage(&self, record_id: RecordId, stage: ResequenceStage) -> Result<bool, GenerationOver> {
         self.with_lock(|inner| {
@@ -51,7 +51,8 @@ impl Shard {
         self.failed_parts.load(Acquire)
     }
 
-    /// Returns the first open record of `generation` that has not reached `stage`.
+    /// Returns the first open record of `generation` that has not reached the resequencing `stage`. The resequencer or
+    /// fold at that stage must wait for this record.
     pub(crate) fn first_gap(
         &self,
         generation: u64,
@@ -60,7 +61,8 @@ impl Shard {
         self.with_lock(|inner| ensure_not_revoked(inner, generation).map(|()| inner.tracker.first_gap(stage)))
     }
 
-    /// Returns how far a sink position may advance.
+    /// Returns how far a sink position may advance: to just before the first unsettled record for which `can_pass`
+    /// returns `false`.
     ///
     /// This is [`Tracker::position_limit`](crate::state::progress::tracker::Tracker::position_limit), except that
     /// records which the sink has accepted but not yet settled never block the position.
@@ -106,7 +108,9 @@ impl Shard {
     }
 
     /// Allows `records` more records of `generation` to be delivered, if a bound or backpressure has stopped the shard.
-    /// Returns `false` if the shard is not stopped, or if the generation is revoked.
+    /// Returns `false` if the shard is not stopped, or if the generation is revoked. A step calls this while it waits
+    /// for a missing record, because an upstream step may need more input before it releases that record. These probes
+    /// are unrelated to the probes during an outage.
     pub(crate) fn allow_probes(&self, generation: u64, records: usize) -> bool {
         let is_stopped = self.with_lock(|inner| {
             let is_stopped = ensure_not_revoked(inner, generation).is_ok() && !self.accepts_new_records(&inner.tracker);
@@ -123,7 +127,8 @@ impl Shard {
 
     /// Records that `sink` waits for earlier records before it can store its position.
     ///
-    /// Returns `true` if two sinks report their waits alternately, which shows that they wait for each other.
+    /// Returns `true` if two sinks report their waits alternately, which shows that they wait for each other. The
+    /// caller reports that as a mistake in the pipeline.
     pub(crate) fn register_waiting_sink(&self, sink: SinkId) -> bool {
         self.with_lock(|inner| {
             let [before, last] = inner.position_usage.waiting_sinks;
@@ -137,7 +142,8 @@ impl Shard {
     /// Records that the user took the position of a record that has passed no resequencer.
     ///
     /// Returns `true` if the record was overtaken: it is still open, but the user has already taken the position of a
-    /// later record and settled that record.
+    /// later record and settled that record. The caller then logs that the record may be lost, because the sink's
+    /// position has passed it.
     pub(crate) fn on_position_taken(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| {
             let later = inner
@@ -150,7 +156,7 @@ impl Shard {
     }
 
     /// Records that the user took the position of a batch that ends at `record_id`, and that no earlier record was
-    /// missing.
+    /// missing. The positions of later batches are checked against this record.
     pub(crate) fn on_exact_position_taken(&self, record_id: RecordId) {
         self.with_lock(|inner| {
             inner.position_usage.last_exact_position = inner.position_usage.last_exact_position.max(Some(record_id));

@@ -100,7 +100,7 @@ impl Shard {
     }
 
     /// Records that a bounded read has reached its stop, which is the shard's tip or the `stop_at` time, with no unread
-    /// record before `time`.
+    /// record before `time`. Also wakes the coordinator, which decides whether the whole read has finished.
     pub(crate) fn mark_at_tip(&self, generation: u64, time: Option<i64>) {
         self.discard_unmatched_acks(generation);
         self.with_lock(|inner| {
@@ -147,7 +147,8 @@ impl Shard {
         next.filter(|next| next.generation() == generation)
     }
 
-    /// Waits until this record and all earlier records are settled, or until its generation has ended.
+    /// Waits until this record and all earlier records are settled, or until its generation has ended. The reader uses
+    /// this to delay a loss error until the shard has made progress.
     pub(crate) async fn wait_settled_through(&self, record_id: RecordId) {
         loop {
             // Every lease renewal triggers this notification, so the condition is checked periodically.
@@ -176,7 +177,8 @@ impl Shard {
         });
     }
 
-    /// Records that no record arrived between the last record read and `until`, in Unix milliseconds (R14).
+    /// Records that no record arrived between the last record read and `until`, in Unix milliseconds (R14). The lease
+    /// row stores this quiet period, so that a later reader need not scan it again.
     pub(crate) fn set_quiet_until(&self, generation: u64, until: i64) {
         self.with_lock(|inner| {
             if let Some(term) = inner.delivering_term(generation) {
@@ -204,8 +206,8 @@ impl Shard {
         progress.wait_for(|stored| stored.is_start_stored.then_some(())).await.ok_or(GenerationOver)
     }
 
-    /// Parks the remainder of a page until it can be delivered. Drops the page if its generation no longer delivers
-    /// records.
+    /// Parks the remainder of a page in the shard until it can be delivered. The stream calls this when the shard
+    /// cannot deliver more or its turn is over. Drops the page if its generation no longer delivers records.
     pub(crate) fn park_page(&self, mut page: Page) {
         page.park();
         self.with_lock(|inner| {

@@ -45,6 +45,7 @@ impl Shard {
     }
 
     /// Releases the lease, because the sink holds the higher `epoch`. The next take raises the lease's epoch above it.
+    /// Called when the sink refuses this instance's claim.
     pub(crate) fn on_fenced_by_sink(&self, generation: u64, epoch: u64) {
         self.with_lock(|inner| {
             inner.sink_resume.epoch = inner.sink_resume.epoch.max(epoch);
@@ -85,7 +86,8 @@ impl Shard {
         self.with_lock(|inner| inner.last_seek.clone())
     }
 
-    /// Makes the tentative start final, and waits until the lease row holds it or the generation has ended.
+    /// Makes the tentative start final, and waits until the lease row holds it or the generation has ended. A start is
+    /// tentative if it was taken from the initial position before a custom sink was queried for the shard.
     ///
     /// `in_doubt_until` is set if the sink has seen the shard before, but the original start time is lost. Reading then
     /// starts at the oldest record. A record that arrived before `in_doubt_until` shows that the initial position would
@@ -111,7 +113,8 @@ impl Shard {
         self.with_lock(|inner| inner.sink_resume.in_doubt_until.take())
     }
 
-    /// Applies the resume decision that was derived from the sink's position, before any record is read (Z1).
+    /// Applies the decision on where to resume, which the reader derived from the sink's position, to the lease term
+    /// before any record is read (Z1). Fails if `generation` has ended.
     pub(crate) fn resume(&self, generation: u64, lease_update: ResumeLeaseUpdate) -> Result<(), GenerationOver> {
         self.with_lock_and_wake(|inner| {
             inner.current_term(generation).map(|term| term.resume(lease_update)).ok_or(GenerationOver)
@@ -141,7 +144,8 @@ impl Shard {
     }
 
     /// Returns the current generation and the position update to send to the sink, if an update is due. Marks the
-    /// update as in flight.
+    /// update as in flight. A position update advances an exactly-once sink's position over settled records that wrote
+    /// no rows, or stores the shard's end there.
     pub(crate) fn next_position_update(&self, now: Instant) -> Option<(u64, PositionUpdate)> {
         let settings = &self.context.settings;
         settings.resume_from.as_ref()?;
@@ -154,7 +158,7 @@ impl Shard {
         })
     }
 
-    /// Applies the sink's response to a position update.
+    /// Applies the sink's response to a position update, which stores the shard's end or a position without any rows.
     ///
     /// `Ok(None)` means that the sink no longer holds this instance's claim or position, so the shard is rewound and
     /// claimed again.
@@ -231,8 +235,9 @@ impl Shard {
         self.with_lock(|inner| inner.set_retries.lasting_failure = None);
     }
 
-    /// Returns the sink failure that needs an operator, unless the shard has moved to another instance, or has ended
-    /// and has a ready child. Falls back to a recent claim conflict.
+    /// Returns the sink failure that needs an operator, for the statistics, unless the shard has moved to another
+    /// instance, or has ended and has a ready child. Falls back to a recent conflict with another program that claims
+    /// the shard in the same sink.
     pub(crate) fn lasting_sink_failure(&self) -> Option<OngoingFailure> {
         let now = Instant::now();
         self.with_lock(|inner| {

@@ -77,7 +77,7 @@ impl Shard {
     }
 
     /// Returns whether the shard counts toward the subscription's time-based watermarks, and the shard's
-    /// [`Tracker::acked_until`].
+    /// [`Tracker::acked_until`]: the arrival time before which all its records are settled or in an `AckSet`.
     ///
     /// A shard that this subscription has ended counts in place of its children, until a child is ready.
     ///

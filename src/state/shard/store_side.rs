@@ -37,6 +37,7 @@ pub(crate) struct InFlightOp {
 /// The renewer's next action for a shard.
 #[derive(Clone, Debug)]
 pub(crate) enum NextOp {
+    /// No call is due, or the lease is not held.
     None,
     /// A call is due, but has to wait for the renewer's concurrency limit, at most until this time.
     WaitsUntil(Instant),
@@ -86,6 +87,10 @@ impl Shard {
 
     /// Starts a generation at `checkpoint`, after a take or for a seek. The renewer stores the checkpoint unless the
     /// row already holds it.
+    ///
+    /// `cause` says where the checkpoint comes from: the lease row (`OpenCause::Row`), an initial position that the
+    /// sink may still override (`OpenCause::Tentative`), or a seek or a forced start (`OpenCause::Reset`), which also
+    /// drops the earlier failures and acks.
     ///
     /// A shard that is being left is not read, regardless of `should_read`. Returns `None` if the lease is not held.
     pub(crate) fn open_at(
@@ -140,7 +145,7 @@ impl Shard {
         opened
     }
 
-    /// Ends the lease term, which supersedes every unsettled delivery.
+    /// Ends the lease term, which supersedes every unsettled delivery. Called once the lease is released or lost.
     pub(crate) fn end_lease_term(&self) {
         self.with_lock(|inner| {
             inner.start_generation(Instant::now());
@@ -211,7 +216,8 @@ impl Shard {
         });
     }
 
-    /// Returns the store call that is due now, and marks it as in flight.
+    /// Returns the lease store call that the renewer must make now for this shard, and marks it as in flight. The call
+    /// is a checkpoint write, a renewal or the release.
     ///
     /// If the renewer `is_at_call_limit`, a call that counts toward that limit has to wait, unless it is overdue.
     pub(crate) fn next_op(&self, now: Instant, is_at_call_limit: bool) -> NextOp {

@@ -90,8 +90,8 @@ impl Shard {
         );
     }
 
-    /// Records that `function` returned `unavailable` for a record, and warns if the sink works for the other shards
-    /// (B2).
+    /// Records that `function` returned `unavailable` for a record, and warns if the sink works for the other shards,
+    /// because such a result pauses them too (B2).
     pub(crate) fn on_unavailable(&self, function: UserFunction, reason: &NackReason) {
         let source = FailureSource { function, shard: self.serial, acked: self.with_lock(|inner| inner.counts.acked) };
         let tick = self.context.breaker.current_tick();
@@ -138,8 +138,9 @@ impl Shard {
         });
     }
 
-    /// Logs a warning about a run of rejections, and ends the subscription if the run has reached
-    /// `stop_after_rejections` (A13).
+    /// Logs a warning about a run of rejections, in which nearly all consecutive records of the shard were given up.
+    /// Ends the subscription if the run has reached `stop_after_rejections` (A13). `may_be_overload` only selects the
+    /// log message.
     pub(super) fn on_rejection_run(&self, run: &RejectionRun, may_be_overload: bool) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
         let message = if may_be_overload {
@@ -199,7 +200,8 @@ impl Shard {
     }
 
     /// Returns whether the shard has undelivered records, but has delivered nothing for `MIN_HANG_DURATION` although
-    /// the user has not paused it.
+    /// the user has not paused it. The watchdog attributes a wait to a shard's hung calls only while this holds for
+    /// some shard.
     pub(crate) fn is_delivery_blocked(&self, now: Instant) -> bool {
         let is_silent = self.with_lock(|inner| {
             inner.tracker.has_undelivered() && inner.watch.since_last_delivery(now) >= MIN_HANG_DURATION
@@ -262,8 +264,9 @@ impl Shard {
         }
     }
 
-    /// Assesses the shard's unsettled records for a stall, and returns the most severe assessment. The oldest
-    /// unresolved record takes precedence, unless another assessment ends the subscription.
+    /// Assesses the shard's unsettled records for a stall, and returns the most severe assessment, or `None` if there
+    /// is no record to assess. The oldest unresolved record, which a reliable subscription has yielded in an error and
+    /// never settles, takes precedence unless another assessment ends the subscription.
     pub(super) fn assess(&self, inner: &ShardInner, now: Instant) -> Option<StallAssessment> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
         let is_at_end = inner.has_delivered_to_the_end();
@@ -293,7 +296,8 @@ impl Shard {
         inner.oldest_unresolved(now).map(|record| assess(record, &stall_context)).or(worst)
     }
 
-    /// Returns the record of this shard that an overloaded sink has refused for the longest time.
+    /// Returns the record of this shard that an overloaded sink has refused for the longest time. The result is a
+    /// candidate for the stall assessment.
     fn longest_refused(&self, inner: &ShardInner, now: Instant) -> Option<WatchedRecord> {
         let overloads = lock(&self.context.watchdog.overloads);
         let refused = overloads.refused_in_shard(self.serial, now).min_by_key(|record| record.since)?;
@@ -359,7 +363,8 @@ impl ShardInner {
         self.watch.rejection_run(&self.tracker, now).filter(|_| self.term.is_some())
     }
 
-    /// Returns the oldest record that a reliable subscription has yielded in an error (L12).
+    /// Returns the oldest record that a reliable subscription has yielded in an error (L12), as a candidate for the
+    /// stall assessment. Such a record stays unsettled, and so holds back the checkpoint.
     fn oldest_unresolved(&self, now: Instant) -> Option<WatchedRecord> {
         let record_id = self.unresolved.first()?;
         let (_, delivered_at) = self.tracker.unsettled_record(record_id)?;

@@ -27,7 +27,8 @@ impl UndeliveredPages {
         }
     }
 
-    /// Removes the oldest undelivered record, which arrived at `arrived_at`.
+    /// Removes the oldest undelivered record, which arrived at `arrived_at`. Called at each first delivery, so that the
+    /// lag is measured from the records that remain.
     #[inline]
     pub(super) fn pop(&mut self, arrived_at: Option<i64>) {
         if let Some(page) = self.pages.front_mut().filter(|page| page.remaining > 1) {

@@ -32,6 +32,7 @@ struct QuietPeriod {
 enum MarkSyncState {
     #[default]
     Clean,
+    /// The marks have changed, and no write has carried the change yet.
     Dirty,
     /// A checkpoint write that carries the marks was sent.
     InFlight,
@@ -66,8 +67,9 @@ impl Checkpointer {
         self.set_start(checkpoint, 0);
     }
 
-    /// Sets the start checkpoint, which is written unless the row already holds it. It is used instead of any
-    /// checkpoint that would cover only records below `start_offset`.
+    /// Sets the start checkpoint, which names the position at which reading starts rather than a settled record. It is
+    /// written unless the row already holds it. It is used instead of any checkpoint that would cover only records
+    /// below `start_offset`.
     pub(super) fn set_start(&mut self, checkpoint: Checkpoint, start_offset: u64) {
         let is_stored = self.row.as_ref() == Some(&checkpoint);
         (self.start, self.quiet) = (Some(StartCheckpoint { checkpoint, start_offset, is_stored }), None);
@@ -97,8 +99,9 @@ impl Checkpointer {
     /// Makes the row's reposition mark override all sink positions up to and including `epoch`, which the sink holds
     /// (Z2).
     ///
-    /// If the lease is valid despite the sink's epoch, its row is newer than every position in the sink, and so is a
-    /// reposition in the row. The mark is changed only if no record was settled since the reposition.
+    /// The mark records a seek or a reset. If the lease is valid despite the sink's epoch, its row is newer than every
+    /// position in the sink, and so is a reposition in the row. The mark is changed only if no record was settled since
+    /// the reposition.
     pub(super) fn outrank_sink_epoch(&mut self, epoch: u64) {
         let row = self.start.as_ref().map(|start| &start.checkpoint);
         if let Some(reposition) =
@@ -177,8 +180,8 @@ impl Checkpointer {
         self.start.as_ref().is_none_or(|start| end_offset >= start.start_offset)
     }
 
-    /// Returns the checkpoint for `watermark`, and the offset below which it covers every record. This is the start
-    /// checkpoint until the watermark has passed the start.
+    /// Returns the checkpoint to store for `watermark`, the end of the settled prefix, and the offset below which it
+    /// covers every record. This is the start checkpoint until the watermark has passed the start.
     pub(super) fn checkpoint_at(&self, watermark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
         let end_offset = watermark.map_or(0, |watermark| watermark.end_offset);
         let checkpoint = match self.start.as_ref().filter(|start| end_offset <= start.start_offset) {

@@ -68,8 +68,9 @@ impl RememberedAcks {
         self.frozen = Some(self.runs(tracker).into_iter().map(AckRun::into_owned).collect());
     }
 
-    /// Returns the runs to encode: the tracker's runs, followed by the inherited runs that lie beyond them. The list
-    /// ends before the first record that was given up without a dead letter being written.
+    /// Returns the runs of settled and unsettled records to encode in the `acks/1` mark: the tracker's runs, followed
+    /// by the previous owner's runs that lie beyond them. The list ends before the first record that was given up
+    /// without a dead letter being written.
     fn runs<'a>(&mut self, tracker: &'a Tracker) -> Vec<AckRun<'a>> {
         if let Some(frozen) = &self.frozen {
             return frozen.clone();
@@ -86,8 +87,9 @@ impl RememberedAcks {
         runs
     }
 
-    /// Encodes the mark for a write whose checkpoint is at the watermark, and records it as sent. Returns `None` if
-    /// there are no acks to list.
+    /// Encodes the `acks/1` mark for a write whose checkpoint is at the watermark, and records it as sent. The mark
+    /// lists the settled records after the checkpoint, so that the next owner can skip them. Returns `None` if there
+    /// are no acks to list.
     ///
     /// `is_final_write` means that the lease is released after this write, which allows a larger mark.
     pub(super) fn prepare_mark(

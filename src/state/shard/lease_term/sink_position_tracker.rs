@@ -72,8 +72,8 @@ pub(crate) struct SinkPositionTracker {
 }
 
 impl SinkPositionTracker {
-    /// Initializes the tracker from the row's marks, so that writes preserve them until the sink has responded to the
-    /// claim.
+    /// Initializes the `SinkPositionTracker` of a new lease from the row's marks, so that writes preserve them until
+    /// the sink has responded to the claim.
     pub(super) fn from_marks(marks: &Marks) -> Self {
         Self {
             required_stamp: marks.settled_stamp,
@@ -96,7 +96,8 @@ impl SinkPositionTracker {
         (self.required_stamp, self.is_row_foreign, self.is_tentative) = (Some(stamp), is_row_foreign, false);
     }
 
-    /// Resets the state after a seek or a forced start. The sink does not need any record before `checkpoint`.
+    /// Resets the state after a seek or a forced start. The sink does not need any record before `checkpoint`, so this
+    /// drops the required stamp, which identifies the position that the sink had to hold.
     pub(crate) fn on_repositioned(&mut self, checkpoint: &Checkpoint) {
         (self.required_stamp, self.is_row_foreign, self.has_end) =
             ((!checkpoint.is_end()).then_some(PositionOrder::NONE), false, false);
@@ -147,10 +148,13 @@ impl SinkPositionTracker {
         self.has_end
     }
 
-    /// Returns the [`Marks::settled_stamp`] to store with `checkpoint`, or `None` if no stamp applies.
+    /// Returns the [`Marks::settled_stamp`] to store with `checkpoint`, or `None` if no stamp applies. A stamp
+    /// identifies a sink position. If the next owner finds this stamp in the sink, the sink is complete up to
+    /// `checkpoint`. `HAS_WRITTEN` matches no position, and only states that a sink has written.
     ///
     /// `next` is the first record that the checkpoint does not cover. `is_first` means that the checkpoint covers no
-    /// record of this generation.
+    /// record of this generation. `is_row_foreign` means that the consumer reached the row's checkpoint without this
+    /// sink.
     pub(super) fn settled_stamp(
         &self,
         checkpoint: &Checkpoint,
@@ -168,7 +172,8 @@ impl SinkPositionTracker {
         }
     }
 
-    /// Returns whether a position update is due now.
+    /// Returns whether a position update is due now. Such an update advances an exactly-once sink's position over
+    /// settled records that wrote no rows, or stores the shard's end there.
     ///
     /// The end of the shard is sent immediately, and retried with backoff. Other progress is sent periodically, sooner
     /// after a dead letter, and before the lease is released.

@@ -28,7 +28,8 @@ impl WeightMeter {
         Self { weight, window, last_sample: (now, totals), counts_from: if weight == 0 { now } else { now + window } }
     }
 
-    /// Adds the reads since the last sample to the average, and returns the weight.
+    /// Adds the reads since the last sample to the moving average, and returns the shard's weight in bytes per second.
+    /// The lease row stores the weight, so that the fleet can be balanced by throughput.
     ///
     /// The weight never decreases while the shard `is_lagging`. Otherwise an instance with a slow sink would appear
     /// idle, and would request more shards.

@@ -13,7 +13,8 @@ const WARN_WRITES_PER_WINDOW: u32 = 150;
 pub(super) struct WriteRate(Option<(Instant, u32)>);
 
 impl WriteRate {
-    /// Counts a write. If it completes a window whose rate deserves a warning, returns the writes per second.
+    /// Counts an urgent checkpoint write, such as a write for a commit. If it completes a window whose rate deserves a
+    /// warning, returns the writes per second.
     pub(super) fn record_write(&mut self, now: Instant) -> Option<u64> {
         let (since, writes) = self.0.get_or_insert((now, 0));
         *writes += 1;
