@@ -237,7 +237,8 @@ impl SubscriptionContext {
         self.consumer == other.consumer && self.owner == other.owner && Arc::ptr_eq(&self.store, &other.store)
     }
 
-    /// Reads all lease rows of this consumer and stream. The read is batched with the reads of sibling subscriptions.
+    /// Reads all lease rows of this consumer and stream. The read is batched with the reads of sibling subscriptions,
+    /// which are this instance's subscriptions to other streams with the same consumer and lease store.
     pub(crate) async fn read_leases(&self, consistency: Consistency) -> Result<Leases, StoreError> {
         let window = self.settings.renew_interval / 100;
         self.await_lease_read(self.siblings().read_leases(
@@ -349,8 +350,8 @@ impl SubscriptionContext {
         lock(&self.failures).on_success(work);
     }
 
-    /// Reports a success to the circuit breaker, which may end an outage (B2). `shard` is the serial number of the
-    /// record's shard.
+    /// Reports a success to the circuit breaker, which may end an outage (B2). If it does, wakes the stream so that
+    /// delivery resumes. `shard` is the record's `Shard::serial`, an id that is unique in this process.
     ///
     /// Call this only while [`SharedBreaker::awaits_success`] returns `true`.
     #[cold]
@@ -372,7 +373,9 @@ impl SubscriptionContext {
             || matches!(&self.settings.position_sink, PositionSink::BuiltIn(sink) if sink.memory.is_half_full())
     }
 
-    /// Records that the pipeline has a resequencing stage at least as late as `stage`.
+    /// Records that the pipeline has a resequencing stage at least as late as `stage`. Called when a delivery reaches a
+    /// resequencer or a fold. The watchdog and the end of a bounded read use the last stage to see whether a record is
+    /// still in an upstream step.
     #[inline]
     pub(crate) fn register_stage(&self, stage: ResequenceStage) {
         if self.pipeline.last_stage.load(Ordering::Relaxed) < stage.0 {
@@ -424,8 +427,8 @@ impl SubscriptionContext {
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{message}");
     }
 
-    /// Warns that a record's last attempt was not counted because the sink may be down, although no outage has been
-    /// detected (B3).
+    /// Warns that a record's last attempt was not counted toward `max_attempts` because the sink may be down, although
+    /// no outage has been detected (B3). The record is retried instead of being given up.
     pub(crate) fn warn_of_exempt_last_attempt(
         &self,
         shard: &ShardId,
@@ -473,8 +476,8 @@ impl SubscriptionContext {
         self.settings.resumes_from_sink() || self.pipeline.protects_given_up_records()
     }
 
-    /// Returns whether a record that is yielded inside an error stays unsettled, either permanently (L12) or until the
-    /// program has handled the error (Z7).
+    /// Returns whether a record that is yielded inside an error stays unsettled, either permanently under `reliable`
+    /// (L12) or until the program has handled the error (Z7). Otherwise yielding the error settles the record.
     pub(crate) fn keeps_error_records_unsettled(&self) -> bool {
         self.settings.is_reliable
             || self.settings.position_sink != PositionSink::None

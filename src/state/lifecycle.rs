@@ -167,7 +167,8 @@ impl Lifecycle {
         self.close_request.read(|request| *request)
     }
 
-    /// Ends the drain immediately, if it has started.
+    /// Ends the drain immediately, if it has started. Called for a second signal. Also brings the deadline of a close
+    /// request forward, so that running calls are cancelled.
     pub(crate) fn end_drain(&self) {
         self.close_request.modify(|request| {
             if let Some(request) = request {
@@ -209,7 +210,8 @@ impl Lifecycle {
         _ = timeout_at(planned, is_ended).await;
     }
 
-    /// Waits until there is a [close request](Self::close_request) and its deadline has passed.
+    /// Waits until there is a [close request](Self::close_request) and its deadline has passed. Steps then cancel the
+    /// calls that are still running.
     pub(crate) async fn wait_request_deadline(&self) {
         let Some(planned) = self.close_request.wait_for(|request| *request).await else { return };
         let is_ended =

@@ -81,8 +81,8 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Creates a page, and finds the aggregated records in it. They are split only after a call to
-    /// [`deaggregated`](Self::deaggregated).
+    /// Creates a page from the records of one read, and finds the KPL aggregated records in it. They are split only
+    /// after a call to [`deaggregated`](Self::deaggregated).
     pub(crate) fn new(generation: u64, records: PageRecords, grant: ReadGrant, held: HeldBytes) -> Self {
         let aggregate = |index| Some(Aggregate { index, contents: aggregate::contents(records.data(index)?)? });
         let aggregates: Vec<_> = (0..records.len()).filter_map(aggregate).collect();
@@ -93,15 +93,16 @@ impl Page {
     /// Makes the page deliver the user records inside its aggregated records.
     ///
     /// If the page's first record is aggregated, delivery starts at its user record with the sub-sequence number
-    /// `first`. If `hash_range` is set, user records outside that range become [`PageEntry::Foreign`].
+    /// `first`. If `hash_range` is set, user records outside that range belong to another shard, and become
+    /// [`PageEntry::Foreign`] so that they are discarded.
     pub(crate) fn deaggregated(mut self, first: u64, hash_range: Option<ShardHashRange>) -> Self {
         self.deaggregation = Deaggregation { is_enabled: true, hash_keys: hash_range };
         self.open_next_aggregate(first);
         self
     }
 
-    /// Returns whether any user record has a hash key outside `hash_range`. Call this before
-    /// [`deaggregated`](Self::deaggregated).
+    /// Returns whether any user record in the page's aggregated records has a hash key outside `hash_range`, and so
+    /// belongs to another shard. Call this before [`deaggregated`](Self::deaggregated).
     pub(crate) fn has_foreign_records(&self, hash_range: ShardHashRange) -> bool {
         let splittable = self.aggregates.as_slice().iter().filter(|aggregate| aggregate.contents.has_all_keys);
         let mut records = splittable.filter_map(|aggregate| self.records.get(aggregate.index));
@@ -178,7 +179,8 @@ impl Page {
         self.open_aggregate.is_none() && self.next >= self.records.len()
     }
 
-    /// Removes and returns the next entry. `position` must be the result of [`peek`](Self::peek).
+    /// Removes and returns the page's next entry: a Kinesis record, or one user record of an aggregated record that is
+    /// being split. `position` must be the result of [`peek`](Self::peek).
     #[inline]
     pub(crate) fn take(&mut self, position: ExtendedSequenceNumber) -> Option<PageEntry> {
         if let Some(open) = &mut self.open_aggregate {

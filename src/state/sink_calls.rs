@@ -67,7 +67,9 @@ impl SinkCalls {
         }
     }
 
-    /// Returns a [`SinkResponses`] without any shard, initialized with the subscription's cached `has_outlived_leases`.
+    /// Returns a [`SinkResponses`] without any shard, to collect the results of queries to the sink. It is initialized
+    /// with the subscription's cached `has_outlived_leases`: whether the sink has a position for a shard that has no
+    /// checkpoint.
     pub(crate) fn empty_responses(&self) -> SinkResponses {
         SinkResponses {
             has_outlived_leases: self.context.sink_outlived_leases.get() == Some(&true),
@@ -104,7 +106,8 @@ impl SinkCalls {
     /// reverse (S2).
     ///
     /// Returns that identifier if the sink has progress only under it. `responses` holds the sink's state for this
-    /// shard and its ancestors.
+    /// shard and its ancestors. The reader reports an alias as an error, because rows would be skipped or written
+    /// twice.
     pub(crate) async fn find_stream_alias(
         &self,
         lineage: &LineageSnapshot,

@@ -88,8 +88,8 @@ mod log {
             share.map(|Self(holders)| Self(Arc::new(SharedAttemptOutcome(Arc::clone(&holders.0)))))
         }
 
-        /// Records a failure, and drops the handle in `share`. A part that is retried alone (`is_retried_alone`) keeps
-        /// its handle, because its record may still succeed.
+        /// Records a failure in the test log's verdict on a delivery, and drops the handle in `share`. A part that is
+        /// retried alone (`is_retried_alone`) keeps its handle, because its record may still succeed.
         pub(crate) fn on_nacked(share: &mut Option<Self>, nack: Nack, reason: &NackReason, is_retried_alone: bool) {
             if let Some(Self(holders)) = share {
                 let mut attempt = lock(&holders.0);
@@ -100,8 +100,9 @@ mod log {
             share.take_if(|_| !is_retried_alone);
         }
 
-        /// Returns the current verdict. Call this only on the log's own handle, because it treats every other reference
-        /// as a holder of the delivery.
+        /// Returns the outcome that the code under test has reported for the delivery so far. It is `Verdict::Acked`
+        /// once all holders have dropped their handles without a nack. Call this only on the log's own handle, because
+        /// it treats every other reference as a holder of the delivery.
         fn read(&self) -> Verdict {
             // Read the reference counts first: a holder records its failure before it drops its handle.
             let (has_ackers, has_sets) = (Arc::strong_count(&self.0) > 1, Arc::strong_count(&self.0.0) > 1);
@@ -140,7 +141,8 @@ mod log {
             self.0.get().and_then(|log| log.read(|records| records.get(key).map(read))).unwrap_or_default()
         }
 
-        /// Waits until the record has been delivered. Returns immediately if the log is not enabled.
+        /// Waits until the verdict log of a consumer test shows a delivery of the record `key`. It does not wait for an
+        /// outcome. Returns immediately if the log is not enabled.
         ///
         /// # Cancel safety
         ///
@@ -152,7 +154,8 @@ mod log {
         }
     }
 
-    /// Appends a new open verdict to the log entry for `key`, and returns a handle to it.
+    /// Appends a new open verdict to the test log's entry for the record `key`, and returns a handle to it. The handle
+    /// follows the delivery, and records its outcome.
     #[cold]
     fn open(log: &Watched<HashMap<VerdictKey, Vec<OpenVerdict>>>, key: VerdictKey) -> OpenVerdict {
         let verdict = OpenVerdict(Arc::default());

@@ -46,7 +46,8 @@ pub(crate) struct ShardWait {
 }
 
 impl BlockedShard {
-    /// Stores the shard's current delivery progress, and restarts `since` if the progress has changed.
+    /// Stores the shard's current delivery progress, and restarts `since` if the progress has changed. `since` thus
+    /// shows how long a blocked shard has neither delivered nor settled a record.
     fn update(&mut self, blockage: Blockage, now: Instant) {
         if self.progress != blockage.progress {
             self.progress = blockage.progress;
@@ -56,8 +57,9 @@ impl BlockedShard {
 }
 
 impl WaitingShards {
-    /// Registers a listener, and returns its waker slot. The slot is woken whenever a shard starts to wait, until the
-    /// caller drops it.
+    /// Registers a listener, and returns its waker slot. The slot is woken whenever a shard starts to drain or becomes
+    /// blocked by its unsettled records, until the caller drops it. A step that fills chunks listens so that it can
+    /// flush early.
     pub(crate) fn listen(&self) -> Arc<AtomicWaker> {
         let listener = Arc::new(AtomicWaker::new());
         let mut listeners = lock(&self.listeners);
@@ -66,6 +68,8 @@ impl WaitingShards {
         listener
     }
 
+    /// Wakes the steps that fill chunks, because a shard has started to drain or is blocked by unsettled records that
+    /// their open chunks may hold.
     pub(crate) fn wake_listeners(&self) {
         let listeners: Vec<_> = lock(&self.listeners).iter().filter_map(Weak::upgrade).collect();
         for listener in listeners {
@@ -84,7 +88,8 @@ impl WaitingShards {
     }
 
     /// Adds `shard` and wakes the listeners if the shard is newly blocked, or updates its entry if it is already
-    /// listed. Call this whenever a shard stops delivering.
+    /// listed. Call this whenever a shard stops delivering. A shard is blocked if it has unsettled records and has
+    /// reached `max_in_flight` or its end. The listeners are steps that may hold those records in an open chunk.
     pub(crate) fn add_if_blocked(&self, shard: &Arc<Shard>) {
         let Some(blockage) = shard.blockage() else { return };
         let now = Instant::now();
@@ -107,7 +112,8 @@ impl WaitingShards {
     }
 
     /// Returns the blocked shards that may be waiting for an open chunk of `chunk_len` items. Also removes the entries
-    /// of shards that are not blocked any more.
+    /// of shards that are not blocked any more. The step that fills the chunk uses the result to decide whether to
+    /// flush early.
     pub(crate) fn waiting_for_chunk(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
         let mut waits = Vec::new();
         lock(&self.blocked).retain(|_, known| {

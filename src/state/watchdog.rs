@@ -115,8 +115,8 @@ fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut L
     }
 }
 
-/// Ends the subscription with `error` because of a run of rejections. Running calls are drained, and the other records
-/// stay unsettled.
+/// Ends the subscription with `error` because a shard has given up too many records with almost no success between
+/// them. Running calls are drained, and the other records stay unsettled.
 ///
 /// With a custom sink that stores positions, this only pauses delivery, and the watchdog closes the subscription once
 /// the dead letters are written.

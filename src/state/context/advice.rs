@@ -195,7 +195,8 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that a batch was written without a position (Z4).
+    /// Warns, once per subscription, that a batch was acknowledged without a sink position, so that a restart repeats
+    /// it (Z4).
     pub(crate) fn warn_of_no_position(&self, shard: &ShardId) {
         log_once!(
             self.no_position => warn, %shard,

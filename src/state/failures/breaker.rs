@@ -54,6 +54,7 @@ pub(crate) struct FailedAttempt {
 /// attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptExemption {
+    /// The attempt failed during an outage, or may have done so.
     Outage(Duration),
     /// This was the record's last attempt, and no success has shown that the function works.
     NoEvidence(Duration),
@@ -79,7 +80,7 @@ struct FunctionHealth {
 
 impl FunctionHealth {
     /// Returns whether the record first failed during the last outage, and a recovered record has confirmed that this
-    /// outage was real.
+    /// outage was real. The breaker then does not treat that failure as a sign that the record is poison.
     fn was_in_outage(&self, history: FailureHistory) -> bool {
         self.last_outage
             .as_ref()
@@ -104,8 +105,9 @@ impl FunctionHealth {
         self.streak.as_ref().is_some_and(FunctionFailureStreak::is_open)
     }
 
-    /// Ends the current streak, and stores it as `last_outage` if it counted as an outage. Returns the streak's start
-    /// time if it had opened the breaker.
+    /// Ends the function's current streak of failures, and stores it as `last_outage` if it counted as an outage.
+    /// `clock` is the breaker's logical time, which counts failures. Returns the streak's start time if it had opened
+    /// the breaker.
     fn end_streak(&mut self, clock: FailureTick) -> Option<Instant> {
         let streak = self.streak.take()?;
         if streak.is_outage() {
@@ -134,6 +136,9 @@ pub(super) struct Breaker {
 }
 
 impl Breaker {
+    /// Creates a closed circuit breaker. With `pause_on_outage`, it also infers outages from ordinary failures.
+    /// `grace_period` limits how long a last attempt is repeated while waiting for a success, and `seed` seeds the
+    /// jitter of the probes.
     pub(super) fn new(pause_on_outage: bool, grace_period: Duration, seed: u64) -> Self {
         Self {
             pause_on_outage,
@@ -153,7 +158,10 @@ impl Breaker {
     /// Records a failed attempt in the breaker and in the record's `history`, and opens the breaker if the function
     /// appears to be down.
     ///
-    /// Returns the exemption if the attempt must not count towards `max_attempts`, or `None` if it counts.
+    /// Returns the exemption if the attempt must not count towards `max_attempts`, or `None` if it counts. An attempt
+    /// is exempt if it may have hit an outage (`AttemptExemption::Outage`), if it is the last attempt and no success
+    /// has shown that the function works (`AttemptExemption::NoEvidence`), or if only records that were skipped as
+    /// already acknowledged could show that (`AttemptExemption::NeedsOtherRecords`).
     pub(super) fn on_failure(
         &mut self,
         attempt: FailedAttempt,
@@ -234,7 +242,8 @@ impl Breaker {
         }
     }
 
-    /// Moves the entry for `function` to the end of `functions`, creating it if needed, and returns its index.
+    /// Moves the breaker's entry for the user's `function`, which has just failed, to the end of `functions`, creating
+    /// it if needed, and returns its index.
     ///
     /// At `MAX_TRACKED_FUNCTIONS`, this evicts the entry that failed least recently, but never an entry that holds the
     /// breaker open.
@@ -297,7 +306,8 @@ impl Breaker {
     }
 
     /// Updates a record's `history` with the successes and acks seen so far. Call this when the record's next attempt
-    /// starts.
+    /// starts. The breaker uses these flags if that attempt fails, to decide whether the record or the sink is at
+    /// fault.
     pub(super) fn refresh_history(&self, history: &mut FailureHistory) {
         let health = self.functions.iter().find(|health| health.function == history.function);
         history.has_later_success |= health.is_some_and(|health| history.first_failure <= health.last_success);
@@ -368,7 +378,7 @@ impl Breaker {
     }
 
     /// Returns the most severe failure streak that is attributed to the sink, with its last symptom. A streak that
-    /// pauses delivery ranks first, and then the longest streak.
+    /// pauses delivery ranks first, and then the longest streak. The statistics and the outage warning report it.
     ///
     /// `has_unsettled` is whether the subscription has records in flight. Without any, a streak is reported only for
     /// `FAILURE_RETENTION` after its last failure.

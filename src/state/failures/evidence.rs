@@ -35,6 +35,7 @@ pub(crate) struct StepCall {
 /// started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ObservedSuccess {
+    /// A call of this function succeeded.
     Call(UserFunction, FailureTick),
     /// A whole record reached this stage.
     Arrival(ResequenceStage, FailureTick),
@@ -49,10 +50,12 @@ impl From<StepCall> for ObservedSuccess {
 }
 
 impl ObservedSuccess {
-    /// Returns the tick at which the call started if this counts as a success of `function`, and `None` otherwise.
+    /// Returns the tick at which the call started if this counts as a success of `function`, and `None` otherwise. A
+    /// tick is the breaker's logical time. Only a call that started after a failure shows that the function works
+    /// again.
     ///
-    /// An arrival is a success of the manually settling code in all earlier stages, and an ack is a success of that
-    /// code in every stage.
+    /// `UserFunction::Program` is the user's code that settles deliveries manually. An arrival at a resequencing stage
+    /// is a success of that code in all earlier stages, and an ack is a success of that code in every stage.
     pub(super) fn start_tick_for(self, function: UserFunction) -> Option<FailureTick> {
         match (self, function) {
             (Self::Call(own, start_tick), _) if own == function => Some(start_tick),
@@ -79,7 +82,8 @@ pub(crate) struct FailureHistory {
 
 impl FailureHistory {
     /// Returns a history for a record that other evidence shows to be poison. Its first failure is at tick 0, so every
-    /// call counts as having started after it.
+    /// call counts as having started after it. Its failures in `step` then use up its attempts, instead of being
+    /// attributed to an outage.
     pub(crate) fn for_poison(step: StepId) -> Self {
         Self {
             function: UserFunction::Step(step),

@@ -36,7 +36,8 @@ pub(crate) struct FailingShardDetector(Option<UnavailableRun>);
 
 impl FailingShardDetector {
     /// Records an `unavailable` result. Returns `true` if the function has failed for only this shard for at least
-    /// [`MIN_DURATION`], and has meanwhile succeeded for another shard.
+    /// [`MIN_DURATION`], and has meanwhile succeeded for another shard. The caller then logs a warning, because such a
+    /// result pauses all shards.
     pub(crate) fn on_unavailable(&mut self, source: FailureSource, tick: FailureTick, now: Instant) -> bool {
         self.0.take_if(|run| run.source != source);
         let run =
@@ -44,8 +45,9 @@ impl FailingShardDetector {
         run.works_for_others && now - run.since >= MIN_DURATION
     }
 
-    /// Records a success for the shard with the serial number `shard`. A success of the failing function ends the run
-    /// if it is for the failing shard. For another shard, it can show that the function works there.
+    /// Records a success for the shard whose `Shard::serial` is `shard`, to detect a sink that is unavailable for only
+    /// one shard. A success of the failing function ends the run of `unavailable` results if it is for the failing
+    /// shard. For another shard, it can show that the function works there.
     pub(crate) fn on_success(&mut self, shard: usize, success: ObservedSuccess) {
         let Some(run) = &mut self.0 else { return };
         match success.start_tick_for(run.source.function) {

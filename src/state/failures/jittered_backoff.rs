@@ -51,7 +51,7 @@ impl JitteredBackoff {
     /// none is pending.
     ///
     /// The delay is at least half of `max_delay`. If the round is nearer than that, the record misses it and joins a
-    /// later round.
+    /// later round. Records that never succeed are retried together, so that the stream is idle between the rounds.
     fn delay_until_round(&mut self, max_delay: Duration, now: Instant) -> Duration {
         let round = match self.next_round_at {
             Some(round) if now < round => round,

@@ -51,8 +51,8 @@ impl Nack {
         if let Self::Retry(delay) = self { delay } else { None }
     }
 
-    /// Returns the kind of failure to report to the circuit breaker. Returns `None` if no attempt failed, or if the
-    /// record will not be retried in any case.
+    /// Returns the kind of failure to report to the circuit breaker. Returns `None` if no attempt failed, as when no
+    /// handler received the record (`Nack::Unseen`), or if the record will not be retried in any case.
     pub(crate) fn symptom(self) -> Option<FailureSymptom> {
         match self {
             Self::Retry(_) | Self::Dropped => Some(FailureSymptom::Error),
@@ -97,6 +97,10 @@ impl Disposition {
 
 /// Decides what happens to a nacked record, assuming that its shard is still being delivered (A7, A8). `attempts` is
 /// the number of attempts that count towards `max_attempts`.
+///
+/// A retryable record with attempts left is redelivered after a delay. A record that is too old may be skipped. Any
+/// other record becomes a dead letter, or is yielded in an error if dead letters are not configured or its dead letter
+/// was refused.
 ///
 /// Pass the result to [`apply_assignment`] to account for a shard that is draining or lost.
 pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {

@@ -30,6 +30,7 @@ pub(crate) struct PanickedCall<'a> {
 /// How to handle a caught panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PanicAction {
+    /// Treat the panic as a failed attempt.
     FailCall,
     /// Rethrow the panic, because without `max_attempts` and dead letters the record could never be given up.
     RethrowUnconfigured,

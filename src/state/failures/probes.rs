@@ -58,18 +58,19 @@ impl OutageProbes {
         Self { backoff, next_at, size: 1, remaining: 0, has_failed: true, turn: 0, start_tick: None, declared_at: None }
     }
 
-    /// Records a failure, and returns the time until the next probe. `is_declared` is whether the handler reported the
-    /// sink as `unavailable`.
+    /// Records a failure while the circuit breaker is open, and returns the time until the next probe. `is_declared` is
+    /// whether the handler reported the sink as `unavailable`.
     pub(super) fn on_failure(&mut self, is_declared: bool, now: Instant) -> Duration {
         self.has_failed = true;
         self.declared_at = is_declared.then_some(now);
         self.next_at - now
     }
 
-    /// Returns which records the stream may deliver now, and starts the next probe if it is due.
+    /// Returns which records the stream may deliver now, while the circuit breaker is open, and starts the next probe
+    /// if it is due.
     ///
-    /// In a declared outage, every fourth probe uses new records, and the others use redeliveries. In an inferred
-    /// outage, the two kinds alternate.
+    /// In an outage that a handler declared with `unavailable`, every fourth probe uses new records, and the others use
+    /// redeliveries. In an outage that was inferred from failures, the two kinds alternate.
     pub(super) fn delivery_filter(&mut self, clock: FailureTick, now: Instant) -> DeliveryFilter {
         let is_declared = self.declared_at.is_some();
         if now >= self.next_at {

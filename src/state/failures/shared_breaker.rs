@@ -69,6 +69,8 @@ impl SharedBreaker {
         self.awaits_success.load(Relaxed)
     }
 
+    /// Reports a failed attempt to the circuit breaker, and updates the record's `history`. Returns the reason why the
+    /// attempt does not count towards `max_attempts`, or `None` if it counts.
     pub(crate) fn on_failure(
         &self,
         attempt: FailedAttempt,
@@ -96,6 +98,8 @@ impl SharedBreaker {
         result
     }
 
+    /// Updates a record's failure `history`, if it has failed before, with the successes that the circuit breaker has
+    /// seen since. Call this when the record's next attempt starts.
     pub(crate) fn refresh_history(&self, history: &mut Option<FailureHistory>) {
         if let Some(history) = history {
             lock(&self.breaker).refresh_history(history);

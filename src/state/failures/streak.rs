@@ -62,6 +62,8 @@ pub(super) struct FunctionFailureStreak {
 }
 
 impl FunctionFailureStreak {
+    /// Starts an empty streak of consecutive failures of one user function. `first_failure` is the circuit breaker's
+    /// logical time at the first failure, which the caller then records.
     pub(super) fn new(first_failure: FailureTick, grace_period: Duration, now: Instant) -> Self {
         Self {
             first_failure,
@@ -80,7 +82,8 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Records a failure. `new_records` is the number of failed records that had not failed earlier in this streak.
+    /// Adds a failure to the function's streak, from which the circuit breaker detects an outage. `new_records` is the
+    /// number of failed records that had not failed earlier in this streak.
     pub(super) fn record_failure(
         &mut self,
         symptom: FailureSymptom,
@@ -152,7 +155,8 @@ impl FunctionFailureStreak {
         self.records >= MIN_OUTAGE_RECORDS
     }
 
-    /// Returns whether the last failure may have been caused by an outage rather than by its record.
+    /// Returns whether the last failure may have been caused by an outage rather than by its record. If not, the
+    /// attempt counts towards `max_attempts`.
     pub(super) fn is_possible_outage(&self, pause_on_outage: bool) -> bool {
         pause_on_outage
             || self.panics >= MIN_OUTAGE_RECORDS
@@ -161,6 +165,7 @@ impl FunctionFailureStreak {
 
     /// Returns whether the records skipped through remembered acks are needed to distinguish poison from an outage
     /// (A17). That is the case once the same records have kept failing for a while, and no other record has been tried.
+    /// The shard then discards those acks, and is read again from its checkpoint.
     pub(super) fn needs_other_records(&self) -> bool {
         // If ten new records have failed too, this is probably an outage, which redelivering the skipped records would
         // not end. So wait for the full grace period.
@@ -185,8 +190,9 @@ impl FunctionFailureStreak {
         self.opened.is_none_or(|(tick, at)| start_tick >= tick || now - at < SAME_CALL_WINDOW)
     }
 
-    /// Exempts a record's last attempt from counting, and returns the delay before it is repeated. Returns `None`, so
-    /// that the attempt counts, once no new record has failed for the grace period.
+    /// Exempts a record's last attempt from counting towards `max_attempts`, because the sink may be down, and returns
+    /// the delay before it is repeated. Returns `None`, so that the attempt counts, once no new record has failed for
+    /// the grace period.
     pub(super) fn exempt_last_attempt(&mut self, backoff: Duration, now: Instant) -> Option<Duration> {
         let delay = exempt_attempt_delay(backoff, now - self.grew_at, self.grace_period)?;
         self.has_exempted_last_attempt = true;

@@ -29,7 +29,8 @@ thread_local! {
     static TEARDOWN: Cell<Option<(u64, CoopSnapshot)>> = const { Cell::new(None) };
 }
 
-/// Returns the serial number of the teardown in progress on this thread, if any.
+/// Returns the serial number of the teardown in progress on this thread, if any. A teardown is the period in which a
+/// task drops its pipeline. It starts when the subscription is dropped, and ends when the task runs other code again.
 fn current_teardown() -> Option<u64> {
     let teardown = TEARDOWN.get().filter(|(_, snapshot)| snapshot.is_current());
     // Clear a teardown that has ended, because a later poll could match its budget snapshot by chance.
@@ -37,7 +38,8 @@ fn current_teardown() -> Option<u64> {
     teardown.map(|(serial, _)| serial)
 }
 
-/// Starts a teardown on this thread, and returns its unique serial number.
+/// Starts a teardown on this thread, and returns its unique serial number. A teardown is the period in which a task
+/// drops its pipeline. Deliveries that are dropped during it do not count as acknowledged under `ack_on_drop()`.
 fn start_teardown() -> u64 {
     static SERIALS: AtomicU64 = AtomicU64::new(0);
     let serial = SERIALS.fetch_add(1, Relaxed);
@@ -72,6 +74,7 @@ impl StreamEnd {
 enum AbandonedScope {
     #[default]
     Nothing,
+    /// Only deliveries that are dropped along with the pipeline, in the teardown with this serial number.
     InTeardown(u64),
     All,
 }
@@ -86,7 +89,8 @@ impl AbandonedDeliveries {
         *lock(&self.0) = AbandonedScope::All;
     }
 
-    /// Records that the subscription was dropped, and decides which later drops of deliveries count as abandoned.
+    /// Records that the subscription was dropped, and decides which later drops of deliveries count as abandoned. An
+    /// abandoned delivery was dropped along with its pipeline, so `ack_on_drop()` must not acknowledge it.
     ///
     /// `end` describes how the stream ended. It is `None` if the stream was dropped before its end, which abandons all
     /// deliveries.
@@ -106,7 +110,8 @@ impl AbandonedDeliveries {
         };
     }
 
-    /// Returns whether a delivery that is dropped now, on this thread, counts as abandoned.
+    /// Returns whether a delivery that is dropped now, on this thread, counts as abandoned. If so, it is being dropped
+    /// along with its pipeline, and `ack_on_drop()` must not acknowledge it.
     pub(crate) fn is_drop_abandoned(&self) -> bool {
         match *lock(&self.0) {
             AbandonedScope::Nothing => false,

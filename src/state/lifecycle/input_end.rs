@@ -46,7 +46,8 @@ pub(crate) struct InputEndGuard {
 }
 
 impl InputEndGuard {
-    /// Announces that a step's input has ended, and that the step still holds `items` items.
+    /// Announces that a step's input has ended, and that the step still holds `items` items. `handle` watches these
+    /// counters, because the end of the stream would not reach it while it hangs and takes no items.
     pub(crate) fn new(end: &Arc<InputEnd>, items: usize) -> Self {
         end.ended_steps.fetch_add(1, Relaxed);
         end.pending_items.fetch_add(items, Relaxed);

@@ -59,8 +59,8 @@ impl OpenAggregate {
         self.remaining
     }
 
-    /// Removes and returns the next entry. A user record whose hash key is outside `hash_range` is returned as
-    /// [`PageEntry::Foreign`].
+    /// Removes and returns the next user record of the aggregated record. A user record whose hash key is outside
+    /// `hash_range` belongs to another shard, and is returned as [`PageEntry::Foreign`] so that it is discarded.
     pub(super) fn take(&mut self, hash_range: Option<ShardHashRange>) -> PageEntry {
         let sub_sequence_number = self.next;
         self.next += 1;

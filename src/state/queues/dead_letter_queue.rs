@@ -45,8 +45,8 @@ impl DeadLetterQueue {
         state.waiting.insert(sequence, record);
     }
 
-    /// Takes the oldest record. The caller must call [`mark_done`](Self::mark_done) once it has finished with the
-    /// record.
+    /// Takes the oldest record that waits to be written as a dead letter, or returns `None` if the queue is empty. The
+    /// caller must call [`mark_done`](Self::mark_done) once it has finished with the record.
     pub(crate) fn take(&self) -> Option<NackedRecord> {
         let mut state = lock(&self.state);
         let record = state.waiting.pop_first()?;

@@ -124,12 +124,15 @@ enum ErrorPriority {
     CheckpointLost,
     ShardGone,
     OtherLoss,
+    /// A lasting failure, with the work that it interrupts, if any.
     Lasting(Option<SubscriptionWork>),
     /// A newer error of this kind replaces the queued error. For all other kinds, the first error is kept.
     Transient,
 }
 
 impl ErrorPriority {
+    /// Classifies an error for the stream's event queue, which keeps one error per shard and kind. The kind also
+    /// determines the order in which a shard's errors are yielded.
     fn for_error(error: &KinesisError) -> Self {
         match error {
             KinesisError::CheckpointLost { .. } => Self::CheckpointLost,
@@ -245,8 +248,9 @@ impl SubscriptionEvents {
         self.waker.register(waker);
     }
 
-    /// Takes the most urgent event: the fatal error or the end of the stream first, then errors, then deferred errors.
-    /// Redeliveries that are due come last, and only if `allows_redeliveries` is `true`.
+    /// Takes the most urgent event for the subscription's stream to yield: the fatal error or the end of the stream
+    /// first, then errors, then deferred errors, which the stream holds back until their time. Redeliveries that are
+    /// due come last, and only if `allows_redeliveries` is `true`.
     pub(crate) fn take(&self, now: Instant, allows_redeliveries: bool) -> Option<SubscriptionEvent> {
         let mut queue = lock(&self.queue);
         if queue.ended {

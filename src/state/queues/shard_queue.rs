@@ -26,6 +26,8 @@ impl<K, V> Default for ShardQueue<K, V> {
 }
 
 impl<K: Ord + Copy, V: ShardScoped> ShardQueue<K, V> {
+    /// Queues `value` under the unique `key`, and indexes it by shard and generation, so that the records of an ended
+    /// generation can be removed without a scan.
     pub(crate) fn insert(&mut self, key: K, value: V) {
         let group = (value.shard().clone(), value.generation());
         self.keys_by_generation.entry(group).or_default().insert(key);
@@ -36,6 +38,8 @@ impl<K: Ord + Copy, V: ShardScoped> ShardQueue<K, V> {
         self.entries.first_key_value().map(|(key, _)| *key)
     }
 
+    /// Removes and returns the queued record with the smallest key, and drops it from the index by shard and
+    /// generation.
     pub(crate) fn pop_first(&mut self) -> Option<V> {
         let (key, value) = self.entries.pop_first()?;
         let group = (value.shard().clone(), value.generation());

@@ -33,7 +33,8 @@ impl FanOutState {
         *lock(&self.current) = Some(consumer);
     }
 
-    /// Replaces `used` with `consumer`. Does nothing if `used` is not the current consumer any more.
+    /// Replaces the enhanced fan-out consumer `used`, which a reader has found to be outdated, with `consumer`. Does
+    /// nothing if `used` is not the current consumer any more.
     pub(crate) fn replace(&self, used: &ActiveConsumer, consumer: ActiveConsumer) {
         let current = &mut *lock(&self.current);
         if current.as_ref() == Some(used) {

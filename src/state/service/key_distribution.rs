@@ -51,7 +51,8 @@ impl Default for KeyDistribution {
 }
 
 impl KeyDistribution {
-    /// Records the distribution mode from a stream description, and warns the first time that it is AUTO.
+    /// Records the distribution mode from a stream description, and warns the first time that it is AUTO. In that mode
+    /// Kinesis ignores partition keys, so user records must not be discarded for their hash keys.
     pub(crate) fn on_described(&self, stream: &str, summary: &StreamSummary) {
         if summary.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -69,8 +70,8 @@ impl KeyDistribution {
     /// Returns the hash key range by which to filter a page that has just arrived, or `None` to keep all its user
     /// records.
     ///
-    /// The result is `shard_hash_keys` if the page has foreign user records, and a describe call confirms that the
-    /// stream is not in AUTO mode.
+    /// The result is `shard_hash_keys` if the page has foreign user records, whose hash keys are outside that range,
+    /// and a describe call confirms that the stream is not in AUTO mode, in which Kinesis ignores the keys.
     ///
     /// # Cancel safety
     ///
@@ -87,7 +88,8 @@ impl KeyDistribution {
         self.allows_discarding(service, stream).await.then_some(hash_range)
     }
 
-    /// Returns whether foreign user records may be discarded from a page that has just arrived.
+    /// Returns whether foreign user records, whose hash keys belong to another shard, may be discarded from a page that
+    /// has just arrived. In AUTO mode Kinesis ignores the keys, so such a record may be the only copy.
     ///
     /// That requires a successful describe call that was sent after this method was called, and a stream that was never
     /// seen in AUTO mode. Concurrent callers share such a call, and calls are at least `MIN_DESCRIBE_INTERVAL` apart.

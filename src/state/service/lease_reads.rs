@@ -38,7 +38,8 @@ impl LeaseReadTimeout {
         self.set_to_double(limit)
     }
 
-    /// Sets the timeout to twice `elapsed`, clamped to the minimum and maximum, and returns it.
+    /// Sets the timeout for the next read of all lease rows to twice `elapsed`, clamped to the minimum and maximum, and
+    /// returns it.
     fn set_to_double(&self, elapsed: Duration) -> Duration {
         let next = elapsed.saturating_mul(2).min(MAX_TIMEOUT).max(self.min_timeout);
         *lock(&self.current) = next;

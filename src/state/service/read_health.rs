@@ -38,7 +38,8 @@ enum ReadHealthState {
 }
 
 impl ReadHealthState {
-    /// Returns the state after a reader gave up or a read probe failed.
+    /// Returns the instance's read health after a reader gave up or a read probe failed. A read probe is a test call
+    /// with which an instance that cannot read checks whether Kinesis works again.
     ///
     /// The backoff starts at `initial_backoff` and doubles with each further failure, up to a cap. Failures before
     /// `next_probe_at` change nothing.
@@ -87,7 +88,8 @@ impl ReadHealth {
         *state = state.after_failure(self.initial_backoff, now);
     }
 
-    /// Returns how long a lease must have been free before this instance takes it. Returns `None` if the instance is
+    /// Returns how long a lease must have been free before this instance takes it. The delay applies while this
+    /// instance's reads fail, so that a healthy instance takes the lease first. Returns `None` if the instance is
     /// healthy or may have recovered.
     pub(crate) fn backoff(&self) -> Option<Duration> {
         match *lock(&self.state) {

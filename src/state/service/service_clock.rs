@@ -23,6 +23,7 @@ pub(crate) struct ServiceClock {
 }
 
 impl ServiceClock {
+    /// Creates an estimate of the Kinesis service's clock. The time is unknown until the first calibration.
     pub(crate) fn new() -> Self {
         Self {
             started_at: Instant::now(),

@@ -89,6 +89,8 @@ impl Drop for ReadBatchGuard<'_> {
 }
 
 impl Default for SiblingSubscriptions {
+    /// Creates the state that an instance's subscriptions with the same consumer and lease store share, with no pending
+    /// lease read and no lease shares.
     fn default() -> Self {
         Self {
             endpoints: Arc::default(),
@@ -107,7 +109,8 @@ impl SiblingSubscriptions {
     }
 
     /// Runs `step` with the total shares of all other streams, and stores its result as the shares of `stream`. A
-    /// result of `None` removes the stream.
+    /// result of `None` removes the stream. The shares are the leases that each instance holds or has requested. The
+    /// coordinator runs its planner in `step`, so that the fleet is balanced across streams.
     ///
     /// `step` runs under a lock, so that two streams do not both request leases to correct the same imbalance.
     pub(crate) fn with_shares(&self, stream: &Arc<str>, step: impl FnOnce(&LeaseShares) -> Option<LeaseShares>) {
@@ -125,8 +128,9 @@ impl SiblingSubscriptions {
         }
     }
 
-    /// Reads the lease rows of `stream`, in one call with the siblings that request their rows within `window`. Without
-    /// siblings, this reads from the store directly.
+    /// Reads the lease rows of `stream`, in one call with the siblings that request their rows within `window`.
+    /// Siblings are this instance's subscriptions with the same consumer and lease store. Without siblings, this reads
+    /// from the store directly.
     ///
     /// # Cancel safety
     ///

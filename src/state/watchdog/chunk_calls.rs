@@ -27,7 +27,8 @@ struct RunningCalls {
 }
 
 impl RunningChunkCalls {
-    /// Records that a call starts now, and returns the id to pass to [`end`](Self::end).
+    /// Records that a call to write a chunk starts now, so that the watchdog can detect a hang, and returns the id to
+    /// pass to [`end`](Self::end). `limit` is whether the call has a timeout.
     pub(crate) fn start(&self, limit: CallLimit) -> usize {
         let mut calls = lock(&self.0);
         calls.last_id = calls.last_id.wrapping_add(1);

@@ -76,6 +76,8 @@ struct AttemptHistory {
 }
 
 impl AttemptHistory {
+    /// Creates an empty history of failed attempts, which the watchdog uses to time a stall. `since` and the lease
+    /// `epoch` refer to the first failure, which the caller then records.
     fn new(since: Instant, epoch: u64) -> Self {
         Self {
             since,
@@ -164,7 +166,8 @@ pub(crate) struct FailedRecords {
 }
 
 impl FailedRecords {
-    /// Records a failed attempt of an open record, under the lease with `epoch`.
+    /// Records a failed attempt of an open record, under the lease with `epoch`, so that the watchdog can report how
+    /// long the record has been failing.
     ///
     /// A record's first failure continues an earlier history if the same record failed under an earlier lease, or if a
     /// repeatedly failing record was given up less than `STALL_LIMIT` ago and the sink has accepted nothing since.
@@ -230,7 +233,7 @@ impl FailedRecords {
     }
 
     /// Records a failed `AckSet`, which ends the lease with `epoch`. `number` is the sequence number of the shard's
-    /// first unsettled record.
+    /// first unsettled record. The failure is carried over into the next lease, so that its stall timer keeps running.
     pub(crate) fn on_ack_set_failed(&mut self, number: SequenceNumber, reason: &NackReason, epoch: u64, now: Instant) {
         let mut history =
             self.carried_over.take().map_or_else(|| AttemptHistory::new(now, epoch), |carried| carried.history);
@@ -259,7 +262,8 @@ impl FailedRecords {
         self.open.clear();
     }
 
-    /// Updates the carried-over failure from a lease row with `epoch`.
+    /// Updates the record failure that was carried over from an earlier lease, given a newly read lease row with
+    /// `epoch`. The watchdog keeps such a failure so that a change of owner does not reset its stall timer.
     ///
     /// `has_moved` is whether the row's checkpoint differs from the checkpoint that this instance left. If it moved
     /// under a later epoch, the failure is cleared.
@@ -275,8 +279,8 @@ impl FailedRecords {
         self.carried_over = None;
     }
 
-    /// Removes the histories of records that are no longer open. If the first failed record was among them and was not
-    /// given up, this resets the timers of the other failures.
+    /// Removes the failure histories of records that are no longer open, at each watchdog check. If the first failed
+    /// record was among them and was not given up, this resets the timers of the other failures.
     ///
     /// The carried-over failure is removed once the shard has passed its record, or once it has not been refreshed for
     /// `FAILURE_RETENTION`. `is_held` is whether this instance holds the lease, which refreshes it.

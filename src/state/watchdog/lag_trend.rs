@@ -92,7 +92,8 @@ pub(crate) struct LagTrend {
 }
 
 impl LagTrend {
-    /// Adds a sample, and updates the trend. `has_refused` is whether a refused record is waiting for the sink.
+    /// Adds the lag sample of one watchdog check, and updates whether the subscription keeps falling behind an
+    /// overloaded sink. `has_refused` is whether a refused record is waiting for the sink.
     pub(crate) fn record(&mut self, sample: LagSample, has_refused: bool, now: Instant) {
         if let Some(window) = self.window.take_if(|window| now - window.start >= WINDOW) {
             self.complete_window(&window);
@@ -111,7 +112,8 @@ impl LagTrend {
     /// Evaluates a finished window, and stores its minimum.
     ///
     /// The subscription counts as falling behind after [`MIN_WINDOWS`] consecutive windows that were throttled and
-    /// showed growth. A window that was not throttled clears the condition.
+    /// showed growth. A window that was not throttled clears the condition. A window is throttled if an overloaded
+    /// sink's refusals held up the work in at least a quarter of its samples.
     fn complete_window(&mut self, window: &LagWindow) {
         let has_grown = self.minima.back().is_some_and(|previous| window.min_lag.exceeds(*previous));
         let was_throttled = 4 * window.throttled >= window.samples;

@@ -75,8 +75,8 @@ impl OverloadTracker {
         self.last_reason.as_ref()
     }
 
-    /// Records that a refused record's backoff has been extended until at least `now`, so that its refusal stays
-    /// current.
+    /// Records that the backoff of a record which an overloaded sink has refused was extended until at least `now`. The
+    /// watchdog then keeps attributing the record's wait to the overload.
     pub(crate) fn extend_backoff(&mut self, id: OverloadId, now: Instant) {
         if let Some(record) = self.refused.get_mut(&id) {
             record.due_at = record.due_at.max(now);
@@ -87,8 +87,8 @@ impl OverloadTracker {
         self.refused.remove(&id);
     }
 
-    /// Records that the sink accepted a record after refusing it for `waited`. This extends the allowance of the other
-    /// refused records.
+    /// Records that an overloaded sink accepted a record after refusing it for `waited`. This extends the allowance of
+    /// the other refused records, which is the part of their wait that does not count towards a stall.
     pub(crate) fn on_accepted(&mut self, waited: Duration, now: Instant) {
         self.accepted_at = Some(now);
         self.allowance_until =
@@ -106,10 +106,12 @@ impl OverloadTracker {
         self.refused.range(ids).map(|(_, record)| record).filter(move |record| record.is_current(now))
     }
 
-    /// Returns how long a record that was first refused at `since` counts as stuck.
+    /// Returns how long a record that an overloaded sink first refused at `since` counts as stuck, for the stall
+    /// assessment.
     ///
     /// This is the longer of two times: the record's wait minus the allowance, and the part of its wait in which the
-    /// sink has accepted no refused record.
+    /// sink has accepted no refused record. The allowance is based on how long other refused records recently needed to
+    /// get through.
     pub(crate) fn stuck_for(&self, since: Instant, now: Instant) -> Duration {
         let allowance = self.allowance_until.map_or(Duration::ZERO, |until| until - now);
         let without_success = now - self.accepted_at.map_or(since, |at| at.max(since));

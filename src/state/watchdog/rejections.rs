@@ -51,7 +51,7 @@ pub(crate) struct RejectionRun {
 
 impl RejectionRunDetector {
     /// Records that a record was given up. Returns the run if this record started or extended a run, and `None`
-    /// otherwise.
+    /// otherwise. A run is a range of the shard in which nearly all records were given up.
     pub(super) fn record_given_up(
         &mut self,
         record_id: RecordId,
@@ -87,7 +87,8 @@ impl RejectionRunDetector {
         Some(run.clone())
     }
 
-    /// Extends the current run to `end`, or starts a new run that ends there. Returns whether it did either.
+    /// Extends the current run of given-up records to `end`, or starts a new run that ends there. Returns whether it
+    /// did either.
     ///
     /// This requires that at most [`MAX_SUCCESSES_IN_RUN`] other records lie among the last [`MIN_REJECTION_RUN`]
     /// given-up records up to `end`.
@@ -121,7 +122,8 @@ impl RejectionRunDetector {
         true
     }
 
-    /// Returns the run, unless it has expired.
+    /// Returns the shard's latest run of records that were nearly all given up, unless it has expired. The statistics
+    /// and the health status report it.
     ///
     /// A run expires `REJECTION_RUN_RETENTION` after it last grew if the sink has accepted a record since, and
     /// otherwise after `UNSETTLED_LIMIT`.

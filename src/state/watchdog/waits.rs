@@ -43,18 +43,20 @@ pub(super) struct HeadOfLineTimer {
 }
 
 impl HeadOfLineTimer {
-    /// Stores `first`, the record that is first now, with its delivery time.
+    /// Stores `first`, the shard's oldest open record or its oldest record in an `AckSet`, with its delivery time.
+    /// Called at each watchdog check.
     ///
     /// Returns the delivery time of the previous first record if that record has advanced within `generation`, and
-    /// `None` otherwise.
+    /// `None` otherwise. The watchdog uses that time to restart the stall timers of records that were queued behind it.
     pub(super) fn sample(&mut self, first: Option<(RecordId, Instant)>, generation: u64) -> Option<Instant> {
         let (before, delivered_at) = std::mem::replace(&mut self.record, first)?;
         (before.generation() == generation && first.is_none_or(|(record_id, _)| before < record_id))
             .then_some(delivered_at)
     }
 
-    /// Restarts the timer if a record that was delivered no later than the timed record has advanced. `progress` is the
-    /// earliest delivery time among the records that advanced.
+    /// Restarts the stall timer if a record that was delivered no later than the timed record has advanced, because the
+    /// timed record may only be queued behind it. `progress` is the earliest delivery time among the records that
+    /// advanced.
     pub(super) fn restart_on_progress(&mut self, progress: Option<Instant>, now: Instant) {
         if progress.zip(self.record).is_some_and(|(progress, (_, delivered_at))| progress <= delivered_at) {
             self.restart(now);
@@ -69,8 +71,9 @@ impl HeadOfLineTimer {
         self.record.map(|(record_id, _)| record_id)
     }
 
-    /// Returns the time since `record_id` was delivered or the timer last restarted, whichever is later. Returns zero
-    /// if `record_id` was not the first record at the last check.
+    /// Returns how long `record_id` has made no progress, for the stall assessment: the time since it was delivered or
+    /// the timer last restarted, whichever is later. Returns zero if `record_id` was not the first record at the last
+    /// check.
     pub(super) fn idle_for(&self, record_id: RecordId, now: Instant) -> Duration {
         let Some((_, delivered_at)) = self.record.filter(|(first, _)| *first == record_id) else {
             return Duration::ZERO;
@@ -100,7 +103,9 @@ pub(super) struct AwaitedRecord {
 }
 
 impl AwaitedRecord {
-    /// Updates `wait` with an adapter's report that it is waiting for `record_id`.
+    /// Updates `wait` with an adapter's report that it is waiting for `record_id`. The watchdog uses `wait` to detect a
+    /// shard that is stalled because this record never arrives. `is_for_set` means that the adapter waits for the
+    /// record's `AckSet` to be settled.
     ///
     /// Only the earliest awaited record is tracked, until its reports stop. `is_blocked` is whether only the record's
     /// holder can end the wait. While it is `true`, `blocked_for` grows by the time between reports, and otherwise it

@@ -46,7 +46,9 @@ pub(crate) struct ShardWatchdogState {
 /// A change in a shard's stall status that has not been logged yet.
 #[derive(Debug)]
 pub(crate) enum StallUpdate {
+    /// A stall or an old record must be reported.
     Raised(StallAssessment),
+    /// A reported stall has ended.
     Cleared,
 }
 
@@ -115,8 +117,8 @@ impl ShardWatchdogState {
         AwaitedRecord::report(&mut self.awaited, record.record_id, is_for_set, is_stopped && !is_with_library, now);
     }
 
-    /// Records that a record gets no more attempts. Returns the run of rejections if this record started or extended a
-    /// run.
+    /// Records that a record gets no more attempts. Returns the run of rejections, a range of the shard in which nearly
+    /// all records were given up, if this record started or extended such a run.
     pub(crate) fn on_given_up(
         &mut self,
         record_id: RecordId,
