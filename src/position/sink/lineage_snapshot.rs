@@ -146,8 +146,9 @@ impl LineageSnapshot {
     }
 
     /// Returns whether an earlier run reached `shard`, but neither the sink nor the lease row records where it started.
-    /// Starting at `latest` or `ago` again could then skip records, so the reader goes back to the oldest record.
-    /// `NeedsSinkRead` names a shard that the caller must read from the sink before it calls this again.
+    /// Starting at `latest` or `ago` again could then skip records, so the reader goes back to the oldest record,
+    /// unless the sink has started a descendant. `NeedsSinkRead` names a shard that the caller must read from the sink
+    /// before it calls this again.
     ///
     /// For a sink with epochs, this holds even if the sink has started a child of the shard: that child's sibling may
     /// never have been claimed, and would inherit the start time of this run. For a sink without epochs, the sibling

@@ -76,8 +76,8 @@ impl<'a> OpeningDecision<'a> {
 
     /// Returns the start checkpoint to remember in the lease row, if the sink has no position and the next run could
     /// not otherwise determine where this run started. That is the case for an initial position of `latest` or `ago`
-    /// when no start time is known and checkpoints are not adopted. If the sink is still empty at the next run, the
-    /// shard reopens at this checkpoint.
+    /// when no start time is known and checkpoints are not adopted. If the sink is still empty at the next run,
+    /// although the row shows that it has written rows, the shard reopens at this checkpoint.
     fn empty_sink_checkpoint(&self) -> Option<Checkpoint> {
         let is_unknown = self.context.initial_kind != InitialKind::Fixed && self.started_at().is_none();
         let is_needed = is_unknown && !self.context.adopts_checkpoints && self.sources.sink.position.is_none();
