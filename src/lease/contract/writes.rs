@@ -64,8 +64,8 @@ async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseSt
     assert!(matches!(store.renew_with(&held, &renewal).await, Ok(Write::Refused(Some(_)))));
 }
 
-/// Checks that a renewal stores a checkpoint and a weight (the shard's throughput) in one write. If the store keeps
-/// weights, a release must keep the weight, and a take must replace it.
+/// Checks that a renewal stores a checkpoint and, optionally, a weight (the shard's throughput) in one write. If the
+/// store keeps weights, a release must keep the weight, and a take must replace it.
 async fn a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a weight");
     let held = row.acquire(OWNER_ONE).await;
