@@ -43,7 +43,7 @@ impl GatewayProbe {
         self.last_load
     }
 
-    /// Records another gateway timeout (HTTP 504), which makes later growth of the upload window more cautious.
+    /// Records another gateway timeout (HTTP 504), which can make later growth of the upload window more cautious.
     /// `is_repeated` means that the window has not grown since the previous timeout.
     pub(super) fn on_timeout(&mut self, elapsed: Duration, is_repeated: bool) {
         self.timeout = elapsed;

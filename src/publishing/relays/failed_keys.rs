@@ -68,7 +68,7 @@ impl<T> FailedKeys<T> {
     }
 
     /// Records that the record or part at `position` was nacked, which blocks the later records of `key`. It counts as
-    /// missing until its redelivery is sent.
+    /// missing until its redelivery is sent, or until `forget_missing` removes it.
     pub(super) fn mark_missing(&mut self, key: u64, position: SourceOffset) {
         let key = self.0.entry(key).or_insert_with(|| FailedKey { missing: BTreeMap::new(), waiting: BTreeMap::new() });
         let mut parts = key.missing.remove(&position.record_id).map(|missing| missing.parts).unwrap_or_default();

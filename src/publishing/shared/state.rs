@@ -103,7 +103,7 @@ impl SinkState {
     }
 
     /// Queues for sending the relayed records that are no longer held back for a lease renewal or a redelivery. Counts
-    /// them in `readmitted`, so that a running flush also waits for them.
+    /// them in `readmitted`, so that a running flush with `is_relay` set also waits for them.
     fn readmit(&mut self, now: Instant) {
         while let Some(item) = self.relays.outbox.to_send.pop_front() {
             self.readmitted += 1;
