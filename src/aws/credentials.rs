@@ -251,8 +251,8 @@ impl BackgroundCredentials {
         Self(Arc::new(CredentialsInner { provider, state: Mutex::default(), warnings: WarningLimiter::default() }))
     }
 
-    /// Waits up to `limit` for usable credentials. The load continues in the background after a timeout. Each call runs
-    /// this first, so that a slow load does not count towards the call's own timeout.
+    /// Waits up to `limit` for usable credentials. The load continues in the background after a timeout. Each Kinesis
+    /// or DynamoDB call runs this first, so that a slow load does not count towards the call's own timeout.
     ///
     /// If the cached credentials may be used past their expiry, the wait is capped at [`MAX_WAIT_IF_EXTENSIBLE`], and a
     /// timeout extends their lifetime instead of returning an error.

@@ -100,8 +100,8 @@ impl FormatNegotiator {
     }
 
     /// Records a successful JSON response. `refusal` is how the server refused the same call in CBOR, or `None` if CBOR
-    /// was not tried, in which case nothing changes. A definite refusal switches the connection to JSON permanently,
-    /// and repeated ambiguous refusals switch it temporarily.
+    /// was not tried, in which case nothing changes. While the format is undecided, a definite refusal switches the
+    /// connection to JSON permanently, and repeated ambiguous refusals switch it temporarily.
     pub(in crate::kinesis) fn on_json_response(&self, refusal: Option<CborRefusal>) {
         let Some(refusal) = refusal else { return };
         let mut support = lock(&self.support);
