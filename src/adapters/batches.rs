@@ -201,7 +201,7 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     /// Creates a `Batches` stream with the default `max_wait`. The caller has validated `size`. `read_control` is
-    /// `Some` only if `source` is the subscription itself.
+    /// `Some` only if `source` is the subscription itself, or its `Tolerant` wrapper.
     fn new(source: S, size: usize, grouping: Grouping, read_control: Option<ReadControl>) -> Self {
         let input = StepInput::new(StepRole::Collector);
         let builder = BatchBuilder::new(size, DEFAULT_MAX_WAIT, grouping, input.stopped_shards().clone());

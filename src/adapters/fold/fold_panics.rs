@@ -30,7 +30,7 @@ pub(super) struct FoldPanics(HashMap<(usize, ExtendedSequenceNumber), (u32, Nack
 impl FoldPanics {
     /// Returns how to treat this delivery before it is folded, or `None` if its record has never corrupted a fold. A
     /// record that has corrupted a fold with a panic is first tried on a throwaway value, and is rejected once it has
-    /// corrupted `max_attempts` folds.
+    /// corrupted `max_attempts` folds (at least two).
     #[inline]
     pub(super) fn action_for<T>(&self, delivery: &Delivery<T>) -> Option<PanicGuardAction<'_>> {
         if self.0.is_empty() {

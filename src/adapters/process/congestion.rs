@@ -252,8 +252,8 @@ impl CongestionControl {
     }
 
     /// Records that an overloaded sink has refused a whole call. Returns `true` if the refusal caused a timeout, which
-    /// means that no call was accepted for much longer than usual. Only a timeout tightens the limits on retries or
-    /// reverts a probe, because a sink at its limit always refuses some calls.
+    /// means that no call was accepted for much longer than usual. A timeout changes the limits on retries. A single
+    /// refusal does not start a backoff, because a sink at its limit always refuses some calls.
     pub(super) fn on_refused(&mut self, call: SentCall, retry_after: Duration, now: Instant) -> bool {
         if self.last_refusal.is_some_and(|last| now > last.at + last.retry_after + MAX_PROGRESS_TIMEOUT) {
             self.reset_timing();

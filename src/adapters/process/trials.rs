@@ -110,8 +110,8 @@ impl TrialScheduler {
 
     /// Puts the record of a finished trial back into `queued`, and decides from the outcome whether another trial is
     /// due. After a trial whose record failed too, `TrialStrategy::Each` moves on to the next record, and
-    /// `TrialStrategy::Last` tries another record up to `MAX_TRIALS_PER_FAILURE` times. Any other outcome ends the
-    /// round.
+    /// `TrialStrategy::Last` tries another record, up to `MAX_TRIALS_PER_FAILURE` trials in total. Any other outcome
+    /// ends the round.
     pub(super) fn finish<T>(&mut self, trial: Batch<T>, outcome: TrialOutcome, queued: &mut SubBatchQueue<T>) {
         let key = trial.deliveries.first().map(|record| record.handle().key());
         let refused = if outcome == TrialOutcome::Refused { key } else { None };
