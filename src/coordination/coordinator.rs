@@ -92,8 +92,8 @@ impl Drop for Coordinator {
 }
 
 /// Spawns the coordinator task, which lists the shards, takes their leases and starts their readers. `subscribe` waits
-/// on `ready`, which receives the result of the startup once the first planner pass has read the lease rows and opened
-/// the shards.
+/// on `ready`, which receives the result of the startup, normally once the first planner pass has read the lease rows
+/// and opened the shards.
 pub(crate) fn start(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,

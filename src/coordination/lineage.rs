@@ -110,9 +110,9 @@ impl InitialShards {
     /// Returns the [`Ancestry`] of a ready shard, which determines where it opens without a checkpoint.
     /// `is_parent_read` is whether the consumer has read any of the shard's parents.
     ///
-    /// A shard of the first listing with no parent read is `Ancestry::Root`. With a parent read, it is
-    /// `Ancestry::NewLineage` if no ancestor had a lease row when this subscription started. Any other shard, including
-    /// a shard that appeared later, is `Ancestry::KnownLineage`.
+    /// An initial shard, listed or inferred, with no parent read is `Ancestry::Root`. With a parent read, a shard of
+    /// the first listing is `Ancestry::NewLineage` if no ancestor had a lease row when this subscription started. Any
+    /// other shard, including a shard that appeared later, is `Ancestry::KnownLineage`.
     fn ancestry(&self, shard: &ShardId, is_parent_read: bool) -> Ancestry {
         match (is_parent_read || !self.skip_if_unread.contains_key(shard), self.new_lineages.contains(shard)) {
             (false, _) => Ancestry::Root,

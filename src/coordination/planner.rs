@@ -378,8 +378,8 @@ impl Planner {
     }
 
     /// Returns whether a full planner pass over the last rows would do nothing: the fleet is in a steady state, and
-    /// there is no shard to open, request or look up. While that lasts, the planner switches to cheaper and rarer reads
-    /// of the lease table.
+    /// there is no shard to open, request or look up. Once that has lasted for two TTLs, the planner switches to
+    /// cheaper reads of the lease table.
     fn has_nothing_to_do(&mut self, local: &LocalState) -> bool {
         let (ctx, mut takes) = (self.state.context(local), TakePlan::default());
         let is_steady = self.phase == StartupPhase::Running && self.resets.is_idle() && activity::is_steady_state(ctx);

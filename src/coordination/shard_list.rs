@@ -259,7 +259,7 @@ impl ShardList {
 
     /// Adds, as inferred shards, the parents that `first_listing` names but does not contain, except for the shards in
     /// `rows`, which have lease rows. `listed_at` is the time of that listing. An inferred shard is not read until
-    /// Kinesis confirms that it exists, but its children wait for it.
+    /// Kinesis confirms that it exists, but its children wait for it unless it is skipped or counts as read.
     pub(crate) fn add_unlisted_parents(
         &mut self,
         first_listing: &[ListedShard],
@@ -304,7 +304,7 @@ impl ShardList {
     }
 
     /// Adds the unknown shards in the lease `rows` as inferred shards that are missing since `listed_at`, because the
-    /// listing may have missed them. Their children wait until Kinesis confirms them or they count as removed.
+    /// listing may have missed them. Their children wait until they are read to their end or count as removed.
     ///
     /// Skips a shard that was not read to its end although one of its children was read. Such a shard must have been
     /// removed earlier.

@@ -36,14 +36,14 @@ pub(super) enum FleetActivity {
     Busy,
     /// Passes have found nothing to do since this time, but for less than two TTLs.
     QuietSince(Instant),
-    /// Routine reads of the lease table are eventually consistent, and most instances make them less often.
+    /// Routine reads of the lease table are eventually consistent, and all but the watchers make them less often.
     Idle,
 }
 
 impl FleetActivity {
     /// Updates the state after a planner pass over the lease rows. Once passes have found nothing to do for two TTLs,
-    /// the state becomes `Idle`, in which the planner reads the lease table more cheaply and less often. Any pass with
-    /// work left resets the state to `Busy`.
+    /// the state becomes `Idle`, in which the planner reads the lease table more cheaply and, unless this instance is a
+    /// watcher, less often. Any pass with work left resets the state to `Busy`.
     pub(super) fn record_pass(&mut self, has_nothing_to_do: bool, settings: &Settings, now: Instant) {
         *self = match *self {
             _ if !has_nothing_to_do => Self::Busy,
