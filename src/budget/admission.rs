@@ -398,7 +398,8 @@ pub(crate) struct ExtraReservation {
 
 impl ExtraReservation {
     /// Tries to reserve enough for a response of `bytes`, which may be larger than its read reserved. Returns whether
-    /// the response may be received. If not, the reader discards it and reads it again later.
+    /// the response may be received. If not, the reader discards it and reads it again later, unless it is already such
+    /// a retry.
     ///
     /// An excess of up to [`MAX_UNRESERVED_BYTES`] is always accepted. A larger excess is refused if the held and
     /// reserved bytes would exceed seven quarters of the limit (or of [`MIN_EFFECTIVE_LIMIT`], if that is larger).

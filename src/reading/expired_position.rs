@@ -203,8 +203,9 @@ fn mean_gap(page: PageTimes<'_>, horizon: i64) -> i64 {
 }
 
 /// Returns the longest gap between records, in milliseconds, that is normal for this page's traffic: twice the longest
-/// gap within the page. The expiry check takes a longer gap between the retention horizon and the page's first record
-/// as a sign that the shard was idle, and reports no loss.
+/// gap within the page. If the reader's position has no time, the expiry check takes a gap between the retention
+/// horizon and the page's first record that exceeds both this and `RETENTION_EDGE_MILLIS` as a sign that the shard was
+/// idle, and reports no loss.
 ///
 /// A page with fewer than two records has no gap to measure. The result is then 0 at the tip, and `i64::MAX` otherwise.
 fn max_expected_gap(page: PageTimes<'_>) -> i64 {
