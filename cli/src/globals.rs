@@ -10,7 +10,7 @@ use std::{env, iter};
 use clap::{Arg, ArgMatches, Command, error::ErrorKind, parser::ValueSource};
 
 /// Returns whether `command`, such as `lag` or `demo lag`, uses the global option with the clap id `option`. An unused
-/// option is hidden in that command's help, and causes a note if it is given.
+/// option is hidden in that command's help, and causes a note if it is on the command line.
 fn command_uses_option(command: &str, option: &str) -> bool {
     let has_leases = matches!(command, "leases" | "lag" | "top" | "reset" | "release");
     match (command, option) {

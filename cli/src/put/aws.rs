@@ -77,7 +77,7 @@ pub(super) fn has_records(json: &str) -> bool {
 /// the AWS CLI accepts.
 ///
 /// Without Base64 as evidence, the check is strict: the entries must be in a list, and have exactly the fields of a
-/// request entry. `put` uses the result only to word its suggestion of `--format aws`.
+/// request entry. `put` uses the result only to decide whether and how to suggest `--format aws`.
 pub(super) fn has_plain_text_records(json: &str, location: InputLocation) -> bool {
     let entries: Vec<&str> = match parse_list(json) {
         Some(entries) => entries.into_iter().map(RawValue::get).collect(),

@@ -63,8 +63,8 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Reads the record `wanted`, whose dead letter has no payload, from its source stream without rate limiting.
-    /// Otherwise determines why it is unavailable: the stream is gone, the stream was recreated after the record
-    /// arrived, or the record has expired.
+    /// Otherwise determines why it is unavailable: the stream does not exist in this account and region, the stream was
+    /// created after the record arrived, or the record has expired.
     async fn fetch_now(&self, wanted: &Record) -> Result<FetchOutcome> {
         let client = StreamClient::new(self.access.client().await?, wanted.stream().to_owned());
         let description = match client.describe().await {

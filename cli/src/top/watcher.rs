@@ -73,8 +73,8 @@ impl Watcher {
         })
     }
 
-    /// Reads the consumer's leases and lag, and sends the rows or the error to the `top` screen every `period`, until
-    /// the receiver is dropped.
+    /// Every `period`, reads the consumer's leases (and its lag, if that is due) and sends the rows or the error to the
+    /// `top` screen, until the receiver is dropped.
     pub(super) async fn run(mut self, period: Duration, updates: mpsc::Sender<ScreenUpdate>) {
         let mut ticks = interval(period.max(Duration::from_millis(100)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
