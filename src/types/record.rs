@@ -251,7 +251,7 @@ impl RetainedRecord {
     }
 
     /// Returns the total size in bytes of the record's payload, partition key and headers. A record that waits in
-    /// memory counts for this many bytes towards `max_buffered_bytes`.
+    /// memory counts for this many bytes, plus a fixed overhead, towards `max_buffered_bytes`.
     pub(crate) fn bytes(&self) -> usize {
         let key = self.partition_key.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();

@@ -54,7 +54,7 @@ pub(crate) struct StarvationWatch {
 
 impl StarvationWatch {
     /// Returns whether the task has run for a whole [`CHECK_INTERVAL`] without yielding. A stream then returns
-    /// `Pending` once, so that other futures and tasks can run.
+    /// `Pending`, so that other futures and tasks can run.
     ///
     /// Returns `false` until the next check is due. Once a check finds no yield since the previous check, this keeps
     /// returning `true` until the task yields.
