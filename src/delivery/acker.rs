@@ -238,8 +238,8 @@ thread_local! {
 
 impl Drop for Acker {
     /// Handles an acker that is dropped without an outcome. A panic nacks the record as a failed attempt. A drop while
-    /// the library cancels calls nacks the record without using an attempt. Any other drop acks or nacks, as `on_drop`
-    /// specifies.
+    /// the library cancels calls nacks the record without using an attempt. Any other drop acks if `acks_on_drop`
+    /// allows it, and nacks otherwise.
     fn drop(&mut self) {
         if self.delivered.settled {
             return;

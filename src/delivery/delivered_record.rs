@@ -566,7 +566,7 @@ impl SplitRecord {
     /// Records that a fold is about to take a part. `stores_position` is `true` if a sink stores the fold's position.
     ///
     /// Returns `Some(true)` if this is the last unsettled part, `Some(false)` if other parts remain, and `None` if a
-    /// part was nacked, so that the record will be redelivered anyway.
+    /// part was nacked with attempts left, so that the record will be redelivered anyway.
     pub(super) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let mut outcomes = lock(&self.outcomes);
         outcomes.is_folded |= stores_position && !outcomes.is_retried;

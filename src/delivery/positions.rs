@@ -110,8 +110,7 @@ fn record_id_of<T>(delivery: &Delivery<T>) -> RecordId {
 }
 
 /// Returns the IDs of the records that have all their open parts among `deliveries`, which must be sorted. A record is
-/// also included if its first delivery satisfies `counts_as_whole`. A sink position may pass these records, because the
-/// batch writes all that is left of them.
+/// also included if its first delivery satisfies `counts_as_whole`.
 fn whole_records<T>(deliveries: &[&Delivery<T>], counts_as_whole: impl Fn(&Delivery<T>) -> bool) -> Vec<RecordId> {
     let records = deliveries.chunk_by(|one, next| record_id_of(one) == record_id_of(next));
     let whole = records.filter(|parts| counts_as_whole(parts[0]) || parts[0].open_parts() == Some(parts.len()));

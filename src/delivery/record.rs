@@ -658,8 +658,8 @@ impl<T> Delivery<T> {
     /// `true` if a sink stores the fold's position.
     ///
     /// Returns `Some(true)` if this delivery is a whole record or its last unsettled part, and `Some(false)` if other
-    /// parts remain. Returns `None` if another part was nacked, so that the record will be redelivered anyway. The
-    /// caller then nacks this delivery instead of folding it.
+    /// parts remain. Returns `None` if another part was nacked with attempts left, so that the record will be
+    /// redelivered anyway. The caller then nacks this delivery instead of folding it.
     #[inline]
     pub(crate) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let context = &self.handle().state.context;

@@ -104,8 +104,8 @@ pub(crate) struct FlowControlHold {
 }
 
 impl FlowControlHold {
-    /// Creates a `FlowControlHold` for running work, which buffers no records. The hold only [keeps a bounded read
-    /// open](Self::keep_read_open), because the work may still nack a record.
+    /// Creates a `FlowControlHold` that only [keeps a bounded read open](Self::keep_read_open), for work that may still
+    /// nack a record.
     #[inline]
     pub(crate) fn for_work(shard: &ShardHandle) -> Self {
         let mut hold = Self::default();

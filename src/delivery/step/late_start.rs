@@ -31,10 +31,9 @@ pub(crate) enum StartPhase<'a> {
 /// Returns whether the call for the handle's record may start, and records the decision. If the result is `false`, the
 /// caller must nack the record.
 ///
-/// When the record gets its slot, it starts unless its shard is suspended, or is leaving and the record fills no gap
-/// before an already started record. At the call's first poll, only a close can refuse the start: if deliveries cannot
-/// be settled any more, if the close was requested after the call got its slot, or if an earlier record of the shard
-/// will get no call.
+/// When the record gets its slot, it starts unless its shard is suspended, or is leaving and `admit_while_leaving`
+/// refuses the record. At the call's first poll, only a close can refuse the start: if deliveries cannot be settled any
+/// more, if the close was requested after the call got its slot, or if an earlier record of the shard will get no call.
 #[inline]
 pub(crate) fn admit_start(shard: &ShardHandle, phase: StartPhase<'_>) -> bool {
     let starts = match phase {
