@@ -411,8 +411,8 @@ impl Subscription {
     }
 
     /// Turns a due redelivery into an item: a `Delivery` for a retry, or an `AttemptsSpent` error for a record that has
-    /// exhausted its attempts. Returns `None` if the record is superseded or its shard is leaving, if the redelivery is
-    /// postponed, or if the record is too old.
+    /// exhausted its attempts. Returns `None` if the record is superseded or its shard no longer allows deliveries, if
+    /// the redelivery is postponed, or if the record is too old.
     fn redeliver(&mut self, redelivery: Redelivery, now: Instant) -> Option<Item> {
         let nacked = redelivery.record();
         let shard = self.shards.get(&nacked.shard)?;
