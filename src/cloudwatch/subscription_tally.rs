@@ -50,8 +50,8 @@ impl SubscriptionTally {
     }
 
     /// Adds a snapshot to the counts. Returns a CloudWatch metric line if one is due for `trigger`, or if the
-    /// subscription has ended. A line is due at the start and then once a minute. `ReportTrigger::Exit` means that the
-    /// collector's task is being dropped, which counts as the end of the subscription.
+    /// subscription has ended. A line is due at the start, within 5 s, and then once a minute. `ReportTrigger::Exit`
+    /// means that the collector's task is being dropped, which counts as the end of the subscription.
     pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<MetricLine> {
         self.deltas.add(&stats, |shard| [shard.acked, shard.spent]);
         self.has_ended = trigger == ReportTrigger::Exit || stats.state == SubscriptionState::Ended;

@@ -160,7 +160,7 @@ pub(crate) struct StallContext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StallAction {
     None,
-    /// Warn that the record has been unsettled for long, or that its call appears to hang. This is not yet a stall.
+    /// Warn that the record has been unsettled for long, or that its call appears to hang.
     WarnOld,
     /// Warn that the record has stalled its shard.
     WarnStalled,
@@ -226,8 +226,7 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
 
 impl StallAssessment {
     /// Returns a key that orders a shard's assessments by severity. Among stalled records with the same action, a
-    /// record that keeps failing ranks higher, because a failure explains the stall better than a wait. The watchdog
-    /// reports only the assessment with the highest key.
+    /// record that keeps failing ranks higher, because a failure explains the stall better than a wait.
     pub(crate) fn severity_key(&self) -> impl Ord + use<> {
         let is_stalled = self.stalled_for >= STALL_LIMIT;
         (self.action, is_stalled, is_stalled && self.keeps_failing(), self.stalled_for)
