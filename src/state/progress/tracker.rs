@@ -355,8 +355,8 @@ impl Tracker {
         true
     }
 
-    /// Removes the checkpoint hold of an `AckSet` that contains `records` records, and advances the watermark, which
-    /// the hold kept before the set's first record. Returns `false` if the hold is stale.
+    /// Removes the checkpoint hold of an `AckSet` that contains `records` records, and advances the watermark if
+    /// possible. The hold kept the watermark before the set's first record. Returns `false` if the hold is stale.
     pub(crate) fn release_hold(&mut self, CheckpointHold { record_id, sink }: CheckpointHold, records: usize) -> bool {
         let Some((index, holds)) = self.find_index(record_id).zip(self.holds.get_mut(&record_id.offset)) else {
             return false;

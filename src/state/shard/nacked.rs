@@ -185,8 +185,9 @@ impl Shard {
     }
 
     /// Returns whether the shard's unsettled records would prevent the shard, or a bounded read, from ending (L12).
-    /// That is not the case while a bounded read waits for new records before a stop time in the future. If so, an
-    /// outage exempts the failed attempts of these records from `max_attempts` only for a grace period.
+    /// That is not the case while a bounded read waits for new records before a stop time in the future. Under
+    /// `reliable`, `true` means that an outage exempts the failed attempts of these records from `max_attempts` only
+    /// for a grace period.
     pub(crate) fn is_ending(&self) -> bool {
         let is_bounded = self.context.settings.stop_at.is_some();
         self.with_lock(|inner| {

@@ -88,9 +88,9 @@ impl Shard {
     /// Starts a generation at `checkpoint`, after a take or for a seek. The renewer stores the checkpoint unless the
     /// row already holds it.
     ///
-    /// `cause` says where the checkpoint comes from: the lease row (`OpenCause::Row`), an initial position that the
-    /// sink may still override (`OpenCause::Tentative`), or a seek or a forced start (`OpenCause::Reset`), which also
-    /// drops the earlier failures and acks.
+    /// `cause` says where the checkpoint comes from: the lease row or a final initial position (`OpenCause::Row`), an
+    /// initial position that the sink may still override (`OpenCause::Tentative`), or a seek or a forced start
+    /// (`OpenCause::Reset`), which also drops the earlier failures and acks.
     ///
     /// A shard that is being left is not read, regardless of `should_read`. Returns `None` if the lease is not held.
     pub(crate) fn open_at(
@@ -145,7 +145,7 @@ impl Shard {
         opened
     }
 
-    /// Ends the lease term, which supersedes every unsettled delivery. Called once the lease is released or lost.
+    /// Ends the lease term, which supersedes every unsettled delivery.
     pub(crate) fn end_lease_term(&self) {
         self.with_lock(|inner| {
             inner.start_generation(Instant::now());

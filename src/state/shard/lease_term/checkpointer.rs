@@ -99,9 +99,9 @@ impl Checkpointer {
     /// Makes the row's reposition mark override all sink positions up to and including `epoch`, which the sink holds
     /// (Z2).
     ///
-    /// The mark records a seek or a reset. If the lease is valid despite the sink's epoch, its row is newer than every
-    /// position in the sink, and so is a reposition in the row. The mark is changed only if no record was settled since
-    /// the reposition.
+    /// The mark records a seek, a reset, or the restart after a lost checkpoint. If the lease is valid despite the
+    /// sink's epoch, its row is newer than every position in the sink, and so is a reposition in the row. The mark is
+    /// changed only if no record was settled since the reposition.
     pub(super) fn outrank_sink_epoch(&mut self, epoch: u64) {
         let row = self.start.as_ref().map(|start| &start.checkpoint);
         if let Some(reposition) =
