@@ -68,8 +68,8 @@ impl SinkCalls {
     }
 
     /// Returns a [`SinkResponses`] without any shard, to collect the results of queries to the sink. It is initialized
-    /// with the subscription's cached `has_outlived_leases`: whether the sink has a position for a shard that has no
-    /// checkpoint.
+    /// with the subscription's cached `has_outlived_leases`: whether a sink without epochs has a position for a shard
+    /// that has no checkpoint.
     pub(crate) fn empty_responses(&self) -> SinkResponses {
         SinkResponses {
             has_outlived_leases: self.context.sink_outlived_leases.get() == Some(&true),

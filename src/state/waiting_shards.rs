@@ -47,7 +47,7 @@ pub(crate) struct ShardWait {
 
 impl BlockedShard {
     /// Stores the shard's current delivery progress, and restarts `since` if the progress has changed. `since` thus
-    /// shows how long a blocked shard has neither delivered nor settled a record.
+    /// shows how long a blocked shard has not delivered a new record, settled a record, or failed during an outage.
     fn update(&mut self, blockage: Blockage, now: Instant) {
         if self.progress != blockage.progress {
             self.progress = blockage.progress;

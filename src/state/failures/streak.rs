@@ -155,8 +155,7 @@ impl FunctionFailureStreak {
         self.records >= MIN_OUTAGE_RECORDS
     }
 
-    /// Returns whether the last failure may have been caused by an outage rather than by its record. If not, the
-    /// attempt counts towards `max_attempts`.
+    /// Returns whether the last failure may have been caused by an outage rather than by its record.
     pub(super) fn is_possible_outage(&self, pause_on_outage: bool) -> bool {
         pause_on_outage
             || self.panics >= MIN_OUTAGE_RECORDS

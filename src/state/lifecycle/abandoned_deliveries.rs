@@ -30,7 +30,8 @@ thread_local! {
 }
 
 /// Returns the serial number of the teardown in progress on this thread, if any. A teardown is the period in which a
-/// task drops its pipeline. It starts when the subscription is dropped, and ends when the task runs other code again.
+/// task drops its pipeline. It starts when the subscription is dropped, and ends when the task yields, completes a
+/// tokio operation or reads a payload.
 fn current_teardown() -> Option<u64> {
     let teardown = TEARDOWN.get().filter(|(_, snapshot)| snapshot.is_current());
     // Clear a teardown that has ended, because a later poll could match its budget snapshot by chance.
