@@ -84,9 +84,9 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// # Errors
     ///
     /// Returns [`KinesisError::Invalid`] if the number is not between 1 and 1,000.
-    pub fn max_connections(self, max_connections: usize) -> Result<Self, KinesisError> {
-        check_range("max_connections", max_connections, 1, MAX_CONNECTIONS)?;
-        Ok(Self { connections: max_connections, ..self })
+    pub fn max_connections(self, most: usize) -> Result<Self, KinesisError> {
+        check_range("max_connections", most, 1, MAX_CONNECTIONS)?;
+        Ok(Self { connections: most, ..self })
     }
 
     /// Sets the maximum number of items in a transaction. The default is 1,000.
@@ -96,9 +96,9 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// # Errors
     ///
     /// Returns [`KinesisError::Invalid`] if the number is not between 1 and 10,000.
-    pub fn batch_size(self, batch_size: usize) -> Result<Self, KinesisError> {
-        check_range("batch_size", batch_size, 1, MAX_READ_RECORDS as usize)?;
-        Ok(Self { batch_size, ..self })
+    pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
+        check_range("batch_size", most, 1, MAX_READ_RECORDS as usize)?;
+        Ok(Self { batch_size: most, ..self })
     }
 
     /// Sets how long your function may take. The default is 10 s. A batch that exceeds the timeout is halved.
