@@ -27,7 +27,7 @@ pub(crate) struct Admin(Client);
 
 /// A stream's properties, as `DescribeStreamSummary` returns them.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct StreamSummary {
+pub(crate) struct StreamProperties {
     pub(crate) stream: String,
     pub(crate) arn: String,
     /// `creating`, `active`, `updating` or `deleting`.
@@ -39,7 +39,7 @@ pub(crate) struct StreamSummary {
     pub(crate) retention_hours: i32,
 }
 
-impl StreamSummary {
+impl StreamProperties {
     /// Formats the retention period for display, such as `24h`, `36h` or `7d`.
     pub(crate) fn format_retention(&self) -> String {
         let hours = self.retention_hours;
@@ -47,7 +47,7 @@ impl StreamSummary {
     }
 }
 
-impl From<StreamDescriptionSummary> for StreamSummary {
+impl From<StreamDescriptionSummary> for StreamProperties {
     /// Converts the SDK's stream description to the summary that the CLI prints, with status and mode in lower case.
     fn from(stream: StreamDescriptionSummary) -> Self {
         let mode = stream.stream_mode_details.map_or(StreamMode::Provisioned, |details| details.stream_mode);
@@ -83,7 +83,7 @@ impl Admin {
     }
 
     /// Describes the stream with this name or ARN.
-    pub(crate) async fn describe(&self, stream: &str) -> Result<StreamSummary> {
+    pub(crate) async fn describe(&self, stream: &str) -> Result<StreamProperties> {
         let call = self.0.describe_stream_summary();
         let call = if stream.starts_with("arn:") { call.stream_arn(stream) } else { call.stream_name(stream) };
         let problem = || format!("cannot describe the stream {stream}");
@@ -102,7 +102,7 @@ impl Admin {
     }
 
     /// Polls until the stream is active, and returns its summary. Fails after [`ACTIVATION_TIMEOUT`].
-    pub(crate) async fn wait_until_active(&self, name: &str) -> Result<StreamSummary> {
+    pub(crate) async fn wait_until_active(&self, name: &str) -> Result<StreamProperties> {
         let (started_at, mut poll_interval) = (Instant::now(), MIN_POLL_INTERVAL);
         loop {
             let stream = self.describe(name).await?;

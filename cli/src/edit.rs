@@ -76,7 +76,7 @@ pub(crate) async fn ensure_no_live_holder(consumer: &Consumer, shards: &BTreeSet
             ))
             .into());
         }
-        if !rows.iter().any(|row| matches!(holder(row), HolderLiveness::Silent(_))) {
+        if !rows.iter().any(|row| matches!(holder(row), HolderLiveness::Undetermined(_))) {
             return Ok(());
         }
         sleep(LIVENESS_POLL_INTERVAL).await;

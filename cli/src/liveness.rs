@@ -23,7 +23,7 @@ pub(crate) enum HolderLiveness {
     /// The holder was seen renewing its lease.
     Live,
     /// No renewal was seen for this long, which is too short to conclude that the holder is dead.
-    Silent(Duration),
+    Undetermined(Duration),
     /// No renewal was seen for a full time to live, so any instance may take the shard.
     Dead,
 }
@@ -54,19 +54,19 @@ impl LivenessTracker {
     }
 
     /// Classifies the holder of `lease` by how long its row has been unchanged: dead after a full time to live,
-    /// otherwise live if the row was seen to change, and otherwise `HolderLiveness::Silent`, which means that it is too
-    /// early to decide. A row of another program, such as the KCL, gets a longer time to live.
+    /// otherwise live if the row was seen to change, and otherwise `HolderLiveness::Undetermined`, which means that it
+    /// is too early to decide. A row of another program, such as the KCL, gets a longer time to live.
     pub(crate) fn liveness(&self, lease: &Lease, now: Instant) -> HolderLiveness {
         if lease.owner.is_none() {
             return HolderLiveness::None;
         }
-        let Some(seen) = self.0.get(&lease.key.shard) else { return HolderLiveness::Silent(Duration::ZERO) };
+        let Some(seen) = self.0.get(&lease.key.shard) else { return HolderLiveness::Undetermined(Duration::ZERO) };
         let unchanged_for = now.saturating_duration_since(seen.unchanged_since);
         let ttl = if lease.is_foreign { KCL_TTL } else { lease.ttl.unwrap_or(DEFAULT_TTL) };
         match unchanged_for {
             _ if unchanged_for >= ttl => HolderLiveness::Dead,
             _ if seen.has_changed => HolderLiveness::Live,
-            _ => HolderLiveness::Silent(unchanged_for),
+            _ => HolderLiveness::Undetermined(unchanged_for),
         }
     }
 }
@@ -89,8 +89,8 @@ mod tests {
         let held = |counter| row(Some("i"), 1, counter);
         // The seconds, the row, and what is known then.
         let table = [
-            (0, held(5), HolderLiveness::Silent(Duration::ZERO)),
-            (4, held(5), HolderLiveness::Silent(Duration::from_secs(4))),
+            (0, held(5), HolderLiveness::Undetermined(Duration::ZERO)),
+            (4, held(5), HolderLiveness::Undetermined(Duration::from_secs(4))),
             (5, held(6), HolderLiveness::Live),
             (14, held(6), HolderLiveness::Live),
             (15, held(6), HolderLiveness::Dead),
@@ -123,7 +123,7 @@ mod tests {
         holders.observe(std::slice::from_ref(&row), start);
         assert_eq!(
             holders.liveness(&row, start + Duration::from_secs(44)),
-            HolderLiveness::Silent(Duration::from_secs(44))
+            HolderLiveness::Undetermined(Duration::from_secs(44))
         );
         assert_eq!(holders.liveness(&row, start + Duration::from_secs(45)), HolderLiveness::Dead);
     }

@@ -128,7 +128,7 @@ impl ShardRow {
             _ if lease.is_ended() => State::Ended,
             HolderLiveness::None => State::Free,
             HolderLiveness::Live => State::Live,
-            HolderLiveness::Silent(_) => State::Silent,
+            HolderLiveness::Undetermined(_) => State::Silent,
             HolderLiveness::Dead => State::Dead,
         };
         Self {

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     access::Access,
-    admin::{Admin, StreamSummary},
+    admin::{Admin, StreamProperties},
     cli_error,
     consumer::LeaseGroup,
     output::{
@@ -33,7 +33,7 @@ pub(crate) struct StreamsOptions {
 
 struct StreamRow {
     name: String,
-    summary: Result<StreamSummary, String>,
+    summary: Result<StreamProperties, String>,
     /// The stream's consumers, or `None` if no lease table was given.
     consumers: Option<Vec<String>>,
 }
@@ -122,7 +122,7 @@ fn print(rows: &[StreamRow], has_consumers: bool) -> Result<()> {
             output::text_cell(summary.map_or("unknown", |it| &it.status)),
             output::text_cell(output::or_placeholder(summary.map(|it| it.mode.as_str()))),
             output::number_cell(summary.map(|it| it.shards.to_string())),
-            output::number_cell(summary.map(StreamSummary::format_retention)),
+            output::number_cell(summary.map(StreamProperties::format_retention)),
         ];
         let list = |names: &Vec<String>| (!names.is_empty()).then(|| names.join(", "));
         let consumers =

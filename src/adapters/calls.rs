@@ -357,7 +357,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         }
         // `handle` retries only parts in place. It is the last step, so the subscription can redeliver a whole record.
         if self.executor.input.role == StepRole::Handle && !delivery.is_part() {
-            drop(delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Stream));
+            drop(delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Subscription));
             return self.executor.release_queue(queue);
         }
         self.last_failure_was_timeout = nack == Nack::TimedOut;
@@ -368,7 +368,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
             nack = Nack::Unavailable;
         }
         let saved_attempts = saved_attempts.unwrap_or_else(|| SavedAttempts::save(&mut delivery));
-        match delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Step) {
+        match delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::CallingStep) {
             Some((delivery, delay)) => self.retries.add(QueuedRetry::new(delivery, saved_attempts, queue), delay),
             None => self.executor.release_queue(queue),
         }

@@ -459,10 +459,10 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         let RetryBacklog { retries, refused, has_timed_out } = backlog;
         let calls = self.running.len() + retries + refused;
         let awaited = if poll_scope::is_held_back() {
-            DrainWait::LaterStep
+            DrainWait::FullDownstreamStep
         } else if !self.input.has_ended && self.slots.has_free() && self.waiting_count() == 0 {
             // This step still accepts items, so an upstream step must be delaying the end of the input.
-            DrainWait::EarlierStep
+            DrainWait::BusyUpstreamStep
         } else if retries > 0 && self.input.role == StepRole::Handle {
             DrainWait::HandleRetries
         } else if refused > 0 {
@@ -470,7 +470,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         } else if calls > 0 && self.input.role == StepRole::Handle {
             DrainWait::HandleCalls { has_more: self.waiting_count() > 0 || !self.input.has_ended }
         } else if calls > 0 {
-            DrainWait::Calls { has_timed_out }
+            DrainWait::CallsBeforeHandle { has_timed_out }
         } else {
             DrainWait::PausedShard
         };

@@ -37,7 +37,7 @@ pub(super) enum ArchiveError {
     OtherStream(String),
     /// The store overwrote an existing object despite `PutMode::Create`, so it cannot fence a former owner.
     #[error("the object store ignores conditional puts; use one that supports `If-None-Match: *`")]
-    Unconditional,
+    ConditionalPutIgnored,
 }
 
 impl From<ArchiveError> for StoreError {
@@ -139,7 +139,7 @@ mod tests {
             (file(io::ErrorKind::StorageFull), Unusable, "disk"),
             (file(io::ErrorKind::TimedOut), Temporary, "failed"),
             (ArchiveError::Fenced, Temporary, "another owner"),
-            (ArchiveError::Unconditional, Unusable, "conditional puts"),
+            (ArchiveError::ConditionalPutIgnored, Unusable, "conditional puts"),
             (ArchiveError::Encode("no".into()), Unusable, "cannot encode"),
         ];
         for (error, kind, says) in table {

@@ -109,7 +109,7 @@ impl<'a> ShardLog<'a> {
                 // Write the entry again, which must fail. Some S3-compatible servers ignore the condition, and could
                 // not fence a previous owner.
                 if self.create_entry(&claim).await? {
-                    return Err(ArchiveError::Unconditional);
+                    return Err(ArchiveError::ConditionalPutIgnored);
                 }
                 let mut orphans = self.list_staged().await?;
                 orphans

@@ -66,8 +66,8 @@ impl PublishTally {
     /// Returns one CloudWatch line with the publishing metrics for each stream, and resets the totals. Returns no lines
     /// for a tick at which none are due.
     ///
-    /// On [`ReportTrigger::Exit`], the collector's task is being dropped, as in a runtime shutdown, so records that are
-    /// still in flight count as failed.
+    /// On [`ReportTrigger::CollectorDropped`], the collector's task is being dropped, as in a runtime shutdown, so
+    /// records that are still in flight count as failed.
     pub(super) fn take_lines(&mut self, trigger: ReportTrigger) -> Vec<MetricLine> {
         if trigger == ReportTrigger::Tick && !self.schedule.tick() {
             return Vec::new();
@@ -75,7 +75,7 @@ impl PublishTally {
         for (_, sender) in &mut self.senders {
             let stats = (sender.snapshot)();
             let mut failed = stats.failed;
-            if trigger == ReportTrigger::Exit {
+            if trigger == ReportTrigger::CollectorDropped {
                 failed += stats.in_flight;
             }
             let totals = self.streams.entry(Arc::clone(&sender.stream)).or_default();

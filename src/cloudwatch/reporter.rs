@@ -83,7 +83,7 @@ impl Reporter {
     pub(crate) async fn shutdown(self: Arc<Self>) {
         let collectors: Vec<_> = lock(&self.collectors).values().cloned().collect();
         for collector in collectors {
-            collector.report(ReportTrigger::Shutdown);
+            collector.report(ReportTrigger::BrokerShutdown);
         }
         if let Ok(output) = self.metrics.output.clone() {
             // `flush` has its own timeout, but it may not start in time if the blocking pool is full.
@@ -158,7 +158,7 @@ impl Drop for CollectorTask {
         if let Some(reporter) = self.reporter.upgrade() {
             lock(&reporter.collectors).remove(&self.runtime);
         }
-        self.collector.report(ReportTrigger::Exit);
+        self.collector.report(ReportTrigger::CollectorDropped);
         self.collector.flush();
     }
 }

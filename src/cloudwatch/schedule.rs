@@ -15,10 +15,10 @@ pub(super) enum ReportTrigger {
     /// A second has passed.
     Tick,
     /// A broker is shutting down.
-    Shutdown,
+    BrokerShutdown,
     /// The collector's task is being dropped, either because it is not needed any more or because the runtime is
     /// shutting down. A runtime shutdown ends every subscription and cancels every record in flight.
-    Exit,
+    CollectorDropped,
 }
 
 /// Counts one-second ticks, and makes a line due once a minute.

@@ -50,15 +50,16 @@ impl SubscriptionTally {
     }
 
     /// Adds a snapshot to the counts. Returns a CloudWatch metric line if one is due for `trigger`, or if the
-    /// subscription has ended. A line is due at the start, within 5 s, and then once a minute. `ReportTrigger::Exit`
-    /// means that the collector's task is being dropped, which counts as the end of the subscription.
+    /// subscription has ended. A line is due at the start, within 5 s, and then once a minute.
+    /// `ReportTrigger::CollectorDropped` means that the collector's task is being dropped, which counts as the end of
+    /// the subscription.
     pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<MetricLine> {
         self.deltas.add(&stats, |shard| [shard.acked, shard.spent]);
-        self.has_ended = trigger == ReportTrigger::Exit || stats.state == SubscriptionState::Ended;
+        self.has_ended = trigger == ReportTrigger::CollectorDropped || stats.state == SubscriptionState::Ended;
         let is_due = match trigger {
             ReportTrigger::Start => true,
             ReportTrigger::Tick => self.schedule.tick(),
-            ReportTrigger::Shutdown | ReportTrigger::Exit => false,
+            ReportTrigger::BrokerShutdown | ReportTrigger::CollectorDropped => false,
         };
         let line = (is_due || self.has_ended).then(|| self.take_line(&stats));
         if stats.state == SubscriptionState::Running {

@@ -48,7 +48,7 @@ pub(crate) struct HeldShard<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HandOverRequest<'a> {
     /// No instance has requested the shard, and this instance may request it.
-    None,
+    Requestable,
     /// The named instance has requested the shard, which counts toward that instance's share.
     By(&'a str),
     /// The shard cannot move to this instance: its owner did not release it on request, its owner is another client
@@ -95,11 +95,11 @@ impl<'a> Balance<'a> {
             balance.shares.entry(held.owner).or_default();
             let requester = match held.request {
                 HandOverRequest::By(requester) => requester,
-                HandOverRequest::None | HandOverRequest::Unmovable => held.owner,
+                HandOverRequest::Requestable | HandOverRequest::Unmovable => held.owner,
             };
             let share = balance.shares.entry(requester).or_default();
             *share = *share + LeaseShare { leases: 1, load: held.load };
-            if held.request == HandOverRequest::None && held.owner != me {
+            if held.request == HandOverRequest::Requestable && held.owner != me {
                 balance.movable.entry(held.owner).or_default().insert(held.shard, held.load);
             }
         }
@@ -241,7 +241,7 @@ mod tests {
             shard,
             owner,
             request: match request.as_str() {
-                "" => HandOverRequest::None,
+                "" => HandOverRequest::Requestable,
                 "!" => HandOverRequest::Unmovable,
                 requester => HandOverRequest::By(requester),
             },
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn a_difference_of_one_moves_a_shard_only_if_that_evens_the_totals() {
         let (shard, [me, other]) = (ShardId::new("a"), ["me", "other"]);
-        let held = [HeldShard { shard: &shard, owner: other, request: HandOverRequest::None, load: 0 }];
+        let held = [HeldShard { shard: &shard, owner: other, request: HandOverRequest::Requestable, load: 0 }];
         let holding = |leases| LeaseShare { leases, load: 0 };
         // This instance's leases of the stream, its leases elsewhere, those of the other one, and whether it asks.
         for (own, mine, others, asks) in [(0, 0, 0, false), (0, 0, 1, true), (0, 3, 3, false), (1, 0, 9, false)] {
@@ -328,7 +328,7 @@ mod tests {
                 .flat_map(|(owner, loads)| loads.iter().map(move |load| (owner, *load)));
             let held: Vec<_> = loads
                 .zip(&ids)
-                .map(|((owner, load), shard)| HeldShard { shard, owner, request: HandOverRequest::None, load })
+                .map(|((owner, load), shard)| HeldShard { shard, owner, request: HandOverRequest::Requestable, load })
                 .collect();
             let share = |load| LeaseShare { leases: 1, load };
             let elsewhere = LeaseShares::from([("me".into(), share(mine)), ("A".into(), share(theirs))]);
@@ -357,7 +357,7 @@ mod tests {
                         shard: &shards[n],
                         owner: &names[owners[n]],
                         request: requesters[n]
-                            .map_or(HandOverRequest::None, |requester| HandOverRequest::By(&names[requester])),
+                            .map_or(HandOverRequest::Requestable, |requester| HandOverRequest::By(&names[requester])),
                         load: 0,
                     })
                     .collect();

@@ -110,14 +110,15 @@ impl InitialShards {
     /// Returns the [`Ancestry`] of a ready shard, which determines where it opens without a checkpoint.
     /// `is_parent_read` is whether the consumer has read any of the shard's parents.
     ///
-    /// An initial shard, listed or inferred, with no parent read is `Ancestry::Root`. With a parent read, a shard of
-    /// the first listing is `Ancestry::NewLineage` if no ancestor had a lease row when this subscription started. Any
-    /// other shard, including a shard that appeared later, is `Ancestry::KnownLineage`.
+    /// An initial shard, listed or inferred, with no parent read is `Ancestry::NoParentRead`. With a parent read, a
+    /// shard of the first listing is `Ancestry::LineageFirstReadInThisRun` if no ancestor had a lease row when this
+    /// subscription started. Any other shard, including a shard that appeared later, is
+    /// `Ancestry::ContinuesEarlierReading`.
     fn ancestry(&self, shard: &ShardId, is_parent_read: bool) -> Ancestry {
         match (is_parent_read || !self.skip_if_unread.contains_key(shard), self.new_lineages.contains(shard)) {
-            (false, _) => Ancestry::Root,
-            (true, true) => Ancestry::NewLineage,
-            (true, false) => Ancestry::KnownLineage,
+            (false, _) => Ancestry::NoParentRead,
+            (true, true) => Ancestry::LineageFirstReadInThisRun,
+            (true, false) => Ancestry::ContinuesEarlierReading,
         }
     }
 
@@ -278,7 +279,7 @@ mod tests {
 
     fn text(verdicts: &BTreeMap<ShardId, ShardReadiness>) -> String {
         let word = |(id, verdict): (&ShardId, &ShardReadiness)| match verdict {
-            ShardReadiness::Ready(Ancestry::Root) => format!("{id}:ready"),
+            ShardReadiness::Ready(Ancestry::NoParentRead) => format!("{id}:ready"),
             ShardReadiness::Ready(_) => format!("{id}:child"),
             ShardReadiness::WaitsForParents(parents) => {
                 let parents: Vec<_> = parents.iter().map(ShardId::as_str).collect();

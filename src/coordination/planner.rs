@@ -151,7 +151,7 @@ impl Planner {
         let mut planner = Self {
             started_at: now,
             phase: StartupPhase::AwaitsListing,
-            pass: PassState::Due(now + FIRST_PASS_TIMEOUT),
+            pass: PassState::Scheduled(now + FIRST_PASS_TIMEOUT),
             pass_info: PassInfo::new(now, now),
             has_new_shards: false,
             has_requested: false,
@@ -184,14 +184,15 @@ impl Planner {
 
     /// Returns the time at which the coordinator must send [`PlannerInput::Timeout`], or `None` if no timer is needed.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let pass = if let PassState::Due(at) | PassState::AwaitsListing(_, at) = self.pass { Some(at) } else { None };
+        let pass =
+            if let PassState::Scheduled(at) | PassState::AwaitsListing(_, at) = self.pass { Some(at) } else { None };
         pass.into_iter().chain(self.listings.due_at()).min()
     }
 
     /// Returns whether startup is complete and no pass is in progress, so that the planner accepts requests for a
     /// listing or a pass.
     pub(crate) fn is_idle(&self) -> bool {
-        self.phase == StartupPhase::Running && matches!(self.pass, PassState::Due(_))
+        self.phase == StartupPhase::Running && matches!(self.pass, PassState::Scheduled(_))
     }
 
     /// Returns whether the planner accepts a seek: it is idle, and no other seek is in progress.
@@ -250,7 +251,7 @@ impl Planner {
             self.activity = FleetActivity::Busy;
         }
         match mem::replace(&mut self.pass, PassState::Reading(Consistency::Strong)) {
-            PassState::Due(at) => self.start_pass_if_due(at, is_pass_requested, now),
+            PassState::Scheduled(at) => self.start_pass_if_due(at, is_pass_requested, now),
             PassState::AwaitsListing(leases, until) if is_listing || now >= until => {
                 self.apply_rows(leases, local, now);
             }
@@ -349,7 +350,7 @@ impl Planner {
             }
             _ => {}
         }
-        if now >= due_at { self.start_pass(now) } else { self.pass = PassState::Due(due_at) }
+        if now >= due_at { self.start_pass(now) } else { self.pass = PassState::Scheduled(due_at) }
     }
 
     /// Starts a pass, the planner's round of opening and requesting shards, by queuing a read of the lease table. The
@@ -545,7 +546,7 @@ impl Planner {
         for step in &mut steps {
             step.reader.iter_mut().for_each(|reader| reader.startup_deadline = deadline);
             let old = self.state.stream.checkpoint(&self.state.table, &step.shard.id);
-            if let (OpenPurpose::Reset(_), Some(old)) = (step.purpose, old) {
+            if let (OpenPurpose::Reposition(_), Some(old)) = (step.purpose, old) {
                 let (shard, new) = (&step.shard.id, &step.position.checkpoint);
                 tracing::info!(%shard, %old, %new, "overwriting the checkpoint for a seek or a forced start");
             }
@@ -656,7 +657,7 @@ impl Planner {
                 }
             }
         }
-        self.pass = PassState::Due(next);
+        self.pass = PassState::Scheduled(next);
     }
 
     /// Marks the startup as complete. If no listing has arrived yet, adapts the start positions to a late listing, in

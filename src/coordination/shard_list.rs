@@ -60,11 +60,12 @@ enum ShardSource {
     Row,
     /// A new child names the shard as a parent, so the shard's own parents are unknown. The shard is probably new too,
     /// and about to be listed.
-    Child,
-    /// Like `ShardSource::Child`, but a lookup has found the shard.
-    ChildAndLookup,
-    /// Like `ShardSource::Child`, but the child is in the first listing. Such a parent has usually expired long ago.
-    FirstListingChild,
+    NamedByChild,
+    /// Like `ShardSource::NamedByChild`, but a lookup has found the shard.
+    NamedByChildAndFound,
+    /// Like `ShardSource::NamedByChild`, but the child is in the first listing. Such a parent has usually expired long
+    /// ago.
+    NamedByInitialChild,
 }
 
 impl KnownShard {
@@ -227,8 +228,8 @@ impl ShardList {
             let is_removed = match lookup {
                 // The last listing may still show the parents of a new shard as open. So the shard stays inferred, and
                 // is read only if it is missing from another listing too.
-                LookupResult::Found if known.source == ShardSource::Child => {
-                    known.source = ShardSource::ChildAndLookup;
+                LookupResult::Found if known.source == ShardSource::NamedByChild => {
+                    known.source = ShardSource::NamedByChildAndFound;
                     known.missing_since = None;
                     false
                 }
@@ -243,9 +244,9 @@ impl ShardList {
                 // Remove only inferred shards that are not new. Kinesis may briefly report a new shard as not found,
                 // and does so for a listed shard after the stream was recreated.
                 LookupResult::NotFound => {
-                    known.is_inferred() && matches!(known.source, ShardSource::Row | ShardSource::FirstListingChild)
+                    known.is_inferred() && matches!(known.source, ShardSource::Row | ShardSource::NamedByInitialChild)
                 }
-                LookupResult::Refused => known.is_inferred() && known.source == ShardSource::FirstListingChild,
+                LookupResult::Refused => known.is_inferred() && known.source == ShardSource::NamedByInitialChild,
             };
             if is_removed {
                 let report_at = known.missing_since.map(|since| since + REMOVAL_GRACE_PERIOD);
@@ -267,7 +268,7 @@ impl ShardList {
         listed_at: Instant,
     ) {
         for id in first_listing.iter().flat_map(|shard| &shard.parents).filter(|parent| !rows.contains(parent)) {
-            let inferred = || KnownShard::inferred(id, &[], ShardSource::FirstListingChild, listed_at);
+            let inferred = || KnownShard::inferred(id, &[], ShardSource::NamedByInitialChild, listed_at);
             self.shards.entry(id.clone()).or_insert_with(inferred);
         }
     }
@@ -277,7 +278,7 @@ impl ShardList {
     /// look up.
     pub(crate) fn forget_unlisted_parents(&mut self, needed: &[ShardId]) {
         let needed: BTreeSet<&ShardId> = needed.iter().collect();
-        self.shards.retain(|id, known| known.source != ShardSource::FirstListingChild || needed.contains(id));
+        self.shards.retain(|id, known| known.source != ShardSource::NamedByInitialChild || needed.contains(id));
     }
 
     /// Adds the `parents` of new shards as inferred shards, unless they are already known or removed. The listings must
@@ -288,7 +289,7 @@ impl ShardList {
             if !self.removed.contains(&id) {
                 self.shards
                     .entry(id.clone())
-                    .or_insert_with(|| KnownShard::inferred(&id, &[], ShardSource::Child, now));
+                    .or_insert_with(|| KnownShard::inferred(&id, &[], ShardSource::NamedByChild, now));
             }
         }
     }

@@ -118,9 +118,9 @@ pub(super) enum RecoveryAction {
     /// Run the trials, if any, and retry after a delay. This does not count as an attempt.
     RetryLater(Option<TrialStrategy>),
     /// Retry as for `RetryLater`, and report that only an operator can fix the failure.
-    Escalate(Option<TrialStrategy>),
+    RetryAndAlert(Option<TrialStrategy>),
     /// Halve the batch. If the batch is a single record, the failure counts as an attempt.
-    Halve,
+    HalveOrCountAttempt,
     /// Reject the record, which is alone in its batch, without further attempts.
     Reject,
     /// Claim the shard again, and resume reading from the stored position.
@@ -156,9 +156,9 @@ pub(super) struct RecoveryContext {
 /// the fault or other successful writes show that the record is the cause. `FaultKind::Stale` (the stored claim or
 /// position is not what this instance wrote) rewinds the shard. `NotAtomic` (the user's function ended the transaction)
 /// aborts the sink, and so does a setup error before any successful write. Other failures are retried, and
-/// `RecoveryAction::Escalate` also reports them as needing an operator.
+/// `RecoveryAction::RetryAndAlert` also reports them as needing an operator.
 ///
-/// `RecoveryAction::Halve` for a single record counts as one of its attempts.
+/// `RecoveryAction::HalveOrCountAttempt` for a single record counts as one of its attempts.
 pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> RecoveryAction {
     let RecoveryContext {
         is_single_record,
@@ -172,7 +172,7 @@ pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> Rec
         // A batch that exceeds a server limit can fail with any error. MySQL, for example, closes the connection. So
         // also halve a batch that keeps failing after the lock.
         _ if !is_single_record && (fault.may_be_row_error() || fault == FaultKind::TooLarge || repeats_after_lock) => {
-            RecoveryAction::Halve
+            RecoveryAction::HalveOrCountAttempt
         }
         FaultKind::Conflict | FaultKind::UniqueViolation if consecutive_failures < RETRY_THRESHOLD => {
             RecoveryAction::RetryNow
@@ -184,20 +184,22 @@ pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> Rec
         FaultKind::ForeignKeyViolation if !has_max_attempts && consecutive_failures >= MAX_FOREIGN_KEY_ATTEMPTS => {
             RecoveryAction::Reject
         }
-        FaultKind::ForeignKeyViolation | FaultKind::Unknown | FaultKind::Panicked => RecoveryAction::Halve,
+        FaultKind::ForeignKeyViolation | FaultKind::Unknown | FaultKind::Panicked => {
+            RecoveryAction::HalveOrCountAttempt
+        }
         // Only a later record counts as evidence. Earlier records and other shards may still fit into the last existing
         // partition.
         FaultKind::NoPartition if evidence == SuccessEvidence::LaterRecord => RecoveryAction::Reject,
         FaultKind::NoPartition => {
-            RecoveryAction::Escalate((consecutive_failures >= RETRY_THRESHOLD).then_some(TrialStrategy::Newest))
+            RecoveryAction::RetryAndAlert((consecutive_failures >= RETRY_THRESHOLD).then_some(TrialStrategy::LastOnly))
         }
         FaultKind::RowOrSetup if evidence != SuccessEvidence::None => RecoveryAction::Reject,
         FaultKind::RowOrSetup if consecutive_failures == 1 => RecoveryAction::RetryLater(Some(TrialStrategy::Each)),
         FaultKind::RowOrSetup if has_written || consecutive_failures <= RETRY_THRESHOLD => {
-            RecoveryAction::Escalate(Some(TrialStrategy::Each))
+            RecoveryAction::RetryAndAlert(Some(TrialStrategy::Each))
         }
-        FaultKind::Setup if has_written => RecoveryAction::Escalate(None),
-        FaultKind::TooLarge | FaultKind::Denied => RecoveryAction::Escalate(None),
+        FaultKind::Setup if has_written => RecoveryAction::RetryAndAlert(None),
+        FaultKind::TooLarge | FaultKind::Denied => RecoveryAction::RetryAndAlert(None),
         FaultKind::RowOrSetup | FaultKind::Setup => RecoveryAction::Abort,
     }
 }
@@ -285,7 +287,7 @@ impl ShardFailureTracker {
 
 #[cfg(test)]
 mod tests {
-    use RecoveryAction::{Abort, Escalate, Halve, Reject, RetryLater, RetryNow, Rewind};
+    use RecoveryAction::{Abort, HalveOrCountAttempt, Reject, RetryAndAlert, RetryLater, RetryNow, Rewind};
 
     use super::*;
     use crate::delivery::step::RecordId;
@@ -300,7 +302,7 @@ mod tests {
     // Z6
     #[test]
     fn a_record_is_blamed_only_if_code_and_evidence_point_at_it() {
-        let (each, newest) = (Some(TrialStrategy::Each), Some(TrialStrategy::Newest));
+        let (each, newest) = (Some(TrialStrategy::Each), Some(TrialStrategy::LastOnly));
         let after = |consecutive_failures, evidence| BatchFailureHistory {
             consecutive_failures,
             evidence,
@@ -324,21 +326,58 @@ mod tests {
             (FaultKind::Conflict, [RetryNow, RetryNow, RetryLater(None), RetryLater(None), RetryNow, RetryLater(None)]),
             (
                 FaultKind::TooLarge,
-                [Halve, Escalate(None), Escalate(None), Escalate(None), Escalate(None), Escalate(None)],
+                [
+                    HalveOrCountAttempt,
+                    RetryAndAlert(None),
+                    RetryAndAlert(None),
+                    RetryAndAlert(None),
+                    RetryAndAlert(None),
+                    RetryAndAlert(None),
+                ],
             ),
-            (FaultKind::BadRow, [Halve, Reject, Reject, Reject, Reject, Reject]),
-            (FaultKind::RepeatedKey, [Halve, Reject, Reject, Reject, Reject, Reject]),
-            (FaultKind::UniqueViolation, [Halve, RetryNow, Reject, Reject, RetryNow, Reject]),
-            (FaultKind::ForeignKeyViolation, [Halve, Halve, Halve, Reject, Halve, Halve]),
+            (FaultKind::BadRow, [HalveOrCountAttempt, Reject, Reject, Reject, Reject, Reject]),
+            (FaultKind::RepeatedKey, [HalveOrCountAttempt, Reject, Reject, Reject, Reject, Reject]),
+            (FaultKind::UniqueViolation, [HalveOrCountAttempt, RetryNow, Reject, Reject, RetryNow, Reject]),
+            (
+                FaultKind::ForeignKeyViolation,
+                [
+                    HalveOrCountAttempt,
+                    HalveOrCountAttempt,
+                    HalveOrCountAttempt,
+                    Reject,
+                    HalveOrCountAttempt,
+                    HalveOrCountAttempt,
+                ],
+            ),
             (
                 FaultKind::NoPartition,
-                [Halve, Escalate(None), Escalate(newest), Escalate(newest), Escalate(None), Reject],
+                [
+                    HalveOrCountAttempt,
+                    RetryAndAlert(None),
+                    RetryAndAlert(newest),
+                    RetryAndAlert(newest),
+                    RetryAndAlert(None),
+                    Reject,
+                ],
             ),
-            (FaultKind::RowOrSetup, [Halve, RetryLater(each), Escalate(each), Abort, Reject, Reject]),
-            (FaultKind::Unknown, [Halve; 6]),
-            (FaultKind::Panicked, [Halve; 6]),
-            (FaultKind::Denied, [Escalate(None); 6]),
-            (FaultKind::Setup, [Escalate(None), Escalate(None), Escalate(None), Abort, Escalate(None), Escalate(None)]),
+            (
+                FaultKind::RowOrSetup,
+                [HalveOrCountAttempt, RetryLater(each), RetryAndAlert(each), Abort, Reject, Reject],
+            ),
+            (FaultKind::Unknown, [HalveOrCountAttempt; 6]),
+            (FaultKind::Panicked, [HalveOrCountAttempt; 6]),
+            (FaultKind::Denied, [RetryAndAlert(None); 6]),
+            (
+                FaultKind::Setup,
+                [
+                    RetryAndAlert(None),
+                    RetryAndAlert(None),
+                    RetryAndAlert(None),
+                    Abort,
+                    RetryAndAlert(None),
+                    RetryAndAlert(None),
+                ],
+            ),
             (FaultKind::NotAtomic, [Abort; 6]),
             (FaultKind::Stale, [Rewind; 6]),
         ];
@@ -390,7 +429,7 @@ mod tests {
                 let history = failures.record_failure(&failed, fault, is_after_lock, 1);
                 let remedy =
                     choose_recovery(fault, RecoveryContext { is_single_record: first == last, history, ..ALONE });
-                assert_eq!(remedy == Halve, is_halved, "{fault:?}, {row:?}");
+                assert_eq!(remedy == HalveOrCountAttempt, is_halved, "{fault:?}, {row:?}");
             }
         }
     }

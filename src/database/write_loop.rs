@@ -245,10 +245,10 @@ impl WriteLoopState {
             fault,
             RecoveryContext { is_single_record, history, has_written, has_max_attempts },
         ) {
-            RecoveryAction::Halve if fault == FaultKind::Panicked => {
+            RecoveryAction::HalveOrCountAttempt if fault == FaultKind::Panicked => {
                 return Ok(HandlerResponse::Failed(FailureClass::Nack(Nack::Panicked), reason));
             }
-            RecoveryAction::Halve => return Err(reason),
+            RecoveryAction::HalveOrCountAttempt => return Err(reason),
             RecoveryAction::Reject => {
                 shard.clear_sink_denied();
                 let mut rejected = BatchFailures::none();
@@ -260,7 +260,7 @@ impl WriteLoopState {
                 return Ok(HandlerResponse::RetryNow);
             }
             RecoveryAction::RetryLater(trial) => trial,
-            RecoveryAction::Escalate(trial) => {
+            RecoveryAction::RetryAndAlert(trial) => {
                 shard.on_sink_denied(&reason);
                 trial
             }

@@ -207,7 +207,7 @@ impl DeadLetterWriter {
             Disposition::Stale => shard.log_lost_records(1),
             // Log a skip only if yielding the error settles the record. With `reliable`, `handle` or a sink that stores
             // positions, the record stays unsettled (L12, Z7).
-            Disposition::Error if !shard.context.keeps_error_records_unsettled() => tracing::error!(
+            Disposition::YieldInError if !shard.context.keeps_error_records_unsettled() => tracing::error!(
                 shard = %shard.id, %sequence_number, %error,
                 "a record cannot become a dead letter and is skipped: only the error of the stream carries it"
             ),

@@ -159,27 +159,27 @@ impl Acker {
 
     /// Nacks the record. See [`Delivery::nack`](crate::Delivery::nack).
     pub fn nack(mut self) {
-        self.delivered.nack(Nack::Retry(None), NackReason::Nacked, RetryLocation::Stream);
+        self.delivered.nack(Nack::Retry(None), NackReason::Nacked, RetryLocation::Subscription);
     }
 
     /// Nacks the record with a custom redelivery delay. See [`Delivery::nack_after`](crate::Delivery::nack_after).
     pub fn nack_after(mut self, pause: Duration) {
-        self.delivered.nack(Nack::Retry(Some(pause)), NackReason::Nacked, RetryLocation::Stream);
+        self.delivered.nack(Nack::Retry(Some(pause)), NackReason::Nacked, RetryLocation::Subscription);
     }
 
     /// Nacks the record with a reason. See [`Delivery::nack_because`](crate::Delivery::nack_because).
     pub fn nack_because(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Retry(None), NackReason::from_message(reason), RetryLocation::Stream);
+        self.delivered.nack(Nack::Retry(None), NackReason::from_message(reason), RetryLocation::Subscription);
     }
 
     /// Nacks the record because your sink is unavailable. See [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Unavailable, NackReason::from_message(reason), RetryLocation::Stream);
+        self.delivered.nack(Nack::Unavailable, NackReason::from_message(reason), RetryLocation::Subscription);
     }
 
     /// Rejects the record. See [`Delivery::reject`](crate::Delivery::reject).
     pub fn reject(mut self, reason: impl fmt::Display) {
-        self.delivered.nack(Nack::Reject, NackReason::from_message(reason), RetryLocation::Stream);
+        self.delivered.nack(Nack::Reject, NackReason::from_message(reason), RetryLocation::Subscription);
     }
 
     /// Returns `true` if dead letters are configured, so that rejecting the record makes it a dead letter.
@@ -197,7 +197,7 @@ impl Acker {
 
     /// Nacks a record that no handler has received. The delivery does not count as an attempt.
     pub(crate) fn nack_unseen(mut self) {
-        self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryLocation::Stream);
+        self.delivered.nack(Nack::NeverReachedHandler, NackReason::Nacked, RetryLocation::Subscription);
     }
 
     /// Nacks a delivery that was dropped without being settled, and logs a warning if the subscription is still
@@ -205,10 +205,10 @@ impl Acker {
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
         let (nack, reason) =
             if is_panic { (Nack::Retry(None), NackReason::Panicked) } else { (Nack::Dropped, NackReason::Dropped) };
-        let consequence = match self.delivered.nack(nack, reason, RetryLocation::Stream) {
-            Disposition::Redeliver(_) | Disposition::NextOwner { .. } => "will be redelivered",
+        let consequence = match self.delivered.nack(nack, reason, RetryLocation::Subscription) {
+            Disposition::Redeliver(_) | Disposition::LeaveToNextOwner { .. } => "will be redelivered",
             Disposition::DeadLetter => "becomes a dead letter, since this was its last attempt",
-            Disposition::Error => "is reported as an error, since this was its last attempt",
+            Disposition::YieldInError => "is reported as an error, since this was its last attempt",
             Disposition::Skip | Disposition::Stale => return,
         };
         let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, .. } = &*self.delivered;
@@ -253,7 +253,7 @@ impl Drop for Acker {
             }
             (true, DropContext::None | DropContext::Cancelling) => self.nack_dropped(true),
             (false, DropContext::Cancelling) => {
-                _ = self.delivered.nack(Nack::Unseen, NackReason::Nacked, RetryLocation::Stream);
+                _ = self.delivered.nack(Nack::NeverReachedHandler, NackReason::Nacked, RetryLocation::Subscription);
             }
             (false, _) if self.delivered.handle.state.context.acks_on_drop() => self.delivered.settle(true),
             (false, _) => self.nack_dropped(false),

@@ -94,15 +94,15 @@ pub(super) enum FailureScope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryLocation {
     /// In the subscription, which redelivers the record.
-    Stream,
+    Subscription,
     /// In the adapter that holds the delivery, provided that this instance gives the record another attempt.
-    Holder,
+    HoldingAdapter,
     /// In the adapter that holds the delivery, even if the record is left to the shard's next owner. In that case the
     /// adapter nacks the record together with all records queued behind it.
-    HolderInOrder,
+    HoldingAdapterInOrder,
     /// In the step that called the user's function, provided that this instance gives the record another attempt. The
     /// first retry delays are shorter than the usual backoff.
-    Step,
+    CallingStep,
 }
 
 /// The content of a delivery: a whole record, or one part of a shared [`SplitRecord`].
@@ -246,7 +246,7 @@ impl DeliveredRecord {
     pub(super) fn on_stage_reached(&self, stage: ResequenceStage) {
         let context = &self.handle.state.context;
         if context.breaker.awaits_success() {
-            context.on_sink_success(self.handle.state.serial, ObservedSuccess::Arrival(stage, self.delivered_at));
+            context.on_sink_success(self.handle.state.serial, ObservedSuccess::ReachedStage(stage, self.delivered_at));
         }
     }
 
@@ -278,7 +278,9 @@ impl DeliveredRecord {
     ///
     /// A failure is attributed to the step of the `owning_call`, or else to the user code at the delivery's stage.
     pub(super) fn nack(&mut self, nack: Nack, reason: NackReason, location: RetryLocation) -> Disposition {
-        let function = self.owning_call.map_or(UserFunction::Program(self.stage), |call| UserFunction::Step(call.step));
+        let function = self
+            .owning_call
+            .map_or(UserFunction::ManuallySettlingCode(self.stage), |call| UserFunction::Step(call.step));
         self.nack_in_function(function, nack, reason, location)
     }
 
@@ -295,7 +297,7 @@ impl DeliveredRecord {
         reason: NackReason,
         location: RetryLocation,
     ) -> Disposition {
-        if let Nack::Unseen | Nack::TooOld(_) = nack {
+        if let Nack::NeverReachedHandler | Nack::TooOld(_) = nack {
             self.attempts = self.attempts.saturating_sub(1);
         }
         let mut decided = decide(nack, self.attempts, self.handle.settings());
@@ -349,7 +351,7 @@ impl DeliveredRecord {
         let is_in_batch = mem::replace(&mut self.failure_scope, FailureScope::Record) == FailureScope::Batch;
         if nack.symptom().is_some() || nack == Nack::Reject {
             let delay = if let Disposition::Redeliver(delay) = decided { delay } else { Duration::ZERO };
-            let part = if location == RetryLocation::Stream { None } else { self.part_id() };
+            let part = if location == RetryLocation::Subscription { None } else { self.part_id() };
             let failure = AttemptFailure {
                 reason,
                 retry_delay: delay,
@@ -364,22 +366,22 @@ impl DeliveredRecord {
     /// Decides whether a nacked record stays with the adapter that holds it, for a retry in place. Returns the record's
     /// disposition if it stays, or `None` if the nack must be forwarded to the shard or the split record.
     ///
-    /// With `RetryLocation::Stream`, the record never stays. With the other locations, it stays if this instance gives
-    /// it another attempt, and `RetryLocation::Step` may shorten the delay. With `RetryLocation::HolderInOrder`, it
-    /// also stays if this instance cannot resolve it any more, so that the adapter can nack it together with the
-    /// records queued behind it.
+    /// With `RetryLocation::Subscription`, the record never stays. With the other locations, it stays if this instance
+    /// gives it another attempt, and `RetryLocation::CallingStep` may shorten the delay. With
+    /// `RetryLocation::HoldingAdapterInOrder`, it also stays if this instance cannot resolve it any more, so that the
+    /// adapter can nack it together with the records queued behind it.
     ///
     /// `decided` is the result of `decide`, which does not consider whether this instance still holds the shard.
     fn in_place_disposition(&self, nack: Nack, decided: Disposition, location: RetryLocation) -> Option<Disposition> {
         let Self { handle: ShardHandle { state: shard, record_id, .. }, attempts, .. } = self;
         let disposition =
-            (location != RetryLocation::Stream).then(|| shard.peek_disposition(*record_id, nack, decided))?;
-        if let (RetryLocation::Step, None, Disposition::Redeliver(backoff)) =
+            (location != RetryLocation::Subscription).then(|| shard.peek_disposition(*record_id, nack, decided))?;
+        if let (RetryLocation::CallingStep, None, Disposition::Redeliver(backoff)) =
             (location, nack.requested_delay(), disposition)
         {
             return Some(Disposition::Redeliver(backoff.min(step_retry_delay(*attempts))));
         }
-        let is_blocked = location == RetryLocation::HolderInOrder && !disposition.is_local();
+        let is_blocked = location == RetryLocation::HoldingAdapterInOrder && !disposition.is_local();
         (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
     }
 
@@ -431,7 +433,7 @@ impl DeliveredRecord {
         // histories, so that one part's failure does not make another part suspect.
         let exemption = match record {
             DeliveryUnit::Whole(_) => context.breaker.on_failure(attempt, history, reason),
-            DeliveryUnit::Part(split, _) if location == RetryLocation::Step => {
+            DeliveryUnit::Part(split, _) if location == RetryLocation::CallingStep => {
                 let mut parts = lock(&split.outcomes);
                 attempt.sibling_history = parts.last_counted;
                 let exemption = context.breaker.on_failure(attempt, history, reason);

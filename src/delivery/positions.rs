@@ -62,7 +62,7 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
         match shard.position_limit(record_id_of(last).generation(), |blocker| batch.can_pass(classify(blocker))) {
             Ok(limit) if limit.blocker_for(record_id_of(last)).is_none() => (ScanEnd::LastRecord, limit.last),
             Ok(limit) => (ScanEnd::BeforeLast, limit.last),
-            Err(GenerationOver) => (ScanEnd::Revoked, None),
+            Err(GenerationOver) => (ScanEnd::GenerationEnded, None),
         };
     if scan_end == ScanEnd::LastRecord && last_given.is_some() {
         shard.on_exact_position_taken(record_id_of(last));

@@ -103,7 +103,7 @@ pub(crate) enum RestartPosition {
     /// The leases are kept in memory, so no checkpoint survives a restart.
     WithoutCheckpoint,
     /// `start_at` overwrites the checkpoints (R6).
-    Forced,
+    AtConfiguredStart,
 }
 
 /// A weak handle to the lease of a source. It keeps neither the subscription nor its lease store alive.
@@ -199,7 +199,7 @@ impl SourceLease {
             Some(_) => SourceReadStatus::Aborted,
         };
         let restart_position = if context.settings.start_at.is_some() {
-            RestartPosition::Forced
+            RestartPosition::AtConfiguredStart
         } else if context.has_leases_in_memory() {
             RestartPosition::WithoutCheckpoint
         } else {

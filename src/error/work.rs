@@ -15,7 +15,7 @@ pub(crate) enum SubscriptionWork {
     ReadShards,
     WriteDeadLetters,
     /// Reading a shard whose lease row is malformed, or is held for another stream.
-    ReadRows,
+    ReadShardWithBadRow,
 }
 
 /// Whether a failure can clear without an operator.

@@ -42,7 +42,7 @@ enum PutResultEntry {
     /// A stored entry, as the byte ranges of its shard ID and sequence number in the response body.
     InResponse([Range<usize>; 2]),
     /// A failed entry, or a stored entry that the CBOR fast path did not parse.
-    Other(Box<Result<PutReceipt, ServiceFailure>>),
+    Owned(Box<Result<PutReceipt, ServiceFailure>>),
 }
 
 impl PutResult<'_> {
@@ -93,7 +93,7 @@ impl PutResults {
     }
 
     pub(super) fn push(&mut self, result: Result<PutReceipt, ServiceFailure>) {
-        self.entries.push(PutResultEntry::Other(Box::new(result)));
+        self.entries.push(PutResultEntry::Owned(Box::new(result)));
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -107,7 +107,7 @@ impl PutResults {
                 shard: &self.response[shard.clone()],
                 sequence_number: &self.response[number.clone()],
             }),
-            PutResultEntry::Other(result) => (**result).as_ref().map(PutReceipt::as_receipt_ref),
+            PutResultEntry::Owned(result) => (**result).as_ref().map(PutReceipt::as_receipt_ref),
         })
     }
 
@@ -115,14 +115,14 @@ impl PutResults {
     pub(crate) fn failures(&self) -> impl Iterator<Item = (usize, &ServiceFailure)> {
         self.entries.iter().enumerate().filter_map(|(index, entry)| match entry {
             PutResultEntry::InResponse(_) => None,
-            PutResultEntry::Other(result) => Some((index, (**result).as_ref().err()?)),
+            PutResultEntry::Owned(result) => Some((index, (**result).as_ref().err()?)),
         })
     }
 
     /// Attaches the region and the endpoint to each failure.
     pub(super) fn with_target(mut self, target: &Arc<CallTarget>) -> Self {
         for entry in &mut self.entries {
-            if let PutResultEntry::Other(result) = entry
+            if let PutResultEntry::Owned(result) = entry
                 && let Err(failure) = &mut **result
             {
                 *failure = failure.clone().with_target(target);
@@ -135,7 +135,7 @@ impl PutResults {
 impl FromIterator<Result<PutReceipt, ServiceFailure>> for PutResults {
     fn from_iter<I: IntoIterator<Item = Result<PutReceipt, ServiceFailure>>>(all: I) -> Self {
         Self {
-            entries: all.into_iter().map(|result| PutResultEntry::Other(Box::new(result))).collect(),
+            entries: all.into_iter().map(|result| PutResultEntry::Owned(Box::new(result))).collect(),
             ..Self::default()
         }
     }

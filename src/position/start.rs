@@ -53,12 +53,12 @@ enum StartTime {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ancestry {
     /// The consumer has read none of the shard's parents, or the shard has no parents.
-    Root,
+    NoParentRead,
     /// The consumer has read the ancestors, and first started their lineage in this subscription.
-    NewLineage,
+    LineageFirstReadInThisRun,
     /// The consumer had started the lineage before this subscription, or the shard appeared later. All records of the
     /// shard must be read.
-    KnownLineage,
+    ContinuesEarlierReading,
 }
 
 /// Where a shard opens.
@@ -131,18 +131,18 @@ impl ResolvedStart {
     /// Returns where a shard without a checkpoint opens (R5).
     ///
     /// A record position applies to the shard that it names, and a fixed time applies to every shard. `latest` applies
-    /// only if the consumer has read none of the shard's parents (`Ancestry::Root`). `ago` also applies if this
-    /// subscription was the first to read the ancestors (`Ancestry::NewLineage`). Any other shard opens at its oldest
-    /// record, as does every shard of a recreated stream, so that no record is skipped.
+    /// only if the consumer has read none of the shard's parents (`Ancestry::NoParentRead`). `ago` also applies if this
+    /// subscription was the first to read the ancestors (`Ancestry::LineageFirstReadInThisRun`). Any other shard opens
+    /// at its oldest record, as does every shard of a recreated stream, so that no record is skipped.
     pub(crate) fn first_position(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPosition {
         let record = self.record.as_ref().filter(|(named, _)| named == shard);
         match (record, self.time, ancestry) {
             (Some((_, origin)), ..) => OpeningPosition { checkpoint: origin.as_checkpoint(), origin: origin.clone() },
-            (None, StartTime::Tip(millis), Ancestry::Root) => {
+            (None, StartTime::Tip(millis), Ancestry::NoParentRead) => {
                 OpeningPosition { checkpoint: Checkpoint::Since(millis), origin: Origin::Latest }
             }
             (None, StartTime::Fixed(millis), _)
-            | (None, StartTime::Relative(millis), Ancestry::Root | Ancestry::NewLineage) => {
+            | (None, StartTime::Relative(millis), Ancestry::NoParentRead | Ancestry::LineageFirstReadInThisRun) => {
                 Checkpoint::Since(millis).into()
             }
             (None, StartTime::Tip(_) | StartTime::Relative(_) | StartTime::Recreated, _) => Checkpoint::Since(0).into(),
@@ -157,10 +157,10 @@ impl ResolvedStart {
 
     /// Returns whether the position at which the shard opens without a checkpoint depends on the time of the current
     /// start. That holds for `ago`, and for `latest` if the consumer has read none of the shard's parents
-    /// (`Ancestry::Root`).
+    /// (`Ancestry::NoParentRead`).
     pub(crate) fn is_relative(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
         let is_relative =
-            matches!((self.time, ancestry), (StartTime::Relative(_), _) | (StartTime::Tip(_), Ancestry::Root));
+            matches!((self.time, ancestry), (StartTime::Relative(_), _) | (StartTime::Tip(_), Ancestry::NoParentRead));
         is_relative && self.named_shard() != Some(shard)
     }
 
@@ -183,7 +183,7 @@ impl ResolvedStart {
                     shard.parents.iter().find(|parent| repositioned.contains(parent))?;
                     Checkpoint::Since(0).into()
                 }
-                None | Some(_) => self.first_position(shard.id, Ancestry::Root),
+                None | Some(_) => self.first_position(shard.id, Ancestry::NoParentRead),
             };
             repositioned.insert(shard.id);
             Some((shard, position))
@@ -197,7 +197,8 @@ mod tests {
     use super::*;
     use crate::types::extended_sequence_number::ExtendedSequenceNumber;
 
-    const ANCESTRIES: [Ancestry; 3] = [Ancestry::Root, Ancestry::NewLineage, Ancestry::KnownLineage];
+    const ANCESTRIES: [Ancestry; 3] =
+        [Ancestry::NoParentRead, Ancestry::LineageFirstReadInThisRun, Ancestry::ContinuesEarlierReading];
 
     /// The tip is at 9 ms, a time at 5 ms, and the shard is `a`.
     fn start(name: &str) -> ResolvedStart {
@@ -249,7 +250,7 @@ mod tests {
             assert_eq!(ANCESTRIES.map(|ancestry| start.must_be_stored(&a, ancestry)), stored, "{name}");
             assert_eq!(start.skips_if_closed(&a), passes_over, "{name}");
         }
-        let after = start("after").first_position(&a, Ancestry::Root);
+        let after = start("after").first_position(&a, Ancestry::NoParentRead);
         assert_eq!((after.checkpoint.to_string(), after.origin), ("after 7".to_owned(), Origin::After("7".into())));
     }
 

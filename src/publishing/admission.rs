@@ -92,9 +92,9 @@ impl<T> Admission<T> {
             return None;
         }
         match self.shares.availability(route, key_bytes, bytes) {
-            ShareAvailability::Free => Some(self.shares.reserve(route, bytes)),
+            ShareAvailability::Admissible => Some(self.shares.reserve(route, bytes)),
             ShareAvailability::OverShare => None,
-            ShareAvailability::Full => {
+            ShareAvailability::SinkFull => {
                 self.is_full = true;
                 None
             }
@@ -145,7 +145,7 @@ impl<T> Admission<T> {
         };
         let mut heads = self.heads.range(*cursor..).map(|(serial, request)| (*serial, *request, availability(request)));
         let next = heads.find(|(.., availability)| *availability != ShareAvailability::OverShare);
-        self.is_full = matches!(next, Some((.., ShareAvailability::Full)));
+        self.is_full = matches!(next, Some((.., ShareAvailability::SinkFull)));
         let (serial, CapacityRequest { route, bytes }, _) = next.filter(|_| !self.is_full)?;
         *cursor = serial + 1;
         Some((self.remove(route.key, 0)?, self.shares.reserve(route, bytes)))

@@ -48,7 +48,7 @@ pub(crate) enum Continuity {
     /// The position has expired, and records after it have probably expired unread.
     Lost,
     /// The position has expired, but there is no evidence whether any records after it were lost.
-    Unknown,
+    PossibleLoss,
 }
 
 /// Tracks how far in time a reader has read, to detect records that expired before they were read.
@@ -107,8 +107,8 @@ impl ExpiredPositionDetector {
     }
 
     /// Checks whether records may have expired between `resume` and `page`, the page that was read from there.
-    /// `retention` is in milliseconds. The result is `Continuity::Unknown` if the position has expired but no loss is
-    /// proven, and `Continuity::NeedsRecheck` if the reader must first read again at the position's record.
+    /// `retention` is in milliseconds. The result is `Continuity::PossibleLoss` if the position has expired but no loss
+    /// is proven, and `Continuity::NeedsRecheck` if the reader must first read again at the position's record.
     ///
     /// The stop time of an earlier bounded read can rule out a loss, or reduce it to a warning. It can also cause a
     /// warning, if that time has expired and the reader has no position whose expiry would reveal a loss.
@@ -124,10 +124,12 @@ impl ExpiredPositionDetector {
             return Continuity::NoSignOfLoss;
         }
         match continuity {
-            Continuity::NeedsRecheck(_) | Continuity::Lost if is_in_gap => Continuity::Unknown,
+            Continuity::NeedsRecheck(_) | Continuity::Lost if is_in_gap => Continuity::PossibleLoss,
             // The shard had no record when the previous job ran, so there is no position whose expiry would reveal a
             // loss.
-            Continuity::NoSignOfLoss if self.read_until.is_none() && resume.record().is_none() => Continuity::Unknown,
+            Continuity::NoSignOfLoss if self.read_until.is_none() && resume.record().is_none() => {
+                Continuity::PossibleLoss
+            }
             other => other,
         }
     }
@@ -139,7 +141,7 @@ impl ExpiredPositionDetector {
     }
 
     /// Classifies whether records expired unread between `resume` and the page that was read from there, without regard
-    /// to earlier bounded reads. `Continuity::Unknown` means that the position has expired but no loss is proven.
+    /// to earlier bounded reads. `Continuity::PossibleLoss` means that the position has expired but no loss is proven.
     ///
     /// A loss requires that the position may have expired, and that the page's first record is close to the horizon
     /// (the current time minus `retention`). If `resume` names a record, a recheck, which reads again at that record,
@@ -173,7 +175,7 @@ impl ExpiredPositionDetector {
         {
             // A read that starts after a record does not show whether that record is still retained.
             let is_expired = self.read_until.is_some() || matches!(resume, Origin::At(_));
-            return if is_expired { Continuity::Unknown } else { Continuity::NoSignOfLoss };
+            return if is_expired { Continuity::PossibleLoss } else { Continuity::NoSignOfLoss };
         }
         match (resume.record(), resume) {
             (Some(record), _) if self.rechecked_record.as_ref() != Some(record) => {
@@ -221,7 +223,7 @@ fn max_expected_gap(page: PageTimes<'_>) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::{
-        Continuity::{Lost, NeedsRecheck, NoSignOfLoss, Unknown},
+        Continuity::{Lost, NeedsRecheck, NoSignOfLoss, PossibleLoss},
         *,
     };
     use crate::kinesis::RawRecord;
@@ -248,7 +250,7 @@ mod tests {
             (1_000, 10, StopPoint::Tip, Lost),
             (1_000, HOUR, StopPoint::Tip, NoSignOfLoss),
             (120_000, 60_000, StopPoint::Tip, Lost),
-            (120_000, HOUR, StopPoint::Tip, Unknown),
+            (120_000, HOUR, StopPoint::Tip, PossibleLoss),
             (600_000, HOUR, StopPoint::Tip, Lost),
             (HOUR, 10, StopPoint::Time(-HOUR), NoSignOfLoss),
             (HOUR, 10, StopPoint::Time(1 - HOUR), Lost),
@@ -273,15 +275,15 @@ mod tests {
         let table = [
             (at("1"), None, &[24][..], NeedsRecheck("1".into())),
             (at("2"), None, &[23, 22], Lost),
-            (at("2"), None, &[23], Unknown),
-            (at("2"), None, &[], Unknown),
+            (at("2"), None, &[23], PossibleLoss),
+            (at("2"), None, &[], PossibleLoss),
             (at("2"), Some(23), &[], NoSignOfLoss),
             (Origin::After("2".into()), None, &[], NoSignOfLoss),
-            (at("2"), None, &[23, 23], Unknown),
+            (at("2"), None, &[23, 23], PossibleLoss),
             (at("2"), Some(30), &[23, 23], Lost),
             (at("7"), None, &[24], NoSignOfLoss),
-            (at("2"), None, &[19, 18], Unknown),
-            (at("2"), None, &[13, 1], Unknown),
+            (at("2"), None, &[19, 18], PossibleLoss),
+            (at("2"), None, &[13, 1], PossibleLoss),
             (at("2"), Some(24), &[23], NoSignOfLoss),
             (Origin::After("1".into()), Some(30), &[23], NeedsRecheck("1".into())),
             (Origin::After("2".into()), Some(30), &[23], NoSignOfLoss),

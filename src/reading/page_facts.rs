@@ -64,9 +64,9 @@ pub(crate) enum AfterPage {
     /// The reader needs a new iterator or subscription.
     Reopen,
     /// A bounded read has finished with this shard.
-    Stop,
+    StopBoundedRead,
     /// The shard has no more records.
-    End,
+    EndOfShard,
 }
 
 impl PageFacts {
@@ -118,10 +118,12 @@ impl PageFacts {
     pub(crate) fn next_action(&self, stop: Option<&StopPoint>) -> AfterPage {
         let stops_at = |time| stop.is_some_and(|stop| stop.stops_at_tip(time));
         match self.link {
-            _ if self.fill == PageFill::CutAtStop => AfterPage::Stop,
-            PageLink::Children => AfterPage::End,
-            PageLink::Missing if self.is_closed && (self.is_at_tip() || self.is_empty_after_end()) => AfterPage::End,
-            PageLink::Continuation if self.has_read_all(stop) && stops_at(self.tip_time) => AfterPage::Stop,
+            _ if self.fill == PageFill::CutAtStop => AfterPage::StopBoundedRead,
+            PageLink::Children => AfterPage::EndOfShard,
+            PageLink::Missing if self.is_closed && (self.is_at_tip() || self.is_empty_after_end()) => {
+                AfterPage::EndOfShard
+            }
+            PageLink::Continuation if self.has_read_all(stop) && stops_at(self.tip_time) => AfterPage::StopBoundedRead,
             PageLink::Continuation if stops_at(self.next_tip_time) || !stops_at(self.now) => AfterPage::Continue,
             PageLink::Continuation | PageLink::Missing => AfterPage::Reopen,
         }
@@ -140,21 +142,21 @@ mod tests {
         // Link, fill, seconds behind, closed, the stop; the seconds that this page and the next one show; the verdict.
         let table = [
             (Continuation, Partial, Some(0), false, &None, [9, 9], Continue),
-            (Children, Partial, Some(60), false, &None, [9, 9], End),
-            (Missing, Empty, Some(0), true, &None, [9, 9], End),
-            (Missing, Empty, None, true, &None, [9, 9], End),
-            (Missing, Full, Some(0), true, &None, [9, 9], End),
+            (Children, Partial, Some(60), false, &None, [9, 9], EndOfShard),
+            (Missing, Empty, Some(0), true, &None, [9, 9], EndOfShard),
+            (Missing, Empty, None, true, &None, [9, 9], EndOfShard),
+            (Missing, Full, Some(0), true, &None, [9, 9], EndOfShard),
             (Missing, Empty, Some(3_600), true, &None, [9, 9], Reopen),
             (Missing, Partial, None, true, &None, [9, 9], Reopen),
             (Missing, Empty, Some(0), false, &None, [9, 9], Reopen),
             (Missing, Empty, Some(0), false, &tip, [9, 9], Reopen),
-            (Continuation, Partial, Some(0), false, &tip, [9, 9], Stop),
-            (Continuation, Empty, None, false, &tip, [9, 9], Stop),
+            (Continuation, Partial, Some(0), false, &tip, [9, 9], StopBoundedRead),
+            (Continuation, Empty, None, false, &tip, [9, 9], StopBoundedRead),
             (Continuation, Empty, Some(60), false, &tip, [9, 9], Continue),
             (Continuation, Full, Some(0), false, &tip, [9, 9], Continue),
             (Continuation, Empty, Some(0), true, &tip, [9, 9], Continue),
-            (Children, CutAtStop, Some(0), true, &time, [9, 9], Stop),
-            (Continuation, Empty, Some(0), false, &time, [9, 9], Stop),
+            (Children, CutAtStop, Some(0), true, &time, [9, 9], StopBoundedRead),
+            (Continuation, Empty, Some(0), false, &time, [9, 9], StopBoundedRead),
             (Continuation, Partial, Some(0), false, &time, [9, 9], Continue),
             (Continuation, Empty, Some(0), false, &time, [0, 9], Continue),
             (Continuation, Empty, Some(0), false, &time, [0, 0], Reopen),
@@ -206,7 +208,7 @@ mod tests {
                 };
                 (had_ended, last) = (page.has_ended_now(), page.next_action(None));
             }
-            assert_eq!(last == AfterPage::End, ends, "{pages:?}");
+            assert_eq!(last == AfterPage::EndOfShard, ends, "{pages:?}");
         }
     }
 }

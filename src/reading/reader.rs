@@ -86,7 +86,7 @@ enum ReadCursor {
     Unopened,
     Open(ReadSource),
     /// A bounded read has reached its stop. Holds the time before which all records have been read, if known.
-    Stopped(Option<i64>),
+    AtStopPoint(Option<i64>),
     /// The shard has no more records. Holds its child shards, if the service named them.
     End(Vec<ListedShard>),
 }
@@ -330,7 +330,7 @@ impl ShardReader {
                     self.shard.mark_at_end(self.opening.generation, mem::take(children));
                     return None;
                 }
-                ReadCursor::Stopped(time) => {
+                ReadCursor::AtStopPoint(time) => {
                     self.shard.mark_at_tip(self.opening.generation, *time);
                     return None;
                 }

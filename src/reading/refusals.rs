@@ -40,7 +40,7 @@ pub(crate) struct SubscribeRefusals {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscribeRefusalKind {
     /// The refusal is transient. Retry in a second.
-    Expected,
+    Transient,
     /// The refusal is handled like any other error.
     Error,
     /// The service persistently refuses fan-out, but polling may still work.
@@ -51,7 +51,7 @@ impl SubscribeRefusals {
     /// Records and classifies a failed attempt to subscribe with enhanced fan-out. A failure of a kind that is not a
     /// refusal ends the streak, and is an ordinary error.
     ///
-    /// An "in use" refusal (`NotReady`) is `SubscribeRefusalKind::Expected` during a grace period, and is retried
+    /// An "in use" refusal (`NotReady`) is `SubscribeRefusalKind::Transient` during a grace period, and is retried
     /// without a report. Refusals that last for `POLLING_FALLBACK_DELAY` are `SubscribeRefusalKind::Persistent`, which
     /// lets the reader fall back to polling.
     pub(crate) fn on_refusal(&mut self, kind: FailureKind, now: Instant) -> SubscribeRefusalKind {
@@ -66,7 +66,7 @@ impl SubscribeRefusals {
             return SubscribeRefusalKind::Persistent;
         }
         let is_expected = kind == NotReady && now - *self.in_use_since.get_or_insert(now) < IN_USE_GRACE_PERIOD;
-        if is_expected { SubscribeRefusalKind::Expected } else { SubscribeRefusalKind::Error }
+        if is_expected { SubscribeRefusalKind::Transient } else { SubscribeRefusalKind::Error }
     }
 
     /// Returns whether the service refused the last attempt to subscribe.
@@ -104,7 +104,7 @@ mod tests {
         let judged = judged([FailureKind::NotReady; 31]);
         assert_eq!(
             (judged[0], judged[9], judged[10]),
-            (SubscribeRefusalKind::Expected, SubscribeRefusalKind::Expected, SubscribeRefusalKind::Error)
+            (SubscribeRefusalKind::Transient, SubscribeRefusalKind::Transient, SubscribeRefusalKind::Error)
         );
         assert_eq!((judged[29], judged[30]), (SubscribeRefusalKind::Error, SubscribeRefusalKind::Persistent));
     }

@@ -94,7 +94,7 @@ impl Page {
     ///
     /// If the page's first record is aggregated, delivery starts at its user record with the sub-sequence number
     /// `first`. If `hash_range` is set, user records outside that range belong to another shard, and become
-    /// [`PageEntry::Foreign`] so that they are discarded.
+    /// [`PageEntry::OutsideHashRange`] so that they are discarded.
     pub(crate) fn deaggregated(mut self, first: u64, hash_range: Option<ShardHashRange>) -> Self {
         self.deaggregation = Deaggregation { is_enabled: true, hash_keys: hash_range };
         self.open_next_aggregate(first);

@@ -52,7 +52,7 @@ mod log {
         /// was never seen or was too old.
         fn from_nack(nack: Nack, reason: &NackReason) -> Option<Self> {
             match (nack, reason) {
-                (Nack::Unseen | Nack::TooOld(_), _) => None,
+                (Nack::NeverReachedHandler | Nack::TooOld(_), _) => None,
                 (_, NackReason::Dropped | NackReason::Panicked) => Some(Self::Dropped),
                 (Nack::Reject, _) => Some(Self::Rejected { reason: reason.to_string() }),
                 _ => {

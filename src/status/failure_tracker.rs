@@ -104,10 +104,10 @@ impl FailureTracker {
     /// Sets the error for a shard that cannot be read because its lease row is malformed or is held for another stream,
     /// as a failure that needs an operator. `None` means that there is no such shard, and clears the failure.
     pub(crate) fn set_row_error(&mut self, error: Option<KinesisError>, now: Instant) {
-        let Some(last_error) = error else { return self.on_success(SubscriptionWork::ReadRows) };
-        let since = self.ongoing.get(&SubscriptionWork::ReadRows).map_or(now, |ongoing| ongoing.since);
+        let Some(last_error) = error else { return self.on_success(SubscriptionWork::ReadShardWithBadRow) };
+        let since = self.ongoing.get(&SubscriptionWork::ReadShardWithBadRow).map_or(now, |ongoing| ongoing.since);
         let ongoing = FailingWork { since, needs_operator_since: Some(since), escalated_at: None, last_error };
-        self.ongoing.insert(SubscriptionWork::ReadRows, ongoing);
+        self.ongoing.insert(SubscriptionWork::ReadShardWithBadRow, ongoing);
     }
 
     /// Clears the ongoing failure of `work` after a successful call.

@@ -372,7 +372,7 @@ mod tests {
     }
 
     fn held_up(time: Duration) -> StallAssessment {
-        let (sequence_number, holder) = ("7".into(), HeldBy::Step);
+        let (sequence_number, holder) = ("7".into(), HeldBy::StepBeforeSink);
         let record = WatchedRecord {
             sequence_number,
             holder,

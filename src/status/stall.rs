@@ -48,7 +48,7 @@ pub(crate) enum HeldBy {
     /// - A call for a chunk does not finish.
     HungCall,
     /// A step upstream of a resequencer, a fold or an exactly-once sink.
-    Step,
+    StepBeforeSink,
     /// An exactly-once sink.
     Sink,
     /// The library, until the record's next attempt.
@@ -58,7 +58,7 @@ pub(crate) enum HeldBy {
     /// The library, until the record's dead letter is written.
     DeadLetter,
     /// No holder: a reliable subscription has yielded the record in an error, which does not settle it (L12).
-    Error,
+    YieldedError,
     /// A fold whose position the sink stores.
     Fold,
     /// An `AckSet`, other than a fold whose position the sink stores.
@@ -78,7 +78,9 @@ impl fmt::Display for HeldBy {
                  with that setting of `handle` or `process_chunks`, or with `tokio::time::timeout` inside of your \
                  function",
             ),
-            Self::Step => write!(f, "the record has not reached the sink, so a step before it holds it. {STEP_ADVICE}"),
+            Self::StepBeforeSink => {
+                write!(f, "the record has not reached the sink, so a step before it holds it. {STEP_ADVICE}")
+            }
             Self::Sink => f.write_str("the sink has the record and has not answered. Give its calls a timeout"),
             Self::Retry | Self::NextLease => f.write_str("the record waits for its next attempt"),
             Self::Overload => f.write_str(
@@ -88,7 +90,7 @@ impl fmt::Display for HeldBy {
             Self::DeadLetter => {
                 f.write_str("the record was given up, and its dead letter is not written. Restore the destination")
             }
-            Self::Error => f.write_str(
+            Self::YieldedError => f.write_str(
                 "the record has no dead letter, and its error does not settle it. Set `dead_letter` or \
                  `dead_letter_with` to a destination that accepts the record, and restart",
             ),
@@ -121,7 +123,7 @@ pub(crate) struct LastFailure {
     pub(crate) reason: NackReason,
     /// How long the record has kept failing. `None` until it has failed twice, or three times if deferrals by
     /// `nack_after` are included. Also `None` once a given-up record is reported as [`HeldBy::DeadLetter`] or
-    /// [`HeldBy::Error`].
+    /// [`HeldBy::YieldedError`].
     pub(crate) repeated_for: Option<Duration>,
     /// Whether the record failed together with its whole batch.
     pub(crate) is_in_batch: bool,
@@ -146,7 +148,8 @@ pub(crate) struct StallContext {
     /// The holder to report for a record that is in the user's code: [`HeldBy::UserCode`], or [`HeldBy::HungCall`] if
     /// the calls appear to hang.
     pub(crate) user_code_holder: HeldBy,
-    /// The holder to report for a record that gets no more attempts: [`HeldBy::DeadLetter`] or [`HeldBy::Error`].
+    /// The holder to report for a record that gets no more attempts: [`HeldBy::DeadLetter`] or
+    /// [`HeldBy::YieldedError`].
     pub(crate) exhausted_holder: HeldBy,
     /// How long batches and chunks intentionally hold a record.
     pub(crate) batch_wait: Duration,
@@ -161,7 +164,7 @@ pub(crate) struct StallContext {
 pub(crate) enum StallAction {
     None,
     /// Warn that the record has been unsettled for long, or that its call appears to hang.
-    WarnOld,
+    WarnLongUnsettled,
     /// Warn that the record has stalled its shard.
     WarnStalled,
     /// End the subscription with an error, because an adapter has waited too long for the record.
@@ -182,8 +185,9 @@ pub(crate) struct StallAssessment {
 /// subscription. Time that batches and folds hold the record intentionally does not count as a stall.
 ///
 /// The action is `StallAction::EndSubscription` if an adapter has waited too long for the record,
-/// `StallAction::WarnStalled` if the record holds up its shard or keeps failing, and `StallAction::WarnOld` if it has
-/// merely been unsettled for long or its call appears to hang. `record.holder` says which component has the record.
+/// `StallAction::WarnStalled` if the record holds up its shard or keeps failing, and `StallAction::WarnLongUnsettled`
+/// if it has merely been unsettled for long or its call appears to hang. `record.holder` says which component has the
+/// record.
 pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAssessment {
     if record.holder == HeldBy::Overload {
         // The health check uses the same limit for every kind of stall. Shift the time, so that `stalled_for` reaches
@@ -196,7 +200,7 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
     let intended_wait = if may_be_in_set { context.batch_wait + context.fold_wait } else { context.batch_wait };
     let overdue = record.idle_for.saturating_sub(intended_wait);
     let blocked_for = match record.holder {
-        HeldBy::DeadLetter | HeldBy::Error => record.idle_for,
+        HeldBy::DeadLetter | HeldBy::YieldedError => record.idle_for,
         // The user decides how long an `AckSet` stays open, so there is no expected wait to compare with.
         HeldBy::AckSet => Duration::ZERO,
         _ if context.is_exactly_once => overdue,
@@ -217,7 +221,7 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
     } else if stalled_for >= STALL_LIMIT || context.is_delivery_stopped && overdue >= SILENCE_LIMIT {
         StallAction::WarnStalled
     } else if is_old || record.holder == HeldBy::HungCall && overdue >= STALL_LIMIT {
-        StallAction::WarnOld
+        StallAction::WarnLongUnsettled
     } else {
         StallAction::None
     };
@@ -277,7 +281,7 @@ impl fmt::Display for StallAssessment {
     /// Writes why the unsettled record is waiting and how to fix that, for logs and the health status. An outage or a
     /// repeated failure takes precedence over the description of the record's holder.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_exhausted = matches!(self.record.holder, HeldBy::DeadLetter | HeldBy::Error);
+        let is_exhausted = matches!(self.record.holder, HeldBy::DeadLetter | HeldBy::YieldedError);
         let is_retried = !is_exhausted && self.record.failure.is_some();
         let outage = if is_retried { self.outage } else { None };
         let is_in_batch = self.record.failure.as_ref().is_some_and(|failure| failure.is_in_batch);
@@ -303,8 +307,11 @@ impl fmt::Display for StallAssessment {
 #[cfg(test)]
 mod tests {
     use super::{
-        HeldBy::{AckSet, DeadLetter, Error, Fold, HungCall, NextLease, Overload, Retry, Sink, Step, UserCode},
-        StallAction::{EndSubscription, WarnOld, WarnStalled},
+        HeldBy::{
+            AckSet, DeadLetter, Fold, HungCall, NextLease, Overload, Retry, Sink, StepBeforeSink, UserCode,
+            YieldedError,
+        },
+        StallAction::{EndSubscription, WarnLongUnsettled, WarnStalled},
         *,
     };
 
@@ -343,26 +350,26 @@ mod tests {
         // Who has the record, under which circumstances, and which of its times grows. Then the second from which an
         // alarm is raised, and whether health is stalled from then on.
         let table = [
-            (UserCode, PLAIN, IDLE, 300, WarnOld, false),
+            (UserCode, PLAIN, IDLE, 300, WarnLongUnsettled, false),
             (Overload, STOPPED, IDLE, 120, WarnStalled, true),
             (Overload, EXACT, OLD, 120, WarnStalled, true),
-            (HungCall, PLAIN, IDLE, 25, WarnOld, false),
+            (HungCall, PLAIN, IDLE, 25, WarnLongUnsettled, false),
             (UserCode, STOPPED, IDLE, 30, WarnStalled, false),
             (UserCode, PLAIN, FAILING, 25, WarnStalled, true),
             (NextLease, PLAIN, FAILING, 25, WarnStalled, true),
-            (Retry, PLAIN, FAILED_ONCE, 300, WarnOld, false),
+            (Retry, PLAIN, FAILED_ONCE, 300, WarnLongUnsettled, false),
             (Retry, EXACT, FAILED_ONCE, 25, WarnStalled, true),
             (DeadLetter, PLAIN, IDLE, 25, WarnStalled, true),
-            (Error, BATCHES, IDLE, 25, WarnStalled, true),
-            (Step, EXACT, IDLE, 25, WarnStalled, true),
-            (Step, EXACT, OLD, 5, WarnOld, false),
-            (Step, FOLDS, IDLE, 25, WarnStalled, true),
+            (YieldedError, BATCHES, IDLE, 25, WarnStalled, true),
+            (StepBeforeSink, EXACT, IDLE, 25, WarnStalled, true),
+            (StepBeforeSink, EXACT, OLD, 5, WarnLongUnsettled, false),
+            (StepBeforeSink, FOLDS, IDLE, 25, WarnStalled, true),
             (Sink, BATCHES, IDLE, 85, WarnStalled, true),
             (Fold, FOLDS, IDLE, 625, WarnStalled, true),
-            (AckSet, EXACT, IDLE, 300, WarnOld, false),
-            (Step, PLAIN, AWAITED, 25, WarnStalled, true),
-            (Step, PLAIN, AWAITED, 120, EndSubscription, true),
-            (Step, IMPATIENT, AWAITED, 10, EndSubscription, false),
+            (AckSet, EXACT, IDLE, 300, WarnLongUnsettled, false),
+            (StepBeforeSink, PLAIN, AWAITED, 25, WarnStalled, true),
+            (StepBeforeSink, PLAIN, AWAITED, 120, EndSubscription, true),
+            (StepBeforeSink, IMPATIENT, AWAITED, 10, EndSubscription, false),
             (AckSet, EXACT, AWAITED, 10, EndSubscription, false),
         ];
         for (holder, around, grow, second, alarm, is_stalled) in table {

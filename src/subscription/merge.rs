@@ -214,7 +214,7 @@ impl Merge {
                 shard.settle_given_up(record_id, None);
                 Poll::Pending
             }
-            PageEntry::Foreign => {
+            PageEntry::OutsideHashRange => {
                 shard.update_counts(|counts| counts.foreign_hash_keys += 1);
                 shard.settle_given_up(record_id, None);
                 Poll::Pending

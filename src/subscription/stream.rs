@@ -419,9 +419,9 @@ impl Subscription {
         let (expiry, recipient) = match &redelivery {
             Redelivery::Retry(_) => match self.context.check_max_age(nacked.record.arrived_at, now) {
                 None => (None, Recipient::User),
-                expiry => (expiry, Recipient::Stream),
+                expiry => (expiry, Recipient::StreamToGiveUp),
             },
-            Redelivery::Exhausted(_) => (None, Recipient::Stream),
+            Redelivery::Exhausted(_) => (None, Recipient::StreamToGiveUp),
         };
         match (shard.dequeue(nacked.record_id, recipient, now), redelivery) {
             (DeliveryDecision::Granted(_, epoch), Redelivery::Retry(nacked)) => {

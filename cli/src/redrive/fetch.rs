@@ -31,7 +31,7 @@ pub(super) enum FetchOutcome {
     /// The source stream does not exist in this account and region.
     NoStream,
     /// The stream was created after the record arrived, so the record was in another stream of the same name.
-    NewerStream,
+    StreamNewerThanRecord,
 }
 
 pub(super) struct Fetcher<'a> {
@@ -81,7 +81,9 @@ impl<'a> Fetcher<'a> {
         let arrived = wanted.arrived_at().and_then(|time| Timestamp::try_from(time).ok());
         Ok(match (record, arrived, description.created) {
             (Some(record), ..) => FetchOutcome::Record(record),
-            (None, Some(arrived), Some(created)) if arrived.as_millisecond() < created => FetchOutcome::NewerStream,
+            (None, Some(arrived), Some(created)) if arrived.as_millisecond() < created => {
+                FetchOutcome::StreamNewerThanRecord
+            }
             _ => FetchOutcome::Expired,
         })
     }

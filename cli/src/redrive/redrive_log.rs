@@ -59,7 +59,7 @@ pub(super) enum RedriveStatus {
     Sending,
     Published,
     /// The record is known not to have been published.
-    Refused,
+    NotPublished,
 }
 
 impl RedriveStatus {
@@ -68,7 +68,7 @@ impl RedriveStatus {
         match self {
             Self::Sending => "sending",
             Self::Published => "published",
-            Self::Refused => "refused",
+            Self::NotPublished => "refused",
         }
     }
 }
@@ -188,7 +188,7 @@ fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u
 /// damaged.
 fn parse_line(line: &str) -> Option<(RedriveId, RedriveStatus)> {
     let (word, id) = line.split_once(' ').filter(|(_, id)| id.len() == 32)?;
-    let status = [RedriveStatus::Sending, RedriveStatus::Published, RedriveStatus::Refused]
+    let status = [RedriveStatus::Sending, RedriveStatus::Published, RedriveStatus::NotPublished]
         .into_iter()
         .find(|status| status.as_str() == word)?;
     Some((RedriveId(u128::from_str_radix(id, 16).ok()?), status))

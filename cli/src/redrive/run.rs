@@ -125,7 +125,7 @@ impl<'a> RedriveRun<'a> {
     async fn redrive(&self, letter: &DeadLetter, location: &str) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = RedriveId::new(letter.record(), target, self.stream_created);
-        let (true, Some(publisher)) = (self.claim(letter, id)?, &self.publisher) else { return Ok(()) };
+        let (true, Some(publisher)) = (self.start_if_pending(letter, id)?, &self.publisher) else { return Ok(()) };
         let record =
             if letter.has_payload() { Some(letter.original()) } else { self.fetch(letter, id, location).await? };
         let Some(record) = record else { return Ok(()) };
@@ -138,10 +138,10 @@ impl<'a> RedriveRun<'a> {
             }
             Err(cause @ (KinesisError::Invalid { .. } | KinesisError::Refused { .. })) => {
                 state.stats.rejects.add(&format!("{location}: {}", cli_error::format_chain(&cause.into())));
-                state.log.append(id, RedriveStatus::Refused)
+                state.log.append(id, RedriveStatus::NotPublished)
             }
             Err(cause @ (KinesisError::Stream { .. } | KinesisError::Denied { .. })) => {
-                state.log.append(id, RedriveStatus::Refused).and(Err(cause.into()))
+                state.log.append(id, RedriveStatus::NotPublished).and(Err(cause.into()))
             }
             // The service may have stored the record, so its status stays `Sending`.
             Err(cause) => Err(cause.into()),
@@ -151,14 +151,14 @@ impl<'a> RedriveRun<'a> {
     /// Fetches the original record of a dead letter that has no payload. Returns `None` and counts a reject if the
     /// record is unavailable.
     ///
-    /// If the fetch fails or finds no record, logs the status `RedriveStatus::Refused`, so that the next run knows that
-    /// nothing was sent.
+    /// If the fetch fails or finds no record, logs the status `RedriveStatus::NotPublished`, so that the next run knows
+    /// that nothing was sent.
     async fn fetch(&self, letter: &DeadLetter, id: RedriveId, location: &str) -> Result<Option<Outgoing>> {
         let original = letter.record();
         let fetched = self.fetcher.fetch(original).await;
         let state = &mut *self.state();
         if !matches!(fetched, Ok(FetchOutcome::Record(_))) {
-            state.log.append(id, RedriveStatus::Refused)?;
+            state.log.append(id, RedriveStatus::NotPublished)?;
         }
         let (stream, shard, number) = (original.stream(), original.shard(), original.extended_sequence_number());
         let cause = match fetched? {
@@ -167,7 +167,7 @@ impl<'a> RedriveRun<'a> {
             FetchOutcome::NoStream => {
                 format!("is in the stream {stream}, which does not exist in this account and region")
             }
-            FetchOutcome::NewerStream => {
+            FetchOutcome::StreamNewerThanRecord => {
                 format!("is older than the stream {stream}, so it was in another one of that name")
             }
         };
@@ -179,7 +179,7 @@ impl<'a> RedriveRun<'a> {
     /// Counts the dead letter, and returns whether its record still needs to be published. If so, logs the record as
     /// `Sending` and counts it towards `--limit`. The log entry comes before the publish call, so that a second letter
     /// for the same record is skipped, and the next run can warn about duplicates after a crash.
-    fn claim(&self, letter: &DeadLetter, id: RedriveId) -> Result<bool> {
+    fn start_if_pending(&self, letter: &DeadLetter, id: RedriveId) -> Result<bool> {
         let state = &mut *self.state();
         let (is_new, was_in_flight) = (state.log.needs_publish(id), state.log.was_in_flight(id));
         state.stats.counts_mut(letter).record_letter(is_new);

@@ -19,14 +19,9 @@ pub(super) enum ReservedSlotDemand {
     /// No item is known to be waiting while a slot is free.
     Idle,
     /// Items have been waiting although a slot is free.
-    Contended {
-        since: Instant,
-    },
+    ItemsWaiting { since: Instant },
     /// No item has been waiting since `emptied_at`.
-    Interrupted {
-        since: Instant,
-        emptied_at: Instant,
-    },
+    QueueEmptied { since: Instant, emptied_at: Instant },
 }
 
 impl ReservedSlotDemand {
@@ -34,8 +29,8 @@ impl ReservedSlotDemand {
     /// is being reserved for other shards, and the step warns once that has lasted for `WARN_AFTER`.
     pub(super) fn on_slot_unused(&mut self, has_waiting: bool, now: impl FnOnce() -> Instant) {
         match *self {
-            Self::Idle if has_waiting => *self = Self::Contended { since: now() },
-            Self::Contended { since } if !has_waiting => *self = Self::Interrupted { since, emptied_at: now() },
+            Self::Idle if has_waiting => *self = Self::ItemsWaiting { since: now() },
+            Self::ItemsWaiting { since } if !has_waiting => *self = Self::QueueEmptied { since, emptied_at: now() },
             _ => {}
         }
     }
@@ -45,14 +40,14 @@ impl ReservedSlotDemand {
     /// keeps counting if the interruption was brief, and is otherwise reset.
     #[inline]
     pub(super) fn on_demand(&mut self, now: impl FnOnce() -> Instant) {
-        if let Self::Interrupted { since, emptied_at } = *self {
-            *self = if now() - emptied_at < MIN_INTERRUPTION { Self::Contended { since } } else { Self::Idle };
+        if let Self::QueueEmptied { since, emptied_at } = *self {
+            *self = if now() - emptied_at < MIN_INTERRUPTION { Self::ItemsWaiting { since } } else { Self::Idle };
         }
     }
 
     /// Returns whether items have been waiting despite a free slot for at least [`WARN_AFTER`].
     #[inline]
     pub(super) fn should_warn(&self, now: impl FnOnce() -> Instant) -> bool {
-        matches!(self, Self::Contended { since } if now() - *since >= WARN_AFTER)
+        matches!(self, Self::ItemsWaiting { since } if now() - *since >= WARN_AFTER)
     }
 }

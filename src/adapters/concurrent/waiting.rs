@@ -17,7 +17,7 @@ pub(crate) type BusyQueue = Option<Arc<TrackedOutcome>>;
 /// to wait.
 #[inline]
 pub(super) fn is_orphan(shard: &ShardHandle) -> bool {
-    !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::Finishing)
+    !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::BoundedReadEnded)
 }
 
 /// An entry of a key queue. Dropping it nacks its delivery.

@@ -96,7 +96,7 @@ enum FoldReadiness {
     /// The fold has to wait for this unsettled record.
     Blocked(BlockingRecord),
     /// The fold can never be completed, so it is discarded and its shard is read again.
-    Invalid,
+    MustDiscard,
 }
 
 impl<A> ShardFolds<A> {
@@ -252,7 +252,7 @@ impl<A> ShardFolds<A> {
                     self.report_blocked(&blocker, now);
                     break;
                 }
-                FoldReadiness::Invalid => {
+                FoldReadiness::MustDiscard => {
                     self.shard.rewind();
                     (self.sealed, self.open) = (VecDeque::new(), None);
                 }
@@ -267,13 +267,16 @@ impl<A> ShardFolds<A> {
 
     /// Decides whether a sealed fold can be yielded, based on the first unsettled record that its position would pass,
     /// and on how long the fold has waited for that record. The fold is `Blocked` while it has to keep waiting, and
-    /// `FoldReadiness::Invalid` if it can never be completed, so that it has to be discarded and its shard read again.
+    /// `FoldReadiness::MustDiscard` if it can never be completed, so that it has to be discarded and its shard read
+    /// again.
     fn readiness(&self, fold: &Fold<A>, source_ended_at: Option<Instant>, now: Instant) -> FoldReadiness {
         let (stores_positions, redelivers) = (self.sink.is_some(), self.shard.assignment().allows_delivery());
         let decide = |blocker: &BlockingRecord, wait| {
             let record = match blocker.stage {
-                None if blocker.sink == self.sink && blocker.record_id <= fold.last => FoldPredecessor::InOwnSet,
-                None => FoldPredecessor::InOtherSet,
+                None if blocker.sink == self.sink && blocker.record_id <= fold.last => {
+                    FoldPredecessor::InFoldOfSameAdapter
+                }
+                None => FoldPredecessor::InOtherAckSet,
                 Some(_) if !blocker.is_nacked => FoldPredecessor::InFlight,
                 Some(_) if redelivers => FoldPredecessor::AwaitingRedelivery,
                 Some(_) => FoldPredecessor::Abandoned,
@@ -281,7 +284,7 @@ impl<A> ShardFolds<A> {
             decide_fold(stores_positions, record, wait)
         };
         let passes = |blocker: &BlockingRecord| decide(blocker, FoldWait::WithinGracePeriod) == FoldDecision::Complete;
-        let Ok(limit) = self.shard.position_limit(passes) else { return FoldReadiness::Invalid };
+        let Ok(limit) = self.shard.position_limit(passes) else { return FoldReadiness::MustDiscard };
         let Some(blocker) = limit.blocker_for(fold.last) else {
             return FoldReadiness::Complete(self.sink.and(limit.last));
         };
@@ -293,7 +296,7 @@ impl<A> ShardFolds<A> {
         match decide(&blocker, wait) {
             FoldDecision::Complete => FoldReadiness::Complete(None),
             FoldDecision::Wait => FoldReadiness::Blocked(blocker),
-            FoldDecision::Discard => FoldReadiness::Invalid,
+            FoldDecision::Discard => FoldReadiness::MustDiscard,
         }
     }
 

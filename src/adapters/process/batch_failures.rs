@@ -106,7 +106,8 @@ impl BatchAction {
     }
 
     /// Interprets this action as the outcome of a trial. A success shows that the sink works, and an unavailable sink
-    /// is `Inconclusive`. Anything else is `TrialOutcome::Refused`: the record of the trial was not accepted either.
+    /// is `Inconclusive`. Anything else is `TrialOutcome::RecordFailed`: the record of the trial was not accepted
+    /// either.
     pub(super) fn trial_outcome(&self) -> TrialOutcome {
         match self {
             _ if self.has_succeeded() => TrialOutcome::Succeeded,
@@ -115,7 +116,7 @@ impl BatchAction {
             {
                 TrialOutcome::Inconclusive
             }
-            _ => TrialOutcome::Refused,
+            _ => TrialOutcome::RecordFailed,
         }
     }
 

@@ -18,25 +18,17 @@ use crate::{
 /// as within the limit.
 pub(super) enum SinkAcceptance {
     /// The sink refused none of the `sent` items, and at least one item succeeded.
-    All {
-        sent: usize,
-    },
+    All { sent: usize },
     /// The sink refused `refused` of the `sent` items. `first`, `reason` and `retry_after` belong to the first refused
     /// item.
-    Limited {
-        sent: usize,
-        refused: usize,
-        first: ShardHandle,
-        reason: NackReason,
-        retry_after: Duration,
-    },
+    ItemsRefused { sent: usize, refused: usize, first: ShardHandle, reason: NackReason, retry_after: Duration },
     /// The call failed for another reason, so it reveals nothing about the limit.
     Unknown,
 }
 
 impl SinkAcceptance {
     /// Derives from the outcomes of a call's items how much of the call was within the sink's limit:
-    /// `SinkAcceptance::Limited` if any item was refused as overloaded, otherwise `All` if any item succeeded, and
+    /// `SinkAcceptance::ItemsRefused` if any item was refused as overloaded, otherwise `All` if any item succeeded, and
     /// `Unknown` if all items failed for other reasons. The result determines the backoff and the size of the batch's
     /// next call.
     pub(super) fn from_outcomes<T>(sub_batch: &Batch<T>, item_outcomes: &[BatchItemOutcome]) -> Self {
@@ -49,7 +41,7 @@ impl SinkAcceptance {
         match refused.next() {
             Some((first, reason, retry_after)) => {
                 let refused = 1 + refused.count();
-                Self::Limited { sent, refused, first: first.clone(), reason: reason.clone(), retry_after }
+                Self::ItemsRefused { sent, refused, first: first.clone(), reason: reason.clone(), retry_after }
             }
             None if item_outcomes.contains(&BatchItemOutcome::Done) => Self::All { sent },
             None => Self::Unknown,
@@ -89,7 +81,7 @@ impl BatchOverload {
                 self.on_accepted(now);
                 self.size.on_accepted(sent, SentCall { items: sent, started_at }, capacity, now);
             }
-            SinkAcceptance::Limited { sent, refused, first, reason, retry_after } => {
+            SinkAcceptance::ItemsRefused { sent, refused, first, reason, retry_after } => {
                 let call = SentCall { items: sent, started_at };
                 let mut has_new_limits = false;
                 if refused < sent {

@@ -52,13 +52,13 @@ impl SinkCapacity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextCallSize {
     /// The batch has never been refused.
-    Whole,
+    NeverRefused,
     /// The regular call of a batch that has been refused, limited by `large_size` and the congestion window.
-    Large,
+    RegularRetry,
     /// A fallback of the size that is known to fit.
-    KnownFit(usize),
+    KnownFitFallback(usize),
     /// A fallback of a size that this batch has found by halving.
-    Halved(usize),
+    HalvedFallback(usize),
     /// A single item, because the sink keeps refusing this batch while it accepts other batches.
     Single,
 }
@@ -82,7 +82,7 @@ pub(super) struct CallSize {
 
 impl CallSize {
     pub(super) const NEW: Self = Self {
-        next: NextCallSize::Whole,
+        next: NextCallSize::NeverRefused,
         large_size: usize::MAX,
         halved_size: None,
         refusals: 0,
@@ -92,21 +92,21 @@ impl CallSize {
     };
 
     /// Returns the maximum number of items in the batch's next call. There is no limit until an overloaded sink refuses
-    /// items of the batch. After that, a regular retry (`NextCallSize::Large`) is capped by the congestion window, a
-    /// fallback (`NextCallSize::KnownFit` or `NextCallSize::Halved`) is a smaller call that directly follows a refusal,
-    /// and a batch that other batches starve sends a `NextCallSize::Single` item.
+    /// items of the batch. After that, a regular retry (`NextCallSize::RegularRetry`) is capped by the congestion
+    /// window, a fallback (`NextCallSize::KnownFitFallback` or `NextCallSize::HalvedFallback`) is a smaller call that
+    /// directly follows a refusal, and a batch that other batches starve sends a `NextCallSize::Single` item.
     pub(super) fn max_items(self, capacity: &SinkCapacity) -> usize {
         match self.next {
-            NextCallSize::Whole => usize::MAX,
-            NextCallSize::Large => self.large_size.min(capacity.congestion.window()),
-            NextCallSize::KnownFit(items) | NextCallSize::Halved(items) => items,
+            NextCallSize::NeverRefused => usize::MAX,
+            NextCallSize::RegularRetry => self.large_size.min(capacity.congestion.window()),
+            NextCallSize::KnownFitFallback(items) | NextCallSize::HalvedFallback(items) => items,
             NextCallSize::Single => 1,
         }
     }
 
     /// Returns whether the next call is a fallback, which is sent without a backoff.
     pub(super) fn is_fallback(self) -> bool {
-        matches!(self.next, NextCallSize::KnownFit(_) | NextCallSize::Halved(_))
+        matches!(self.next, NextCallSize::KnownFitFallback(_) | NextCallSize::HalvedFallback(_))
     }
 
     /// Records that an overloaded sink has accepted `accepted` items of a call, which must be at least 1. Adjusts the
@@ -115,7 +115,7 @@ impl CallSize {
     pub(super) fn on_accepted(&mut self, accepted: usize, call: SentCall, capacity: &mut SinkCapacity, now: Instant) {
         let is_partial = accepted < call.items;
         match self.next {
-            NextCallSize::KnownFit(_) | NextCallSize::Halved(_) => self.large_size = 2 * call.items,
+            NextCallSize::KnownFitFallback(_) | NextCallSize::HalvedFallback(_) => self.large_size = 2 * call.items,
             NextCallSize::Single if self.has_accepted_single => self.large_size = 2 * call.items,
             // Keep the large size: the backoff may have helped, in which case a large call would have succeeded too.
             NextCallSize::Single => {}
@@ -137,8 +137,8 @@ impl CallSize {
             self.halved_size = Some(call.items);
         }
         self.has_accepted_single = self.next == NextCallSize::Single;
-        if is_partial || self.next != NextCallSize::Whole {
-            self.next = NextCallSize::Large;
+        if is_partial || self.next != NextCallSize::NeverRefused {
+            self.next = NextCallSize::RegularRetry;
         }
     }
 
@@ -170,7 +170,7 @@ impl CallSize {
         } else if retry_after.is_zero() {
             self.choose_fallback(call.items, capacity, was_spaced)
         } else {
-            NextCallSize::Large
+            NextCallSize::RegularRetry
         };
         has_new_limits
     }
@@ -178,22 +178,22 @@ impl CallSize {
     /// Chooses the call that follows the refusal of a call with `refused` items: an immediate fallback, or a large call
     /// after a backoff. `was_spaced` is true if the step was spacing its retries at the time. A fallback is a smaller
     /// call, which tests whether the size caused the refusal. It has either a size that the sink has accepted before
-    /// (`NextCallSize::KnownFit`), or a size found by halving (`NextCallSize::Halved`).
+    /// (`NextCallSize::KnownFitFallback`), or a size found by halving (`NextCallSize::HalvedFallback`).
     fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCallSize {
         let is_halving = self.refusals >= REFUSALS_BEFORE_HALVING;
         // Halve only every second time. Halving after every refusal of the known fit would make the batches compete
         // with ever smaller calls.
         let halves_known_fit = self.refusals > REFUSALS_BEFORE_HALVING && self.refusals.is_multiple_of(2);
         match (self.next, capacity.known_fit) {
-            (NextCallSize::Halved(_), _) => return NextCallSize::Large,
-            (NextCallSize::KnownFit(_), _) if !halves_known_fit => return NextCallSize::Large,
-            (NextCallSize::Whole | NextCallSize::Large, Some(fit))
+            (NextCallSize::HalvedFallback(_), _) => return NextCallSize::RegularRetry,
+            (NextCallSize::KnownFitFallback(_), _) if !halves_known_fit => return NextCallSize::RegularRetry,
+            (NextCallSize::NeverRefused | NextCallSize::RegularRetry, Some(fit))
                 if fit < refused && (is_halving || self.halved_size.is_none()) =>
             {
                 if capacity.has_accepted_fallback {
                     self.large_size = self.large_size.min(2 * fit);
                 }
-                return NextCallSize::KnownFit(fit);
+                return NextCallSize::KnownFitFallback(fit);
             }
             _ => {}
         }
@@ -202,7 +202,7 @@ impl CallSize {
             halved = halved.min(refused).div_ceil(2);
         }
         if halved >= refused {
-            return NextCallSize::Large;
+            return NextCallSize::RegularRetry;
         }
         self.halved_size = Some(halved);
         // While retries are spaced, do not go below half the refused size. A sink that counts refused calls towards its
@@ -211,7 +211,7 @@ impl CallSize {
         if was_spaced {
             halved = halved.max(refused.div_ceil(2));
         }
-        NextCallSize::Halved(halved)
+        NextCallSize::HalvedFallback(halved)
     }
 }
 

@@ -271,7 +271,7 @@ where
             }
             SubBatchStep::Delay(delay) => delayed(sub_batches, now + delay),
             SubBatchStep::AwaitEarlier(until) => delayed(sub_batches, until),
-            SubBatchStep::Done | SubBatchStep::Blocked(_) => WriterState::Idle,
+            SubBatchStep::Done | SubBatchStep::BlockShard(_) => WriterState::Idle,
         }
     }
 }

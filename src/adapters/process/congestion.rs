@@ -60,9 +60,7 @@ enum CongestionPhase {
     Steady,
     /// Tightening the limits, from a timeout until a call is accepted. `before` holds the limits from before the
     /// timeout.
-    BackingOff {
-        before: RetryLimits,
-    },
+    BackingOff { before: RetryLimits },
     /// Trying a larger window than the `confirmed` window.
     ProbingWindow {
         confirmed: usize,
@@ -72,9 +70,7 @@ enum CongestionPhase {
         wait_to_match: Option<Duration>,
     },
     /// Trying a shorter spacing than the `confirmed` spacing.
-    ProbingSpacing {
-        confirmed: Duration,
-    },
+    ProbingSpacing { confirmed: Duration },
 }
 
 /// Counts down the accepted calls until a limit is probed again.

@@ -43,7 +43,7 @@ pub(super) enum PoisonSearch {
     /// A call has failed, and none has succeeded since.
     Started,
     /// A call has failed and one of its halves has since succeeded, so the sink works.
-    Narrowed,
+    HalfSucceeded,
 }
 
 impl PoisonSearch {
@@ -60,8 +60,8 @@ impl PoisonSearch {
     /// outage.
     pub(super) fn on_call_result(&mut self, has_succeeded: bool) -> bool {
         let before = *self;
-        *self = if has_succeeded && before != Self::Inactive { Self::Narrowed } else { Self::Inactive };
-        !has_succeeded && before == Self::Narrowed
+        *self = if has_succeeded && before != Self::Inactive { Self::HalfSucceeded } else { Self::Inactive };
+        !has_succeeded && before == Self::HalfSucceeded
     }
 }
 

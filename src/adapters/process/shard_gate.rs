@@ -160,7 +160,7 @@ impl<T> ShardGate<T> {
 #[cfg(test)]
 mod tests {
     use super::{
-        Assignment::{Active, Draining, Finishing, Revoked},
+        Assignment::{Active, BoundedReadEnded, Draining, Revoked},
         RowDecision::{Call, Nack, Suspend},
         *,
     };
@@ -174,7 +174,7 @@ mod tests {
             (Draining, false, Call, Call),
             (Revoked, false, Call, Nack),
             (Active, true, Call, Suspend),
-            (Finishing, true, Call, Suspend),
+            (BoundedReadEnded, true, Call, Suspend),
             (Draining, true, Suspend, Nack),
             (Active, false, Suspend, Suspend),
             (Draining, false, Suspend, Suspend),

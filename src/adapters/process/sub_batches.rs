@@ -129,7 +129,7 @@ pub(super) enum SubBatchStep<T> {
     /// All sub-batches are settled, or settling them would have no effect.
     Done,
     /// This record was nacked, and no later record of its shard may start.
-    Blocked(RecordKey),
+    BlockShard(RecordKey),
 }
 
 impl<T> SubBatches<T> {
@@ -334,7 +334,7 @@ impl<T> SubBatches<T> {
         let since = *self.awaiting_earlier_since.insert(since.unwrap_or(now));
         let shard = sub_batch.deliveries.first()?.handle();
         shard.register_waiting_sink(sink);
-        shard.report_wait(&blocker, WaitingAdapter::Sink, now);
+        shard.report_wait(&blocker, WaitingAdapter::InOrderSink, now);
         Some(next_recheck(since, now))
     }
 
@@ -347,14 +347,14 @@ impl<T> SubBatches<T> {
 
     /// Returns whether the sink refused items of the call that has just finished.
     pub(super) fn is_refused(&self) -> bool {
-        matches!(self.acceptance, Some(SinkAcceptance::Limited { .. }))
+        matches!(self.acceptance, Some(SinkAcceptance::ItemsRefused { .. }))
     }
 
     /// Records in `capacity` how much of the last call the sink accepted. Returns the backoff during which the batch
     /// has to keep its slot, if the sink refused items and no fallback call follows immediately.
     pub(super) fn take_overload_delay(&mut self, capacity: &mut SinkCapacity, now: Instant) -> Option<OverloadDelay> {
         let acceptance = self.acceptance.take()?;
-        let is_refused = matches!(acceptance, SinkAcceptance::Limited { .. });
+        let is_refused = matches!(acceptance, SinkAcceptance::ItemsRefused { .. });
         let delay = self.overload.on_call_result(acceptance, capacity, now);
         if is_refused && delay.is_none() {
             self.recheck_refused(now);
@@ -578,7 +578,7 @@ impl<T> SubBatches<T> {
         {
             last.handle().report(StepEvent::FailedInSink);
         }
-        if let SinkAcceptance::Limited { refused, first, reason, .. } = &acceptance {
+        if let SinkAcceptance::ItemsRefused { refused, first, reason, .. } = &acceptance {
             first.report(StepEvent::Overloaded(*refused, reason));
         }
         ack_all(done);
@@ -606,9 +606,9 @@ impl<T> SubBatches<T> {
         is_poison: bool,
     ) -> Option<(Delivery<T>, Duration)> {
         let retry_location = match self.ordered_sink {
-            Some(_) => RetryLocation::HolderInOrder,
-            None if delivery.is_part() => RetryLocation::Holder,
-            None => RetryLocation::Stream,
+            Some(_) => RetryLocation::HoldingAdapterInOrder,
+            None if delivery.is_part() => RetryLocation::HoldingAdapter,
+            None => RetryLocation::Subscription,
         };
         let attempt = delivery.attempt();
         let may_be_poison = matches!(nack, Nack::Retry(None) | Nack::Panicked);
@@ -621,7 +621,7 @@ impl<T> SubBatches<T> {
             && delivery.attempt() < attempt
             && let Some(trials) = &mut self.trials
         {
-            trials.request(Some(TrialStrategy::Last));
+            trials.request(Some(TrialStrategy::BackwardFromLast));
         }
         Some((delivery, delay))
     }
@@ -660,7 +660,7 @@ impl<T> SubBatches<T> {
     fn nack_and_block(&mut self, failed: Batch<T>) -> SubBatchStep<T> {
         let first = failed.deliveries.first().map(|first| first.handle().key());
         self.nack_rest(failed);
-        first.map_or(SubBatchStep::Done, SubBatchStep::Blocked)
+        first.map_or(SubBatchStep::Done, SubBatchStep::BlockShard)
     }
 
     /// Nacks `sub_batch` and all queued sub-batches, without using an attempt.

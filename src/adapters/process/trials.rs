@@ -8,8 +8,8 @@ use crate::{
     delivery::step::{Buffered, RecordKey},
 };
 
-/// The maximum number of [`TrialStrategy::Last`] trials after one failure. During an outage, each trial is a wasted
-/// call.
+/// The maximum number of [`TrialStrategy::BackwardFromLast`] trials after one failure. During an outage, each trial is
+/// a wasted call.
 const MAX_TRIALS_PER_FAILURE: usize = 5;
 
 /// Which of the waiting records get a trial.
@@ -17,9 +17,9 @@ const MAX_TRIALS_PER_FAILURE: usize = 5;
 pub(crate) enum TrialStrategy {
     /// Try the last record, which is the farthest from a run of poison records. If that is refused too, collect more
     /// records, and try the last record that has not been refused.
-    Last,
+    BackwardFromLast,
     /// Try only the last record, and collect more records meanwhile.
-    Newest,
+    LastOnly,
     /// Try each record that has not failed a trial yet, until a trial succeeds. Collect more records meanwhile.
     Each,
 }
@@ -29,7 +29,7 @@ pub(crate) enum TrialStrategy {
 pub(super) enum TrialOutcome {
     Succeeded,
     /// The sink did not accept the trial's record either, for any reason other than being unavailable.
-    Refused,
+    RecordFailed,
     /// The sink was unavailable, which reveals nothing about the record.
     Inconclusive,
 }
@@ -45,7 +45,7 @@ pub(super) struct TrialScheduler {
     is_due: bool,
     /// With [`TrialStrategy::Each`]: all records up to and including this record have failed their trials.
     refused_upto: Option<RecordKey>,
-    /// With [`TrialStrategy::Last`]: the records that have failed their trials since the last failure.
+    /// With [`TrialStrategy::BackwardFromLast`]: the records that have failed their trials since the last failure.
     refused: Vec<RecordKey>,
     /// Whether a trial is due, but no queued record is eligible for it.
     lacks_record: bool,
@@ -63,7 +63,7 @@ impl TrialScheduler {
 
     /// Returns whether the failed record still waits for the rest of its backoff after more records have been appended.
     pub(super) fn keeps_retry_delay(&self) -> bool {
-        self.strategy == Some(TrialStrategy::Last)
+        self.strategy == Some(TrialStrategy::BackwardFromLast)
     }
 
     /// Returns whether the shard's next batch should be appended to provide records for trials. `waiting` is the number
@@ -72,8 +72,10 @@ impl TrialScheduler {
     pub(super) fn wants_records(&self, waiting: usize, max_items: usize) -> bool {
         match self.strategy {
             None => false,
-            Some(TrialStrategy::Last) => self.lacks_record || !self.refused.is_empty() && waiting < max_items,
-            Some(TrialStrategy::Newest | TrialStrategy::Each) => waiting < max_items,
+            Some(TrialStrategy::BackwardFromLast) => {
+                self.lacks_record || !self.refused.is_empty() && waiting < max_items
+            }
+            Some(TrialStrategy::LastOnly | TrialStrategy::Each) => waiting < max_items,
         }
     }
 
@@ -86,7 +88,7 @@ impl TrialScheduler {
             sub_batch.records.deliveries.iter().map(move |record| (depth, record.handle()))
         });
         let chosen = match strategy {
-            TrialStrategy::Last | TrialStrategy::Newest => {
+            TrialStrategy::BackwardFromLast | TrialStrategy::LastOnly => {
                 records.rfind(|(_, shard)| !self.refused.contains(&shard.key()))
             }
             TrialStrategy::Each => {
@@ -110,17 +112,17 @@ impl TrialScheduler {
 
     /// Puts the record of a finished trial back into `queued`, and decides from the outcome whether another trial is
     /// due. After a trial whose record failed too, `TrialStrategy::Each` moves on to the next record, and
-    /// `TrialStrategy::Last` tries another record, up to `MAX_TRIALS_PER_FAILURE` trials in total. Any other outcome
-    /// ends the round.
+    /// `TrialStrategy::BackwardFromLast` tries another record, up to `MAX_TRIALS_PER_FAILURE` trials in total. Any
+    /// other outcome ends the round.
     pub(super) fn finish<T>(&mut self, trial: Batch<T>, outcome: TrialOutcome, queued: &mut SubBatchQueue<T>) {
         let key = trial.deliveries.first().map(|record| record.handle().key());
-        let refused = if outcome == TrialOutcome::Refused { key } else { None };
+        let refused = if outcome == TrialOutcome::RecordFailed { key } else { None };
         self.is_due = match (self.strategy, refused) {
             (Some(TrialStrategy::Each), Some(_)) => {
                 self.refused_upto = refused;
                 true
             }
-            (Some(TrialStrategy::Last), Some(record)) => {
+            (Some(TrialStrategy::BackwardFromLast), Some(record)) => {
                 self.refused.push(record);
                 self.refused.len() < MAX_TRIALS_PER_FAILURE
             }

@@ -32,7 +32,7 @@ impl DrainFilter {
                 self.0.push(shard.clone());
                 false
             }
-            Assignment::Active | Assignment::Exhausted | Assignment::Finishing | Assignment::Draining => true,
+            Assignment::Active | Assignment::AllDelivered | Assignment::BoundedReadEnded | Assignment::Draining => true,
         }
     }
 }

@@ -82,7 +82,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, 
         if self.input.is_open() {
             return Poll::Pending;
         }
-        self.input.poll_progress_timeout(DrainWait::Calls { has_timed_out: false }, self.jobs.len(), cx)
+        self.input.poll_progress_timeout(DrainWait::CallsBeforeHandle { has_timed_out: false }, self.jobs.len(), cx)
     }
 }
 

@@ -48,9 +48,9 @@ const UPLOAD_CHUNK_BYTES: usize = 16 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PooledCallKind {
     /// GetRecords, which is hedged if it gets no response, and fails if its body stalls.
-    Read,
+    GetRecords,
     /// SubscribeToShard, which fails if its body stalls after `STALL_DETECTION_WARM_UP`.
-    Subscription,
+    SubscribeToShard,
     /// Any other call. The pool never resends it, and does not check its body for stalls.
     Other,
 }
@@ -60,8 +60,8 @@ impl PooledCallKind {
     /// GetRecords and SubscribeToShard fail if their response body stalls.
     pub(super) fn from_request(request: &HttpRequest) -> Self {
         match request.headers().get("x-amz-target") {
-            Some("Kinesis_20131202.GetRecords") => Self::Read,
-            Some("Kinesis_20131202.SubscribeToShard") => Self::Subscription,
+            Some("Kinesis_20131202.GetRecords") => Self::GetRecords,
+            Some("Kinesis_20131202.SubscribeToShard") => Self::SubscribeToShard,
             _ => Self::Other,
         }
     }
@@ -71,7 +71,7 @@ impl PooledCallKind {
 #[derive(Clone, Copy, Debug)]
 enum BodyStallState {
     /// No body data is awaited, or stall detection is off because a stall would not indicate a dead connection.
-    Flowing,
+    NotTiming,
     /// The next body frame has been awaited since this time.
     Waiting(Instant),
     /// The stall was detected at this time. The call fails after a further [`STALL_GRACE`].
@@ -117,10 +117,10 @@ impl WatchedCall {
         self.latency.record_response(silence, sent_at, self.guard.is_upload);
         let body = WatchedBody {
             body: response.take_body(),
-            detects_stalls: self.kind == PooledCallKind::Read,
+            detects_stalls: self.kind == PooledCallKind::GetRecords,
             call: self,
             started_at: Instant::now(),
-            stall_state: BodyStallState::Flowing,
+            stall_state: BodyStallState::NotTiming,
             timer: Timer::default(),
         };
         *response.body_mut() = SdkBody::from_body_1_x(body);
@@ -157,8 +157,8 @@ impl WatchedBody {
     fn poll_stall(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             self.stall_state = match self.stall_state {
-                BodyStallState::Flowing if self.detects_stalls => BodyStallState::Waiting(Instant::now()),
-                BodyStallState::Flowing => return Poll::Pending,
+                BodyStallState::NotTiming if self.detects_stalls => BodyStallState::Waiting(Instant::now()),
+                BodyStallState::NotTiming => return Poll::Pending,
                 BodyStallState::Waiting(since) => {
                     ready!(self.timer.poll(since + BODY_STALL_TIMEOUT, cx));
                     BodyStallState::Stalled(Instant::now())
@@ -186,8 +186,8 @@ impl Body for WatchedBody {
             return self.call.poll_connection_dead(cx).map(|error| Some(Err(error)));
         }
         self.call.guard.client.on_bytes_received();
-        self.stall_state = BodyStallState::Flowing;
-        if !self.detects_stalls && self.call.kind == PooledCallKind::Subscription {
+        self.stall_state = BodyStallState::NotTiming;
+        if !self.detects_stalls && self.call.kind == PooledCallKind::SubscribeToShard {
             self.detects_stalls = self.started_at.elapsed() >= STALL_DETECTION_WARM_UP;
         }
         frame

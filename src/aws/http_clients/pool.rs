@@ -154,8 +154,11 @@ impl HttpConnector for PoolConnector {
             *request.body_mut() = into_chunked_body(request.take_body());
         }
         let guard = self.pick_client(origin(request.uri()), |client| client.start_call(is_upload));
-        let hedge_request =
-            if PooledCallKind::from_request(&request) == PooledCallKind::Read { request.try_clone() } else { None };
+        let hedge_request = if PooledCallKind::from_request(&request) == PooledCallKind::GetRecords {
+            request.try_clone()
+        } else {
+            None
+        };
         let call = self.send_watched(guard, request);
         match hedge_request {
             Some(request) => HttpConnectorFuture::new(self.clone().hedge_if_silent(call, request)),

@@ -180,7 +180,7 @@ impl ShardOpener {
     /// shard at its old position.
     async fn open_held(&self, shard: &Arc<Shard>, step: &OpenStep) -> OpenOutcome {
         let mut opened_source = None;
-        if let (None, Some(_), OpenPurpose::Reset(deadline)) = (&step.take, &step.reader, step.purpose) {
+        if let (None, Some(_), OpenPurpose::Reposition(deadline)) = (&step.take, &step.reader, step.purpose) {
             let timed_out =
                 |_| Err(ServiceFailure::new(Action::GetShardIterator, FailureKind::Unreachable, "no iterator in time"));
             match timeout_at(deadline, self.open_seek_source(shard, &step.position.origin))
@@ -192,9 +192,9 @@ impl ShardOpener {
             }
         }
         let cause = match step.purpose {
-            OpenPurpose::Reset(_) => OpenCause::Reset,
+            OpenPurpose::Reposition(_) => OpenCause::Reposition,
             OpenPurpose::Resume | OpenPurpose::Initial => OpenCause::Row(step.last_reposition.clone()),
-            OpenPurpose::TentativeInitial => OpenCause::Tentative,
+            OpenPurpose::TentativeInitial => OpenCause::TentativeInitial,
         };
         let Some(opened) = shard.open_at(step.position.checkpoint.clone(), cause, step.reader.is_some()) else {
             return OpenOutcome::Interrupted;
@@ -289,7 +289,7 @@ impl ShardOpener {
         reader
     }
 
-    /// Waits until the lease row stores the new position of a seek or a forced start (`OpenPurpose::Reset`), and
+    /// Waits until the lease row stores the new position of a seek or a forced start (`OpenPurpose::Reposition`), and
     /// returns the step's outcome. If the shard is not going to be read (`opening` is `None`), also waits up to one
     /// renewal interval for its lease to be released.
     async fn wait_until_stored(
@@ -297,7 +297,7 @@ impl ShardOpener {
         OpenedGeneration { opening, progress }: OpenedGeneration,
         purpose: OpenPurpose,
     ) -> OpenOutcome {
-        if let OpenPurpose::Reset(deadline) = purpose {
+        if let OpenPurpose::Reposition(deadline) = purpose {
             match timeout_at(deadline, progress.wait_for(|stored| stored.is_start_stored.then_some(()))).await {
                 Ok(Some(())) => {}
                 Ok(None) => return OpenOutcome::Interrupted,

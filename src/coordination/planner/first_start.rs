@@ -19,7 +19,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstStart {
     /// No row has a checkpoint, so this start is the first.
-    Now,
+    ThisSubscription,
     /// The first start read from this time, in Unix milliseconds.
     At(i64),
     /// The consumer has started before, but no row still holds the time.
@@ -30,11 +30,11 @@ impl FirstStart {
     /// Finds when the consumer first started, which `latest` and `ago` count from for a shard without a checkpoint.
     /// That is the earliest start time that `rows` hold, either in a `began/1` mark or as a timestamp checkpoint.
     ///
-    /// Returns `FirstStart::Now` if no row has a checkpoint, so that this start is the first, and `FirstStart::Unknown`
-    /// if the consumer has started before but no row still holds the time.
+    /// Returns `FirstStart::ThisSubscription` if no row has a checkpoint, so that this start is the first, and
+    /// `FirstStart::Unknown` if the consumer has started before but no row still holds the time.
     pub(super) fn from_rows(rows: &[&Lease]) -> Self {
         if rows.iter().all(|row| row.checkpoint.is_none()) {
-            return Self::Now;
+            return Self::ThisSubscription;
         }
         let mut times = Vec::new();
         for row in rows {
@@ -72,8 +72,8 @@ mod tests {
     fn the_first_start_is_the_earliest_time_that_a_row_still_has() {
         // The rows, each as its checkpoint and its mark.
         let table: [(&[(&str, &str)], _); 8] = [
-            (&[], FirstStart::Now),
-            (&[("", "")], FirstStart::Now),
+            (&[], FirstStart::ThisSubscription),
+            (&[("", "")], FirstStart::ThisSubscription),
             (&[("since 7 ms", ""), ("since 5 ms", ""), ("after 1", "")], FirstStart::At(5)),
             (&[("since 0 ms", ""), ("since 5 ms", "")], FirstStart::At(5)),
             (&[("at 1", "began/1 5")], FirstStart::At(5)),

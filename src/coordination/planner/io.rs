@@ -191,7 +191,7 @@ pub(crate) enum OpenPurpose {
     /// tentative checkpoint.
     TentativeInitial,
     /// A seek or a forced start. The step succeeds once the row stores the position, and fails at the given deadline.
-    Reset(Instant),
+    Reposition(Instant),
 }
 
 /// The parameters with which a shard's reader starts.

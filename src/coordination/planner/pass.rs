@@ -13,7 +13,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) enum PassState {
     /// No pass is in progress. The next pass starts at this time.
-    Due(Instant),
+    Scheduled(Instant),
     /// The pass is reading the lease table.
     Reading(Consistency),
     /// The table read was so slow that the last listing is too old to take a shard without a row. The pass keeps the

@@ -115,8 +115,8 @@ impl Rebalancer {
 }
 
 /// Determines from `row` who holds its shard, or is about to, and whether the shard can be requested, as input for
-/// balancing. `HandOverRequest::None` means that this instance may request the shard, `HandOverRequest::By` that it
-/// already counts toward a requester, and `HandOverRequest::Unmovable` that it stays with its owner.
+/// balancing. `HandOverRequest::Requestable` means that this instance may request the shard, `HandOverRequest::By` that
+/// it already counts toward a requester, and `HandOverRequest::Unmovable` that it stays with its owner.
 ///
 /// Returns `None` if the row counts toward no instance's share. That includes this instance's own shards unless another
 /// instance has requested them, because the caller counts these shards from the more accurate local state.
@@ -135,7 +135,7 @@ fn held_shard<'a>(ctx: PassContext<'_>, row: &'a Lease, requestable: &BTreeSet<S
         // enough to be detected.
         (Some(owner), None) if owner == me && table.ownership.owns(row) => return None,
         // Other clients, such as the KCL, ignore hand-over requests, and may fail if their row changes.
-        (Some(owner), None) if requestable.contains(shard) && !row.is_foreign => (owner, HandOverRequest::None),
+        (Some(owner), None) if requestable.contains(shard) && !row.is_foreign => (owner, HandOverRequest::Requestable),
         (Some(owner), None) => (owner, HandOverRequest::Unmovable),
         (None, Some(requester)) if requester != me => (requester, HandOverRequest::By(requester)),
         (None, _) => return None,

@@ -237,7 +237,7 @@ impl PendingResets {
                 Some(ShardReadiness::Ready(ancestry)) => ancestry,
                 Some(ShardReadiness::WaitsForParents(parents)) => {
                     to_visit.extend(parents);
-                    Ancestry::KnownLineage
+                    Ancestry::ContinuesEarlierReading
                 }
                 _ => continue,
             };
@@ -409,7 +409,7 @@ impl RowReset {
             // Wait if the owner may be dead. Also wait if it has stored the shard's end, because it is about to release
             // the lease.
             (LeaseHolder::Peer, _) if may_be_dead || checkpoint.is_some_and(Checkpoint::is_end) => wait,
-            (LeaseHolder::Peer | LeaseHolder::Reserved, _) => RowResetStep::Skip,
+            (LeaseHolder::Peer | LeaseHolder::ReservedForPeer, _) => RowResetStep::Skip,
             _ if local.view(shard).is_held() => RowResetStep::Write,
             _ if self.has_peer_held_ancestor && is_unread => RowResetStep::Skip,
             // A live instance has released or read the shard since the reset was planned.

@@ -113,7 +113,7 @@ impl StreamState {
         if self.start.counts_from_first_start() && !settings.resumes_from_sink() {
             let first_start = FirstStart::from_rows(&rows);
             self.start = match first_start {
-                FirstStart::Now => self.start.clone(),
+                FirstStart::ThisSubscription => self.start.clone(),
                 FirstStart::At(time) => self.start.clone().after_first_start(Some(time)),
                 FirstStart::Unknown => self.start.clone().after_first_start(None),
             };

@@ -24,7 +24,7 @@ pub(super) enum LeaseHolder {
     Mine,
     /// The lease was released at another instance's request, and is reserved for that instance for two reads of the
     /// table. After that the lease is free, because the requester may be dead.
-    Reserved,
+    ReservedForPeer,
     /// Another instance, or a duplicate process with the same owner id (E4), holds the lease, and it has not expired.
     Peer,
     /// The row names another owner, or a duplicate process, but has not changed for a TTL.
@@ -34,7 +34,7 @@ pub(super) enum LeaseHolder {
 impl LeaseHolder {
     /// Returns whether this instance may take the lease to read the shard (E4, E5).
     pub(super) fn is_takeable(self) -> bool {
-        !matches!(self, Self::Peer | Self::Reserved)
+        !matches!(self, Self::Peer | Self::ReservedForPeer)
     }
 }
 
@@ -120,7 +120,7 @@ impl LeaseTable {
     /// `Mine` only if its epoch belongs to this process (E4).
     ///
     /// A lease that was released for a hand-over is `Mine` if this instance requested it. If another instance did, it
-    /// is `LeaseHolder::Reserved` for two renewal intervals, and then free.
+    /// is `LeaseHolder::ReservedForPeer` for two renewal intervals, and then free.
     pub(super) fn holder(&self, shard: &ShardId) -> LeaseHolder {
         let Some(row) = self.row(shard) else { return LeaseHolder::Free };
         match (&row.owner, &row.wanted_by) {
@@ -128,7 +128,7 @@ impl LeaseTable {
             (Some(_), _) if self.is_expired(shard) => LeaseHolder::Expired,
             (Some(_), _) => LeaseHolder::Peer,
             (None, Some(requester)) if *requester == self.me => LeaseHolder::Mine,
-            (None, Some(_)) if !self.is_unchanged_for(shard, 2 * self.renew_interval) => LeaseHolder::Reserved,
+            (None, Some(_)) if !self.is_unchanged_for(shard, 2 * self.renew_interval) => LeaseHolder::ReservedForPeer,
             (None, _) => LeaseHolder::Free,
         }
     }

@@ -117,7 +117,7 @@ impl TakePlan {
                 position,
                 last_reposition: None,
                 acks: None,
-                purpose: OpenPurpose::Reset(deadline),
+                purpose: OpenPurpose::Reposition(deadline),
                 reader: (may_read && is_ready).then_some(reader),
             };
             self.candidates.push(OpenCandidate {
@@ -192,7 +192,8 @@ fn ready_candidate(
         quiet_until: quiet_until.filter(|_| !sink_decides),
         stopped_at,
         startup_deadline: None,
-        is_first_start_unknown: ancestry != Ancestry::KnownLineage && stream.first_start == Some(FirstStart::Unknown),
+        is_first_start_unknown: ancestry != Ancestry::ContinuesEarlierReading
+            && stream.first_start == Some(FirstStart::Unknown),
     };
     let purpose = match checkpoint {
         Some(_) => OpenPurpose::Resume,

@@ -15,7 +15,7 @@ use crate::config::timing::{MAX_WAIT_REPORT_GAP, UNSETTLED_LIMIT};
 pub(crate) enum DrainWait {
     /// A step upstream of `handle` is waiting for its calls or retries. `has_timed_out` is `true` if the last failure
     /// was a timeout.
-    Calls { has_timed_out: bool },
+    CallsBeforeHandle { has_timed_out: bool },
     /// `handle` is waiting for its calls. `has_more` is `true` if further items may be waiting for a call, in `handle`
     /// or in an upstream step.
     HandleCalls { has_more: bool },
@@ -27,9 +27,9 @@ pub(crate) enum DrainWait {
     /// The items of a step with slots are waiting for a paused shard.
     PausedShard,
     /// A downstream step is full.
-    LaterStep,
+    FullDownstreamStep,
     /// An upstream step of this library still has items, and enforces its own timeout.
-    EarlierStep,
+    BusyUpstreamStep,
     /// The step is waiting for a combinator from another crate, which may be working on many items without yielding
     /// any.
     Combinator,
@@ -63,24 +63,28 @@ impl DrainPolicy {
         match wait {
             // This job has no call timeout, so its calls may be slow. If a slow call were cancelled, every restart
             // would stop at the same call.
-            DrainWait::Calls { .. } | DrainWait::HandleCalls { has_more: true }
+            DrainWait::CallsBeforeHandle { .. } | DrainWait::HandleCalls { has_more: true }
                 if self.has_known_length && self.call_timeout.is_none() =>
             {
                 Some(base_timeout.max(UNSETTLED_LIMIT))
             }
             // The program has requested a number of items, and must get them even after an outage. The exception is
             // calls that keep timing out, unless `max_attempts` limits their retries.
-            DrainWait::Calls { has_timed_out } if self.has_known_length && (has_max_attempts || !has_timed_out) => None,
+            DrainWait::CallsBeforeHandle { has_timed_out }
+                if self.has_known_length && (has_max_attempts || !has_timed_out) =>
+            {
+                None
+            }
             DrainWait::OverloadedSink if self.has_known_length => None,
             // A bounded read or an input of known length waits for its calls indefinitely.
             DrainWait::Batches { is_bounded } if is_bounded || self.has_known_length => None,
-            DrainWait::Calls { .. }
+            DrainWait::CallsBeforeHandle { .. }
             | DrainWait::Batches { .. }
             | DrainWait::HandleCalls { .. }
             | DrainWait::HandleRetries
             | DrainWait::OverloadedSink
             | DrainWait::PausedShard => Some(base_timeout),
-            DrainWait::LaterStep | DrainWait::EarlierStep => None,
+            DrainWait::FullDownstreamStep | DrainWait::BusyUpstreamStep => None,
             DrainWait::Combinator => Some(base_timeout.max(UNSETTLED_LIMIT)),
             DrainWait::BatchesAfterError { can_settle: true } => Some(drain),
             DrainWait::BatchesAfterError { can_settle: false } => Some(Duration::ZERO),
@@ -162,7 +166,7 @@ mod tests {
     // B9
     #[test]
     fn the_limit_is_the_drain_unless_a_setting_or_another_step_explains_the_wait() {
-        const CALLS: DrainWait = DrainWait::Calls { has_timed_out: false };
+        const CALLS: DrainWait = DrainWait::CallsBeforeHandle { has_timed_out: false };
         // Whether the input has a length; the timeout and the limit, in seconds.
         let table = [
             (CALLS, false, None, Some(20)),
@@ -178,8 +182,8 @@ mod tests {
             (DrainWait::OverloadedSink, true, Some(5), None),
             (DrainWait::OverloadedSink, false, None, Some(20)),
             (DrainWait::PausedShard, true, Some(5), Some(20)),
-            (DrainWait::LaterStep, false, None, None),
-            (DrainWait::EarlierStep, false, None, None),
+            (DrainWait::FullDownstreamStep, false, None, None),
+            (DrainWait::BusyUpstreamStep, false, None, None),
             (DrainWait::Combinator, false, None, Some(300)),
             (DrainWait::Batches { is_bounded: false }, false, None, Some(20)),
             (DrainWait::Batches { is_bounded: false }, false, Some(60), Some(60)),
@@ -209,8 +213,11 @@ mod tests {
         ];
         for row @ (has_known_length, has_timed_out, has_max_attempts, is_owed) in table {
             let rule = DrainPolicy { has_known_length, call_timeout: Some(Duration::from_secs(5)) };
-            let limit =
-                rule.progress_timeout(DrainWait::Calls { has_timed_out }, Duration::from_secs(20), has_max_attempts);
+            let limit = rule.progress_timeout(
+                DrainWait::CallsBeforeHandle { has_timed_out },
+                Duration::from_secs(20),
+                has_max_attempts,
+            );
             assert_eq!(limit.is_none(), is_owed, "{row:?}");
         }
     }

@@ -33,7 +33,7 @@ impl CaughtPanic {
     /// Nacks the delivery for which the function panicked, with the panic message as the reason.
     pub(crate) fn nack<T>(self, delivery: Delivery<T>) {
         nack_before_sink(delivery, |delivery| {
-            drop(delivery.nack_in_place(self.step, Nack::Panicked, self.reason, RetryLocation::Stream));
+            drop(delivery.nack_in_place(self.step, Nack::Panicked, self.reason, RetryLocation::Subscription));
         });
     }
 }
@@ -166,7 +166,7 @@ impl OwningCall {
         let dropped = DEFERRED_ACKERS.take();
         let reason = handle_panic_in_shard(&self.shard, self.sequence_number.clone(), None, panic);
         for mut acker in dropped {
-            acker.delivered.nack(Nack::Panicked, reason.clone(), RetryLocation::Stream);
+            acker.delivered.nack(Nack::Panicked, reason.clone(), RetryLocation::Subscription);
         }
     }
 }

@@ -353,7 +353,7 @@ impl StepInput {
         let is_unwatched = mem::replace(&mut self.no_progress.busy_polls, polls) == polls;
         // No upstream step has been polled with items since the last check, so no upstream timeout is running and
         // `handle` must end the wait.
-        if wait == DrainWait::EarlierStep && is_unwatched && self.role == StepRole::Handle {
+        if wait == DrainWait::BusyUpstreamStep && is_unwatched && self.role == StepRole::Handle {
             wait = DrainWait::Combinator;
         }
         let has_max_attempts =
@@ -462,7 +462,7 @@ impl StepInput {
             self.close(&CloseCause::InputFailed);
         }
         ready!(self.poll_sources_closed(cx));
-        if !has_failed && self.sources.iter().all(SourceSubscription::is_exhausted) {
+        if !has_failed && self.sources.iter().all(SourceSubscription::allows_next_subscription) {
             Poll::Pending
         } else {
             Poll::Ready(())

@@ -124,7 +124,7 @@ impl OverloadBackoff {
         let context = &shard.context;
         let Some(action) = context.check_max_age(delivered.record.arrived_at, now) else { return Some(delivery) };
         let reason = context.report_too_old(&shard.id, action, Some(&self.reason));
-        delivered.nack(Nack::TooOld(action), reason, RetryLocation::Stream);
+        delivered.nack(Nack::TooOld(action), reason, RetryLocation::Subscription);
         None
     }
 }

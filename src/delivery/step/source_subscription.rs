@@ -105,7 +105,7 @@ impl SourceSubscription {
     ///
     /// That is the case if a bounded read reached its stop, or if a combinator dropped the subscription without a close
     /// request and no delivery was left in flight.
-    pub(super) fn is_exhausted(&self) -> bool {
+    pub(super) fn allows_next_subscription(&self) -> bool {
         let Some(report) = self.report() else { return false };
         let is_dropped = matches!(self.context.lifecycle.cause(), Some(CloseCause::InputMovedOn));
         report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.close_request().is_none()

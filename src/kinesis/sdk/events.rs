@@ -65,7 +65,7 @@ impl BodyTaker {
             let is_ok = incoming.is_ok();
             Some((incoming, is_ok.then_some(events)))
         };
-        let events = EventReader { frames, to_sdk, output, log, state: EventReaderState::Idle };
+        let events = EventReader { frames, to_sdk, output, log, state: EventReaderState::Unannounced };
         Ok(stream::unfold(Some(events), next).boxed())
     }
 }
@@ -116,11 +116,11 @@ struct EventReader {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EventReaderState {
     /// The next frame's size has not been announced.
-    Idle,
+    Unannounced,
     /// The next frame's size has been announced, so the next poll receives the frame.
     Announced,
     /// The SDK returned an error for a frame, and decodes no further frames.
-    Finished,
+    SdkFailed,
 }
 
 impl EventReader {
@@ -128,15 +128,15 @@ impl EventReader {
     /// stream. Unknown event types are skipped. The announcement lets the reader wait for capacity before the event is
     /// received.
     async fn next(&mut self) -> Result<Option<FanOutItem>, ServiceFailure> {
-        while self.state != EventReaderState::Finished {
+        while self.state != EventReaderState::SdkFailed {
             let length = self.frames.peek_length().await.map_err(connection_failure)?;
             if let Some(bytes) =
-                length.filter(|bytes| *bytes > MAX_UNANNOUNCED_BYTES && self.state == EventReaderState::Idle)
+                length.filter(|bytes| *bytes > MAX_UNANNOUNCED_BYTES && self.state == EventReaderState::Unannounced)
             {
                 self.state = EventReaderState::Announced;
                 return Ok(Some(FanOutItem::Announced(bytes)));
             }
-            self.state = EventReaderState::Idle;
+            self.state = EventReaderState::Unannounced;
             let Some(message) = self.frames.next().await.map_err(connection_failure)? else { break };
             if let Some(event) = self.decode_message(&message).await? {
                 return Ok(Some(FanOutItem::Event(event)));
@@ -167,7 +167,7 @@ impl EventReader {
             Ok(Some(SubscribeToShardEventStream::SubscribeToShardEvent(event))) => convert_event(event).map(Some),
             Ok(_) => Ok(None),
             Err(error) => {
-                self.state = EventReaderState::Finished;
+                self.state = EventReaderState::SdkFailed;
                 let recovered =
                     malformed::recover_event(message.payload()).ok_or_else(|| classify_stream_error(error))?;
                 self.log.warn(&recovered.records);

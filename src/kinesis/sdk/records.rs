@@ -42,7 +42,7 @@ enum ExchangeOutcome<C, J> {
     /// The server accepted the request, but responded in JSON.
     Json(J),
     /// The server does not seem to support CBOR, so the call must be retried in JSON.
-    Refused(CborRefusal),
+    CborRefused(CborRefusal),
 }
 
 impl SdkService {
@@ -95,7 +95,7 @@ impl SdkService {
                     return Ok(response.page);
                 }
                 ExchangeOutcome::Json(output) => return convert_page(output),
-                ExchangeOutcome::Refused(kind) => refusal = Some(kind),
+                ExchangeOutcome::CborRefused(kind) => refusal = Some(kind),
             }
         }
         let reader = ResponseReader::new(&self.buffers);
@@ -145,7 +145,7 @@ impl SdkService {
             match self.classify_exchange(Action::PutRecord, call.send().await, &exchange)? {
                 ExchangeOutcome::Cbor(put) => return Ok(put),
                 ExchangeOutcome::Json(output) => return self.convert_put_output(output),
-                ExchangeOutcome::Refused(kind) => (refusal, entry) = (Some(kind), lock(&record).clone()),
+                ExchangeOutcome::CborRefused(kind) => (refusal, entry) = (Some(kind), lock(&record).clone()),
             }
         }
         let PutEntry { partition_key, explicit_hash_key, data } = entry;
@@ -191,7 +191,7 @@ impl SdkService {
                     return Ok(results);
                 }
                 ExchangeOutcome::Json(output) => return Ok(convert_put_results(output)),
-                ExchangeOutcome::Refused(kind) => refusal = Some(kind),
+                ExchangeOutcome::CborRefused(kind) => refusal = Some(kind),
             }
         }
         let entries = batch.entries().into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
@@ -206,8 +206,8 @@ impl SdkService {
 
     /// Classifies the result of a call sent in CBOR, and reports a successful response's format to the negotiator.
     /// Errors other than a refusal of CBOR are returned as failures. A JSON response to a CBOR request counts as a
-    /// definite refusal of CBOR, but its output is used. Only `ExchangeOutcome::Refused` makes the caller send the call
-    /// again in JSON.
+    /// definite refusal of CBOR, but its output is used. Only `ExchangeOutcome::CborRefused` makes the caller send the
+    /// call again in JSON.
     fn classify_exchange<O: CborOperation, J, E>(
         &self,
         action: Action,
@@ -228,7 +228,7 @@ impl SdkService {
             }
             (Err(error), _) => {
                 let refusal = cbor::classify_refusal(&error).filter(|_| self.format.may_be_refused());
-                refusal.map(ExchangeOutcome::Refused).ok_or_else(|| self.classify_error(action, error))
+                refusal.map(ExchangeOutcome::CborRefused).ok_or_else(|| self.classify_error(action, error))
             }
         }
     }

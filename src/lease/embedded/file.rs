@@ -118,7 +118,7 @@ impl LeaseFile {
         match file_format {
             FileFormat::Supported => Ok(database),
             FileFormat::Newer(version) => Err(failure::newer_format_error(&self.path, version, FORMAT_VERSION)),
-            FileFormat::Foreign => Err(failure::foreign_database_error(&self.path)),
+            FileFormat::OtherProgram => Err(failure::foreign_database_error(&self.path)),
         }
     }
 
@@ -236,7 +236,7 @@ pub(super) fn builder() -> Builder {
 enum FileFormat {
     Supported,
     Newer(u64),
-    Foreign,
+    OtherProgram,
 }
 
 /// Determines from the metadata table which program and format version wrote the database. Initializes an empty
@@ -245,7 +245,7 @@ fn check_or_init_format(database: &Database) -> Result<FileFormat, redb::Error> 
     let transaction = database.begin_write()?;
     let tables: Vec<_> = transaction.list_tables()?.map(|table| table.name().to_owned()).collect();
     if !tables.is_empty() && !tables.iter().any(|table| table == METADATA_TABLE.name()) {
-        return Ok(FileFormat::Foreign);
+        return Ok(FileFormat::OtherProgram);
     }
     let format = transaction.open_table(METADATA_TABLE)?.get(FORMAT_KEY)?.map(|version| version.value());
     match format {

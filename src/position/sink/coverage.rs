@@ -47,7 +47,7 @@ pub(crate) enum ScanEnd {
     /// The scan stopped earlier, at an unsettled record that the position must not pass.
     BeforeLast,
     /// The batch's generation has ended, so the state of the other records is unknown.
-    Revoked,
+    GenerationEnded,
 }
 
 /// Which position a batch gets.
@@ -82,15 +82,15 @@ impl BatchFacts {
     /// position must not pass.
     ///
     /// `scan_end` says whether that scan reached the batch's last record, stopped before it, or was impossible because
-    /// the shard has been lost or repositioned (`ScanEnd::Revoked`).
+    /// the shard has been lost or repositioned (`ScanEnd::GenerationEnded`).
     pub(crate) fn coverage(self, scan_end: ScanEnd) -> PositionCoverage {
         match (scan_end, self.shape) {
             _ if self.is_exact() => PositionCoverage::LastRecord,
             // The sink still accepts the rows until the next claim. A batch of parts keeps its position only after
             // `in_order`, which has waited until its records were whole.
-            (ScanEnd::Revoked, BatchShape::Records) => PositionCoverage::LastRecord,
-            (ScanEnd::Revoked, BatchShape::Parts) if self.is_in_order => PositionCoverage::LastRecord,
-            (ScanEnd::Revoked, _) => PositionCoverage::Nothing,
+            (ScanEnd::GenerationEnded, BatchShape::Records) => PositionCoverage::LastRecord,
+            (ScanEnd::GenerationEnded, BatchShape::Parts) if self.is_in_order => PositionCoverage::LastRecord,
+            (ScanEnd::GenerationEnded, _) => PositionCoverage::Nothing,
             (ScanEnd::LastRecord, _) if self.is_in_order || !self.is_stored_by_user => PositionCoverage::LastRecord,
             // The scan may also have passed records that overtook the batch. They are already in the sink, and a
             // restart must not repeat them.
@@ -109,9 +109,9 @@ pub(crate) fn blocks_in_order(record: UnsettledLocation) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FoldPredecessor {
     /// The record is the first of a fold from the same adapter.
-    InOwnSet,
+    InFoldOfSameAdapter,
     /// Any other `AckSet` holds the record.
-    InOtherSet,
+    InOtherAckSet,
     /// The record is delivered, and is neither nacked nor in an `AckSet`.
     InFlight,
     /// The record was nacked, and this instance will deliver it again.
@@ -145,10 +145,10 @@ pub(crate) enum FoldDecision {
 /// `is_stored` is whether a sink stores the fold's position. That position must not skip the record, so such a fold
 /// waits for the record, and is discarded if the record will not arrive. Any other fold waits only briefly, and only
 /// for a record in flight. No fold waits for a record that a fold from the same adapter holds
-/// (`FoldPredecessor::InOwnSet`).
+/// (`FoldPredecessor::InFoldOfSameAdapter`).
 pub(crate) fn decide_fold(is_stored: bool, record: FoldPredecessor, wait: FoldWait) -> FoldDecision {
     match (is_stored, record, wait) {
-        (_, FoldPredecessor::InOwnSet, _) => FoldDecision::Complete,
+        (_, FoldPredecessor::InFoldOfSameAdapter, _) => FoldDecision::Complete,
         (true, FoldPredecessor::Abandoned, _) | (true, _, FoldWait::FinalTimeout) => FoldDecision::Discard,
         (true, ..) | (false, FoldPredecessor::InFlight, FoldWait::WithinGracePeriod) => FoldDecision::Wait,
         (false, ..) => FoldDecision::Complete,
@@ -198,7 +198,7 @@ mod tests {
         for (is_in_order, shape, is_stored_by_user, covers) in table {
             let batch = BatchFacts { is_in_order, shape, is_stored_by_user };
             assert_eq!(
-                [ScanEnd::LastRecord, ScanEnd::BeforeLast, ScanEnd::Revoked].map(|at| batch.coverage(at)),
+                [ScanEnd::LastRecord, ScanEnd::BeforeLast, ScanEnd::GenerationEnded].map(|at| batch.coverage(at)),
                 covers,
                 "{batch:?}"
             );
@@ -211,8 +211,8 @@ mod tests {
         use FoldDecision::{Complete, Discard, Wait};
         // The record, and the fate after each wait: with a sink, and without.
         let table = [
-            (FoldPredecessor::InOwnSet, [Complete; 3], [Complete; 3]),
-            (FoldPredecessor::InOtherSet, [Wait, Wait, Discard], [Complete; 3]),
+            (FoldPredecessor::InFoldOfSameAdapter, [Complete; 3], [Complete; 3]),
+            (FoldPredecessor::InOtherAckSet, [Wait, Wait, Discard], [Complete; 3]),
             (FoldPredecessor::InFlight, [Wait, Wait, Discard], [Wait, Complete, Complete]),
             (FoldPredecessor::AwaitingRedelivery, [Wait, Wait, Discard], [Complete; 3]),
             (FoldPredecessor::Abandoned, [Discard; 3], [Complete; 3]),

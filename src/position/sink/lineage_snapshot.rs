@@ -112,11 +112,12 @@ impl LineageSnapshot {
     /// Collects, from the settings and the lease rows, the inputs that decide where `shard` opens if the sink has no
     /// position for it. `lineage_start` and `earlier_start` depend on the sink, so they are left as `None`.
     pub(crate) fn start_context(&self, shard: &ShardId, ancestry: Ancestry) -> ShardStartContext {
-        let initial_kind = match [ancestry, Ancestry::Root].map(|ancestry| self.start.is_relative(shard, ancestry)) {
-            [true, _] => InitialKind::Relative,
-            [false, true] => InitialKind::ChildAtLatest,
-            [false, false] => InitialKind::Fixed,
-        };
+        let initial_kind =
+            match [ancestry, Ancestry::NoParentRead].map(|ancestry| self.start.is_relative(shard, ancestry)) {
+                [true, _] => InitialKind::Relative,
+                [false, true] => InitialKind::ChildAtLatest,
+                [false, false] => InitialKind::Fixed,
+            };
         let tentative =
             self.shard(shard).tentative_checkpoint.clone().filter(|_| initial_kind == InitialKind::Relative);
         let initial = tentative.unwrap_or_else(|| self.start.first_position(shard, ancestry).checkpoint);
@@ -257,7 +258,7 @@ impl<'a> AncestorWalk<'a> {
         let mut context = ShardStartContext {
             lineage_start: parents_status.lineage_start,
             earlier_start: responses.earlier_start,
-            ..lineage.start_context(shard, Ancestry::Root)
+            ..lineage.start_context(shard, Ancestry::NoParentRead)
         };
         // A shard without a checkpoint was skipped, unless the sink has state for any of its ancestors.
         if sources.checkpoint.is_none() && context.lineage_start.is_none() {

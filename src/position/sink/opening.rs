@@ -51,7 +51,7 @@ impl<'a> OpeningDecision<'a> {
     /// works after a failed start.
     fn is_row_foreign(&self) -> bool {
         self.starts_before_checkpoint()
-            && self.reason != StartReason::FirstStart
+            && self.reason != StartReason::BackToOriginalStart
             && self.sources.sink.started_at.is_none()
     }
 
@@ -61,7 +61,7 @@ impl<'a> OpeningDecision<'a> {
     pub(crate) fn starts_before_checkpoint(&self) -> bool {
         let has_read = matches!(self.sources.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
         let starts_over = match self.reason {
-            StartReason::InitialPosition | StartReason::FirstStart => has_read || self.context.was_finished,
+            StartReason::InitialPosition | StartReason::BackToOriginalStart => has_read || self.context.was_finished,
             StartReason::Checkpoint => !has_read && self.context.was_finished,
             _ => false,
         };

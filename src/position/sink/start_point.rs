@@ -52,7 +52,7 @@ pub(crate) enum InitialKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartReason {
     /// The lease row's checkpoint, because the records between the sink's position and it produced no rows.
-    SettledPosition,
+    CheckpointCoveredBySink,
     /// A seek or a reset that is newer than the sink's position.
     Reposition,
     /// The sink has recorded the end of the shard.
@@ -64,7 +64,7 @@ pub(crate) enum StartReason {
     /// The sink has no progress, and `adopt_checkpoints` continues at the lease row's checkpoint.
     AdoptedCheckpoint,
     /// The sink has no position, so the shard goes back to where an earlier run of the consumer started reading.
-    FirstStart,
+    BackToOriginalStart,
     /// The sink has no position, and no earlier start applies, so the lease row's checkpoint is used.
     Checkpoint,
     /// The sink has no position, and the shard opens as it would for a new consumer.
@@ -77,13 +77,13 @@ impl StartReason {
     /// Describes what determined where the shard opens, for the `opened the shard` log line.
     pub(crate) fn description(self) -> &'static str {
         match self {
-            Self::SettledPosition => "the lease row, since the sink lacks nothing before that place",
+            Self::CheckpointCoveredBySink => "the lease row, since the sink lacks nothing before that place",
             Self::Reposition => "a seek or a reset that is newer than the sink's position",
             Self::SinkEnd => "the sink, which has the end of the shard",
             Self::StartedDescendant => "the sink, which has begun with a descendant of the shard",
             Self::SinkPosition => "the sink",
             Self::AdoptedCheckpoint => "the checkpoint, which the sink adopts",
-            Self::FirstStart => "the first start of the consumer, since the sink has no position",
+            Self::BackToOriginalStart => "the first start of the consumer, since the sink has no position",
             Self::Checkpoint => "the checkpoint, since the sink has no position",
             Self::InitialPosition => "the initial position, since the sink has no position",
             Self::LostRows => "nothing, since the sink has lost rows",
@@ -133,7 +133,7 @@ impl<'a> ProgressSources<'a> {
                 match &self.marks.empty_sink_checkpoint {
                     // Either the records since `first` produced no rows, or the sink has lost those rows. Reading the
                     // records again is correct in both cases.
-                    Some(first) if !context.adopts_checkpoints => (first.clone(), StartReason::FirstStart),
+                    Some(first) if !context.adopts_checkpoints => (first.clone(), StartReason::BackToOriginalStart),
                     _ => (start, StartReason::LostRows),
                 }
             }
@@ -159,7 +159,7 @@ impl<'a> ProgressSources<'a> {
         Some(match (self.checkpoint, reposition) {
             (row, None) if row == position.as_ref() && !self.sink.has_end() => (position?, StartReason::SinkPosition),
             (Some(row), _) if self.marks.settled_stamp.is_some_and(is_settled_in_sink) => {
-                (row.clone(), StartReason::SettledPosition)
+                (row.clone(), StartReason::CheckpointCoveredBySink)
             }
             // Prefer the row to the target: it may name the first record after the target time, which is more exact
             // (R13).
@@ -177,7 +177,7 @@ impl<'a> ProgressSources<'a> {
     ///   ancestors;
     /// - at the initial position, if that is the same in every run;
     /// - with `latest` or `ago`, back at the time from which an earlier run started reading
-    ///   (`StartReason::FirstStart`), so that the sink misses no record since then;
+    ///   (`StartReason::BackToOriginalStart`), so that the sink misses no record since then;
     /// - otherwise at the row's checkpoint, or at the initial position if there is no checkpoint.
     fn initial_point(
         self,
@@ -202,14 +202,14 @@ impl<'a> ProgressSources<'a> {
             (Some(Since(time)), InitialKind::Fixed, Some(lineage_start))
                 if lineage_start < *time && self.started_at().is_none() =>
             {
-                (Since(lineage_start), StartReason::FirstStart)
+                (Since(lineage_start), StartReason::BackToOriginalStart)
             }
             (Some(row @ (Since(_) | At(_))), InitialKind::Fixed, _) => (row.clone(), StartReason::Checkpoint),
             (_, InitialKind::Fixed, _) => (initial.clone(), StartReason::InitialPosition),
             (Some(row @ At(_)), ..) if self.started_at().is_some() => (row.clone(), StartReason::Checkpoint),
-            (.., Some(started_at)) => (Since(started_at), StartReason::FirstStart),
+            (.., Some(started_at)) => (Since(started_at), StartReason::BackToOriginalStart),
             (None | Some(Since(1..)), ..) if earlier_start.is_some() => {
-                (Since(earlier_start.unwrap_or(0)), StartReason::FirstStart)
+                (Since(earlier_start.unwrap_or(0)), StartReason::BackToOriginalStart)
             }
             (None, ..) | (Some(After(_)), InitialKind::ChildAtLatest, _) => {
                 (initial.clone(), StartReason::InitialPosition)
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn an_empty_sink_returns_to_the_checkpoint_up_to_which_it_lacks_nothing() {
         let table = [
-            ("latest", "", "after 5", StartReason::FirstStart),
+            ("latest", "", "after 5", StartReason::BackToOriginalStart),
             ("latest", "a.3.39.9.0", "after 9", StartReason::SinkPosition),
             ("latest adopts", "", "after 20", StartReason::LostRows),
             ("horizon", "", "since 0 ms", StartReason::InitialPosition),
@@ -340,14 +340,14 @@ mod tests {
     // Z1, R5
     #[test]
     fn a_shard_without_a_position_begins_where_the_sink_first_began() {
-        use StartReason::{AdoptedCheckpoint, Checkpoint as Row, FirstStart, InitialPosition};
+        use StartReason::{AdoptedCheckpoint, BackToOriginalStart, Checkpoint as Row, InitialPosition};
         // The setup, the row, the sink, the place, and what decides.
         let table = [
             ("horizon", "", "", "since 0 ms", InitialPosition),
             ("horizon", "at 10", "", "at 10", Row),
             ("horizon", "since 50 ms", "", "since 50 ms", Row),
             ("horizon", "since 50 ms", "|began/1 7", "since 50 ms", Row),
-            ("horizon line", "since 50 ms", "", "since 3 ms", FirstStart),
+            ("horizon line", "since 50 ms", "", "since 3 ms", BackToOriginalStart),
             ("horizon", "after 20", "", "since 0 ms", InitialPosition),
             ("horizon", "end", "", "since 0 ms", InitialPosition),
             ("horizon", "", "|began/1 7", "since 0 ms", InitialPosition),
@@ -362,16 +362,16 @@ mod tests {
             ("latest", "since 50 ms", "", "since 50 ms", Row),
             ("latest", "after 20", "", "after 20", Row),
             ("latest", "end", "", "end", Row),
-            ("latest", "", "|began/1 7", "since 7 ms", FirstStart),
-            ("latest", "since 50 ms", "|began/1 7", "since 7 ms", FirstStart),
-            ("latest", "after 20", "|began/1 7", "since 7 ms", FirstStart),
+            ("latest", "", "|began/1 7", "since 7 ms", BackToOriginalStart),
+            ("latest", "since 50 ms", "|began/1 7", "since 7 ms", BackToOriginalStart),
+            ("latest", "after 20", "|began/1 7", "since 7 ms", BackToOriginalStart),
             ("latest", "at 10", "|began/1 7", "at 10", Row),
-            ("latest line", "at 10", "", "since 3 ms", FirstStart),
-            ("latest line earlier", "", "", "since 3 ms", FirstStart),
-            ("latest earlier", "", "", "since 4 ms", FirstStart),
+            ("latest line", "at 10", "", "since 3 ms", BackToOriginalStart),
+            ("latest line earlier", "", "", "since 3 ms", BackToOriginalStart),
+            ("latest earlier", "", "", "since 4 ms", BackToOriginalStart),
             ("latest earlier", "after 20", "", "after 20", Row),
             ("passed", "", "", "end", InitialPosition),
-            ("passed line", "", "", "since 3 ms", FirstStart),
+            ("passed line", "", "", "since 3 ms", BackToOriginalStart),
             ("child", "after 20", "", "since 0 ms", InitialPosition),
         ];
         for (name, row, sink, expected, basis) in table {
@@ -379,6 +379,6 @@ mod tests {
             assert_eq!(found, (checkpoint(expected), basis), "{name}, {row}, {sink}");
         }
         let began = Marks { started_at: Some(6), ..Marks::default() };
-        assert_eq!(place("after 20", &began, "", &setup("latest")), (checkpoint("since 6 ms"), FirstStart));
+        assert_eq!(place("after 20", &began, "", &setup("latest")), (checkpoint("since 6 ms"), BackToOriginalStart));
     }
 }

@@ -13,13 +13,9 @@ const MIN_BUSY_DURATION: Duration = Duration::from_secs(3);
 pub(super) enum BusyKeyDetector {
     /// No key is being watched.
     #[default]
-    None,
+    NotWatching,
     /// `key` has had a backlog for `round_trips` consecutive round trips, starting at `since`.
-    Watched {
-        key: u64,
-        since: Instant,
-        round_trips: u32,
-    },
+    Watched { key: u64, since: Instant, round_trips: u32 },
     /// A busy key was found, so detection has ended for this sink.
     Reported,
 }
@@ -32,8 +28,8 @@ impl BusyKeyDetector {
     /// and `None` otherwise.
     pub(super) fn on_settled(&mut self, settled_key: u64, order_limited_at: Option<Instant>) -> bool {
         match (*self, order_limited_at) {
-            (Self::None, Some(since)) => *self = Self::Watched { key: settled_key, since, round_trips: 1 },
-            (Self::Watched { key, .. }, None) if key == settled_key => *self = Self::None,
+            (Self::NotWatching, Some(since)) => *self = Self::Watched { key: settled_key, since, round_trips: 1 },
+            (Self::Watched { key, .. }, None) if key == settled_key => *self = Self::NotWatching,
             (Self::Watched { key, since, round_trips }, Some(now)) if key == settled_key => {
                 let is_busy = round_trips >= MIN_BUSY_ROUND_TRIPS && now >= since + MIN_BUSY_DURATION;
                 let watched = Self::Watched { key, since, round_trips: round_trips + 1 };

@@ -45,11 +45,11 @@ pub(in crate::publishing) struct Reservation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ShareAvailability {
     /// The record can be admitted now.
-    Free,
+    Admissible,
     /// The record's key or shard already holds its share.
     OverShare,
     /// The sink as a whole lacks the capacity for the record.
-    Full,
+    SinkFull,
 }
 
 /// The bytes reserved in a sink, in total and per shard. The accumulator tracks the bytes per key.
@@ -82,7 +82,7 @@ impl CapacityShares {
 
     /// Returns whether a record of `bytes` can be admitted. If not, either its key and shard already hold their share
     /// of the capacity (`ShareAvailability::OverShare`), which blocks only such records, or the whole sink lacks space
-    /// (`ShareAvailability::Full`). `key_bytes` is the capacity that its key has already reserved.
+    /// (`ShareAvailability::SinkFull`). `key_bytes` is the capacity that its key has already reserved.
     #[inline]
     pub(super) fn availability(&self, route: Route, key_bytes: usize, bytes: usize) -> ShareAvailability {
         let (shard, shard_bytes) = self.shards[self.range_owners[range_index(route)] as usize];
@@ -90,9 +90,9 @@ impl CapacityShares {
         if reserved > free || self.capacities.get(&shard).is_some_and(|capacity| reserved > *capacity) {
             ShareAvailability::OverShare
         } else if bytes.min(self.limit / RECORD_SIZE_CAP_DIVISOR) > free {
-            ShareAvailability::Full
+            ShareAvailability::SinkFull
         } else {
-            ShareAvailability::Free
+            ShareAvailability::Admissible
         }
     }
 
@@ -152,7 +152,7 @@ mod tests {
             [1 << 116, 2 << 116, u128::MAX].map(|hash| Route { hash_key: hash.into(), ..Route::default() });
         let held = shares.reserve(one, 600);
         assert_eq!(shares.availability(other, 0, 10), ShareAvailability::OverShare, "both are in one assumed shard");
-        assert_eq!(shares.availability(far, 0, 10), ShareAvailability::Free);
+        assert_eq!(shares.availability(far, 0, 10), ShareAvailability::Admissible);
         shares.learn_shard(one, ShardKey::from_shard_id("shardId-000000000000"));
         assert_eq!(
             (shares.availability(one, 600, 10), shares.availability(other, 0, 10)),
@@ -162,7 +162,7 @@ mod tests {
         shares.learn_shard(other, ShardKey::from_shard_id("shardId-000000000001"));
         assert_eq!(
             (shares.availability(one, 600, 10), shares.availability(other, 0, 10)),
-            (ShareAvailability::OverShare, ShareAvailability::Free)
+            (ShareAvailability::OverShare, ShareAvailability::Admissible)
         );
         shares.release(stored);
         shares.release(held);

@@ -43,7 +43,7 @@ pub(super) enum FailureAhead {
     /// An earlier record of the same key has failed, and has not been resubmitted yet.
     EarlierRecord,
     /// Another part of the same delivery has failed.
-    Sibling,
+    PartOfSameDelivery,
 }
 
 impl<T> FailedKey<T> {
@@ -77,12 +77,12 @@ impl<T> FailedKeys<T> {
     }
 
     /// Returns the publish failure that blocks the record of `key` at `position`, if any: another part of the same
-    /// delivery has failed (`FailureAhead::Sibling`), or an earlier record of the key has failed and awaits its
-    /// redelivery (`FailureAhead::EarlierRecord`).
+    /// delivery has failed (`FailureAhead::PartOfSameDelivery`), or an earlier record of the key has failed and awaits
+    /// its redelivery (`FailureAhead::EarlierRecord`).
     pub(super) fn failure_ahead(&self, key: u64, position: &SourceOffset) -> Option<FailureAhead> {
         let missing = &self.0.get(&key)?.missing;
         if missing.get(&position.record_id).is_some_and(|own| own.last_failed.is_sibling_of(position)) {
-            return Some(FailureAhead::Sibling);
+            return Some(FailureAhead::PartOfSameDelivery);
         }
         missing.range(..position.record_id).next().map(|_| FailureAhead::EarlierRecord)
     }

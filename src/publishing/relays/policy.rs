@@ -14,7 +14,7 @@ pub(super) enum SendPolicy {
     /// Sends the records, and periodically reads the lease row to detect whether another reader has taken over.
     SendUntilTaken,
     /// Holds the records back until the lease is renewed or lost.
-    Suspend,
+    HoldBack,
     /// Leaves the records unsent and unsettled, for the shard's next reader.
     GiveBack,
 }
@@ -27,7 +27,7 @@ pub(super) enum KeyFailurePolicy {
     /// Leaves the record unsent, because the shard's next reader will read both records again.
     GiveBack,
     /// Sends the record without the failed record, because no reader would read it again.
-    Send,
+    SendOutOfOrder,
 }
 
 /// Whether the program is still submitting a source's records to the sink.
@@ -38,7 +38,7 @@ pub(in crate::publishing) enum SinkInputState {
     /// A handle was closed since the last record, or all handles were dropped. The program may be about to exit.
     Closed,
     /// The program dropped the sink after an accepted record failed, as `forward` does.
-    Failed,
+    DroppedAfterFailure,
 }
 
 /// Returns whether a sink sends, holds back or gives back the relayed records of a source shard (P6).
@@ -53,19 +53,21 @@ pub(super) fn send_policy(status: SourceStatus, input_state: SinkInputState) -> 
         // the close does not hang during an outage of the lease store.
         (LeaseValidity::Expired, Running, _) if input_state == SinkInputState::Closed => SendPolicy::Send,
         (LeaseValidity::Expired, Running, _) | (LeaseValidity::Expired, Stopped, RestartPosition::AtCheckpoint) => {
-            SendPolicy::Suspend
+            SendPolicy::HoldBack
         }
         (LeaseValidity::Ended, Running, _) | (LeaseValidity::Ended, Stopped, RestartPosition::AtCheckpoint) => {
             SendPolicy::GiveBack
         }
-        (LeaseValidity::Ended, _, RestartPosition::AtCheckpoint) if input_state == SinkInputState::Failed => {
+        (LeaseValidity::Ended, _, RestartPosition::AtCheckpoint)
+            if input_state == SinkInputState::DroppedAfterFailure =>
+        {
             SendPolicy::GiveBack
         }
         // After a bounded read or with `start_at`, the next reader may read a different range, and so miss these
         // records.
-        (LeaseValidity::Held | LeaseValidity::Expired, ..) | (_, Completed, _) | (.., RestartPosition::Forced) => {
-            SendPolicy::Send
-        }
+        (LeaseValidity::Held | LeaseValidity::Expired, ..)
+        | (_, Completed, _)
+        | (.., RestartPosition::AtConfiguredStart) => SendPolicy::Send,
         (LeaseValidity::Ended, ..) => SendPolicy::SendUntilTaken,
     }
 }
@@ -83,7 +85,7 @@ pub(super) fn key_failure_policy(status: SourceStatus) -> KeyFailurePolicy {
     {
         KeyFailurePolicy::GiveBack
     } else {
-        KeyFailurePolicy::Send
+        KeyFailurePolicy::SendOutOfOrder
     }
 }
 
@@ -91,32 +93,32 @@ pub(super) fn key_failure_policy(status: SourceStatus) -> KeyFailurePolicy {
 mod tests {
     use super::{
         LeaseValidity::{Ended, Expired, Held},
-        SendPolicy::{GiveBack, Send, SendUntilTaken, Suspend},
-        SinkInputState::{Closed, Failed, Open},
+        SendPolicy::{GiveBack, HoldBack, Send, SendUntilTaken},
+        SinkInputState::{Closed, DroppedAfterFailure, Open},
         SourceReadStatus::{Aborted, Completed, Running, Stopped},
         *,
     };
 
     const STARTS: [RestartPosition; 3] =
-        [RestartPosition::AtCheckpoint, RestartPosition::WithoutCheckpoint, RestartPosition::Forced];
+        [RestartPosition::AtCheckpoint, RestartPosition::WithoutCheckpoint, RestartPosition::AtConfiguredStart];
 
     // P6
     #[test]
     fn records_are_given_back_only_if_somebody_reads_them_again() {
         // The lease, the subscription, the program, and the policy for each of `STARTS`.
         let table = [
-            (Held, Running, Failed, [Send; 3]),
+            (Held, Running, DroppedAfterFailure, [Send; 3]),
             (Held, Stopped, Open, [Send; 3]),
-            (Expired, Running, Open, [Suspend; 3]),
+            (Expired, Running, Open, [HoldBack; 3]),
             (Expired, Running, Closed, [Send; 3]),
-            (Expired, Stopped, Closed, [Suspend, Send, Send]),
+            (Expired, Stopped, Closed, [HoldBack, Send, Send]),
             (Expired, Completed, Open, [Send; 3]),
             (Ended, Running, Open, [GiveBack; 3]),
             (Ended, Stopped, Open, [GiveBack, SendUntilTaken, Send]),
             (Ended, Completed, Open, [Send; 3]),
-            (Ended, Completed, Failed, [GiveBack, Send, Send]),
+            (Ended, Completed, DroppedAfterFailure, [GiveBack, Send, Send]),
             (Ended, Aborted, Open, [SendUntilTaken, SendUntilTaken, Send]),
-            (Ended, Aborted, Failed, [GiveBack, SendUntilTaken, Send]),
+            (Ended, Aborted, DroppedAfterFailure, [GiveBack, SendUntilTaken, Send]),
         ];
         for row @ (validity, read_status, feeding, policies) in table {
             let facts = STARTS.map(|restart_position| SourceStatus {
@@ -132,9 +134,12 @@ mod tests {
     // P6
     #[test]
     fn a_key_passes_a_failed_record_only_if_that_never_comes_again() {
-        use KeyFailurePolicy::{GiveBack, Send, Wait};
-        let table =
-            [(Running, true, [Wait; 3]), (Running, false, [GiveBack; 3]), (Aborted, false, [GiveBack, Send, Send])];
+        use KeyFailurePolicy::{GiveBack, SendOutOfOrder, Wait};
+        let table = [
+            (Running, true, [Wait; 3]),
+            (Running, false, [GiveBack; 3]),
+            (Aborted, false, [GiveBack, SendOutOfOrder, SendOutOfOrder]),
+        ];
         for row @ (read_status, redelivers, expected) in table {
             let facts = STARTS.map(|restart_position| SourceStatus {
                 validity: Held,

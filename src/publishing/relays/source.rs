@@ -82,12 +82,12 @@ impl RelaySource {
     pub(super) fn decide(&self, record: &SinkRecord) -> RelayDecision {
         match self.policy {
             SendPolicy::GiveBack => return RelayDecision::GiveBack,
-            SendPolicy::Suspend => return RelayDecision::AwaitLease,
+            SendPolicy::HoldBack => return RelayDecision::AwaitLease,
             _ if self.failed_keys.is_empty() => return RelayDecision::Send,
             _ => {}
         }
         match (self.failed_keys.failure_ahead(record.route.key, &source_position(record)), self.key_failure_policy) {
-            (None, _) | (_, KeyFailurePolicy::Send) => RelayDecision::Send,
+            (None, _) | (_, KeyFailurePolicy::SendOutOfOrder) => RelayDecision::Send,
             (Some(FailureAhead::EarlierRecord), KeyFailurePolicy::Wait) => RelayDecision::AwaitRedelivery,
             (Some(_), _) => RelayDecision::GiveBack,
         }
@@ -167,10 +167,10 @@ impl RelaySource {
     /// If the sink is closing and no later start would read the records again, they stop waiting for the failed records
     /// of their keys, because they would otherwise be lost (P6).
     pub(super) fn release_unblocked(&mut self, outbox: &mut RelayOutbox) {
-        if self.policy == SendPolicy::Suspend {
+        if self.policy == SendPolicy::HoldBack {
             return;
         }
-        let gives_up_order = self.key_failure_policy == KeyFailurePolicy::Send
+        let gives_up_order = self.key_failure_policy == KeyFailurePolicy::SendOutOfOrder
             || self.input_state != SinkInputState::Open && !self.is_resumable;
         let stops_waiting = gives_up_order || self.policy == SendPolicy::GiveBack;
         // Dispatch the suspended records while their keys are still blocked, so that they are sorted in among the

@@ -67,7 +67,7 @@ impl SinkState {
     /// releases. `is_closing` means that a handle is being closed, so the program may be about to exit.
     pub(super) fn check_leases(&mut self, is_closing: bool, now: Instant) {
         let input_state = if self.is_closed && self.failures.has_just_reported {
-            SinkInputState::Failed
+            SinkInputState::DroppedAfterFailure
         } else if self.is_closed || is_closing {
             SinkInputState::Closed
         } else {

@@ -273,7 +273,7 @@ impl ShardReader {
             (Continuity::Lost, Some(stop))
                 if has_no_history && is_expected_for_bounded_read(page, stop, millis(retention)) =>
             {
-                Continuity::Unknown
+                Continuity::PossibleLoss
             }
             (continuity, _) => continuity,
         };
@@ -287,8 +287,8 @@ impl ShardReader {
         match continuity {
             Continuity::NoSignOfLoss => {}
             // A record that the user configured is not a checkpoint, so the warning does not apply.
-            Continuity::Unknown if self.is_at_configured_record() => {}
-            Continuity::Unknown => self.warn_of_expiry(),
+            Continuity::PossibleLoss if self.is_at_configured_record() => {}
+            Continuity::PossibleLoss => self.warn_of_expiry(),
             Continuity::NeedsRecheck(record) => {
                 if let Origin::After(_) = self.resume_at {
                     self.resume_at = Origin::At(ExtendedSequenceNumber::new(record.clone(), u64::MAX));

@@ -259,7 +259,7 @@ impl ShardReader {
             _ => failure,
         };
         match self.fan_out.refusals.on_refusal(failure.kind(), Instant::now()) {
-            SubscribeRefusalKind::Expected => self.schedule_resubscribe(),
+            SubscribeRefusalKind::Transient => self.schedule_resubscribe(),
             SubscribeRefusalKind::Persistent if self.may_poll() => self.fall_back_to_polling(&failure),
             _ if failure.kind() == FailureKind::Throttled && failure.action() == Action::SubscribeToShard => {
                 self.shard.update_counts(|counts| counts.record_throttle(failure));

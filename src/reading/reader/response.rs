@@ -74,8 +74,8 @@ impl ShardReader {
         let (is_at_tip, has_read_all) = (facts.is_at_tip(), facts.has_read_all(stop));
         self.has_ended = facts.has_ended_now();
         self.cursor = match facts.next_action(stop) {
-            AfterPage::Continue | AfterPage::End => next,
-            AfterPage::Stop => ReadCursor::Stopped(facts.stop_time(stop)),
+            AfterPage::Continue | AfterPage::EndOfShard => next,
+            AfterPage::StopBoundedRead => ReadCursor::AtStopPoint(facts.stop_time(stop)),
             AfterPage::Reopen if facts.link == PageLink::Continuation => {
                 self.fan_out.last_subscribed_at = Some(requested_at);
                 ReadCursor::Unopened
@@ -150,7 +150,7 @@ impl ShardReader {
         }
         // Skip this at the end of the shard, because any records from that time are in its children.
         if let Some(time) =
-            facts.tip_time.filter(|_| matches!(self.cursor, ReadCursor::Open(_) | ReadCursor::Stopped(_)))
+            facts.tip_time.filter(|_| matches!(self.cursor, ReadCursor::Open(_) | ReadCursor::AtStopPoint(_)))
         {
             self.shard.on_idle_read(self.opening.generation, time);
             self.expired_position.record_tip(time);
@@ -188,7 +188,7 @@ impl ShardReader {
         let link = match next {
             ReadCursor::End(children) if children.is_empty() => PageLink::Missing,
             ReadCursor::End(_) => PageLink::Children,
-            ReadCursor::Open(_) | ReadCursor::Unopened | ReadCursor::Stopped(_) => PageLink::Continuation,
+            ReadCursor::Open(_) | ReadCursor::Unopened | ReadCursor::AtStopPoint(_) => PageLink::Continuation,
         };
         let clock = &self.context.service_clock;
         let (tip_time, now) = (clock.lower_bound(*requested_at), clock.lower_bound(Instant::now()));

@@ -400,7 +400,7 @@ mod tests {
 
     const GRACE: Duration = Duration::from_mins(2);
     const NACK: FailedAttempt = FailedAttempt {
-        function: UserFunction::Program(ResequenceStage::DELIVERED),
+        function: UserFunction::ManuallySettlingCode(ResequenceStage::DELIVERED),
         symptom: FailureSymptom::Error,
         records: 1,
         is_inherited_unsettled: false,

@@ -5,8 +5,8 @@
 //! call records the [`FailureTick`] at which it starts.
 //!
 //! **The library can observe only the calls that it makes itself.** All other user code counts as one
-//! [`UserFunction::Program`] per stage. Its call for a record is taken to start at the delivery, which is the earliest
-//! possible time. The call has succeeded once the whole record reaches a later stage or is acknowledged.
+//! [`UserFunction::ManuallySettlingCode`] per stage. Its call for a record is taken to start at the delivery, which is
+//! the earliest possible time. The call has succeeded once the whole record reaches a later stage or is acknowledged.
 
 use crate::state::progress::stage::{ResequenceStage, StepId};
 
@@ -21,7 +21,7 @@ pub(crate) enum UserFunction {
     /// The function that the user passed to this library step.
     Step(StepId),
     /// All user code that settles the deliveries of this stage manually.
-    Program(ResequenceStage),
+    ManuallySettlingCode(ResequenceStage),
 }
 
 /// A call of the user's function by a library step.
@@ -38,7 +38,7 @@ pub(crate) enum ObservedSuccess {
     /// A call of this function succeeded.
     Call(UserFunction, FailureTick),
     /// A whole record reached this stage.
-    Arrival(ResequenceStage, FailureTick),
+    ReachedStage(ResequenceStage, FailureTick),
     /// A whole record or an `AckSet` was acknowledged.
     Ack(FailureTick),
 }
@@ -54,13 +54,16 @@ impl ObservedSuccess {
     /// tick is the breaker's logical time. Only a call that started after a failure shows that the function works
     /// again.
     ///
-    /// `UserFunction::Program` is the user's code that settles deliveries manually. An arrival at a resequencing stage
-    /// is a success of that code in all earlier stages, and an ack is a success of that code in every stage.
+    /// `UserFunction::ManuallySettlingCode` is the user's code that settles deliveries manually. An arrival at a
+    /// resequencing stage is a success of that code in all earlier stages, and an ack is a success of that code in
+    /// every stage.
     pub(super) fn start_tick_for(self, function: UserFunction) -> Option<FailureTick> {
         match (self, function) {
             (Self::Call(own, start_tick), _) if own == function => Some(start_tick),
-            (Self::Arrival(reached, start_tick), UserFunction::Program(stage)) if stage < reached => Some(start_tick),
-            (Self::Ack(start_tick), UserFunction::Program(_)) => Some(start_tick),
+            (Self::ReachedStage(reached, start_tick), UserFunction::ManuallySettlingCode(stage)) if stage < reached => {
+                Some(start_tick)
+            }
+            (Self::Ack(start_tick), UserFunction::ManuallySettlingCode(_)) => Some(start_tick),
             _ => None,
         }
     }
@@ -106,13 +109,13 @@ mod tests {
         let functions = [
             lookup,
             write,
-            UserFunction::Program(ResequenceStage::DELIVERED),
-            UserFunction::Program(ResequenceStage::SINK),
+            UserFunction::ManuallySettlingCode(ResequenceStage::DELIVERED),
+            UserFunction::ManuallySettlingCode(ResequenceStage::SINK),
         ];
         let table = [
             (ObservedSuccess::Call(lookup, FailureTick(7)), [true, false, false, false]),
             (ObservedSuccess::Call(write, FailureTick(7)), [false, true, false, false]),
-            (ObservedSuccess::Arrival(ResequenceStage::SINK, FailureTick(7)), [false, false, true, false]),
+            (ObservedSuccess::ReachedStage(ResequenceStage::SINK, FailureTick(7)), [false, false, true, false]),
             (ObservedSuccess::Ack(FailureTick(7)), [false, false, true, true]),
         ];
         for (success, expected) in table {

@@ -35,7 +35,7 @@ pub(crate) enum Nack {
     /// The delivery was dropped without an outcome.
     Dropped,
     /// No handler received the delivery.
-    Unseen,
+    NeverReachedHandler,
     /// The record is older than `max_age` (A8).
     TooOld(TooOld),
     /// Writing the record's dead letter failed, but may succeed later.
@@ -52,14 +52,18 @@ impl Nack {
     }
 
     /// Returns the kind of failure to report to the circuit breaker. Returns `None` if no attempt failed, as when no
-    /// handler received the record (`Nack::Unseen`), or if the record will not be retried in any case.
+    /// handler received the record (`Nack::NeverReachedHandler`), or if the record will not be retried in any case.
     pub(crate) fn symptom(self) -> Option<FailureSymptom> {
         match self {
             Self::Retry(_) | Self::Dropped => Some(FailureSymptom::Error),
             Self::TimedOut => Some(FailureSymptom::Timeout),
             Self::Panicked => Some(FailureSymptom::Panic),
             Self::Unavailable => Some(FailureSymptom::Unavailable),
-            Self::Reject | Self::Unseen | Self::TooOld(_) | Self::DeadLetterFailed | Self::DeadLetterRefused => None,
+            Self::Reject
+            | Self::NeverReachedHandler
+            | Self::TooOld(_)
+            | Self::DeadLetterFailed
+            | Self::DeadLetterRefused => None,
         }
     }
 }
@@ -73,12 +77,12 @@ pub(crate) enum Disposition {
     DeadLetter,
     /// The stream yields the record inside an error. That settles the record, unless
     /// `SubscriptionContext::keeps_error_records_unsettled` applies.
-    Error,
+    YieldInError,
     /// The record is settled immediately.
     Skip,
     /// The record stays unsettled, for the shard's next owner. `is_given_up` is `true` if this instance would not have
     /// retried it.
-    NextOwner { is_given_up: bool },
+    LeaveToNextOwner { is_given_up: bool },
     /// The record's generation has ended, so the nack has no effect.
     Stale,
 }
@@ -86,12 +90,12 @@ pub(crate) enum Disposition {
 impl Disposition {
     /// Returns whether the record has attempts left, either on this instance or for the next owner.
     pub(crate) fn is_retry(self) -> bool {
-        matches!(self, Self::Redeliver(_) | Self::NextOwner { is_given_up: false })
+        matches!(self, Self::Redeliver(_) | Self::LeaveToNextOwner { is_given_up: false })
     }
 
     /// Returns whether this instance remains responsible for the record.
     pub(crate) fn is_local(self) -> bool {
-        !matches!(self, Self::NextOwner { .. } | Self::Stale)
+        !matches!(self, Self::LeaveToNextOwner { .. } | Self::Stale)
     }
 }
 
@@ -106,15 +110,15 @@ impl Disposition {
 pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {
     let retries = &settings.retries;
     let is_exhausted = retries.max_attempts.is_some_and(|max_attempts| attempts >= max_attempts);
-    let may_retry = nack.symptom().is_some() || nack == Nack::Unseen;
+    let may_retry = nack.symptom().is_some() || nack == Nack::NeverReachedHandler;
     match nack {
         _ if may_retry && !is_exhausted => Disposition::Redeliver(
             nack.requested_delay().map_or_else(|| retries.backoff(attempts), |delay| delay.min(MAX_REDELIVERY_DELAY)),
         ),
         Nack::TooOld(TooOld::Skip) => Disposition::Skip,
-        Nack::DeadLetterRefused => Disposition::Error,
+        Nack::DeadLetterRefused => Disposition::YieldInError,
         _ if retries.has_dead_letters() => Disposition::DeadLetter,
-        _ => Disposition::Error,
+        _ => Disposition::YieldInError,
     }
 }
 
@@ -134,7 +138,7 @@ pub(crate) fn apply_assignment(
         _ if assignment.allows_delivery() => decided,
         Disposition::Skip => decided,
         Disposition::DeadLetter if awaits_dead_letters && nack != Nack::Dropped => decided,
-        _ => Disposition::NextOwner { is_given_up: !decided.is_retry() },
+        _ => Disposition::LeaveToNextOwner { is_given_up: !decided.is_retry() },
     }
 }
 
@@ -143,14 +147,14 @@ mod tests {
     use std::sync::Arc;
 
     use super::{
-        Assignment::{Active, Draining, Exhausted, Finishing, Revoked},
-        Disposition::{DeadLetter, Error, NextOwner, Redeliver, Skip, Stale},
+        Assignment::{Active, AllDelivered, BoundedReadEnded, Draining, Revoked},
+        Disposition::{DeadLetter, LeaveToNextOwner, Redeliver, Skip, Stale, YieldInError},
         *,
     };
     use crate::KinesisStream;
 
-    const RETRIED: Disposition = NextOwner { is_given_up: false };
-    const GIVEN_UP: Disposition = NextOwner { is_given_up: true };
+    const RETRIED: Disposition = LeaveToNextOwner { is_given_up: false };
+    const GIVEN_UP: Disposition = LeaveToNextOwner { is_given_up: true };
 
     fn settings(max_attempts: Option<u32>, has_dead_letters: bool) -> Settings {
         let (_, mut settings) = KinesisStream::new("orders").into_validated().unwrap();
@@ -174,30 +178,30 @@ mod tests {
             (retry, 2, false, [after(2), RETRIED, RETRIED]),
             (retry, 3, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (retry, 4, true, [DeadLetter, GIVEN_UP, DeadLetter]),
-            (retry, 3, false, [Error, GIVEN_UP, GIVEN_UP]),
+            (retry, 3, false, [YieldInError, GIVEN_UP, GIVEN_UP]),
             (retry_after, 2, true, [after(90), RETRIED, RETRIED]),
             (retry_after, 3, true, [DeadLetter, GIVEN_UP, DeadLetter]),
-            (retry_after, 3, false, [Error, GIVEN_UP, GIVEN_UP]),
+            (retry_after, 3, false, [YieldInError, GIVEN_UP, GIVEN_UP]),
             (Nack::TimedOut, 2, true, [after(2), RETRIED, RETRIED]),
             (Nack::Panicked, 3, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (Nack::Unavailable, 2, true, [after(2), RETRIED, RETRIED]),
-            (Nack::Unseen, 0, true, [after(1), RETRIED, RETRIED]),
-            (Nack::Unseen, 2, true, [after(2), RETRIED, RETRIED]),
+            (Nack::NeverReachedHandler, 0, true, [after(1), RETRIED, RETRIED]),
+            (Nack::NeverReachedHandler, 2, true, [after(2), RETRIED, RETRIED]),
             (Nack::Dropped, 2, true, [after(2), RETRIED, RETRIED]),
             (Nack::Dropped, 3, true, [DeadLetter, GIVEN_UP, GIVEN_UP]),
-            (Nack::Dropped, 3, false, [Error, GIVEN_UP, GIVEN_UP]),
+            (Nack::Dropped, 3, false, [YieldInError, GIVEN_UP, GIVEN_UP]),
             (Nack::Reject, 1, true, [DeadLetter, GIVEN_UP, DeadLetter]),
-            (Nack::Reject, 1, false, [Error, GIVEN_UP, GIVEN_UP]),
+            (Nack::Reject, 1, false, [YieldInError, GIVEN_UP, GIVEN_UP]),
             (Nack::TooOld(TooOld::DeadLetter), 0, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (Nack::TooOld(TooOld::Skip), 0, true, [Skip, Skip, Skip]),
             (Nack::DeadLetterFailed, 1, true, [DeadLetter, GIVEN_UP, DeadLetter]),
-            (Nack::DeadLetterRefused, 1, true, [Error, GIVEN_UP, GIVEN_UP]),
+            (Nack::DeadLetterRefused, 1, true, [YieldInError, GIVEN_UP, GIVEN_UP]),
         ];
         for (nack, attempts, has_dead_letters, [here, draining, resumed]) in table {
             for (is_resumed, leaving) in [(false, draining), (true, resumed)] {
                 let local = decide(nack, attempts, &settings(Some(3), has_dead_letters));
                 assert_eq!(
-                    [Active, Exhausted, Finishing, Draining, Revoked]
+                    [Active, AllDelivered, BoundedReadEnded, Draining, Revoked]
                         .map(|of| apply_assignment(of, nack, local, is_resumed)),
                     [here, here, leaving, leaving, Stale],
                     "{nack:?}, attempt {attempts}, dead letters: {has_dead_letters}, resume_from: {is_resumed}"
@@ -211,14 +215,14 @@ mod tests {
     fn only_a_limit_or_a_reject_ends_the_attempts() {
         let table = [
             (None, [after(1), after(2), after(4)]),
-            (Some(1), [Error; 3]),
-            (Some(3), [after(1), after(2), Error]),
+            (Some(1), [YieldInError; 3]),
+            (Some(3), [after(1), after(2), YieldInError]),
             (Some(u32::MAX), [after(1), after(2), after(4)]),
         ];
         for (most, expected) in table {
             let (without, with) = (settings(most, false), settings(most, true));
             assert_eq!([1, 2, 3].map(|attempts| decide(Nack::Retry(None), attempts, &without)), expected);
-            assert_eq!([without, with].map(|settings| decide(Nack::Reject, 1, &settings)), [Error, DeadLetter]);
+            assert_eq!([without, with].map(|settings| decide(Nack::Reject, 1, &settings)), [YieldInError, DeadLetter]);
         }
     }
 

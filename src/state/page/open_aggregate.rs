@@ -60,7 +60,8 @@ impl OpenAggregate {
     }
 
     /// Removes and returns the next user record of the aggregated record. A user record whose hash key is outside
-    /// `hash_range` belongs to another shard, and is returned as [`PageEntry::Foreign`] so that it is discarded.
+    /// `hash_range` belongs to another shard, and is returned as [`PageEntry::OutsideHashRange`] so that it is
+    /// discarded.
     pub(super) fn take(&mut self, hash_range: Option<ShardHashRange>) -> PageEntry {
         let sub_sequence_number = self.next;
         self.next += 1;
@@ -70,7 +71,7 @@ impl OpenAggregate {
         if hash_range
             .is_some_and(|keys| !keys.contains_record(&user_record.partition_key, explicit_hash_key.as_deref()))
         {
-            return PageEntry::Foreign;
+            return PageEntry::OutsideHashRange;
         }
         let (headers, payload) = envelope::decode(user_record.data);
         PageEntry::Plain(RetainedRecord {

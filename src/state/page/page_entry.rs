@@ -20,7 +20,7 @@ pub(crate) enum PageEntry {
     /// An aggregated record without user records.
     EmptyAggregate,
     /// A user record that belongs to another shard, and that the subscription discards.
-    Foreign,
+    OutsideHashRange,
 }
 
 impl PageEntry {

@@ -208,10 +208,7 @@ fn parse_run(run: &str) -> Option<(u64, bool)> {
 pub(crate) enum AckMarkMatch {
     /// The mark lists the record. `is_verified` means that a sequence digest has matched, which proves that this record
     /// and all earlier records are the records that the mark refers to.
-    Listed {
-        is_settled: bool,
-        is_verified: bool,
-    },
+    Listed { is_settled: bool, is_verified: bool },
     /// The record is not the record that the mark refers to, so the mark must be discarded.
     Mismatch,
 }

@@ -521,7 +521,7 @@ impl Tracker {
     /// Records that the sink has accepted the record. A record can also be settled without reaching the sink, as when
     /// it is filtered out.
     #[inline]
-    pub(crate) fn mark_written(&mut self, record_id: RecordId) {
+    pub(crate) fn advance_last_written(&mut self, record_id: RecordId) {
         if record_id.generation == self.generation {
             self.written_until = self.written_until.max(record_id.offset + 1);
         }

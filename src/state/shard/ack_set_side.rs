@@ -92,7 +92,7 @@ impl Shard {
             self.withdraw_acks();
         }
         // The generation is already revoked, so no record is delivered between the locked section above and `leave`.
-        self.leave(LeaveReason::Release { generation });
+        self.leave(LeaveReason::ReleaseNow { generation });
         context.events.set_finishing(false);
         if let Some((failures, elapsed, reason)) = lasting {
             self.report_lasting(elapsed, self.sink_error(failures, reason));

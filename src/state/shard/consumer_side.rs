@@ -146,7 +146,7 @@ impl Shard {
     fn record_acks(&self, inner: &mut ShardInner, record_ids: &[RecordId], count: u64) {
         inner.counts.acked += count;
         if let Some(last) = record_ids.last() {
-            inner.tracker.mark_written(*last);
+            inner.tracker.advance_last_written(*last);
         }
         if self.context.settings.resumes_from_sink()
             && let Some(last) = record_ids.iter().max()

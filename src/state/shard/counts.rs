@@ -83,7 +83,7 @@ impl ShardCounts {
             Nack::TooOld(_) => self.too_old += u64::from(disposition.is_local()),
             _ => self.given_back += u64::from(disposition != Disposition::Stale),
         }
-        if let Disposition::DeadLetter | Disposition::Error = disposition {
+        if let Disposition::DeadLetter | Disposition::YieldInError = disposition {
             self.spent += 1;
             self.rejected += u64::from(nack == Nack::Reject);
         }

@@ -339,8 +339,8 @@ impl ShardInner {
     }
 
     /// Records in the lease term that the sink has accepted the record, as opposed to the record being settled without
-    /// reaching the sink (R14). A `resume_from` sink must then contain the record. `Tracker::mark_written` tracks this
-    /// separately for the watchdog.
+    /// reaching the sink (R14). A `resume_from` sink must then contain the record. `Tracker::advance_last_written`
+    /// tracks this separately for the watchdog.
     #[inline]
     pub(super) fn mark_written(&mut self, record_id: RecordId) {
         if let Some(term) = self.current_term(record_id.generation()) {

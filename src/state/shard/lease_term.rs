@@ -707,7 +707,7 @@ impl LeaseTerm {
         if self.is_leaving() {
             Assignment::Draining
         } else if self.is_exhausted() {
-            Assignment::Exhausted
+            Assignment::AllDelivered
         } else {
             Assignment::Active
         }

@@ -16,13 +16,13 @@ pub(crate) enum LeaveReason {
     ReaderGaveUp { generation: u64, until: Instant },
     /// The lease is released immediately, without a drain, as when an `AckSet` of this generation was nacked or the
     /// sink holds a higher epoch.
-    Release { generation: u64 },
+    ReleaseNow { generation: u64 },
 }
 
 impl LeaveReason {
     /// Returns the latest time at which the lease is released. Returns `None` if this reason refers to another lease or
-    /// generation, or is a hand-over of a shard that is already draining. `LeaveReason::Release` allows no time for a
-    /// drain.
+    /// generation, or is a hand-over of a shard that is already draining. `LeaveReason::ReleaseNow` allows no time for
+    /// a drain.
     fn deadline(self, inner: &ShardInner, now: Instant) -> Option<Instant> {
         let term = inner.term.as_ref()?;
         let is_current = |generation| generation == inner.tracker.generation();
@@ -30,7 +30,7 @@ impl LeaveReason {
             Self::Drain { until } => Some(until),
             Self::HandOver { epoch, until } => (epoch == term.held.epoch && !term.is_leaving()).then_some(until),
             Self::ReaderGaveUp { generation, until } => is_current(generation).then_some(until),
-            Self::Release { generation } => is_current(generation).then_some(now),
+            Self::ReleaseNow { generation } => is_current(generation).then_some(now),
         }
     }
 }
@@ -60,7 +60,7 @@ impl Shard {
             return false;
         }
         self.drop_stale_records();
-        if let LeaveReason::Release { .. } = reason {
+        if let LeaveReason::ReleaseNow { .. } = reason {
             self.context.wakeups.wake_renewer(&self.id);
         }
         self.wake();

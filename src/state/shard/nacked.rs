@@ -29,7 +29,7 @@ pub(crate) enum Recipient {
     /// The user, who gets the record as a redelivery unless its shard is paused.
     User,
     /// The stream, which gives the record up because it is too old or has no attempts left.
-    Stream,
+    StreamToGiveUp,
     /// The task that writes dead letters. With `resume_from`, `handle` or `process_chunks`, it also writes while the
     /// shard drains.
     DeadLetterWriter,
@@ -59,7 +59,7 @@ impl Shard {
                 inner.tracker.nack(record_id);
             }
             inner.counts.record_nack(nack, disposition);
-            let is_given_up = matches!(disposition, Disposition::DeadLetter | Disposition::Error);
+            let is_given_up = matches!(disposition, Disposition::DeadLetter | Disposition::YieldInError);
             let is_rejection =
                 is_given_up && inner.tracker.mark_given_up(record_id) && !matches!(nack, Nack::TooOld(_));
             let run = is_rejection
@@ -67,7 +67,7 @@ impl Shard {
             (disposition, run.flatten())
         });
         let is_exhausted =
-            matches!(disposition, Disposition::DeadLetter | Disposition::Error) && nack.symptom().is_some();
+            matches!(disposition, Disposition::DeadLetter | Disposition::YieldInError) && nack.symptom().is_some();
         let may_be_overload = is_exhausted && self.on_attempts_exhausted(record_id, &record.reason);
         self.enqueue(record, disposition);
         if let Some(run) = run {
@@ -110,10 +110,12 @@ impl Shard {
                 context.events.schedule_redelivery(Redelivery::Retry(record), Instant::now() + delay);
             }
             Disposition::DeadLetter => context.dead_letter_queue.push(record),
-            Disposition::Error => context.events.schedule_redelivery(Redelivery::Exhausted(record), Instant::now()),
+            Disposition::YieldInError => {
+                context.events.schedule_redelivery(Redelivery::Exhausted(record), Instant::now())
+            }
             Disposition::Skip => return self.settle_given_up(record.record_id, record.settlement),
-            Disposition::NextOwner { is_given_up: true } => return self.log_lost_records(1),
-            Disposition::NextOwner { is_given_up: false } | Disposition::Stale => return,
+            Disposition::LeaveToNextOwner { is_given_up: true } => return self.log_lost_records(1),
+            Disposition::LeaveToNextOwner { is_given_up: false } | Disposition::Stale => return,
         }
         // The generation may have ended just before the record was queued, in which case the cleanup has missed it.
         if !self.with_lock(|inner| inner.assignment(generation).allows_delivery()) {

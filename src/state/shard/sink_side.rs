@@ -56,7 +56,7 @@ impl Shard {
             inner.claim_conflict.on_refused(own_epoch);
             Some(())
         });
-        self.leave(LeaveReason::Release { generation });
+        self.leave(LeaveReason::ReleaseNow { generation });
     }
 
     /// Checks whether the release of the lease `epoch` proves that another program claims this shard in the same sink.
@@ -125,7 +125,7 @@ impl Shard {
     /// reopens those ancestors first.
     pub(crate) fn release_for_ancestors(&self, generation: u64, unfinished: Vec<(ShardId, u64)>) {
         self.with_lock(|inner| inner.sink_resume.unfinished_ancestors = unfinished);
-        self.leave(LeaveReason::Release { generation });
+        self.leave(LeaveReason::ReleaseNow { generation });
         self.context.wakeups.request_pass();
     }
 

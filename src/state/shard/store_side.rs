@@ -50,9 +50,9 @@ pub(crate) enum OpenCause {
     /// The checkpoint comes from the lease row, together with the row's reposition mark, if any.
     Row(Option<RepositionMark>),
     /// The checkpoint is the initial position, which applies only if the sink has not seen the shard before.
-    Tentative,
+    TentativeInitial,
     /// The checkpoint comes from a seek or a forced start.
-    Reset,
+    Reposition,
 }
 
 /// A generation that has just started.
@@ -89,8 +89,8 @@ impl Shard {
     /// row already holds it.
     ///
     /// `cause` says where the checkpoint comes from: the lease row or a final initial position (`OpenCause::Row`), an
-    /// initial position that the sink may still override (`OpenCause::Tentative`), or a seek or a forced start
-    /// (`OpenCause::Reset`), which also drops the earlier failures and acks.
+    /// initial position that the sink may still override (`OpenCause::TentativeInitial`), or a seek or a forced start
+    /// (`OpenCause::Reposition`), which also drops the earlier failures and acks.
     ///
     /// A shard that is being left is not read, regardless of `should_read`. Returns `None` if the lease is not held.
     pub(crate) fn open_at(
@@ -103,7 +103,7 @@ impl Shard {
         let opened = self.with_lock_and_wake(|inner| {
             inner.term.as_ref()?;
             let generation = inner.start_generation(now);
-            if let OpenCause::Reset = cause {
+            if let OpenCause::Reposition = cause {
                 inner.clear_past_failures();
                 inner.sink_resume.in_doubt_until = None;
             }
@@ -111,11 +111,11 @@ impl Shard {
             let term = inner.term.as_mut()?;
             let reposition = match cause {
                 OpenCause::Row(reposition) => reposition,
-                OpenCause::Tentative => {
+                OpenCause::TentativeInitial => {
                     term.sink.is_tentative = true;
                     None
                 }
-                OpenCause::Reset => {
+                OpenCause::Reposition => {
                     term.discard_acks(AfterDiscard::Continue);
                     term.sink.on_repositioned(&checkpoint);
                     inner.last_seek =

@@ -250,7 +250,7 @@ impl Shard {
         let error = assessment.failure_reason();
         match assessment.action {
             StallAction::None => {}
-            StallAction::WarnOld => {
+            StallAction::WarnLongUnsettled => {
                 let message = "a record is not settled for long";
                 let severity = context.warnings.severity(WarningCause::for_message(message));
                 log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{message}: {assessment}");
@@ -281,7 +281,7 @@ impl Shard {
                 && (is_at_end || self.reached_bound(inner).is_some()),
             outage: context.breaker.outage(),
             user_code_holder: if calls_hang { HeldBy::HungCall } else { HeldBy::UserCode },
-            exhausted_holder: if is_yielded_in_error { HeldBy::Error } else { HeldBy::DeadLetter },
+            exhausted_holder: if is_yielded_in_error { HeldBy::YieldedError } else { HeldBy::DeadLetter },
             batch_wait: intended.batches,
             fold_wait: intended.folds,
             await_timeout: context.settings.patience,
@@ -371,7 +371,7 @@ impl ShardInner {
         let age = now - delivered_at;
         Some(WatchedRecord {
             sequence_number: self.tracker.sequence_number(record_id)?.clone(),
-            holder: HeldBy::Error,
+            holder: HeldBy::YieldedError,
             age,
             idle_for: age,
             awaited_for: Duration::ZERO,

@@ -150,7 +150,7 @@ mod tests {
         for (record_id, fate) in record_ids.iter().zip(&fates).filter(|(_, fate)| "wf".contains(**fate)) {
             tracker.settle(*record_id);
             if *fate == 'w' {
-                tracker.mark_written(*record_id);
+                tracker.advance_last_written(*record_id);
             }
         }
         let runs = (0..200).map(order).filter(|at| fates[*at] == 'x').filter_map(|at| {

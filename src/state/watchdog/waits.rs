@@ -88,7 +88,7 @@ pub(crate) enum WaitingAdapter {
     /// A resequencer or a fold. For these adapters, a record that has joined an `AckSet` counts as having arrived.
     Resequencer,
     /// `in_order`, which waits before it calls the sink.
-    Sink,
+    InOrderSink,
 }
 
 /// The earliest record that an adapter is waiting for, and how long the shard has been unable to deliver anything more

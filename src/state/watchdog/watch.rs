@@ -113,7 +113,7 @@ impl ShardWatchdogState {
     ) {
         let is_with_library =
             record.is_nacked || record.is_given_up || self.failed_records.awaits_retry(record.record_id, now);
-        let is_for_set = waiter == WaitingAdapter::Sink && record.hold_count > 0;
+        let is_for_set = waiter == WaitingAdapter::InOrderSink && record.hold_count > 0;
         AwaitedRecord::report(&mut self.awaited, record.record_id, is_for_set, is_stopped && !is_with_library, now);
     }
 
@@ -184,7 +184,7 @@ impl ShardWatchdogState {
                 _ if awaited.is_some_and(|awaited| awaited.is_for_set) => HeldBy::AckSet,
                 None if record.sink.is_some_and(|sink| sink != SinkId::default()) => HeldBy::Fold,
                 None => HeldBy::AckSet,
-                Some(stage) if stage < last_stage => HeldBy::Step,
+                Some(stage) if stage < last_stage => HeldBy::StepBeforeSink,
                 // Only an exactly-once sink is known to be last. A plain resequencer may be followed by more steps that
                 // no record has reached yet.
                 Some(ResequenceStage::SINK) if stall_context.is_exactly_once => HeldBy::Sink,
@@ -209,7 +209,8 @@ impl ShardWatchdogState {
         };
         // Do not blame a fold that has been waiting a long time for a record in an upstream step, even though the
         // fold's own records are older.
-        let is_in_step = |record: WatchedRecord| record.holder == HeldBy::Step && record.idle_for >= STALL_LIMIT / 2;
+        let is_in_step =
+            |record: WatchedRecord| record.holder == HeldBy::StepBeforeSink && record.idle_for >= STALL_LIMIT / 2;
         let is_fold_held_up = awaited.and_then(|awaited| watched(awaited.record_id)).is_some_and(is_in_step);
         let record_ids = [
             awaited.map(|awaited| awaited.record_id),
@@ -240,7 +241,7 @@ impl ShardWatchdogState {
         let WatchedRecord { sequence_number, holder, .. } = &assessment.record;
         let is_new = match action {
             StallAction::None => false,
-            StallAction::WarnOld => {
+            StallAction::WarnLongUnsettled => {
                 self.logged_old_record.replace(sequence_number.clone()).as_ref() != Some(sequence_number)
             }
             StallAction::WarnStalled => {

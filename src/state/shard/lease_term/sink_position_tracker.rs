@@ -29,7 +29,7 @@ enum PositionUpdateState {
     Idle(Instant),
     InFlight,
     /// An update has failed while the shard is being left, so no further update is sent.
-    Finished,
+    FailedWhileLeaving,
 }
 
 /// The progress of the shard, which determines whether a position update is due.
@@ -212,7 +212,8 @@ impl SinkPositionTracker {
     /// Records a failed position update, and returns the number of consecutive failures. If the shard `is_leaving`, the
     /// update is not retried.
     pub(crate) fn on_update_failed(&mut self, is_leaving: bool, now: Instant) -> u32 {
-        self.update_state = if is_leaving { PositionUpdateState::Finished } else { PositionUpdateState::Idle(now) };
+        self.update_state =
+            if is_leaving { PositionUpdateState::FailedWhileLeaving } else { PositionUpdateState::Idle(now) };
         self.failures = self.failures.saturating_add(1);
         self.failures
     }
