@@ -54,6 +54,9 @@ pub(super) type Emit<'a> = dyn FnMut(InputLocation, Result<String, String>) -> C
 
 /// Splits the input of `put` into entries (lines or JSON values, each of which becomes a record), and emits each entry.
 /// If `layout` is `None`, it is detected from the start of the text.
+///
+/// An invalid line is emitted as an `Err`, and reading continues. The function itself fails after an I/O error, and if
+/// the input is binary, has no detectable layout, or contains malformed or oversized JSON.
 pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
     let has_line = |head: &[u8]| head.trim_ascii_start().contains(&b'\n');
     let head = read_head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::can_detect(head) })?;
@@ -78,6 +81,8 @@ pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut E
 }
 
 /// Emits each top-level JSON value in `text`. An array is emitted as one value.
+///
+/// Fails after an I/O error, or at the first malformed or oversized value.
 pub(super) fn split_top_level_values(text: impl Read, emit: &mut Emit<'_>) -> io::Result<()> {
     split_json(text, false, "; correct it there", emit)
 }
@@ -136,6 +141,8 @@ fn decode_line(line: &[u8]) -> Result<Option<String>, String> {
 
 /// Emits each element of a single JSON array if `is_array` is set, and otherwise each top-level JSON value. `advice` is
 /// appended to the error for malformed JSON.
+///
+/// Fails after an I/O error, or at the first malformed or oversized value, because parsing cannot resume after it.
 fn split_json(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>) -> io::Result<()> {
     let remaining_bytes = Cell::new(MAX_ENTRY_BYTES);
     let mut json = Deserializer::from_reader(LimitedReader { text, remaining_bytes: &remaining_bytes });

@@ -103,6 +103,10 @@ impl InputOptions {
 
     /// Splits one input according to the format, and emits each entry with its location. The location is `None` with
     /// `--whole-file`.
+    ///
+    /// A single invalid entry is emitted as an `Err`, and reading continues. The function itself fails if the rest of
+    /// the input cannot be read: after an I/O error, or for content such as a binary file, malformed JSON or an invalid
+    /// CSV header.
     pub(super) fn split(
         &self,
         bytes: impl Read,

@@ -39,6 +39,9 @@ pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
 
 /// Parses CSV and emits each data row. Detects the separator if it is `None`. Fails before the first row if the header
 /// is invalid.
+///
+/// A single invalid row is emitted as an `Err`, and reading continues. An I/O error or an invalid quote ends the
+/// function with an error.
 pub(super) fn split(
     mut text: impl BufRead,
     separator: Option<u8>,

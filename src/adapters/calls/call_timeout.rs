@@ -84,8 +84,9 @@ impl CallTimeout {
         }
     }
 
-    /// Returns `Ready` once the deadline, extended by the call's queue time, has passed. `had_budget` says whether the
-    /// task had any of tokio's coop budget left before the call was polled.
+    /// Returns `Ready` once the deadline of the user function's call has passed. The time that a parallel call waited
+    /// for a thread extends the deadline. `had_budget` says whether the task had any of tokio's coop budget left before
+    /// the call was polled.
     fn poll_deadline(&mut self, had_budget: bool, cx: &mut Context<'_>) -> Poll<()> {
         let Some(mut deadline) = self.deadline else { return Poll::Pending };
         if let Some(queue_time) = &self.queue_time {

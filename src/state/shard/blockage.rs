@@ -47,8 +47,9 @@ pub(crate) enum ChunkFit {
 
 impl Blockage {
     /// Estimates whether an open chunk of `chunk_len` items holds the unsettled records that keep the shard from
-    /// continuing. The step that fills the chunk uses this to decide whether to flush early. Returns `None` if flushing
-    /// the chunk would not help the shard.
+    /// continuing. The step that fills the chunk uses this to decide whether and when to flush early: soon for
+    /// `ChunkFit::Enough`, and only after a long idle time for `ChunkFit::TooFew`. Returns `None` if flushing the chunk
+    /// would not help the shard, so that no early flush is scheduled.
     pub(crate) fn chunk_fit(self, chunk_len: usize) -> Option<ChunkFit> {
         if self.in_flight == 0 {
             return None;

@@ -111,7 +111,7 @@ impl Shard {
             }
             Disposition::DeadLetter => context.dead_letter_queue.push(record),
             Disposition::YieldInError => {
-                context.events.schedule_redelivery(Redelivery::Exhausted(record), Instant::now())
+                context.events.schedule_redelivery(Redelivery::Exhausted(record), Instant::now());
             }
             Disposition::Skip => return self.settle_given_up(record.record_id, record.settlement),
             Disposition::LeaveToNextOwner { is_given_up: true } => return self.log_lost_records(1),
