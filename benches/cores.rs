@@ -157,7 +157,7 @@ async fn compare<U: Send + Sync + 'static>(
         None if work == Work::Sdk => vec![Way::Bare, Way::Calls, Way::ParCalls, Way::Spawned],
         None => Way::value_variants().to_vec(),
     };
-    let stream = KinesisStream::new(STREAM).start_at(KinesisPosition::horizon());
+    let stream = KinesisStream::reliable(STREAM).start_at(KinesisPosition::horizon());
     let stream = stream.read_limit(u32::try_from(records_per_page)?).reads_per_second(u32::MAX);
     let mut costs = vec![Vec::new(); ways.len()];
     let rounds = if options.bench { options.rounds } else { 1 };

@@ -20,19 +20,20 @@
 //!   the pipeline has the README's settings, and ends in `process_chunks` with a timeout;
 //! - **for-each-chunk**, **try-for-each**: that pipeline with an ack in `try_for_each_chunk`, or in `try_for_each`;
 //! - **by-hand**: a call for each record that is pending once, 32 at a time, in `try_for_each_concurrent` with an ack
-//!   or a nack, in `block_on`;
+//!   or a nack, in `block_on` and with the README's settings;
 //! - **handle**, **key-order**, **timeout**: those calls in [`handle`](DeliveryStreamExt::handle): alone, with
-//!   `in_key_order`, and with `timeout`;
+//!   `in_key_order`, and with `timeout`, which is the README's third program;
 //! - **json**: as **ack**, in JSON instead of CBOR;
 //! - **pushed**: as **ack**, with enhanced fan-out: the endpoint pushes the pages as events;
 //! - **deaggregate**: as **ack**, with the same user records in aggregates of up to 50 KiB, as the Kinesis Producer
 //!   Library writes them.
 //!
-//! Each looks at every byte of every record. Reads are not paced. CPU time (user plus system) is that of this process
-//! alone.
+//! Each looks at every byte of every record. Subscriptions are [`reliable`](KinesisStream::reliable), and their reads
+//! are not paced. CPU time (user plus system) is that of this process alone.
 //!
 //! A page holds 1,000 records, but no more than 2 MiB, which is what Kinesis returns from a shard per second: 32
-//! records of 64 KiB. Page size and total number of pages (up to rounding) do not depend on the number of shards.
+//! records of 64 KiB. Page size and total number of pages (up to rounding) do not depend on the number of shards. The
+//! endpoint obeys the limit of a read, so **loop**, whose batches hold 500 records, makes twice as many calls as bare.
 //!
 //! How to read it: the columns are the lowest CPU time per record of all rounds, the median, the highest number of
 //! records per second, the median, and both as a multiple of the bare loop: best by best, and the median of the rounds.
@@ -206,29 +207,26 @@ impl Setup {
     async fn measure(&self, way: Way) -> Result<Cost> {
         let Self { canned, client, broker, in_json, aggregated, .. } = self;
         let all = records(canned);
-        let stream = || KinesisStream::new(STREAM);
-        let calls = |way| on_main(broker, stream(), canned, move |subscription| call_each(subscription, all, way));
+        let stream = || KinesisStream::reliable(STREAM);
+        let as_in_readme = || stream().dead_letter_with(async |_| io::Result::Ok(())).remember_acks();
+        let calls =
+            |way| on_main(broker, as_in_readme(), canned, move |subscription| call_each(subscription, all, way));
         let run = async {
             match way {
                 Way::Bare => bare(client, STREAM, canned, Duration::ZERO).await,
                 Way::Floor => floor(client, canned).await,
-                Way::Chunks => {
-                    subscribed(broker, stream().deaggregate(), canned, |subscription| chunks(subscription, all)).await
-                }
+                Way::Chunks => subscribed(broker, stream(), canned, |subscription| chunks(subscription, all)).await,
                 Way::CommitOnMain => on_main(broker, stream(), canned, |subscription| commit(subscription, all)).await,
-                Way::ChunksOnMain => {
-                    on_main(broker, stream().deaggregate(), canned, |subscription| chunks(subscription, all)).await
-                }
+                Way::ChunksOnMain => on_main(broker, stream(), canned, |subscription| chunks(subscription, all)).await,
                 Way::Ack => subscribed(broker, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Commit => subscribed(broker, stream(), canned, |subscription| commit(subscription, all)).await,
                 Way::Batches => {
                     let size = canned.records_per_page;
                     subscribed(broker, stream(), canned, |subscription| batches(subscription, size, all)).await
                 }
-                Way::Loop => on_main(broker, stream().deaggregate(), canned, |quakes| batch_loop(quakes, all)).await,
+                Way::Loop => on_main(broker, stream(), canned, |quakes| batch_loop(quakes, all)).await,
                 Way::Pipeline | Way::ForEachChunk | Way::TryForEach => {
-                    let stream = KinesisStream::reliable(STREAM).dead_letter_with(async |_| io::Result::Ok(()));
-                    on_main(broker, stream.remember_acks(), canned, |quakes| pipeline(quakes, all, way)).await
+                    on_main(broker, as_in_readme(), canned, |quakes| pipeline(quakes, all, way)).await
                 }
                 Way::ByHand => calls(Calling::ByHand).await,
                 Way::Handle => calls(Calling::Handle).await,
@@ -241,7 +239,7 @@ impl Setup {
                 }
                 Way::Deaggregate => {
                     let (canned, broker) = aggregated;
-                    subscribed(broker, stream().deaggregate(), canned, |subscription| ack(subscription, all)).await
+                    subscribed(broker, stream(), canned, |subscription| ack(subscription, all)).await
                 }
             }
         };
@@ -312,7 +310,6 @@ async fn floor_of(client: Client, shard: usize, limit: usize) -> Result<u32> {
 
 async fn chunks(subscription: Subscription, records: u32) -> Result<u32> {
     let mut chunks = subscription
-        .tolerant()
         .take(usize::try_from(records)?)
         .map(async |delivery| delivery.map(|delivery| delivery.map(|bytes| look(&bytes))))
         .buffer_unordered(COMMITS)
@@ -327,7 +324,7 @@ async fn chunks(subscription: Subscription, records: u32) -> Result<u32> {
 }
 
 async fn batch_loop(subscription: Subscription, records: u32) -> Result<u32> {
-    let mut batches = subscription.tolerant().batches(500)?;
+    let mut batches = subscription.batches(500)?;
     let mut read = 0;
     while read < records {
         let batch = batches.try_next().await?.ok_or("the stream has ended early")?;
@@ -371,7 +368,6 @@ async fn pipeline(subscription: Subscription, records: u32, way: Way) -> Result<
 
 async fn commit(subscription: Subscription, records: u32) -> Result<u32> {
     let committed = subscription
-        .tolerant()
         .take(usize::try_from(records)?)
         .map_ok(async |delivery| {
             let seen = look(delivery.payload());
@@ -383,13 +379,13 @@ async fn commit(subscription: Subscription, records: u32) -> Result<u32> {
 
 async fn call_each(subscription: Subscription, records: u32, way: Calling) -> Result<u32> {
     let read = AtomicU32::new(0);
-    let deliveries = subscription.tolerant().take(usize::try_from(records)?);
+    let deliveries = subscription.take(usize::try_from(records)?);
     way.call_each(deliveries, |delivery| _ = read.fetch_add(look(delivery.payload()), Relaxed)).await?;
     Ok(read.into_inner())
 }
 
 async fn batches(subscription: Subscription, size: usize, records: u32) -> Result<u32> {
-    let mut batches = subscription.tolerant().batches(size)?;
+    let mut batches = subscription.batches(size)?;
     let mut read = 0;
     while read < records
         && let Some(batch) = batches.try_next().await?

@@ -45,13 +45,13 @@ pub use self::{
 pub struct Canned {
     /// How many shards it has.
     pub shards: usize,
-    /// How many records a page of `GetRecords` holds, whatever its limit is.
+    /// How many records a page of `GetRecords` holds, unless the call has a lower limit.
     pub records_per_page: usize,
     /// How many bytes a record holds, or each user record of an aggregated record.
     pub record_bytes: usize,
     /// How many user records each record aggregates, as the Kinesis Producer Library does. With 1, records are plain.
     pub user_records: usize,
-    /// After how many pages a shard ends. With `None` it is open and endless.
+    /// After how many full pages a shard ends. With `None` it is open and endless.
     pub pages: Option<usize>,
     /// Extra time for each response, like network latency, in whole milliseconds. Any number of responses can wait at
     /// the same time.

@@ -50,6 +50,28 @@ async fn an_iterator_after_a_record_starts_at_the_next_record() {
 }
 
 #[tokio::test]
+async fn a_read_returns_at_most_its_limit_and_the_next_read_continues_there() {
+    for formats_each_record in [false, true] {
+        let ending = Canned { records_per_page: 3, pages: Some(3), formats_each_record, ..Canned::default() };
+        let (_process, kinesis) = spawn(Canned { shards: 2, ..ending });
+        let mut limits = [2, 1, 100, 2, 2].into_iter();
+        let mut next = Some("1/0".to_owned());
+        let mut sizes = Vec::new();
+        let mut numbers = Vec::new();
+        while let Some(iterator) = next {
+            let request = kinesis.client().get_records().shard_iterator(iterator).set_limit(limits.next());
+            let page = request.send().await.unwrap();
+            sizes.push(page.records.len());
+            numbers.extend(page.records.into_iter().map(|record| record.sequence_number));
+            next = page.next_shard_iterator;
+        }
+        assert_eq!(sizes, [2, 1, 3, 2, 1]);
+        let records = kinesis.records("any", SHARD).await;
+        assert_eq!(numbers, records.into_iter().map(|record| record.sequence_number).collect::<Vec<_>>());
+    }
+}
+
+#[tokio::test]
 async fn an_endless_shard_never_repeats_a_sequence_number() {
     let (_process, kinesis) = spawn(Canned { records_per_page: 2, ..Canned::default() });
     let mut iterator = "0/0".to_owned();

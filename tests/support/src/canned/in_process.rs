@@ -27,7 +27,7 @@ impl Canned {
     /// The same stream, served in this process.
     ///
     /// Each shard repeats one prepared page endlessly, with the same sequence numbers. A response therefore costs only
-    /// a lookup, and never changes. `pages` and `formats_each_record` have no effect here.
+    /// a lookup, and never changes. `pages`, `formats_each_record` and the limit of a read have no effect here.
     #[must_use]
     pub fn in_process(self) -> InProcess {
         InProcess { canned: Self { pages: None, ..self }, busy: usize::MAX, keys: usize::MAX, data: None }

@@ -97,15 +97,18 @@ impl Template {
         if self.format == Format::Json { page.to_string().into_bytes() } else { cbor::from_json(&page) }
     }
 
-    /// The response with this page of this shard, and the field that tells how to go on.
-    pub(super) fn fill(&self, shard: usize, page: usize, next: Option<(&str, String)>) -> Vec<u8> {
+    /// The response with the records at these positions of a shard, and the field that tells how to go on. There must
+    /// be no more positions than the template has records.
+    pub(super) fn fill(&self, shard: usize, positions: Range<usize>, next: Option<(&str, String)>) -> Vec<u8> {
+        let numbers = &self.numbers[..positions.len()];
+        let text_len = numbers.last().map_or(0, |last| last.end + self.format.end_of_record().len());
         let (head, tail) = self.format.ends(next, 0);
-        let mut answer = Vec::with_capacity(head.len() + self.text.len() + 2);
+        let mut answer = Vec::with_capacity(head.len() + text_len + tail.len());
         let start = head.len();
         answer.extend_from_slice(&head);
-        answer.extend_from_slice(&self.text);
-        for (i, place) in self.numbers.iter().enumerate() {
-            write_number(&mut answer[start + place.start..start + place.end], shard, page * self.numbers.len() + i);
+        answer.extend_from_slice(&self.text[..text_len]);
+        for (place, position) in numbers.iter().zip(positions) {
+            write_number(&mut answer[start + place.start..start + place.end], shard, position);
         }
         answer.extend_from_slice(&tail);
         answer

@@ -2,7 +2,9 @@
 
 use std::{
     convert::Infallible,
-    fmt, iter, str,
+    fmt, iter,
+    ops::Range,
+    str,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -31,6 +33,9 @@ use super::{
 
 /// The maximum number of shards on one page of a listing.
 const LISTED_AT_ONCE: usize = 1_000;
+
+/// The limit of a `GetRecords` call that names no limit, as in the service.
+const DEFAULT_READ_LIMIT: u64 = 10_000;
 
 /// The maximum size of a request: above the 10 MiB of the service, with room for base64.
 const BODY_LIMIT: usize = 16 << 20;
@@ -100,10 +105,9 @@ impl Service {
     /// An endless page for each shard. Only the first `busy` ones have records.
     pub(super) fn first_pages(&self, format: Format, busy: usize) -> impl Iterator<Item = Vec<u8>> {
         let template = self.template(format);
-        let empty = Template::new(format, 0, &[], 1);
         (0..self.canned.shards).map(move |shard| {
-            let template = if shard < busy { template } else { &empty };
-            template.fill(shard, 0, Some((ITERATOR, format!("{shard}/0"))))
+            let records = if shard < busy { self.canned.records_per_page } else { 0 };
+            template.fill(shard, 0..records, Some((ITERATOR, format!("{shard}/0"))))
         })
     }
 
@@ -111,14 +115,24 @@ impl Service {
         if format == Format::Json { &self.json } else { &self.cbor }
     }
 
-    /// The response with this page of this shard, and the field that tells how to go on.
-    fn records(&self, format: Format, shard: usize, page: usize, next: Option<(&str, String)>) -> Vec<u8> {
+    /// The response with the records at these positions of a shard, and the field that tells how to go on.
+    fn records(&self, format: Format, shard: usize, positions: Range<usize>, next: Option<(&str, String)>) -> Vec<u8> {
         if self.canned.formats_each_record {
-            let records = self.canned.records_per_page;
-            formatted(format, shard, page * records..(page + 1) * records, &self.data, (next, 0))
+            formatted(format, shard, positions, &self.data, (next, 0))
         } else {
-            self.template(format).fill(shard, page, next)
+            self.template(format).fill(shard, positions, next)
         }
+    }
+
+    /// How many records a shard has. An endless shard has `usize::MAX`.
+    fn shard_len(&self) -> usize {
+        self.canned.pages.map_or(usize::MAX, |pages| pages * self.canned.records_per_page)
+    }
+
+    /// The positions of the page that begins at `first`, which holds at most `limit` records.
+    fn page(&self, first: usize, limit: usize) -> Range<usize> {
+        let len = limit.min(self.canned.records_per_page);
+        first..(first + len).min(self.shard_len())
     }
 
     fn count(&self, op: Op) -> Option<&Count> {
@@ -202,35 +216,35 @@ impl Service {
         page
     }
 
-    /// An iterator points to the start of a page.
     fn place(&self, request_json: &Value) -> Option<Value> {
         let (kind, number) = (&request_json["ShardIteratorType"], &request_json["StartingSequenceNumber"]);
-        Some(json!({ "ShardIterator": self.page(&request_json["ShardId"], kind, number)?.to_string() }))
+        Some(json!({ "ShardIterator": self.start(&request_json["ShardId"], kind, number)?.to_string() }))
     }
 
-    /// The first page, or the page with the requested record or the one after it.
-    fn page(&self, shard: &Value, kind: &Value, number: &Value) -> Option<PagePosition> {
+    /// The position of the shard's first record, of the requested record, or of the record after that.
+    fn start(&self, shard: &Value, kind: &Value, number: &Value) -> Option<PagePosition> {
         let shard = shard.as_str()?.strip_prefix("shardId-")?.parse().ok()?;
         let record = match number.as_str() {
             None => 0,
             Some(number) => position(number)? + usize::from(kind == "AFTER_SEQUENCE_NUMBER"),
         };
-        let page = record / self.canned.records_per_page.max(1);
-        (shard < self.canned.shards).then_some(PagePosition { shard, page })
+        (shard < self.canned.shards).then_some(PagePosition { shard, record })
     }
 
-    /// The events of a subscription: each page from the requested one to the end of the shard.
+    /// The events of a subscription: pages from the requested record to the end of the shard.
     fn events(self: &Arc<Self>, request_json: &Value) -> Option<Body> {
         let start = &request_json["StartingPosition"];
-        let PagePosition { shard, page } =
-            self.page(&request_json["ShardId"], &start["Type"], &start["SequenceNumber"])?;
-        let (service, pages) = (Arc::clone(self), self.canned.pages.unwrap_or(usize::MAX));
-        let event = move |page| {
-            let last = sequence_number(shard, (page + 1) * service.canned.records_per_page - 1);
-            let next = (page + 1 < pages).then_some((CONTINUATION, last));
+        let PagePosition { shard, record } =
+            self.start(&request_json["ShardId"], &start["Type"], &start["SequenceNumber"])?;
+        let firsts = (record..self.shard_len()).step_by(self.canned.records_per_page.max(1));
+        let service = Arc::clone(self);
+        let event = move |first| {
+            let page = service.page(first, usize::MAX);
+            let last = sequence_number(shard, page.end - 1);
+            let next = (page.end < service.shard_len()).then_some((CONTINUATION, last));
             encode_subscribe_event(&service.records(Format::Json, shard, page, next), "application/json")
         };
-        let frames = iter::once(encode_initial_response()).chain((page..pages).map(event));
+        let frames = iter::once(encode_initial_response()).chain(firsts.map(event));
         Some(Body::from_stream(stream::iter(frames.map(Ok::<_, Infallible>))))
     }
 
@@ -269,16 +283,19 @@ impl Service {
     }
 
     fn read(&self, format: Format, request_json: &Value) -> Option<Vec<u8>> {
-        let PagePosition { shard, page } = PagePosition::parse(request_json["ShardIterator"].as_str()?)?;
+        let PagePosition { shard, record } = PagePosition::parse(request_json["ShardIterator"].as_str()?)?;
+        let limit = usize::try_from(request_json["Limit"].as_u64().unwrap_or(DEFAULT_READ_LIMIT)).ok()?;
+        let iterator_at = |record| (ITERATOR, PagePosition { shard, record }.to_string());
         if self.canned.is_backlog {
-            let limit = usize::try_from(request_json["Limit"].as_u64()?).ok()?;
-            let end = page + limit.min((LARGEST_PAGE / self.data.len()).max(1));
-            let next = Some((ITERATOR, PagePosition { shard, page: end }.to_string()));
-            return Some(formatted(format, shard, page..end, &self.data, (next, BACKLOG_MILLIS)));
+            let end = record + limit.min((LARGEST_PAGE / self.data.len()).max(1));
+            return Some(formatted(format, shard, record..end, &self.data, (Some(iterator_at(end)), BACKLOG_MILLIS)));
         }
-        let pages = self.canned.pages.unwrap_or(usize::MAX);
-        let next = (page + 1 < pages).then(|| (ITERATOR, PagePosition { shard, page: page + 1 }.to_string()));
-        Some(if page < pages { self.records(format, shard, page, next) } else { self.template(format).empty() })
+        if record >= self.shard_len() {
+            return Some(self.template(format).empty());
+        }
+        let page = self.page(record, limit);
+        let next = (page.end < self.shard_len()).then(|| iterator_at(page.end));
+        Some(self.records(format, shard, page, next))
     }
 }
 
@@ -305,21 +322,21 @@ fn records_in(request: &[u8]) -> Result<usize, Error> {
     Ok(0)
 }
 
-/// The position of a page in a shard, written `<shard>/<page>`.
+/// Where a page begins in a shard, written `<shard>/<record>`.
 struct PagePosition {
     shard: usize,
-    page: usize,
+    record: usize,
 }
 
 impl PagePosition {
     fn parse(text: &str) -> Option<Self> {
-        let (shard, page) = text.split_once('/')?;
-        Some(Self { shard: shard.parse().ok()?, page: page.parse().ok()? })
+        let (shard, record) = text.split_once('/')?;
+        Some(Self { shard: shard.parse().ok()?, record: record.parse().ok()? })
     }
 }
 
 impl fmt::Display for PagePosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.shard, self.page)
+        write!(f, "{}/{}", self.shard, self.record)
     }
 }
