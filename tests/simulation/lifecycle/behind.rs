@@ -1,4 +1,4 @@
-//! Each limit of `docs/behind.md` shows in the figure of its row, and in none of an earlier row.
+//! Each limit of `docs/monitoring.md` shows in the figure of its row, and in none of an earlier row.
 
 mod remedies;
 
@@ -21,7 +21,7 @@ use crate::{
     util::mutex::lock,
 };
 
-const GUIDE: &str = include_str!("../../../docs/behind.md");
+const GUIDE: &str = include_str!("../../../docs/monitoring.md");
 const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
 
 /// What an operator knows besides the statistics.

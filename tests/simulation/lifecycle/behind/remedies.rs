@@ -1,4 +1,4 @@
-//! The row of `docs/behind.md` that fits a consumer names a remedy, and that remedy helps.
+//! The row of `docs/monitoring.md` that fits a consumer names a remedy, and that remedy helps.
 
 use std::sync::{
     Arc,
