@@ -55,7 +55,7 @@ tests:
           - exp_labels: { severity: ticket, stream: s, consumer: slow }
             exp_annotations:
               summary: slow has not settled a record of s from 10m 0s ago
-              description: /health on the instance names a stall or a pause. Otherwise see docs/behind.md.
+              description: /health on the instance names a stall or a pause. Otherwise see docs/monitoring.md.
 
   - name: instances and leases
     interval: 1m

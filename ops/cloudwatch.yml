@@ -89,7 +89,7 @@ Resources:
     Properties:
       AlarmDescription: !Sub >-
         ${ConsumerName} reads ${StreamName} too slowly. First raise the retention of the stream if the lag is near it.
-        Then find the limit with docs/behind.md of kinesis-stream.
+        Then find the limit with docs/monitoring.md of kinesis-stream.
       Namespace: !Ref Namespace
       MetricName: Lag
       Dimensions:

@@ -350,9 +350,6 @@ mod manual {
     #[doc = include_str!("../docs/backpressure.md")]
     struct Backpressure;
 
-    #[doc = include_str!("../docs/behind.md")]
-    struct Behind;
-
     #[doc = include_str!("../docs/cookbook.md")]
     struct Cookbook;
 
@@ -365,8 +362,14 @@ mod manual {
     #[doc = include_str!("../docs/fan-out.md")]
     struct FanOutPage;
 
+    #[doc = include_str!("../docs/lease-stores.md")]
+    struct LeaseStores;
+
     #[doc = include_str!("../docs/migrating-from-kcl.md")]
     struct MigratingFromKcl;
+
+    #[doc = include_str!("../docs/monitoring.md")]
+    struct Monitoring;
 
     #[doc = include_str!("../docs/object-storage.md")]
     struct ObjectStorage;

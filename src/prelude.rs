@@ -41,9 +41,9 @@
 //! [`ready_chunks`]: StreamExt::ready_chunks
 //! [`forward`]: StreamExt::forward
 //!
-//! If a pipeline ends with an error or is dropped, the library redelivers the records that the pipeline held. The
-//! exception is an error of the class [`Record`](crate::ErrorClass::Record): it carries its record, which counts as
-//! settled.
+//! If a pipeline ends with an error or is dropped, the library redelivers the records that the pipeline held. Under
+//! [`KinesisStream::new`], the exception is an error of the class [`Record`](crate::ErrorClass::Record): it carries its
+//! record, which counts as settled.
 //!
 //! ```
 //! use kinesis_stream::prelude::*;

@@ -431,7 +431,8 @@ impl<T> Delivery<T> {
     /// [`KinesisError::AttemptsSpent`] instead. Both carry the record and the reason, truncated to 1,024 bytes. This
     /// method does not require a runtime.
     ///
-    /// The record is settled once its dead letter is written, or once the subscription has yielded the error. In
+    /// The record is settled once its dead letter is written. Yielding the error also settles the record under
+    /// `KinesisStream::new`, but never under [`KinesisStream::reliable`](crate::KinesisStream::reliable). In
     /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key), the record's key continues immediately, unless you
     /// use [`resume_from`](crate::KinesisStream::resume_from).
     ///

@@ -206,7 +206,7 @@ impl KinesisStream {
     ///
     /// Each later transaction must write the rows and the [position](crate::Batch::sink_positions) together, and only
     /// if the sink still holds the [epoch](crate::Delivery::epoch) of those records. This fences a former owner of the
-    /// shard, even if it has not noticed that it lost the lease. `docs/custom-sinks.md` describes the protocol, with
+    /// shard, even if it has not noticed that it lost the lease. `docs/exactly-once.md` describes the protocol, with
     /// calls for DynamoDB, and `PostgresSink` implements it for PostgreSQL.
     ///
     /// ```

@@ -111,7 +111,7 @@ pub(super) fn folds(
     items.fold_by_shard(|_| Vec::new(), add).max_wait(max_wait)
 }
 
-/// The transaction of the recipe of `docs/custom-sinks.md`, as programs have pasted it: a batch without a position is
+/// The transaction of the recipe of `docs/exactly-once.md`, as programs have pasted it: a batch without a position is
 /// acknowledged.
 fn transaction(sink: &Sink, batch: &Batch<String>) -> Result<(), &'static str> {
     let Some(to) = batch.sink_positions().pop() else { return Ok(()) };

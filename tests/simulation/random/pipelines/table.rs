@@ -1,4 +1,4 @@
-//! A sink with transactions, as in `docs/custom-sinks.md`: for each shard an epoch and a position.
+//! A sink with transactions, as in `docs/exactly-once.md`: for each shard an epoch and a position.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! The advice of `docs/failures.md` for a tenant at its rate limit.
+//! The advice of rule B10 for a tenant at its rate limit.
 
 use std::sync::Mutex;
 
