@@ -13,6 +13,7 @@ use std::{iter::Peekable, str};
 use bytes::Bytes;
 
 use crate::{
+    config::limits::check_partition_key,
     dead_letters::dead_letter::{DeadLetter, invalid_dead_letter},
     error::KinesisError,
     types::record::{AggregateInfo, Headers, Record},
@@ -31,10 +32,12 @@ pub(super) fn encode(letter: &DeadLetter) -> Result<Bytes, KinesisError> {
 
 /// Returns the partition key for a record's dead letter, which is the record's own key.
 ///
-/// A record without a key uses its sequence number instead. Sequence numbers spread evenly over the shards, and a
-/// repeated write goes to the same shard.
+/// A record without a key uses its sequence number instead. So does a user record with a key that Kinesis would refuse,
+/// which is possible because Kinesis does not check the keys inside an aggregated record. Sequence numbers spread
+/// evenly over the shards, and a repeated write goes to the same shard.
 pub(super) fn partition_key(record: &Record) -> &str {
-    record.partition_key().unwrap_or(record.sequence_number.as_str())
+    let valid_key = record.partition_key().filter(|key| check_partition_key(key).is_ok());
+    valid_key.unwrap_or(record.sequence_number.as_str())
 }
 
 /// Returns the headers that describe the dead letter's origin and failure, in the order that `parse` expects.
@@ -181,6 +184,17 @@ mod tests {
         (unknown.record.partition_key, unknown.record.arrived_at, unknown.rejected) = (None, None, false);
         assert_eq!(partition_key(&unknown.record), "4959");
         assert_eq!(parsed(&unknown), unknown);
+    }
+
+    // A7
+    #[test]
+    fn a_key_that_kinesis_would_refuse_is_replaced_with_the_sequence_number() {
+        let longest = "é".repeat(256);
+        for (key, expected) in [("", "4959"), (&"k".repeat(257), "4959"), (&longest, &longest)] {
+            let mut record = letter().record;
+            record.partition_key = Some(key.into());
+            assert_eq!(partition_key(&record), expected);
+        }
     }
 
     // A7
