@@ -195,6 +195,7 @@ impl Coordinator {
             sightings: mem::take(&mut *lock(&self.sightings)),
             take_delay: health.backoff(),
             is_read_probe_due: health.is_read_probe_due(now),
+            is_tolerant: self.context.pipeline.is_tolerant.load(Ordering::Relaxed),
             other_streams: LeaseShares::new(),
             schedule_origin: siblings.interval_origin(),
             failures: self
@@ -273,10 +274,6 @@ impl Coordinator {
                 Some(shard) => shard.report(error),
                 None => context.report(shard, error),
             },
-            PlannerAction::ReportDeferred(at, error) => {
-                context.record_loss(&error);
-                context.events.push_deferred_error(at, error);
-            }
             PlannerAction::SetHeldBackError(error) => context.set_held_back_error(error),
             PlannerAction::Fail(error) => context.fail(error),
             PlannerAction::UpdateGauges(FleetGauges { awaited, unowned, has_live_peers }) => {

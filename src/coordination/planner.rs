@@ -52,7 +52,7 @@ use self::{
 };
 use crate::{
     config::settings::Settings,
-    coordination::lineage::ShardReadiness,
+    coordination::{lineage::ShardReadiness, shard_list::LookupResult},
     error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Leases, is_same_stream},
     position::start::ResolvedStart,
@@ -227,11 +227,7 @@ impl Planner {
         let is_listing = matches!(input, PlannerInput::Listed(_));
         let is_pass_requested = match input {
             PlannerInput::RowsRead(rows) => return self.on_rows(rows, local, now),
-            PlannerInput::LookedUp(lookups) => {
-                let removed = self.state.stream.shards.apply_lookups(lookups, now);
-                self.state.stream.removed.extend(removed);
-                return self.act_on_rows(local, now);
-            }
+            PlannerInput::LookedUp(lookups) => return self.on_lookups(lookups, local, now),
             PlannerInput::Opened(outcomes) => return self.on_opened(outcomes, local, now),
             PlannerInput::PassEnded => return self.on_pass_ended(local, now),
             PlannerInput::Seek(to) => return self.on_seek(to, local, now),
@@ -474,13 +470,29 @@ impl Planner {
         }
     }
 
+    /// Applies the lookups of unlisted shards, and continues the pass. A lookup that shows a loss is ignored if the
+    /// loss must be deferred, so the shard stays until the listings remove it.
+    fn on_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, local: &LocalState, now: Instant) {
+        let (losses, others): (Vec<_>, Vec<_>) =
+            lookups.into_iter().partition(|(shard, lookup)| removed::is_loss(&self.state.table, shard, *lookup));
+        // The other lookups come first, because they can make shards ready.
+        self.state.stream.apply_lookups(others, now);
+        if !losses.is_empty() && removed::must_defer_losses(self.state.context(local), &self.resets) {
+            for (shard, _) in losses {
+                self.state.stream.warn_of_deferred_loss(shard);
+            }
+        } else {
+            self.state.stream.apply_lookups(losses, now);
+        }
+        self.act_on_rows(local, now);
+    }
+
     /// Runs the stage of a planner pass that follows the table read and the lookups of unlisted shards: stops reading
     /// removed shards, hands over the shards that other instances requested, and opens shards.
     fn act_on_rows(&mut self, local: &LocalState, now: Instant) {
         self.actions.push_back(removed::store_ends_action(self.state.context(local)));
-        let defers_losses = removed::defers_losses(self.state.context(local), &self.resets);
         for shard in mem::take(&mut self.state.stream.removed) {
-            match removed::removal_actions(self.state.context(local), &shard, defers_losses) {
+            match removed::removal_actions(self.state.context(local), &shard) {
                 Some(actions) => self.actions.extend(actions),
                 None => self.state.stream.removed.push(shard),
             }

@@ -26,8 +26,9 @@ const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) enum LookupResult {
     Found,
     NotFound,
-    /// Kinesis refused the call, for example because a consumer with enhanced fan-out has no permission for it.
-    Refused,
+    /// The call failed, and the planner should not wait for a retry. For example, a consumer with enhanced fan-out may
+    /// have no permission for the call.
+    Inconclusive,
 }
 
 /// The known shards of a stream, merged from listings, lookups, parents' last pages and lease rows.
@@ -91,9 +92,6 @@ pub(crate) struct RemovedShard {
     pub(crate) shard: ShardId,
     /// Whether the shard was never listed, and was known only from its row or its children.
     pub(crate) was_inferred: bool,
-    /// If a lookup removed the shard, the earliest time at which the listings alone would have removed it. A deferred
-    /// `ShardGone` is yielded at this time.
-    pub(crate) report_at: Option<Instant>,
 }
 
 impl ShardList {
@@ -205,7 +203,7 @@ impl ShardList {
             if started_at >= since + REMOVAL_GRACE_PERIOD || is_not_found(&id) {
                 self.change_count += 1;
                 self.removed.insert(id.clone());
-                removed.push(RemovedShard { shard: id, was_inferred: known.is_inferred(), report_at: None });
+                removed.push(RemovedShard { shard: id, was_inferred: known.is_inferred() });
             } else {
                 self.shards.insert(id, known);
             }
@@ -219,7 +217,7 @@ impl ShardList {
     /// that the lookups prove removed.
     ///
     /// Only an inferred shard, which Kinesis has never shown, can be removed here: if it is known from its lease row or
-    /// as a parent in the first listing, and is not found. For such a parent, a refused lookup is enough.
+    /// as a parent in the first listing, and is not found. For such a parent, an inconclusive lookup is enough.
     pub(crate) fn apply_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, now: Instant) -> Vec<RemovedShard> {
         let parents: BTreeSet<ShardId> = self.shards().flat_map(|shard| shard.parents.iter().cloned()).collect();
         let mut removed = Vec::new();
@@ -246,13 +244,12 @@ impl ShardList {
                 LookupResult::NotFound => {
                     known.is_inferred() && matches!(known.source, ShardSource::Row | ShardSource::NamedByInitialChild)
                 }
-                LookupResult::Refused => known.is_inferred() && known.source == ShardSource::NamedByInitialChild,
+                LookupResult::Inconclusive => known.is_inferred() && known.source == ShardSource::NamedByInitialChild,
             };
             if is_removed {
-                let report_at = known.missing_since.map(|since| since + REMOVAL_GRACE_PERIOD);
                 self.shards.remove(&id);
                 self.removed.insert(id.clone());
-                removed.push(RemovedShard { shard: id, was_inferred: true, report_at });
+                removed.push(RemovedShard { shard: id, was_inferred: true });
             }
         }
         removed
@@ -393,7 +390,7 @@ mod tests {
         let (mut shard_list, start) = (ShardList::default(), Instant::now());
         list(&mut shard_list, &["a", "b"], start);
         let removed = shard_list.apply_listing(at(start, vec![shard("b")]), (start, start), |id| id.as_str() == "a");
-        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: false, .. }] if shard.as_str() == "a"));
+        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: false }] if shard.as_str() == "a"));
         assert!(shard_list.apply_listing(at(start, vec![shard("b")]), (start, start), |_| true).is_empty());
     }
 
@@ -421,21 +418,21 @@ mod tests {
             (start + seconds(11), start + seconds(11)),
             |_| false,
         );
-        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: true, .. }] if shard.as_str() == "c"));
+        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: true }] if shard.as_str() == "c"));
     }
 
     // H6
     #[test]
     fn a_lookup_decides_at_once_about_a_shard_that_no_listing_has_shown() {
-        use LookupResult::{Found, NotFound, Refused};
+        use LookupResult::{Found, Inconclusive, NotFound};
         // The shard and the result; whether the shard is then known, whether it is takeable, and whether it is missing.
         let table = [
             ("row", Found, (true, true, false)),
             ("row", NotFound, (false, false, false)),
-            ("row", Refused, (true, false, true)),
+            ("row", Inconclusive, (true, false, true)),
             ("parent", Found, (true, true, false)),
             ("parent", NotFound, (false, false, false)),
-            ("parent", Refused, (false, false, false)),
+            ("parent", Inconclusive, (false, false, false)),
             ("listed", Found, (true, true, false)),
             ("listed", NotFound, (true, true, true)),
         ];
@@ -463,7 +460,7 @@ mod tests {
         let (mut shard_list, now, parent) = (ShardList::default(), Instant::now(), ShardId::from("parent"));
         list(&mut shard_list, &["a"], now);
         shard_list.add_children(&[ListedShard { parents: vec!["a".into(), parent.clone()], ..shard("child") }], now);
-        for lookup in [LookupResult::NotFound, LookupResult::Refused, LookupResult::Found] {
+        for lookup in [LookupResult::NotFound, LookupResult::Inconclusive, LookupResult::Found] {
             assert!(shard_list.apply_lookups(vec![(parent.clone(), lookup)], now).is_empty(), "{lookup:?}");
             assert!(shard_list.contains(&parent) && !shard_list.is_takeable(&parent), "{lookup:?}");
         }

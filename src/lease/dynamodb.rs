@@ -125,7 +125,8 @@ use crate::{
 ///
 /// This library resumes from a KCL checkpoint without losing a record. A checkpoint has the same meaning in both
 /// libraries, even inside an aggregated record. `TRIM_HORIZON` means the oldest record. `LATEST` and `AT_TIMESTAMP`
-/// count as no checkpoint, so the subscription's `initial_position` applies.
+/// count as no checkpoint, so the subscription's `initial_position` applies. Under `latest` and `ago`, such a shard
+/// opens at its oldest record if other rows have checkpoints.
 ///
 /// After a migration back, the KCL resumes after every checkpoint that is in its own format. Where the checkpoint is in
 /// one of this library's attributes, the KCL reads from the trim horizon, so it repeats records but skips none.

@@ -5,7 +5,7 @@
 //! with all three before it returns `Pending`.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     fmt,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
@@ -95,8 +95,6 @@ pub struct Subscription {
     last_error: Option<ErrorClass>,
     /// The `Loss` errors that a bounded read yields after all its records, at most one per shard (H7).
     final_losses: BTreeMap<ShardId, KinesisError>,
-    /// The `Loss` errors found during startup, each with the time at which to yield it (H6).
-    deferred_losses: VecDeque<(Instant, KinesisError)>,
     coop: CoopYield,
     /// When the last item was delivered, if it was a record of the current page. See `read_clock`.
     delivered_at: Option<Instant>,
@@ -127,7 +125,6 @@ impl Subscription {
             has_redelivered: false,
             last_error: None,
             final_losses: BTreeMap::new(),
-            deferred_losses: VecDeque::new(),
             coop: CoopYield::default(),
             delivered_at: None,
             final_wait: FinalSettleWait::default(),
@@ -378,8 +375,7 @@ impl Subscription {
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {
                 // A hidden error was already logged when it occurred.
-                SubscriptionEvent::Error(error) | SubscriptionEvent::DeferredError(_, error) if hides(&error) => {}
-                SubscriptionEvent::DeferredError(at, error) => self.deferred_losses.push_back((at, error)),
+                SubscriptionEvent::Error(error) if hides(&error) => {}
                 // A bounded read without `start_at` yields these two losses after its records. `StreamRecreated` is not
                 // postponed, because a program may clear its state on that error, so it must precede the records.
                 SubscriptionEvent::Error(
@@ -401,13 +397,14 @@ impl Subscription {
                 }
             }
         }
-        if let Some((_, lost)) = self.deferred_losses.pop_front_if(|(at, _)| *at <= now) {
-            return Poll::Ready(Some(Err(lost)));
-        }
         let next_due = if may_redeliver { self.context.events.next_due() } else { Some(now) };
-        let next_loss = self.deferred_losses.front().map(|(at, _)| *at);
-        self.check_events_at = [next_due, next_loss, self.merge.error_records.due_at()].into_iter().flatten().min();
+        self.check_events_at = next_due.into_iter().chain(self.merge.error_records.due_at()).min();
         Poll::Pending
+    }
+
+    /// Records whether the subscription is wrapped in a `Tolerant`.
+    pub(super) fn set_tolerant(&self, is_tolerant: bool) {
+        self.context.pipeline.is_tolerant.store(is_tolerant, Ordering::Relaxed);
     }
 
     /// Turns a due redelivery into an item: a `Delivery` for a retry, or an `AttemptsSpent` error for a record that has

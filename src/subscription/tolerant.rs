@@ -35,7 +35,7 @@ impl Subscription {
     /// A [`reliable`](crate::KinesisStream::reliable) subscription already hides these errors, so this call has no
     /// effect on it.
     pub fn tolerant(self) -> Tolerant {
-        Tolerant { subscription: self, on_hidden: |_| () }
+        self.tolerant_with(|_| ())
     }
 
     /// Like [`tolerant`](Self::tolerant), but calls `hidden` with each hidden error, for example to count errors, raise
@@ -57,6 +57,7 @@ impl Subscription {
     /// }
     /// ```
     pub fn tolerant_with<F: FnMut(&KinesisError)>(self, hidden: F) -> Tolerant<F> {
+        self.set_tolerant(true);
         Tolerant { subscription: self, on_hidden: hidden }
     }
 }
@@ -70,6 +71,7 @@ impl<F> Tolerant<F> {
     /// Returns the underlying subscription, which yields all its errors again unless it is
     /// [`reliable`](crate::KinesisStream::reliable).
     pub fn into_inner(self) -> Subscription {
+        self.subscription.set_tolerant(false);
         self.subscription
     }
 

@@ -7,7 +7,10 @@
 //! and an expired iterator each request the check. The next listing then also calls DescribeStreamSummary, and that
 //! single call covers any number of consecutive failures.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 use futures::{StreamExt, future::ready, stream};
 use tokio::time::{Duration, Instant, timeout};
@@ -35,8 +38,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Checks whether each of `shards` exists in Kinesis, by requesting an iterator for it. The planner requests this for
 /// shards that are missing from the last listing, to tell an expired shard from an incomplete listing.
 ///
-/// A shard is omitted from the result if its call fails transiently or times out. The next planner pass looks it up
-/// again.
+/// For a `reliable` subscription, a shard is omitted from the result if its call fails transiently or times out, and
+/// the next planner pass looks it up again. For any other subscription, that lookup is inconclusive. Most unlisted
+/// parents expired long ago, and a short job would end while their children wait for the retry.
 pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, LookupResult)> {
     let look_up = |shard: ShardId| async move {
         let Err(failure) = context.service.get_shard_iterator(&context.stream, &shard, &Origin::Latest).await else {
@@ -45,12 +49,21 @@ pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>)
         tracing::debug!(%shard, error = %ErrorChain(&failure), "the lookup of an unlisted shard has failed");
         match failure.kind() {
             FailureKind::NotFound => Some((shard, LookupResult::NotFound)),
-            FailureKind::Denied | FailureKind::Rejected => Some((shard, LookupResult::Refused)),
+            FailureKind::Denied | FailureKind::Rejected | FailureKind::InvalidPosition => {
+                Some((shard, LookupResult::Inconclusive))
+            }
             _ => None,
         }
     };
-    let lookups = stream::iter(shards).map(look_up).buffer_unordered(MAX_CONCURRENT_CALLS).filter_map(ready);
-    lookups.take_until(timeout(LOOKUP_TIMEOUT, context.lifecycle.wait_closing())).collect().await
+    let lookups = stream::iter(shards.clone()).map(look_up).buffer_unordered(MAX_CONCURRENT_CALLS).filter_map(ready);
+    let deadline = timeout(LOOKUP_TIMEOUT, context.lifecycle.wait_closing());
+    let mut results: BTreeMap<ShardId, LookupResult> = lookups.take_until(deadline).collect().await;
+    if !context.settings.is_reliable {
+        for shard in shards {
+            results.entry(shard).or_insert(LookupResult::Inconclusive);
+        }
+    }
+    results.into_iter().collect()
 }
 
 /// Lists the shards for the planner, and reports the error if the listing fails. If a stream check was requested, first

@@ -72,6 +72,8 @@ pub(crate) struct LocalState {
     /// read (R10).
     pub(crate) take_delay: Option<Duration>,
     pub(crate) is_read_probe_due: bool,
+    /// Whether the program has called `tolerant` or `tolerant_with` on the subscription.
+    pub(crate) is_tolerant: bool,
     /// Each instance's share, summed over the consumer's other streams that this instance reads (E7).
     pub(crate) other_streams: LeaseShares,
     /// The common origin from which the subscriptions to all these streams schedule their routine passes, so that they
@@ -126,8 +128,6 @@ pub(crate) enum PlannerAction {
     /// Drop the local state of a shard that was removed from the stream.
     Forget(ShardId),
     Report(Option<ShardId>, KinesisError),
-    /// Report a loss. Unless the subscription is tolerant, it does not yield the error before the given time.
-    ReportDeferred(Instant, KinesisError),
     /// Set or clear the error about a shard that cannot be read because of its lease row.
     SetHeldBackError(Option<KinesisError>),
     /// End the subscription with this error.

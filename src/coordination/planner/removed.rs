@@ -10,9 +10,12 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{io::PlannerAction, pass_context::PassContext, resets::PendingResets};
+use super::{io::PlannerAction, pass_context::PassContext, resets::PendingResets, table::LeaseTable};
 use crate::{
-    coordination::{lineage::ShardReadiness, shard_list::RemovedShard},
+    coordination::{
+        lineage::ShardReadiness,
+        shard_list::{LookupResult, RemovedShard},
+    },
     error::{KinesisError, chain::ErrorChain},
     lease::Lease,
     types::id::ShardId,
@@ -36,38 +39,34 @@ pub(super) fn shards_to_look_up(ctx: PassContext<'_>, resets: &PendingResets) ->
     stream.shards.missing().filter(is_needed).cloned().collect()
 }
 
-/// Returns whether the `ShardGone` errors for lost shards, which a lookup found to be removed before they were read to
-/// their end, are yielded after a delay (H6). They are deferred if any ready shard is not a child of a lost shard.
+/// Returns whether the lookup of `shard` shows that the shard expired before the consumer had read it to its end.
+pub(super) fn is_loss(table: &LeaseTable, shard: &ShardId, lookup: LookupResult) -> bool {
+    lookup == LookupResult::NotFound && table.row(shard).is_some_and(|row| !row.is_ended())
+}
+
+/// Returns whether a loss that a lookup has found must wait until two listings have omitted the shard (H6).
 ///
-/// The error normally precedes the records of the lost shard's children. But a job that exits on the error must first
-/// receive the other shards' records, or these records expire too. A bounded read has its own rule for this case (H7).
-pub(super) fn defers_losses(ctx: PassContext<'_>, resets: &PendingResets) -> bool {
+/// `ShardGone` precedes the records of the lost shard's children, and a job may exit on that error. Such a job must
+/// first receive the records of its other shards, or these records expire too. A `reliable` or tolerant subscription
+/// hides the error, and a bounded read has its own rule (H7).
+pub(super) fn must_defer_losses(ctx: PassContext<'_>, resets: &PendingResets) -> bool {
     let PassContext { stream, table, local, settings, .. } = ctx;
-    if stream.removed.is_empty() || settings.stop_at.is_some() {
+    if settings.is_reliable || local.is_tolerant || settings.stop_at.is_some() {
         return false;
     }
-    let removed = stream.removed.iter().map(|removed| &removed.shard);
-    let lost: BTreeSet<&ShardId> =
-        removed.filter(|shard| table.row(shard).is_some_and(|row| !row.is_ended())).collect();
     let readiness = stream.readiness(table, local, resets.progress_overrides(ctx)).unwrap_or_default();
-    let mut ready =
-        stream.shards.takeable().filter(|shard| matches!(readiness.get(&shard.id), Some(ShardReadiness::Ready(_))));
-    ready.any(|shard| !shard.parents.iter().any(|parent| lost.contains(parent)))
+    stream.shards.takeable().any(|shard| matches!(readiness.get(&shard.id), Some(ShardReadiness::Ready(_))))
 }
 
 /// Returns the actions for a shard that was removed from the stream: stop reading it, and report `ShardGone` if its row
-/// is unfinished. With `defers_loss`, the report may be delayed.
+/// is unfinished.
 ///
 /// The loss is reported only if this instance opened the shard, never saw it listed, or finds another owner's expired
 /// lease in its row.
 ///
 /// Returns `None` if another instance holds the lease and it is not yet known whether that instance is alive. A later
 /// pass then decides.
-pub(super) fn removal_actions(
-    ctx: PassContext<'_>,
-    removed: &RemovedShard,
-    defers_loss: bool,
-) -> Option<Vec<PlannerAction>> {
+pub(super) fn removal_actions(ctx: PassContext<'_>, removed: &RemovedShard) -> Option<Vec<PlannerAction>> {
     let (PassContext { stream, table, .. }, shard) = (ctx, &removed.shard);
     let (row, view) = (table.row(shard), ctx.local.view(shard));
     let has_other_owner = row.is_some_and(|row| table.has_other_owner(row));
@@ -83,10 +82,7 @@ pub(super) fn removal_actions(
     let loss = (was_opened && is_unread && !table.is_held_by_live_peer(shard)).then(|| {
         let error = KinesisError::ShardGone { stream: Arc::clone(&ctx.identity.stream), shard: shard.clone() };
         tracing::error!(error = %ErrorChain(&error), "a shard is gone");
-        match removed.report_at {
-            Some(at) if defers_loss => PlannerAction::ReportDeferred(at, error),
-            _ => PlannerAction::Report(Some(shard.clone()), error),
-        }
+        PlannerAction::Report(Some(shard.clone()), error)
     });
     Some(loss.into_iter().chain([PlannerAction::Leave(shard.clone())]).collect())
 }

@@ -13,11 +13,14 @@ use crate::{
     config::settings::Settings,
     coordination::{
         lineage::{self, InitialShards, LeaseProgress, ShardReadiness},
-        shard_list::{RemovedShard, ShardList},
+        shard_list::{LookupResult, RemovedShard, ShardList},
     },
     kinesis::ListedShard,
     lease::Lease,
-    position::{Checkpoint, start::ResolvedStart},
+    position::{
+        Checkpoint,
+        start::{Ancestry, OpeningPosition, ResolvedStart},
+    },
     types::id::ShardId,
 };
 
@@ -39,6 +42,8 @@ pub(super) struct StreamState {
     /// The shards found to be removed since the last pass. Their rows determine whether the subscription must report a
     /// loss.
     pub(super) removed: Vec<RemovedShard>,
+    /// The expired shards for which `warn_of_deferred_loss` has logged its warning.
+    deferred_losses: BTreeSet<ShardId>,
     /// The shards that other instances held at initialization (E5).
     pub(super) held_by_others: BTreeSet<ShardId>,
     /// The shards whose end is missing from the sink (Z1). Each counts as unread until its row's epoch exceeds the
@@ -68,10 +73,40 @@ impl StreamState {
             first_start: None,
             shards,
             removed: Vec::new(),
+            deferred_losses: BTreeSet::new(),
             held_by_others,
             reopened: BTreeMap::new(),
             phase: DiscoveryPhase::Unlisted,
         }
+    }
+
+    /// Applies the lookups of unlisted shards, and remembers the shards that they prove removed.
+    pub(super) fn apply_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, now: Instant) {
+        let removed = self.shards.apply_lookups(lookups, now);
+        self.removed.extend(removed);
+    }
+
+    /// Warns once that Kinesis no longer has `shard`, and that its children wait until the listings confirm that.
+    pub(super) fn warn_of_deferred_loss(&mut self, shard: ShardId) {
+        if !self.shards.is_takeable(&shard) && self.deferred_losses.insert(shard.clone()) {
+            tracing::warn!(
+                %shard,
+                "a shard has expired, and its children wait for another listing; a job that ends within 10 s never \
+                 reads them, unless it uses `KinesisStream::reliable` or `tolerant()`"
+            );
+        }
+    }
+
+    /// Returns where `shard` opens if it has no checkpoint (R5).
+    ///
+    /// A first start at `latest` skips closed shards, but an instance that joins it reads them from the time of that
+    /// start. Their children must then still open at that time, and not at their oldest record.
+    pub(super) fn first_position(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPosition {
+        let is_first_start = self.first_start == Some(FirstStart::ThisSubscription);
+        if is_first_start && ancestry == Ancestry::LineageFirstReadInThisRun {
+            return self.start.clone().for_late_listing().first_position(shard, ancestry);
+        }
+        self.start.first_position(shard, ancestry)
     }
 
     pub(super) fn is_listed(&self) -> bool {

@@ -182,7 +182,7 @@ fn ready_candidate(
     let sink_decides = settings.resumes_from_sink();
     let Marks { quiet_until, stopped_at, reposition: last_reposition, .. } =
         checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
-    let position = checkpoint.map_or_else(|| stream.start.first_position(id, ancestry), |row| row.clone().into());
+    let position = checkpoint.map_or_else(|| stream.first_position(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
         sink: if sink_decides {
             SinkClaimMode::ResolveStart(Arc::clone(lineage), ancestry)

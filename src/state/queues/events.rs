@@ -10,7 +10,7 @@
 //! See `state/progress/settlement.rs` for how nacked records are dropped when a generation ends.
 
 use std::{
-    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     mem,
     sync::{Mutex, atomic::Ordering},
     task::Waker,
@@ -106,8 +106,6 @@ pub(crate) struct SubscriptionEvents {
 struct EventQueue {
     /// At most one error per shard and priority. Errors about the whole stream have `None` as their shard.
     errors: BTreeMap<(Option<ShardId>, ErrorPriority), KinesisError>,
-    /// Errors paired with the earliest time at which the stream may yield them.
-    deferred_errors: VecDeque<(Instant, KinesisError)>,
     /// Ordered by due time, then by arrival.
     redeliveries: ShardQueue<(Instant, u64), Redelivery>,
     last_sequence: u64,
@@ -149,8 +147,6 @@ impl ErrorPriority {
 pub(crate) enum SubscriptionEvent {
     /// An error to yield.
     Error(KinesisError),
-    /// An error to yield at the given time. A tolerant stream hides it immediately instead.
-    DeferredError(Instant, KinesisError),
     /// A nacked record whose redelivery is due.
     Redelivery(Redelivery),
     /// The subscription is over.
@@ -170,11 +166,6 @@ impl SubscriptionEvents {
                 entry => drop(entry.insert_entry(error)),
             }
         });
-    }
-
-    /// Queues an error that the stream must not yield before `at`.
-    pub(crate) fn push_deferred_error(&self, at: Instant, error: KinesisError) {
-        self.update(|queue| queue.deferred_errors.push_back((at, error)));
     }
 
     /// Ends the stream with `error` as its final item. If a fatal error is already queued, that error is kept instead.
@@ -258,9 +249,6 @@ impl SubscriptionEvents {
         }
         if let Some((_, error)) = queue.errors.pop_first() {
             return Some(SubscriptionEvent::Error(error));
-        }
-        if let Some((at, error)) = queue.deferred_errors.pop_front() {
-            return Some(SubscriptionEvent::DeferredError(at, error));
         }
         let _due = queue.redeliveries.first_key().filter(|(at, _)| allows_redeliveries && *at <= now)?;
         queue.redeliveries.pop_first().map(SubscriptionEvent::Redelivery)

@@ -67,19 +67,26 @@ async fn the_loss_precedes_the_children_if_no_other_shard_can_be_read() {
 async fn a_program_that_exits_at_the_loss_has_ten_seconds_for_its_other_shards() {
     let harness = with_expired_parent(&["a", "z"]).await;
     harness.kinesis.put("z", 1);
+    let logs = CapturedLogs::new();
     let mut subscription = harness.instance("me").subscribe(latest()).await;
-    assert_eq!(settle(&mut subscription, millis(9_999)).await, (vec_of(["b0", "c0", "z0"]), Vec::new()));
-    assert_eq!(subscription.stats().errors.loss, 1);
-    assert_eq!(settle(&mut subscription, millis(2)).await, (Vec::new(), vec_of(["a"])));
+    assert_eq!(settle(&mut subscription, millis(9_999)).await, (vec_of(["z0"]), Vec::new()));
+    assert_eq!(logs.with("a shard has expired, and its children wait for another listing").len(), 1);
+    assert!(matches!(subscription.next().await, Some(Err(KinesisError::ShardGone { .. }))));
+    assert_eq!(settle(&mut subscription, seconds(1)).await, (vec_of(["b0", "c0"]), Vec::new()));
 }
 
 // H6, X2
 #[tokio::test(start_paused = true)]
-async fn tolerant_with_sees_the_loss_at_once() {
-    let (harness, mut seen) = (with_expired_parent(&["a", "z"]).await, Vec::new());
-    let subscription = harness.instance("me").subscribe(latest()).await;
-    subscription.tolerant_with(|error| seen.push(error.class())).next().await.unwrap().unwrap().ack();
-    assert_eq!(seen, [ErrorClass::Loss]);
+async fn a_short_job_that_hides_the_loss_gets_past_an_expired_shard_beside_another_shard() {
+    // The subscription, and how soon it delivers the first record of a child.
+    for (stream, limit) in [(reliable(), millis(1)), (latest(), seconds(4))] {
+        let (harness, mut seen) = (with_expired_parent(&["a", "z"]).await, Vec::new());
+        let subscription = harness.instance("me").subscribe(stream).await;
+        let mut records = subscription.tolerant_with(|error| seen.push(error.class()));
+        timeout(limit, records.next()).await.unwrap().unwrap().unwrap().ack();
+        drop(records);
+        assert_eq!(seen, [ErrorClass::Loss]);
+    }
 }
 
 // H6, H1
@@ -153,12 +160,12 @@ async fn an_expired_parent_costs_a_new_consumer_one_call_and_no_time() {
 
 // H6
 #[tokio::test(start_paused = true)]
-async fn the_children_wait_while_the_lookup_of_their_parent_is_retried() {
+async fn under_reliable_the_children_wait_while_the_lookup_of_their_parent_is_retried() {
     for fault in [Fault::Fail(FailureKind::Throttled), Fault::Hang] {
         let harness = with_omitted_parent();
         let me = harness.instance("me");
         me.service.script.plan(Rule::on(ServiceOp::GetShardIterator).of("a").times(2), fault);
-        let mut subscription = timeout(seconds(5), me.subscribe(horizon())).await.unwrap();
+        let mut subscription = timeout(seconds(5), me.subscribe(reliable())).await.unwrap();
         assert_eq!(settle(&mut subscription, seconds(10)).await, (parent_and_children(), Vec::new()));
     }
 }
