@@ -2,13 +2,15 @@
 //!
 //! Unlike [`batches`](super::batches), which takes only deliveries, these adapters take items of any type, so they can
 //! follow a `map`. Each adapter fills an [`open_chunk`], which the [`flush_schedule`] flushes early when a shard is
-//! waiting for its records. [`for_each`] and [`process_chunks`](super::process::process_chunks) end a pipeline with a
-//! call for each chunk, and queue the next chunks in a [`buffer`].
+//! waiting for its records, if the [`flush_policy`] allows that. [`for_each`] and
+//! [`process_chunks`](super::process::process_chunks) end a pipeline with a call for each chunk, and queue the next
+//! chunks in a [`buffer`].
 //!
 //! **The item type is a separate type parameter.** With `S::Item` in a field, the compiler cannot prove that a stream
 //! over an async closure is `Send`, so a pipeline with these adapters after such a closure could not be spawned.
 
 pub(super) mod buffer;
+mod flush_policy;
 mod flush_schedule;
 pub(crate) mod for_each;
 mod open_chunk;
@@ -69,7 +71,9 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///   zero, a vector holds only the items that are already available.
     /// - **A vector is yielded early** if a shard is waiting for its records, because the shard is at
     ///   [`max_in_flight`](crate::KinesisStream::max_in_flight), has ended, or is being handed over or closed. This
-    ///   does not work through a channel.
+    ///   does not work through a channel. Unless the subscription is [`reliable`](crate::KinesisStream::reliable), it
+    ///   happens only if the wait makes the consumer fall further behind, holds up a bounded read at a reshard, or
+    ///   would outlast the drain of a hand-over.
     /// - **It ends** when the source ends. Any remaining items are yielded first, without waiting.
     /// - **Errors** are treated as ordinary items. [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout) yields
     ///   them as errors. Prefer that method to collecting a chunk into a `Result`, which drops the good items if there
@@ -219,6 +223,9 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
             }
             Poll::Ready(ControlFlow::Break(chunk.take()))
         });
+        if *ended {
+            this.input.release_sources();
+        }
         if let ControlFlow::Break(next) = ready!(filled) {
             return Poll::Ready(next);
         }
@@ -379,6 +386,9 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
             }
             Poll::Ready(ControlFlow::Break(chunk.take().map(Ok)))
         });
+        if *ended {
+            this.input.release_sources();
+        }
         if let ControlFlow::Break(next) = ready!(filled) {
             return Poll::Ready(next);
         }

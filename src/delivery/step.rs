@@ -74,8 +74,8 @@ pub(crate) use crate::{
             stage::{ResequenceStage, SinkId, StepId},
             tracker::{BlockingRecord, RecordId, RecordPosition},
         },
-        shard::ChunkFit,
-        waiting_shards::ShardWait,
+        shard::{BlockageCause, ChunkFit},
+        waiting_shards::{Drain, ShardWait},
         watchdog::{chunk_calls::CallLimit, waits::WaitingAdapter},
     },
 };

@@ -2,6 +2,7 @@
 //! these files may use only what the last release has.
 
 mod answers;
+mod chunks;
 mod lineage;
 mod loss_order;
 mod losses;

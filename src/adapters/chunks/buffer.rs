@@ -58,6 +58,9 @@ impl<T, E> ChunkBuffer<T, E> {
     /// Sets whether the step is still working on earlier items. While it is, bounded reads stay open, and the source is
     /// polled even if a full chunk is waiting. Call this before [`poll_fill`](Self::poll_fill).
     pub(in crate::adapters) fn set_busy(&mut self, is_busy: bool) {
+        if self.is_busy && !is_busy {
+            self.open_chunk.on_call_ended();
+        }
         self.is_busy = is_busy;
         // A bounded read that is polled during a slow call would otherwise end before the call can nack its records
         // (B6).

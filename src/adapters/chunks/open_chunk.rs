@@ -57,6 +57,11 @@ impl<T> OpenChunk<T> {
         self.is_flush_requested = !self.items.is_empty();
     }
 
+    /// Records that the step's call for an earlier chunk has ended.
+    pub(super) fn on_call_ended(&mut self) {
+        self.schedule.on_call_ended(Instant::now());
+    }
+
     /// Adds an item. Returns the chunk if it is full.
     pub(super) fn add(&mut self, item: T) -> Option<Vec<T>> {
         if self.items.is_empty() {
@@ -99,7 +104,12 @@ impl<T> OpenChunk<T> {
         let timeout_at = first_item_at.checked_add(self.timeout);
         while !self.is_flush_requested {
             let now = Instant::now();
-            let drain_flush_at = self.schedule.check_drain(input.poll_drain(cx), now);
+            let drain = input.poll_drain(cx);
+            let drain_flush_at = self.schedule.check_drain(drain, self.timeout, input, now);
+            if timeout_at.is_some_and(|at| at <= now) {
+                self.schedule.on_timeout(self.items.len(), self.timeout, input, now);
+                break;
+            }
             let check_at =
                 drain_flush_at.or_else(|| self.schedule.check_blocked(self.items.len(), first_item_at, input, now));
             let Some(wake_at) = timeout_at.into_iter().chain(check_at).min() else { return Poll::Pending };

@@ -22,13 +22,14 @@ use super::{
     watched_calls::WatchedChunkCall,
 };
 use crate::{
+    config::settings::Settings,
     delivery::{record::Delivery, shard_handle::ShardHandle},
     error::KinesisError,
     state::{
         context::SubscriptionContext,
         lifecycle::{CloseCause, input_end::InputEndGuard},
         progress::stage::StepId,
-        waiting_shards::ShardWait,
+        waiting_shards::{Drain, ShardWait},
         watchdog::chunk_calls::CallLimit,
     },
     util::timer::Timer,
@@ -167,19 +168,33 @@ impl StepInput {
         }
     }
 
-    /// Returns the `drain_timeout` of a subscription in which a close or a hand-over is waiting for outcomes, or `None`
-    /// if no shard is draining. Steps that work on chunks use this to flush early, or to nack rows that are waiting for
-    /// a retry.
+    /// Returns the drain of a subscription in which a close or a hand-over is waiting for outcomes, or `None` if no
+    /// shard is draining. Steps that work on chunks use this to flush early, or to nack rows that wait for a retry.
     ///
     /// Also registers the caller to be woken when the next shard starts to drain or becomes blocked (B16).
-    pub(crate) fn poll_drain(&mut self, cx: &Context<'_>) -> Option<Duration> {
+    pub(crate) fn poll_drain(&mut self, cx: &Context<'_>) -> Option<Drain> {
         for source in &mut self.sources {
             source.listen_for_waiting_shards(cx);
         }
         let draining = self
             .contexts()
             .find(|context| context.pipeline.waiting_shards.has_draining() && !context.lifecycle.is_over());
-        draining.map(|context| context.settings.drain_timeout)
+        draining.map(|context| Drain {
+            timeout: context.settings.drain_timeout,
+            is_close: !context.lifecycle.is_running(),
+            is_sink_failing: context.breaker.awaits_success(),
+        })
+    }
+
+    /// Returns whether `predicate` holds for the settings of every subscription behind the input.
+    pub(crate) fn all_settings(&self, predicate: impl Fn(&Settings) -> bool) -> bool {
+        self.contexts().all(|context| predicate(&context.settings))
+    }
+
+    /// Forgets the subscriptions of an input that has ended, so that the step does not keep their settings alive. These
+    /// can own the user's values, such as the sender of a channel in a dead-letter function.
+    pub(crate) fn release_sources(&mut self) {
+        self.sources.clear();
     }
 
     /// Returns `true` if a shard may be blocked, meaning that it has reached its bound or its end and is waiting for

@@ -107,9 +107,11 @@ impl<F: FnMut()> Drop for RestoreOnDrop<F> {
 #[inline]
 pub(super) fn enter_step(step: StepId, role: StepRole) -> impl Drop {
     let outer = POLLING_STEP.get();
-    let last_step = outer.map_or(step, |later| later.last_step);
+    // A stream of chunks never ends a pipeline, so it must not hide a step that does, as in a job that it polls.
+    let last = outer.filter(|later| later.last_role != StepRole::ChunkFiller);
+    let last_step = last.map_or(step, |later| later.last_step);
     let is_for_handle = role == StepRole::Handle || is_polled_by_handle();
-    let last_role = outer.map_or(role, |later| later.last_role);
+    let last_role = last.map_or(role, |later| later.last_role);
     POLLING_STEP.set(Some(PollingStep { step, last_step, is_for_handle, last_role }));
     RestoreOnDrop(move || POLLING_STEP.set(outer))
 }

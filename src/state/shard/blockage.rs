@@ -1,7 +1,7 @@
 //! Detects a shard that cannot deliver until some records are settled, and estimates whether an open chunk holds those
 //! records (B16).
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::state::shard::inner::Shard;
 
@@ -9,13 +9,14 @@ use crate::state::shard::inner::Shard;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blockage {
     pub(crate) progress: DeliveryProgress,
-    cause: BlockageCause,
+    pub(crate) cause: BlockageCause,
     /// The number of unsettled records that do not wait for a redelivery.
     in_flight: usize,
 }
 
+/// Why a shard cannot continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BlockageCause {
+pub(crate) enum BlockageCause {
     MaxInFlight,
     /// The shard's last record was delivered, and its children wait for the unsettled records.
     ShardEnd,
@@ -67,6 +68,18 @@ impl Blockage {
 }
 
 impl Shard {
+    /// Returns whether an unsettled record of the shard has failed.
+    pub(crate) fn has_failed_record(&self) -> bool {
+        self.with_lock(|inner| inner.watch.failed_records.any_open(&inner.tracker))
+    }
+
+    /// Returns the shard's [`ShardStats::work_lag`](crate::ShardStats::work_lag).
+    pub(crate) fn work_lag(&self, now: Instant) -> Option<Duration> {
+        let slack = self.context.response_slack();
+        let service_time = self.context.service_clock.lower_bound(now);
+        self.with_lock(|inner| inner.work_lag(now, slack, service_time))
+    }
+
     /// Returns the blockage if the shard, or its children, cannot deliver until records are settled: the shard has
     /// reached `max_in_flight` or its end. Steps that fill chunks use it to decide whether to flush early.
     ///

@@ -315,6 +315,11 @@ impl FailedRecords {
         }
     }
 
+    /// Returns whether any open record has failed.
+    pub(crate) fn any_open(&self, tracker: &Tracker) -> bool {
+        self.open.keys().any(|(record_id, _)| tracker.is_open(*record_id))
+    }
+
     /// Returns the first open record that has failed repeatedly and is still being retried.
     pub(crate) fn first_repeatedly_failing(&self, tracker: &Tracker) -> Option<RecordId> {
         let mut repeated =

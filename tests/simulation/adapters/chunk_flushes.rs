@@ -6,9 +6,9 @@ use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture};
 use tokio::time::{Duration, sleep};
 
 use crate::{
-    Batch, ChunkStreamExt, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
+    Batch, ChunkStreamExt, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::{
-        model::harness::{Harness, horizon, millis, name, seconds},
+        model::harness::{Harness, horizon, millis, name, reliable, seconds},
         pipelines::steps::{Item, Items, index, items, look_up, to_end},
         sinks::database::during,
     },
@@ -26,6 +26,10 @@ enum Consumer {
 
 const CONSUMERS: [Consumer; 5] =
     [Consumer::Loop, Consumer::Concurrent, Consumer::PlainChunks, Consumer::ForEachChunk, Consumer::ProcessChunks];
+
+fn under_both_constructors() -> impl Iterator<Item = (Consumer, KinesisStream)> {
+    CONSUMERS.into_iter().flat_map(|consumer| [(consumer, horizon()), (consumer, reliable())])
+}
 
 /// A sink that takes 100 ms for each chunk, and nacks the rows for which `refuses` holds.
 struct Table {
@@ -105,7 +109,7 @@ async fn a_shard_at_max_in_flight_keeps_up_although_its_chunk_cannot_fill() {
         // The bound, the records in each tenth of a second, and the most records that may be unwritten at the end.
         for (max_in_flight, records, most_behind) in [(500, 3, 550), (20, 3, 60)] {
             let harness = Harness::new(&["a", "quiet"]);
-            let subscription = harness.instance("me").subscribe(horizon().max_in_flight(max_in_flight)).await;
+            let subscription = harness.instance("me").subscribe(reliable().max_in_flight(max_in_flight)).await;
             let table = Table::new();
             let rows = look_up(items(subscription), 64, |_| millis(40));
             let consumed = table.consume(consumer, rows, 100_000, seconds(60));
@@ -114,6 +118,40 @@ async fn a_shard_at_max_in_flight_keeps_up_although_its_chunk_cannot_fill() {
             assert!(behind <= most_behind, "{consumer:?}, a bound of {max_in_flight}: {behind} records behind");
         }
     }
+}
+
+// A5, B16
+#[tokio::test(start_paused = true)]
+async fn under_new_a_shard_at_max_in_flight_keeps_up_once_the_timeout_has_made_it_fall_behind() {
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&["a"]);
+        let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
+        let table = Table::new();
+        let consumed = table.consume(consumer, items(subscription), 100_000, seconds(20));
+        during(consumed, produce(&harness, &["a"], 1, seconds(70))).await;
+        // With a chunk at each timeout, 400 of the 700 records would be left.
+        let behind = 700 - table.rows.borrow().len();
+        assert!(behind <= 120, "{consumer:?}: {behind} records behind");
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn the_shards_that_a_slow_call_has_unblocked_fill_the_next_chunk() {
+    const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
+    let harness = Harness::new(&SHARDS);
+    for shard in SHARDS {
+        harness.kinesis.put(shard, 1_000);
+    }
+    let subscription = harness.instance("me").subscribe(reliable().max_in_flight(100)).await;
+    let table = Table::new();
+    let chunks = look_up(items(subscription), 64, |_| millis(50)).try_chunks_timeout(300, seconds(60));
+    let written = chunks.process_chunks(async |rows| {
+        sleep(seconds(5)).await;
+        Ok::<_, Infallible>(table.insert(rows.deliveries()).await)
+    });
+    during(written, sleep(seconds(35))).await;
+    assert_eq!(*table.sizes.borrow(), [300; 6]);
 }
 
 /// Four generations of shards, with 30 records in each shard.
@@ -136,9 +174,14 @@ fn three_reshards() -> Harness {
 async fn a_job_across_reshards_does_not_wait_for_the_timeout_of_its_chunks() {
     let fails_once: fn(&Item) -> bool = |row| row.attempt() == 1 && index(row) == 7;
     for consumer in CONSUMERS {
-        for (table, most_seconds) in [(Table::new(), 6), (Table::refusing(fails_once), 12)] {
+        let cases = [
+            (horizon(), Table::new(), 6),
+            (reliable(), Table::new(), 6),
+            (reliable(), Table::refusing(fails_once), 12),
+        ];
+        for (stream, table, most_seconds) in cases {
             let harness = three_reshards();
-            let subscription = harness.instance("me").subscribe(horizon().stop_at_tip()).await;
+            let subscription = harness.instance("me").subscribe(stream.stop_at_tip()).await;
             let rows = look_up(items(subscription), 64, |_| millis(40));
             to_end(table.consume(consumer, rows, 5_000, seconds(300))).await;
             assert_eq!(table.rows.borrow().len(), 180, "{consumer:?}");
@@ -154,9 +197,10 @@ async fn the_only_shard_gets_past_a_bad_last_record_without_a_timeout_for_each_a
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 30);
         harness.kinesis.split("a", ["b", "c"]);
-        let subscription = harness.instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead")).await;
+        let subscription = harness.instance("me").subscribe(reliable().max_attempts(5).dead_letter("dead")).await;
         let table = Table::refusing(|row| name(row) == "a29");
-        during(table.consume(consumer, items(subscription), 5_000, seconds(300)), sleep(seconds(120))).await;
+        // No later record succeeds, so the last attempt is repeated for two minutes (B3), while the flushes back off.
+        during(table.consume(consumer, items(subscription), 5_000, seconds(3_600)), sleep(seconds(600))).await;
         assert_eq!((harness.kinesis.written().len(), harness.owner("b").await.as_str()), (1, "me"), "{consumer:?}");
     }
 }
@@ -169,7 +213,7 @@ async fn children_start_although_the_last_lookup_of_their_parent_is_slow_and_ano
         harness.kinesis.put("a", 30);
         harness.kinesis.split("a", ["b", "c"]);
         harness.kinesis.put("b", 1);
-        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let subscription = harness.instance("me").subscribe(reliable()).await;
         let table = Table::new();
         let rows = look_up(items(subscription), 64, |row| if name(row) == "a29" { seconds(6) } else { millis(40) });
         let consumed = table.consume(consumer, rows, 5_000, seconds(300));
@@ -181,11 +225,11 @@ async fn children_start_although_the_last_lookup_of_their_parent_is_slow_and_ano
 // B7, B16
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_repeats_nothing_and_does_not_wait_for_the_drain() {
-    for consumer in CONSUMERS {
+    for (consumer, stream) in under_both_constructors() {
         let harness = Harness::new(&["a", "b"]);
         let table = Table::new();
         let consume = async |owner| {
-            let subscription = harness.instance(owner).subscribe(horizon()).await;
+            let subscription = harness.instance(owner).subscribe(stream.clone()).await;
             let rows = look_up(items(subscription), 64, |_| millis(40));
             table.consume(consumer, rows, 5_000, seconds(60)).await;
         };
@@ -210,7 +254,7 @@ async fn a_close_flushes_the_open_chunk_although_no_step_polls_the_subscription(
     for consumer in CONSUMERS {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 20);
-        let subscription = harness.instance("me").subscribe(horizon()).await.close_on(sleep(seconds(5)));
+        let subscription = harness.instance("me").subscribe(reliable()).await.close_on(sleep(seconds(5)));
         let table = Table::new();
         let rows = look_up(items(subscription), 4, |row| if index(row) < 10 { millis(40) } else { seconds(3_600) });
         during(table.consume(consumer, rows, 500, Duration::MAX), sleep(seconds(6))).await;
@@ -221,9 +265,9 @@ async fn a_close_flushes_the_open_chunk_although_no_step_polls_the_subscription(
 // B16
 #[tokio::test(start_paused = true)]
 async fn chunks_wait_for_their_timeout_at_the_tip_of_a_quiet_stream() {
-    for consumer in CONSUMERS {
+    for (consumer, stream) in under_both_constructors() {
         let harness = Harness::new(&["a", "b"]);
-        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let subscription = harness.instance("me").subscribe(stream).await;
         let table = Table::new();
         let trickle = async {
             for _ in 0..20 {
@@ -245,7 +289,7 @@ async fn chunks_fill_again_behind_a_parent_that_is_stuck_on_a_record() {
             let harness = Harness::new(&["a", "z"]);
             harness.kinesis.put("a", 30);
             harness.kinesis.split("a", ["b", "c"]);
-            let subscription = harness.instance("me").subscribe(horizon()).await;
+            let subscription = harness.instance("me").subscribe(reliable()).await;
             let table = Table::refusing(|row| name(row) == "a7");
             let lookup = move |row: Item| async move {
                 if does_hang && name(&row) == "a7" {
@@ -276,7 +320,7 @@ async fn chunks_stay_full_while_other_shards_can_fill_them_quickly() {
         for shard in SHARDS {
             harness.kinesis.put(shard, 5_000);
         }
-        let subscription = harness.instance("me").subscribe(horizon().max_in_flight(50)).await;
+        let subscription = harness.instance("me").subscribe(reliable().max_in_flight(50)).await;
         let table = Table::new();
         let rows = look_up(items(subscription), 64, |_| millis(40));
         during(table.consume(consumer, rows, 300, seconds(60)), sleep(seconds(5))).await;
@@ -297,7 +341,7 @@ async fn chunks_stay_large_while_a_slow_step_holds_most_records_of_a_waiting_sha
             if has_ended {
                 harness.kinesis.split("a", ["b", "c"]);
             }
-            let subscription = harness.instance("me").subscribe(horizon().max_in_flight(max_in_flight)).await;
+            let subscription = harness.instance("me").subscribe(reliable().max_in_flight(max_in_flight)).await;
             let table = Table::new();
             let rows = items(subscription).buffer_by_shard(8, |row| sleep(millis(300)).map(|()| Ok(row))).boxed();
             during(table.consume(consumer, rows, 100, seconds(60)), sleep(seconds(200))).await;
@@ -312,7 +356,7 @@ async fn chunks_stay_large_while_a_slow_step_holds_most_records_of_a_waiting_sha
 async fn chunks_stay_full_while_running_writes_keep_their_shard_at_its_bound() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 2_000);
-    let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
+    let subscription = harness.instance("me").subscribe(reliable().max_in_flight(100)).await;
     let table = Table::new();
     let write = async |chunk| {
         sleep(seconds(5)).await;
@@ -357,7 +401,7 @@ async fn children_start_soon_after_an_outage_that_has_met_the_last_records_of_th
 async fn the_results_of_acknowledged_records_fill_their_chunks_although_their_shard_is_at_its_bound() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1_000);
-    let subscription = harness.instance("me").subscribe(horizon().max_in_flight(16)).await;
+    let subscription = harness.instance("me").subscribe(reliable().max_in_flight(16)).await;
     let results = look_up(items(subscription), 64, |_| millis(500)).map(|row| row.unwrap().ack());
     let sizes: Vec<_> =
         to_end(results.chunks_timeout(300, seconds(60)).map(|chunk| chunk.len()).take(3).collect()).await;
