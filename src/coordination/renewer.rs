@@ -347,6 +347,7 @@ impl LeaseRenewer {
     fn retire_shard(&mut self, shard: &Shard) {
         if !self.context.lifecycle.is_running() {
             shard.report_unsettled(&mut self.report);
+            shard.warn_of_unfinished_attempts();
         }
         shard.end_lease_term();
     }

@@ -103,12 +103,15 @@ impl KinesisStream {
     /// program ignores the error, the shard stalls, which the log and [`health`](crate::SubscriptionStats::health)
     /// report. To discard such records, use a [`dead_letter_with`](Self::dead_letter_with) function that stores
     /// nothing. A sink with a custom [`resume_from`](Self::resume_from) resumes at its stored position, even if that
-    /// position is past a record that the sink rejected.
+    /// position is past a record that the sink rejected, or named as failed in a
+    /// [`BatchFailures`](crate::BatchFailures).
     ///
     /// Inferring outages from failures has two drawbacks:
     ///
     /// - A run of poison records looks like an outage: after 500 in a row, a good record is delayed by about 45 s
-    ///   instead of 1 s. [`reject`](crate::Delivery::reject) avoids that delay.
+    ///   instead of 1 s. **Ten or more stall an open shard for good** if no good record can follow them, because they
+    ///   block every key of an ordered step or fill [`max_in_flight`](Self::max_in_flight). The log and the health
+    ///   report the stall. [`reject`](crate::Delivery::reject) avoids both.
     /// - To keep bad records from blocking a closed shard or a bounded read forever, their failures count as attempts
     ///   again once no new record has failed for 2 min. A longer outage can then turn good records into dead letters,
     ///   even all records of a job. [`unavailable`](crate::Delivery::unavailable) avoids that.
@@ -214,8 +217,8 @@ impl KinesisStream {
     /// # use kinesis_stream::{SinkClaim, SinkPosition, ShardId};
     /// # #[derive(Clone)] struct Sink;
     /// # impl Sink {
-    /// #     async fn claim(&self, _: &ShardId, epoch: u64) -> std::io::Result<(u64, Option<SinkPosition>)> { Ok((epoch, None)) }
-    /// #     async fn write(&self, _: &Batch) -> std::io::Result<()> { Ok(()) }
+    /// # async fn claim(&self, _: &ShardId, epoch: u64) -> std::io::Result<(u64, Option<SinkPosition>)> { Ok((epoch,
+    /// None)) } #     async fn write(&self, _: &Batch) -> std::io::Result<()> { Ok(()) }
     /// # }
     ///
     /// async fn archive(broker: &ConnectedKinesisBroker, sink: Sink) -> Result<(), KinesisError> {

@@ -156,7 +156,10 @@ impl<T> Batch<T> {
     /// ([`batches_by_shard`](crate::Subscription::batches_by_shard), [`process`](crate::Batches::process)) has one
     /// position. See [`resume_from`](crate::KinesisStream::resume_from).
     ///
-    /// A position never skips a record. Under `resume_from`, the position of an [`in_order`](crate::Process::in_order)
+    /// A position skips no record if you write the whole batch. It also covers the records that your handler then
+    /// rejects or names in a [`BatchFailures`](crate::BatchFailures), so a restart would skip those records.
+    ///
+    /// Under `resume_from`, the position of an [`in_order`](crate::Process::in_order)
     /// batch is exact. Otherwise the position stops before an unsettled record that was nacked or is still in an
     /// upstream step. With [parts](Delivery::split), [keyed batches](crate::Batches::group_by) or
     /// [`process_chunks`](crate::TryChunksTimeout::process_chunks), it stops before any record that is neither settled

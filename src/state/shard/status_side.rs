@@ -112,6 +112,20 @@ impl Shard {
         });
     }
 
+    /// Warns if a `reliable` subscription closes while a failed record of the shard has attempts left. Attempts are
+    /// counted in memory, so a job that always ends that early never sets the record aside, and never gets past it.
+    pub(crate) fn warn_of_unfinished_attempts(&self) {
+        let settings = &self.context.settings;
+        if settings.is_reliable && settings.retries.max_attempts.is_some() && self.has_failed_record() {
+            tracing::warn!(
+                target: LOG_TARGET, shard = %self.id,
+                "a failed record is left to the next start, which counts its attempts anew: if every run ends before \
+                 that record has exhausted them, the checkpoint never passes it. End a job with `stop_at_tip()`, or \
+                 `reject` the record"
+            );
+        }
+    }
+
     /// Adds the last checkpointed record of the shard to the close report, if this subscription has opened the shard.
     pub(crate) fn report_read(&self, report: &mut CloseReport) {
         let read = self.with_lock(|inner| {
