@@ -17,8 +17,8 @@
 //! }
 //! ```
 //!
-//! Every object under `PREFIX/data/` is complete and committed. `docs/object-storage.md` describes the layout, the
-//! commit protocol and the permissions.
+//! Every object under `PREFIX/data/` is complete and committed. `docs/object-storage.md` describes the commit
+//! protocol and the permissions, and `docs/formats.md` the layout.
 
 mod committer;
 mod encoder;
