@@ -22,6 +22,8 @@ pub(super) enum FirstStart {
     ThisSubscription,
     /// The first start read from this time, in Unix milliseconds.
     At(i64),
+    /// Like `FirstStart::At`, and a `began/1` mark shows that an instance still has initial positions to write.
+    Unfinished(i64),
     /// The consumer has started before, but no row still holds the time.
     Unknown,
 }
@@ -45,7 +47,12 @@ impl FirstStart {
                 times.extend(row.checkpoint.as_ref().and_then(Checkpoint::time));
             }
         }
-        earliest(times).map_or(Self::Unknown, Self::At)
+        let is_unfinished = rows.iter().any(|row| marks(row).started_at.is_some_and(|time| time > 0));
+        match earliest(times) {
+            Some(time) if is_unfinished => Self::Unfinished(time),
+            Some(time) => Self::At(time),
+            None => Self::Unknown,
+        }
     }
 }
 
@@ -76,7 +83,7 @@ mod tests {
             (&[("", "")], FirstStart::ThisSubscription),
             (&[("since 7 ms", ""), ("since 5 ms", ""), ("after 1", "")], FirstStart::At(5)),
             (&[("since 0 ms", ""), ("since 5 ms", "")], FirstStart::At(5)),
-            (&[("at 1", "began/1 5")], FirstStart::At(5)),
+            (&[("at 1", "began/1 5")], FirstStart::Unfinished(5)),
             (&[("after 1", ""), ("", "")], FirstStart::Unknown),
             (&[("since 0 ms", "")], FirstStart::Unknown),
             (&[("since 9 ms", "move/1 2.0 since 9 ms")], FirstStart::Unknown),

@@ -102,9 +102,13 @@ impl StreamState {
     /// A first start at `latest` skips closed shards, but an instance that joins it reads them from the time of that
     /// start. Their children must then still open at that time, and not at their oldest record.
     pub(super) fn first_position(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPosition {
-        let is_first_start = self.first_start == Some(FirstStart::ThisSubscription);
-        if is_first_start && ancestry == Ancestry::LineageFirstReadInThisRun {
-            return self.start.clone().for_late_listing().first_position(shard, ancestry);
+        let opens_at_first_start = match self.first_start {
+            Some(FirstStart::ThisSubscription) => ancestry == Ancestry::LineageFirstReadInThisRun,
+            Some(FirstStart::Unfinished(_)) => true,
+            Some(FirstStart::At(_) | FirstStart::Unknown) | None => false,
+        };
+        if opens_at_first_start {
+            return self.start.clone().for_late_listing().first_position(shard, Ancestry::LineageFirstReadInThisRun);
         }
         self.start.first_position(shard, ancestry)
     }
@@ -149,7 +153,7 @@ impl StreamState {
             let first_start = FirstStart::from_rows(&rows);
             self.start = match first_start {
                 FirstStart::ThisSubscription => self.start.clone(),
-                FirstStart::At(time) => self.start.clone().after_first_start(Some(time)),
+                FirstStart::At(time) | FirstStart::Unfinished(time) => self.start.clone().after_first_start(Some(time)),
                 FirstStart::Unknown => self.start.clone().after_first_start(None),
             };
             self.first_start = Some(first_start);

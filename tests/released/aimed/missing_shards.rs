@@ -137,10 +137,9 @@ impl LeaseStore for Throttled {
 async fn a_new_fleet_on_a_resharded_stream_gets_no_old_records() {
     let children = [&[0][..], &[0], &[1], &[1]].map(|parent| (1_000..NEVER, parent));
     let kinesis = Lineage::new(100, [[vec![(0..1_000, &[][..]); 2], children.into()].concat()]);
-    let leases = Throttled(MemoryLeaseStore::new(), Instant::now() + millis(10_012_500));
-    let (first, second) =
-        tokio::join!(serve(&kinesis, 10_010, 15, leases.clone()), serve(&kinesis, 10_011, 15, leases));
-    assert_eq!(first.iter().chain(&second).flatten().count(), 0);
+    let leases = Throttled(MemoryLeaseStore::new(), Instant::now() + seconds(10_015));
+    let instances = [10_010, 10_011, 10_013].map(|at| serve(&kinesis, at, 15, leases.clone()));
+    assert_eq!(future::join_all(instances).await.iter().flatten().flatten().count(), 0);
 }
 
 /// One open shard with one record. Its parent has expired, and `lookup` is the answer to a request for its iterator.
