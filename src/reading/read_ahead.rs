@@ -119,8 +119,9 @@ async fn read_page(reader: ShardReader, not_before: Option<Instant>) -> Option<(
 async fn yield_page(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
     let shard = Arc::clone(&ahead.shard);
     let waiting_shards = &shard.context.pipeline.waiting_shards;
+    // The previous page may have ended exactly at the shard's bound, in which case the reader fetches no further page.
+    waiting_shards.add_if_blocked(&shard);
     if shard.has_parked_page() {
-        waiting_shards.add_if_blocked(&shard);
         ahead.wait_for_remainder_capacity().await.ok()?;
         let page = shard.take_parked_page()?;
         return Some(((shard, page), ahead));

@@ -217,8 +217,8 @@ impl KinesisStream {
     /// # use kinesis_stream::{SinkClaim, SinkPosition, ShardId};
     /// # #[derive(Clone)] struct Sink;
     /// # impl Sink {
-    /// # async fn claim(&self, _: &ShardId, epoch: u64) -> std::io::Result<(u64, Option<SinkPosition>)> { Ok((epoch,
-    /// None)) } #     async fn write(&self, _: &Batch) -> std::io::Result<()> { Ok(()) }
+    /// #     async fn claim(&self, _: &ShardId, epoch: u64) -> std::io::Result<(u64, Option<SinkPosition>)> { Ok((epoch, None)) }
+    /// #     async fn write(&self, _: &Batch) -> std::io::Result<()> { Ok(()) }
     /// # }
     ///
     /// async fn archive(broker: &ConnectedKinesisBroker, sink: Sink) -> Result<(), KinesisError> {

@@ -159,9 +159,9 @@ impl<T> Batch<T> {
     /// A position skips no record if you write the whole batch. It also covers the records that your handler then
     /// rejects or names in a [`BatchFailures`](crate::BatchFailures), so a restart would skip those records.
     ///
-    /// Under `resume_from`, the position of an [`in_order`](crate::Process::in_order)
-    /// batch is exact. Otherwise the position stops before an unsettled record that was nacked or is still in an
-    /// upstream step. With [parts](Delivery::split), [keyed batches](crate::Batches::group_by) or
+    /// Under `resume_from`, the position of an [`in_order`](crate::Process::in_order) batch is exact. Otherwise the
+    /// position stops before an unsettled record that was nacked or is still in an upstream step. With
+    /// [parts](Delivery::split), [keyed batches](crate::Batches::group_by) or
     /// [`process_chunks`](crate::TryChunksTimeout::process_chunks), it stops before any record that is neither settled
     /// nor entirely in this batch.
     ///

@@ -12,14 +12,17 @@ use crate::delivery::step::{BlockageCause, Drain, ShardWait, StepRole};
 /// A shard that has made no progress for this fraction of a chunk's timeout counts as having waited for that timeout.
 const TIMEOUT_DIVISOR: u32 = 4;
 
-/// A lag counts as growing if it has grown by more than this. Kinesis reports its time in whole seconds.
+/// How long the lag must keep growing. A lag is an age, so it also grows while a consumer catches up on a burst.
+const MIN_GROWTH_TIME: Duration = Duration::from_mins(3);
+
+/// A change of the lag counts only if it exceeds this tolerance. Kinesis reports its time in whole seconds.
 const LAG_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The waits for which a step flushes its open chunk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlushPolicy {
     pub(super) role: StepRole,
-    /// Whether all subscriptions of the step are `reliable`.
+    /// Whether any subscription of the step is `reliable`.
     pub(super) is_reliable: bool,
     /// Whether all subscriptions of the step are bounded reads.
     pub(super) is_bounded: bool,
@@ -70,22 +73,27 @@ pub(super) enum TimeoutCost {
     /// No shard waited for the timeout of the previous chunk.
     #[default]
     NoWait,
-    /// Shards waited for the timeout of the previous chunk, and this was their largest work lag.
-    Waited { lag: Duration },
-    /// Shards waited for the timeouts of two chunks in a row, and their lag grew. This state is final, because the lag
-    /// would grow again without flushes.
+    /// Shards have waited for the timeout of every chunk `since` this time, and their lag has not shrunk.
+    Waiting { since: Instant, first_lag: Duration, max_lag: Duration },
+    /// The lag has grown for `MIN_GROWTH_TIME`. This state is final, because the lag would grow again without flushes.
     FellBehind,
 }
 
 impl TimeoutCost {
     /// Returns the state after a chunk has gone out. `lag` is the result of [`lag_of_waiting_shards`] if the chunk
     /// timed out, and otherwise `None`.
-    pub(super) fn after_chunk(self, lag: Option<Duration>) -> Self {
+    pub(super) fn after_chunk(self, lag: Option<Duration>, now: Instant) -> Self {
         match (self, lag) {
             (Self::FellBehind, _) => Self::FellBehind,
-            (Self::Waited { lag: earlier }, Some(lag)) if lag > earlier + LAG_TOLERANCE => Self::FellBehind,
-            (_, Some(lag)) => Self::Waited { lag },
             (_, None) => Self::NoWait,
+            (Self::Waiting { since, first_lag, max_lag }, Some(lag)) if lag + LAG_TOLERANCE >= max_lag => {
+                if now - since >= MIN_GROWTH_TIME && lag > first_lag + LAG_TOLERANCE {
+                    Self::FellBehind
+                } else {
+                    Self::Waiting { since, first_lag, max_lag: max_lag.max(lag) }
+                }
+            }
+            (_, Some(lag)) => Self::Waiting { since: now, first_lag: lag, max_lag: lag },
         }
     }
 }
@@ -108,7 +116,6 @@ mod tests {
     use super::{
         BlockageCause::{MaxInFlight, ShardEnd},
         StepRole::{ChunkFiller, ForEachChunk, ProcessChunks},
-        TimeoutCost::{FellBehind, NoWait, Waited},
         *,
     };
     use crate::delivery::step::ChunkFit;
@@ -166,18 +173,26 @@ mod tests {
 
     // B16
     #[test]
-    fn a_shard_has_fallen_behind_once_its_lag_grows_from_one_timeout_to_the_next() {
-        let waited = |seconds| Waited { lag: Duration::from_secs(seconds) };
-        let table = [
-            (NoWait, Some(90), waited(90)),
-            (waited(90), Some(60), waited(60)),
-            (waited(90), Some(91), waited(91)),
-            (waited(90), Some(92), FellBehind),
-            (waited(90), None, NoWait),
-            (FellBehind, None, FellBehind),
+    fn a_shard_has_fallen_behind_once_its_lag_has_grown_for_three_minutes() {
+        // The lag in seconds at each chunk, a minute apart, with 0 if no shard waited. Then the result.
+        let table: [(&[u64], bool); 8] = [
+            (&[60, 87, 114], false),
+            (&[60, 87, 114, 141], true),
+            (&[60, 87, 114, 141, 0], true),
+            (&[60, 61, 61, 62], true),
+            (&[60, 60, 60, 61], false),
+            (&[900, 800, 700, 600], false),
+            (&[60, 140, 130, 120], false),
+            (&[60, 87, 0, 141, 168], false),
         ];
-        for row @ (before, lag, expected) in table {
-            assert_eq!(before.after_chunk(lag.map(Duration::from_secs)), expected, "{row:?}");
+        for (lags, expected) in table {
+            let mut now = Instant::now();
+            let mut cost = TimeoutCost::NoWait;
+            for &lag in lags {
+                cost = cost.after_chunk((lag > 0).then(|| Duration::from_secs(lag)), now);
+                now += Duration::from_mins(1);
+            }
+            assert_eq!(cost == TimeoutCost::FellBehind, expected, "{lags:?}");
         }
     }
 

@@ -94,8 +94,8 @@ impl FlushSchedule {
     fn policy(&self, input: &StepInput) -> FlushPolicy {
         FlushPolicy {
             role: input.role,
-            is_reliable: input.all_settings(|settings| settings.is_reliable),
-            is_bounded: input.all_settings(|settings| settings.stop_at.is_some()),
+            is_reliable: input.settings().any(|settings| settings.is_reliable),
+            is_bounded: input.settings().all(|settings| settings.stop_at.is_some()),
             has_fallen_behind: self.timeout_cost == TimeoutCost::FellBehind,
         }
     }
@@ -172,7 +172,7 @@ impl FlushSchedule {
         self.was_previous_flushed = mem::take(&mut self.is_flushing);
         self.next_drain_flush = self.drain_timeout.take().map(|drain| now + drain / FLUSHES_PER_DRAIN);
         self.last_growth = None;
-        self.timeout_cost = self.timeout_cost.after_chunk(self.lag_at_timeout.take());
+        self.timeout_cost = self.timeout_cost.after_chunk(self.lag_at_timeout.take(), now);
     }
 }
 

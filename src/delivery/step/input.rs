@@ -186,9 +186,9 @@ impl StepInput {
         })
     }
 
-    /// Returns whether `predicate` holds for the settings of every subscription behind the input.
-    pub(crate) fn all_settings(&self, predicate: impl Fn(&Settings) -> bool) -> bool {
-        self.contexts().all(|context| predicate(&context.settings))
+    /// Returns the settings of the subscriptions behind the input.
+    pub(crate) fn settings(&self) -> impl Iterator<Item = &Settings> {
+        self.contexts().map(|context| &context.settings)
     }
 
     /// Forgets the subscriptions of an input that has ended, so that the step does not keep their settings alive. These

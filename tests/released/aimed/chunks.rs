@@ -113,6 +113,18 @@ async fn a_service_whose_timeout_respects_a_limit_on_calls_catches_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_write_does_not_make_the_later_chunks_exceed_a_limit_on_calls() {
+    let (broker, quota) = (connect(traffic(1, 1_000, 2)).await, Quota::new(10));
+    let rows = read(&broker, service::live().max_in_flight(100), 900).await;
+    let mut chunks = rows.try_chunks_timeout(5_000, seconds(15)).take(12).enumerate();
+    while let Some((index, rows)) = chunks.next().await {
+        assert!(quota.admits(), "429 for chunk {index}");
+        let write_time = if index == 1 { seconds(100) } else { millis(100) };
+        Batch::from_iter(after(write_time, rows.unwrap()).await).ack();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_file_for_each_minute_is_not_overwritten_at_a_reshard() {
     let (began, broker, mut files) = (Instant::now(), split_at(70).await, BTreeMap::new());
     let mut chunks = read(&broker, service::live(), 900).await.try_chunks_timeout(100_000, seconds(60)).take(3);

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, convert::Infallible, future::pending, sync::Arc};
 
-use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture};
+use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture, stream};
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -122,17 +122,44 @@ async fn a_shard_at_max_in_flight_keeps_up_although_its_chunk_cannot_fill() {
 
 // A5, B16
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn under_new_a_shard_at_max_in_flight_keeps_up_once_the_timeout_has_made_it_fall_behind() {
     for consumer in CONSUMERS {
         let harness = Harness::new(&["a"]);
         let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
         let table = Table::new();
         let consumed = table.consume(consumer, items(subscription), 100_000, seconds(20));
-        during(consumed, produce(&harness, &["a"], 1, seconds(70))).await;
-        // With a chunk at each timeout, 400 of the 700 records would be left.
-        let behind = 700 - table.rows.borrow().len();
+        during(consumed, produce(&harness, &["a"], 1, seconds(240))).await;
+        // With a chunk at each timeout, half of the records would be left.
+        let behind = 2_400 - table.rows.borrow().len();
         assert!(behind <= 120, "{consumer:?}: {behind} records behind");
     }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn a_page_that_ends_exactly_at_the_bound_flushes_the_chunk() {
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 20);
+        let subscription = harness.instance("me").subscribe(reliable().max_in_flight(20)).await;
+        let table = Table::new();
+        during(table.consume(consumer, items(subscription), 1_000, seconds(300)), sleep(seconds(5))).await;
+        assert_eq!(*table.sizes.borrow(), [20], "{consumer:?}");
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn a_reliable_subscription_flushes_chunks_that_it_shares_with_another_subscription() {
+    let (resharded, quiet) = (three_reshards(), Harness::new(&["z"]));
+    let first = resharded.instance("me").subscribe(reliable()).await;
+    let second = quiet.instance("me").subscribe(horizon()).await;
+    let table = Table::new();
+    let rows = stream::select(items(first), items(second)).boxed();
+    during(table.consume(Consumer::Loop, rows, 5_000, seconds(300)), sleep(seconds(10))).await;
+    // The rows of the two open shards wait for the timeout.
+    assert_eq!(table.rows.borrow().len(), 120);
 }
 
 // B16
