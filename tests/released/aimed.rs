@@ -3,6 +3,7 @@
 
 mod answers;
 mod chunks;
+mod gateways;
 mod lineage;
 mod loss_order;
 mod losses;

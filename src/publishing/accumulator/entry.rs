@@ -56,6 +56,8 @@ pub(super) struct EntryHistory {
     /// When the retry started to wait for a request. [`QueuedEntry::exempt_wait_until`] advances this past the time
     /// that it has already exempted from the delivery timeout.
     pub(super) ready_at: Option<Instant>,
+    /// The maximum size of a request that starts with this entry, set after a larger request has timed out.
+    pub(super) max_request_bytes: Option<usize>,
 }
 
 impl<T> QueuedEntry<T> {
@@ -77,6 +79,10 @@ impl<T> QueuedEntry<T> {
 
     pub(super) fn last_failure(&self) -> Option<&ServiceFailure> {
         self.extras.as_ref()?.history.last_failure.as_ref()
+    }
+
+    pub(super) fn max_request_bytes(&self) -> Option<usize> {
+        self.extras.as_ref()?.history.max_request_bytes
     }
 
     fn extras_mut(&mut self) -> &mut EntryExtras<T> {

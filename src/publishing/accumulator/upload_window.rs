@@ -76,8 +76,8 @@ impl UploadWindow {
     /// `concurrent_bytes` of other requests succeeded.
     ///
     /// The window is unchanged if the call failed quickly, if few bytes are in flight, or if at least as many bytes got
-    /// through concurrently. In the last two cases the server behind the gateway is slow, and a narrow window would
-    /// only add delay.
+    /// through concurrently. In the last two cases the server behind the gateway may be slow, and a narrow window
+    /// would only add delay. If the request was too large instead, [`retry_request_bytes`] splits it.
     pub(super) fn on_gateway_timeout(
         &mut self,
         in_flight_bytes: usize,
@@ -135,6 +135,17 @@ impl UploadWindow {
     }
 }
 
+/// Returns the maximum size of the requests that retry a request of `bytes` after a gateway timeout, or `None` if its
+/// size is not the likely cause. `largest_concurrent` is the largest request that succeeded in the meantime, or 0.
+///
+/// Concurrent requests share a slow uplink equally, so a steady flow of small requests can starve a large request at
+/// every attempt, while their success keeps the window wide. Spreading the retry over up to `max_requests` requests
+/// gives it the larger share.
+pub(super) fn retry_request_bytes(bytes: usize, largest_concurrent: usize, max_requests: usize) -> Option<usize> {
+    let limit = largest_concurrent.max(bytes.div_ceil(max_requests));
+    (largest_concurrent > 0 && limit < bytes).then_some(limit)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -149,6 +160,19 @@ mod tests {
             let mut line = UploadWindow::new();
             line.on_gateway_timeout(under_way << 10, beside << 10, TIMEOUT, DEFAULT_DELIVERY_TIMEOUT);
             assert_eq!(line.window() < usize::MAX, expected, "{row:?}");
+        }
+    }
+
+    // P4
+    #[test]
+    fn a_retry_is_split_only_if_smaller_requests_have_succeeded_and_no_others() {
+        for (case, largest_concurrent, expected) in [
+            ("an outage", 0, None),
+            ("tiny requests succeed", 10, Some(100)),
+            ("smaller requests succeed", 300, Some(300)),
+            ("an equal request succeeds", 800, None),
+        ] {
+            assert_eq!(retry_request_bytes(800, largest_concurrent, 8), expected, "{case}");
         }
     }
 
