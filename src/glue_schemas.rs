@@ -13,12 +13,13 @@ use std::{
     error::Error,
     fmt,
     panic::AssertUnwindSafe,
+    pin::pin,
     sync::{Arc, Mutex},
 };
 
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{Duration, Instant, timeout, timeout_at},
 };
 
@@ -32,8 +33,8 @@ use crate::{
 
 mod cache;
 
-/// How long a caller waits before it reports an outage, measured from the start of the lookup or of the call, whichever
-/// is earlier. This is shorter than a typical step timeout, which would use up one of the record's attempts.
+/// How long after the start of a lookup its callers report an outage. This is shorter than a typical step timeout,
+/// which would use up one of the record's attempts.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a lookup may run before it is cancelled. This must exceed [`CALLER_TIMEOUT`], or lookups in a slow registry
@@ -82,6 +83,15 @@ struct SchemaLookupState<T> {
     in_flight: HashMap<SchemaVersionId, InFlightSchemaLookup<T>>,
 }
 
+impl<T> SchemaLookupState<T> {
+    /// Returns whether most permits are held by lookups whose callers have already timed out.
+    fn is_registry_hanging(&self, now: Instant) -> bool {
+        let is_overdue =
+            |(receiver, deadline): &&InFlightSchemaLookup<T>| *deadline <= now && receiver.has_changed().is_ok();
+        self.in_flight.values().filter(is_overdue).count() > MAX_CONCURRENT_LOOKUPS / 2
+    }
+}
+
 /// The receiver for a running lookup's result, and the deadline until which callers wait for that result.
 type InFlightSchemaLookup<T> = (watch::Receiver<Option<SchemaLookupResult<T>>>, Instant);
 
@@ -126,8 +136,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// | returns `None` | uses an attempt, like any plain error |
     /// | rejects the schema | [rejects](HandlerError::reject) the record |
     ///
-    /// At most 1,000 lookups run concurrently. A call waits for at most 3 s, including any wait for its lookup to
-    /// start.
+    /// At most 1,000 lookups run concurrently, and further calls wait for their turn. A waiting call checks every 3 s
+    /// whether most of the running lookups have exceeded their 3 s, and if so, fails as `unavailable` too.
     ///
     /// Keep the step's `timeout` above 3 s, or a hung lookup uses up attempts. If the 3 s elapse and an earlier lookup
     /// of the id has failed, callers get that earlier failure. `map_retrying` uses five attempts in about 3 s, so
@@ -147,10 +157,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         result.map_err(|failure| to_handler_error(&failure, id))
     }
 
-    /// Handles a schema cache miss: joins the in-flight lookup for `id`, or starts a lookup. Waits for at most
-    /// [`CALLER_TIMEOUT`] in total.
+    /// Handles a schema cache miss: joins the in-flight lookup for `id`, or starts a lookup.
     async fn wait_for_lookup(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
-        let caller_deadline = Instant::now() + CALLER_TIMEOUT;
         let mut permit = None;
         // Only starting a lookup needs a permit. The state can change while waiting for the permit, so check it again
         // afterwards.
@@ -174,15 +182,30 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
                     break in_flight;
                 }
             }
-            match timeout_at(caller_deadline, Arc::clone(&self.0.permits).acquire_owned()).await {
-                Ok(acquired) => permit = Some(acquired),
-                Err(_elapsed) => return self.result_after_timeout(id),
+            permit = self.wait_for_permit().await;
+            if permit.is_none() {
+                return self.result_after_timeout(id);
             }
         };
         drop(permit);
-        _ = timeout_at(caller_deadline.min(lookup_deadline), receiver.changed()).await;
+        _ = timeout_at(lookup_deadline, receiver.changed()).await;
         let result = receiver.borrow().clone();
         result.unwrap_or_else(|| self.result_after_timeout(id))
+    }
+
+    /// Waits for a permit to start a lookup. Returns `None` if the registry hangs, because the running lookups would
+    /// then keep their permits for [`LOOKUP_TIMEOUT`]. The wait has no fixed limit, which would fail a large burst of
+    /// lookups in a working registry.
+    async fn wait_for_permit(&self) -> Option<OwnedSemaphorePermit> {
+        // Reuse the future, so that the caller keeps its place in the queue.
+        let mut acquire = pin!(Arc::clone(&self.0.permits).acquire_owned());
+        loop {
+            match timeout(CALLER_TIMEOUT, &mut acquire).await {
+                Ok(permit) => return permit.ok(),
+                Err(_elapsed) if lock(&self.0.state).is_registry_hanging(Instant::now()) => return None,
+                Err(_elapsed) => {}
+            }
+        }
     }
 
     /// Returns the result for a caller whose deadline has passed: the cached result if another caller's lookup has

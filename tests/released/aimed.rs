@@ -12,6 +12,7 @@ mod postgres;
 mod publishing;
 mod recreations;
 mod resharding;
+mod schemas;
 mod services;
 mod threads;
 

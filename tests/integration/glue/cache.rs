@@ -145,17 +145,17 @@ async fn start_a_thousand_lookups(schemas: &GlueSchemas<SchemaVersionId>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_wait_for_a_permit_counts_towards_the_three_seconds() {
-    // Lookups of 2 s free a permit before the caller's deadline. Lookups of 60 s do not.
-    for lookup_seconds in [60, 2] {
+async fn a_caller_waits_for_a_permit_unless_the_running_lookups_hang() {
+    for (lookup_seconds, waited_seconds, is_found) in [(60, 3, false), (2, 4, true)] {
         let (schemas, _) = cache(lookup_seconds, KNOWS_ALL);
         start_a_thousand_lookups(&schemas).await;
         let start = Instant::now();
         let response = schemas.get(id(1_000)).await;
-        assert_eq!(start.elapsed(), Duration::from_secs(3), "lookups of {lookup_seconds} s");
-        assert!(response.unwrap_err().is_unavailable());
+        assert_eq!(start.elapsed(), Duration::from_secs(waited_seconds), "lookups of {lookup_seconds} s");
+        assert_eq!(response.is_ok(), is_found);
+        assert!(response.err().is_none_or(|error| error.is_unavailable()));
         sleep(Duration::from_secs(15)).await;
-        assert_eq!(schemas.get(id(1_000)).await.is_ok(), lookup_seconds == 2);
+        assert_eq!(schemas.get(id(1_000)).await.is_ok(), is_found);
     }
 }
 
