@@ -1,8 +1,8 @@
 //! Writes metrics as log lines in CloudWatch's embedded metric format (L11). Requires the `cloudwatch-metrics` feature.
 //!
-//! The [`reporter`] starts a [`collector`] on each runtime. The collector passes snapshots to a [`subscription_tally`]
-//! and a [`publish_tally`], which build a [`metric_line`] whenever a line is due according to the [`schedule`].
-//! [`output`] writes the lines.
+//! The [`reporter`] runs one [`collector`] on all [`runtimes`] that use the broker. The collector passes snapshots to a
+//! [`subscription_tally`] and a [`publish_tally`], which build a [`metric_line`] whenever a line is due according to
+//! the [`schedule`]. [`output`] writes the lines.
 
 use std::{
     io,
@@ -17,6 +17,7 @@ mod metric_line;
 mod output;
 mod publish_tally;
 mod reporter;
+mod runtimes;
 mod schedule;
 mod subscription_tally;
 mod writer_thread;
@@ -59,7 +60,7 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 /// | `Losses` | Errors of the class [`Loss`](crate::ErrorClass::Loss) since the previous line. |
 /// | `GivenUp` | Records that were [set aside](crate::ShardStats::spent) since the previous line. |
 /// | `Acked` | Deliveries acknowledged since the previous line. |
-/// | `Starts` | 1 in the first line of a subscription, and 0 in its later lines. |
+/// | `Starts` | 1 in the first line of a subscription, which has no other metric and no `health`, and 0 later. |
 ///
 /// The lags include paused shards. The last line reports the lags and the stall state from the second before the close.
 ///
@@ -72,8 +73,9 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 /// | `PublishAge` | The age of the oldest record in flight in seconds, or 0. |
 ///
 /// [`shutdown`](crate::ConnectedKinesisBroker::shutdown) and the shutdown of the runtime wait for the last lines to be
-/// written, for at most a second in total. `std::process::exit` does not wait, so await `shutdown` before you call it.
-/// `PublishFailed` counts the records that are still unpublished only when the runtime shuts down, not at `shutdown`.
+/// written, for at most a second in total. If a slow output is still writing a subscription's first line, they wait up
+/// to 0.8 s longer. `std::process::exit` does not wait, so await `shutdown` before you call it. `PublishFailed` counts
+/// the records that are still unpublished only when the runtime shuts down, not at `shutdown`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct CloudWatchMetrics {
@@ -118,6 +120,10 @@ impl CloudWatchMetrics {
     /// before the next line, at least once a minute, and on exit. The first write after a failure starts with a line
     /// feed, which terminates any partially written line. If only the line feed was missing from that partial line, the
     /// line is counted twice.
+    ///
+    /// Return an error from `write` only if nothing was written, as [`io::Write`] requires. A writer that delivers a
+    /// line and still fails, such as a tee whose second destination is full, receives that line repeatedly, and
+    /// CloudWatch counts every copy.
     ///
     /// ```
     /// let metrics = kinesis_stream::CloudWatchMetrics::new("Quakes").writer(std::io::stderr());

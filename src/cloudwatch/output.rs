@@ -8,7 +8,7 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::{Arc, Condvar, Mutex, mpsc},
+    sync::{Arc, Condvar, Mutex, PoisonError, mpsc},
     thread,
     time::{Duration, Instant},
 };
@@ -19,7 +19,10 @@ use super::writer_thread::{WriterOutcome, WriterThread};
 use crate::util::mutex::lock;
 
 /// How long a flush waits for the queued lines to be written.
-pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_millis(800);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The longest wait of a flush, if start lines were queued ahead of the other lines.
+pub(super) const MAX_FLUSH_TIME: Duration = FLUSH_TIMEOUT.saturating_mul(2);
 
 /// A write that takes this long is logged as blocked. This is shorter than `FLUSH_TIMEOUT`, so that the warning is
 /// logged before the process exits.
@@ -38,8 +41,15 @@ pub(super) struct Output {
 /// A request for the worker to retry the failed lines, and then to write `line` if it is set.
 struct Job {
     line: Option<String>,
+    is_start_line: bool,
     /// The caller's `tracing` subscriber, which may not be the global subscriber.
     log: Dispatch,
+}
+
+impl Job {
+    fn new(line: Option<String>) -> Self {
+        Self { line, is_start_line: false, log: dispatcher::get_default(Dispatch::clone) }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -55,6 +65,8 @@ struct OutputProgress {
     /// Whether a retry has anything to write: failed lines in the worker, or unflushed lines in the writer's buffer.
     needs_retry: bool,
     last_flush: Option<FlushWait>,
+    /// When a subscription's start line was last written successfully.
+    start_line_written_at: Option<Instant>,
 }
 
 impl OutputProgress {
@@ -68,6 +80,13 @@ impl OutputProgress {
             Some(earlier) if self.needs_retry && now < earlier.deadline => earlier.deadline,
             _ => now + FLUSH_TIMEOUT,
         }
+    }
+
+    /// Returns the `deadline` of a flush, postponed by the time that the flush has waited for start lines, but by at
+    /// most `FLUSH_TIMEOUT`. On a slow output, the start line of a short job would otherwise use up the time for its
+    /// last line, which holds all of its counts.
+    fn extended_deadline(&self, deadline: Instant) -> Instant {
+        self.start_line_written_at.map_or(deadline, |written_at| deadline.max(written_at.min(deadline) + FLUSH_TIMEOUT))
     }
 }
 
@@ -98,36 +117,41 @@ impl Output {
 
     /// Queues a line, or drops it if the queue is full. Never waits for the writer.
     pub(super) fn send(&self, line: String) {
-        self.queue(&mut lock(&self.progress.state), Some(line));
+        self.queue(&mut lock(&self.progress.state), Job::new(Some(line)));
+    }
+
+    /// Like [`send`](Self::send), for a subscription's start line, which does not count towards the timeout of a flush.
+    pub(super) fn send_start_line(&self, line: String) {
+        self.queue(&mut lock(&self.progress.state), Job { is_start_line: true, ..Job::new(Some(line)) });
     }
 
     /// Queues a retry of the metric lines whose writes have failed, if there are any. Never waits for the writer.
     pub(super) fn retry_failed_lines(&self) {
         let mut progress = lock(&self.progress.state);
         if progress.needs_retry {
-            self.queue(&mut progress, None);
+            self.queue(&mut progress, Job::new(None));
         }
     }
 
-    /// Retries the failed lines, and blocks until all queued jobs are finished, for at most `FLUSH_TIMEOUT`. A shutdown
+    /// Retries the failed lines, and blocks until all queued jobs are finished, or the deadline passes. A shutdown
     /// calls this, so that the last metric lines are written before the process exits.
     #[expect(clippy::disallowed_methods, reason = "the wait blocks a thread, so tokio's clock does not apply")]
     pub(super) fn flush(&self) {
         let mut progress = lock(&self.progress.state);
-        let now = Instant::now();
-        let deadline = progress.flush_deadline(now);
-        self.queue(&mut progress, None);
+        let deadline = progress.flush_deadline(Instant::now());
+        self.queue(&mut progress, Job::new(None));
         let jobs = progress.queued_jobs;
         progress.last_flush = Some(FlushWait { jobs, deadline });
-        let timeout = deadline.saturating_duration_since(now);
-        let is_pending = |progress: &mut OutputProgress| progress.finished_jobs < jobs;
-        drop(self.progress.job_finished.wait_timeout_while(progress, timeout, is_pending));
+        while progress.finished_jobs < jobs
+            && let Some(timeout) = progress.extended_deadline(deadline).checked_duration_since(Instant::now())
+        {
+            progress =
+                self.progress.job_finished.wait_timeout(progress, timeout).unwrap_or_else(PoisonError::into_inner).0;
+        }
     }
 
-    /// Queues a job for the worker without blocking, or drops the job if the queue is full. With `line` set to `None`,
-    /// the job only retries earlier failures.
-    fn queue(&self, progress: &mut OutputProgress, line: Option<String>) {
-        let job = Job { line, log: dispatcher::get_default(Dispatch::clone) };
+    /// Queues a job for the worker without blocking, or drops the job if the queue is full.
+    fn queue(&self, progress: &mut OutputProgress, job: Job) {
         if self.jobs.try_send(job).is_ok() {
             progress.queued_jobs += 1;
         }
@@ -151,12 +175,16 @@ struct OutputWorker {
 impl OutputWorker {
     /// Runs jobs until the [`Output`] is dropped. After each job, updates the shared progress and wakes any waiting
     /// flush.
+    #[expect(clippy::disallowed_methods, reason = "a flush blocks a thread, so tokio's clock does not apply")]
     fn run(mut self, queue: mpsc::Receiver<Job>) {
         for job in queue {
             dispatcher::with_default(&job.log, || self.run_job(job.line));
             let mut progress = lock(&self.progress.state);
             progress.finished_jobs += 1;
             progress.needs_retry = self.needs_flush || !self.failed_lines.is_empty();
+            if job.is_start_line && !progress.needs_retry {
+                progress.start_line_written_at = Some(Instant::now());
+            }
             self.progress.job_finished.notify_all();
         }
     }
@@ -239,8 +267,21 @@ mod tests {
             ("failed long ago", 1, true, 5_000, 5_800),
         ] {
             let last_flush = Some(FlushWait { jobs: 1, deadline: at(800) });
-            let progress = OutputProgress { queued_jobs: 1, finished_jobs, needs_retry, last_flush };
+            let progress =
+                OutputProgress { queued_jobs: 1, finished_jobs, needs_retry, last_flush, start_line_written_at: None };
             assert_eq!(progress.flush_deadline(at(now)), at(deadline), "{case}");
+        }
+    }
+
+    // L11
+    #[test]
+    fn the_wait_for_start_lines_postpones_the_deadline_of_a_flush_by_at_most_its_timeout() {
+        let start = tokio::time::Instant::now().into_std();
+        let at = |millis| start + Duration::from_millis(millis);
+        // The flush starts at 1,000 ms.
+        for (written_at, deadline) in [(None, 1_800), (Some(900), 1_800), (Some(1_600), 2_400), (Some(5_000), 2_600)] {
+            let progress = OutputProgress { start_line_written_at: written_at.map(at), ..OutputProgress::default() };
+            assert_eq!(progress.extended_deadline(at(1_800)), at(deadline), "{written_at:?}");
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use slab::Slab;
+use tokio::runtime;
 
 use super::{
     metric_line::MetricLine,
@@ -28,6 +29,8 @@ pub(super) struct SenderKey(usize);
 struct TalliedSender {
     stream: Arc<str>,
     snapshot: SenderSnapshot,
+    /// The runtime on which the sender started.
+    runtime: runtime::Id,
     /// The number of failed records that earlier lines have already counted.
     reported_failures: u64,
 }
@@ -48,8 +51,12 @@ pub(super) struct PublishTally {
 }
 
 impl PublishTally {
-    pub(super) fn add_sender(&mut self, stream: Arc<str>, snapshot: SenderSnapshot) -> SenderKey {
-        SenderKey(self.senders.insert(TalliedSender { stream, snapshot, reported_failures: 0 }))
+    pub(super) fn add_sender(&mut self, stream: Arc<str>, snapshot: SenderSnapshot, runtime: runtime::Id) -> SenderKey {
+        SenderKey(self.senders.insert(TalliedSender { stream, snapshot, runtime, reported_failures: 0 }))
+    }
+
+    pub(super) fn has_senders(&self) -> bool {
+        !self.senders.is_empty()
     }
 
     /// Removes a sender (a sink, or a call to `publish` or `publish_all`), and adds its unreported failures to the
@@ -66,22 +73,30 @@ impl PublishTally {
     /// Returns one CloudWatch line with the publishing metrics for each stream, and resets the totals. Returns no lines
     /// for a tick at which none are due.
     ///
-    /// On [`ReportTrigger::CollectorDropped`], the collector's task is being dropped, as in a runtime shutdown, so
-    /// records that are still in flight count as failed.
-    pub(super) fn take_lines(&mut self, trigger: ReportTrigger) -> Vec<MetricLine> {
+    /// On [`ReportTrigger::TaskDropped`], the records in flight count as failed, unless `is_running` is true for the
+    /// runtime of their sender. Such a sender gets later lines, so it is included only if it has new failures.
+    pub(super) fn take_lines(
+        &mut self,
+        trigger: ReportTrigger,
+        is_running: impl Fn(runtime::Id) -> bool,
+    ) -> Vec<MetricLine> {
         if trigger == ReportTrigger::Tick && !self.schedule.tick() {
             return Vec::new();
         }
         for (_, sender) in &mut self.senders {
             let stats = (sender.snapshot)();
             let mut failed = stats.failed;
-            if trigger == ReportTrigger::CollectorDropped {
-                failed += stats.in_flight;
+            if trigger == ReportTrigger::TaskDropped {
+                if !is_running(sender.runtime) {
+                    failed += stats.in_flight;
+                } else if failed <= sender.reported_failures {
+                    continue;
+                }
             }
             let totals = self.streams.entry(Arc::clone(&sender.stream)).or_default();
             totals.failed += failed.saturating_sub(sender.reported_failures);
             totals.oldest = totals.oldest.max(stats.oldest.unwrap_or_default());
-            sender.reported_failures = failed;
+            sender.reported_failures = sender.reported_failures.max(failed);
         }
         let mut lines = Vec::new();
         for (stream, totals) in mem::take(&mut self.streams) {

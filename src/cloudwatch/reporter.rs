@@ -1,16 +1,14 @@
 //! Reports the metrics of a broker and its clones.
 //!
-//! Each runtime that uses the broker gets a [`Collector`], and a task that runs the collector once a second. Shutting
-//! down a runtime therefore stops only that runtime's lines.
+//! One [`Collector`] holds the subscriptions and senders of all runtimes. Each runtime that uses the broker gets a task
+//! that runs this collector, so the lines continue as long as any of these runtimes is driven.
 //!
 //! Reporting adds no cost per delivery, or per record sent to a sink. Each call to `publish` or `publish_all` registers
 //! as a sender.
 
 use std::{
-    collections::HashMap,
     fmt,
-    sync::{Arc, Mutex, Weak},
-    time::Duration,
+    sync::{Arc, Weak},
 };
 
 use tokio::{
@@ -23,35 +21,35 @@ use super::{
     CloudWatchMetrics,
     collector::{Collector, SubscriptionSnapshot, WatchedSender},
     metric_line,
-    output::FLUSH_TIMEOUT,
+    output::MAX_FLUSH_TIME,
     publish_tally::SenderSnapshot,
+    runtimes::TICK,
     schedule::{LineSchedule, ReportTrigger},
 };
-use crate::{
-    error::KinesisError,
-    util::{mutex::lock, truncate::truncate},
-};
+use crate::{error::KinesisError, util::truncate::truncate};
 
-const TICK: Duration = Duration::from_secs(1);
-
-/// Starts a collector on each runtime, and assigns subscriptions and senders to the collectors.
+/// Starts a collector task on each runtime, and registers subscriptions and senders with the collector.
 pub(crate) struct Reporter {
     metrics: CloudWatchMetrics,
-    /// The collector of each runtime whose collector task is still alive.
-    collectors: Mutex<HashMap<runtime::Id, Arc<Collector>>>,
+    /// The collector, or the error for invalid settings.
+    collector: Result<Arc<Collector>, KinesisError>,
 }
 
 impl Reporter {
     pub(crate) fn new(metrics: CloudWatchMetrics) -> Arc<Self> {
-        Arc::new(Self { metrics, collectors: Mutex::default() })
+        let new_collector = |output| Arc::new(Collector::new(Arc::clone(&metrics.namespace), output));
+        Arc::new(Self { collector: metrics.checked_output().map(new_collector), metrics })
     }
 
-    /// Validates the settings, and starts the collector task on the current runtime unless it is already running.
+    /// Starts the collector task on the current runtime, on which a broker is connecting. Fails if the settings are
+    /// invalid.
     pub(crate) fn start(self: &Arc<Self>) -> Result<(), KinesisError> {
-        self.local_collector().map(drop)
+        let runtime = Handle::current().id();
+        self.running_collector(runtime)?.runtimes().on_connect(runtime);
+        Ok(())
     }
 
-    /// Registers a subscription with the current runtime's collector, which reports it until it ends. Warns if the
+    /// Registers a subscription with the collector, which reports it until it ends. Warns if the
     /// consumer's name is not a valid CloudWatch dimension value.
     pub(crate) fn watch_subscription(self: &Arc<Self>, snapshot: SubscriptionSnapshot) {
         let stats = snapshot();
@@ -62,51 +60,43 @@ impl Reporter {
                  and not blank. A renamed consumer has no checkpoints, so give it a start position"
             );
         }
-        // `connect` has already validated the settings, so an error can be ignored here.
-        if let Ok(collector) = self.local_collector() {
-            collector.watch_subscription(snapshot, self.metrics.health_limits);
-        }
-    }
-
-    /// Includes a sender (a sink, or a call to `publish` or `publish_all`) in the publishing metrics of the current
-    /// runtime's collector, until the returned guard is dropped. Returns `None` outside a runtime, or if the settings
-    /// are invalid, which `connect` reports.
-    pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
-        Handle::try_current().ok()?;
-        let collector = self.local_collector().ok()?;
-        Some(collector.watch_sender(Arc::clone(stream), snapshot))
-    }
-
-    /// Queues the CloudWatch lines for publishing and the last lines of ended subscriptions, and waits up to
-    /// `FLUSH_TIMEOUT` for them to be written. A broker calls this when it shuts down. The collectors keep running for
-    /// its clones.
-    pub(crate) async fn shutdown(self: Arc<Self>) {
-        let collectors: Vec<_> = lock(&self.collectors).values().cloned().collect();
-        for collector in collectors {
-            collector.report(ReportTrigger::BrokerShutdown);
-        }
-        if let Ok(output) = self.metrics.output.clone() {
-            // `flush` has its own timeout, but it may not start in time if the blocking pool is full.
-            _ = timeout(FLUSH_TIMEOUT, spawn_blocking(move || output.flush())).await;
-        }
-    }
-
-    /// Returns the current runtime's collector, which turns statistics into CloudWatch metric lines. The first call on
-    /// a runtime creates the collector and spawns its task. Fails if the settings are invalid.
-    fn local_collector(self: &Arc<Self>) -> Result<Arc<Collector>, KinesisError> {
-        let output = self.metrics.checked_output()?;
         let runtime = Handle::current().id();
-        let mut collectors = lock(&self.collectors);
-        if let Some(collector) = collectors.get(&runtime) {
-            return Ok(Arc::clone(collector));
+        // `connect` has already validated the settings, so an error can be ignored here.
+        if let Ok(collector) = self.running_collector(runtime) {
+            collector.watch_subscription(snapshot, self.metrics.health_limits, runtime);
         }
-        let collector = Arc::new(Collector::new(Arc::clone(&self.metrics.namespace), output));
-        collectors.insert(runtime, Arc::clone(&collector));
+    }
+
+    /// Includes a sender (a sink, or a call to `publish` or `publish_all`) in the publishing metrics, until the
+    /// returned guard is dropped. Returns `None` outside a runtime, or if the settings are invalid, which `connect`
+    /// reports.
+    pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
+        let runtime = Handle::try_current().ok()?.id();
+        let collector = Arc::clone(self.running_collector(runtime).ok()?);
+        Some(collector.watch_sender(Arc::clone(stream), snapshot, runtime))
+    }
+
+    /// Queues the CloudWatch lines for publishing and the last lines of ended subscriptions, and waits a limited time
+    /// for them to be written. A broker calls this when it shuts down. The collector keeps running for its clones.
+    pub(crate) async fn shutdown(self: Arc<Self>) {
+        if let (Ok(collector), Ok(output)) = (&self.collector, self.metrics.output.clone()) {
+            collector.report(ReportTrigger::Shutdown);
+            // `flush` has its own timeout, but it may not start in time if the blocking pool is full.
+            _ = timeout(MAX_FLUSH_TIME, spawn_blocking(move || output.flush())).await;
+        }
+    }
+
+    /// Returns the collector, and spawns its task on `runtime`, the current runtime, unless it is already running
+    /// there. Fails if the settings are invalid.
+    fn running_collector(self: &Arc<Self>, runtime: runtime::Id) -> Result<&Arc<Collector>, KinesisError> {
+        let collector = self.collector.as_ref().map_err(KinesisError::clone)?;
         // Unlock before spawning: a runtime that is shutting down drops the task immediately, and the task's destructor
         // takes this lock.
-        drop(collectors);
-        let task = CollectorTask { collector: Arc::clone(&collector), reporter: Arc::downgrade(self), runtime };
-        tokio::spawn(task.run());
+        let is_new = collector.runtimes().add(runtime);
+        if is_new {
+            let task = CollectorTask { collector: Arc::clone(collector), reporter: Arc::downgrade(self), runtime };
+            tokio::spawn(task.run());
+        }
         Ok(collector)
     }
 }
@@ -117,8 +107,8 @@ impl fmt::Debug for Reporter {
     }
 }
 
-/// The task that drives a [`Collector`]. Its destructor writes the last lines, because when `main` returns, the runtime
-/// drops its tasks without polling them again.
+/// The task that drives the [`Collector`] on one runtime. Its destructor writes the last lines, because when `main`
+/// returns, the runtime drops its tasks without polling them again.
 struct CollectorTask {
     collector: Arc<Collector>,
     reporter: Weak<Reporter>,
@@ -134,7 +124,10 @@ impl CollectorTask {
         // Retries need their own schedule, because a program that rarely publishes may write no new line for hours.
         let mut retries = LineSchedule::default();
         while self.is_needed() {
-            ticks.tick().await;
+            let scheduled_at = ticks.tick().await;
+            if !self.collector.runtimes().claim_tick(scheduled_at) {
+                continue;
+            }
             if retries.tick() {
                 self.collector.retry_failed_lines();
             }
@@ -144,21 +137,15 @@ impl CollectorTask {
         spawn_blocking(move || drop(self));
     }
 
-    /// Returns whether the task must keep running: the reporter or a sender still holds the collector, or a
-    /// subscription has outlived its broker.
+    /// Returns whether the task must keep running: a broker still exists, or a subscription or a sender has outlived
+    /// it.
     fn is_needed(&self) -> bool {
-        Arc::strong_count(&self.collector) > 1 || self.collector.has_subscriptions()
+        self.reporter.strong_count() > 0 || self.collector.is_watching()
     }
 }
 
 impl Drop for CollectorTask {
-    /// Unregisters the runtime's collector, and blocks until its last metric lines are written or the flush times out.
-    /// This happens in the destructor because a runtime that shuts down drops its tasks without polling them again.
     fn drop(&mut self) {
-        if let Some(reporter) = self.reporter.upgrade() {
-            lock(&reporter.collectors).remove(&self.runtime);
-        }
-        self.collector.report(ReportTrigger::CollectorDropped);
-        self.collector.flush();
+        self.collector.end_runtime(self.runtime);
     }
 }

@@ -9,16 +9,13 @@ const FIRST_LINE_TICK: u64 = 5;
 /// The event that causes the statistics to be read.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ReportTrigger {
-    /// A subscription is starting. A line is due immediately, because the first record may crash the process before the
-    /// next tick.
-    Start,
     /// A second has passed.
     Tick,
-    /// A broker is shutting down.
-    BrokerShutdown,
-    /// The collector's task is being dropped, either because it is not needed any more or because the runtime is
-    /// shutting down. A runtime shutdown ends every subscription and cancels every record in flight.
-    CollectorDropped,
+    /// A broker or another runtime is shutting down, which ends no subscription and cancels no record.
+    Shutdown,
+    /// A collector task is being dropped, either because it is not needed any more or because its runtime is shutting
+    /// down. A runtime shutdown ends the subscriptions on that runtime, and cancels its records in flight.
+    TaskDropped,
 }
 
 /// Counts one-second ticks, and makes a line due once a minute.

@@ -1,5 +1,7 @@
 //! Turns a subscription's snapshots into metric lines.
 
+use std::mem;
+
 use super::{
     metric_line::MetricLine,
     schedule::{LineSchedule, ReportTrigger},
@@ -10,14 +12,30 @@ use crate::status::{
     stats::{SubscriptionState, SubscriptionStats},
 };
 
+/// Returns the line that a subscription writes as it starts, before its first record can crash the process.
+///
+/// `Starts` is its only metric. Nothing is leased or read yet, so other values would distort their metrics' statistics,
+/// and would hide from an alarm on missing data that the process never gets any further.
+pub(super) fn start_line(stats: &SubscriptionStats) -> MetricLine {
+    subscription_line(stats).count("Starts", 1)
+}
+
+/// Returns a line without metrics that identifies the subscription.
+fn subscription_line(stats: &SubscriptionStats) -> MetricLine {
+    MetricLine::default()
+        .dimension("stream", &stats.stream)
+        .dimension("consumer", &stats.consumer)
+        .text("owner", &stats.owner)
+}
+
 /// Accumulates a subscription's counts between two metric lines.
 pub(super) struct SubscriptionTally {
     health_limits: HealthLimits,
     schedule: LineSchedule,
     /// The increase in the `acked` and `spent` counters since the previous line.
     deltas: ShardCounterDeltas<2>,
-    /// The subscription's totals at the previous line. `None` before the first line.
-    reported: Option<EventTotals>,
+    /// The subscription's totals at the previous line.
+    reported: EventTotals,
     /// The last snapshot taken while the subscription was running. Later lines use it, because closing clears the lags
     /// and the stall, which would hide a restart loop.
     last_running: Option<SubscriptionStats>,
@@ -38,7 +56,7 @@ impl SubscriptionTally {
             health_limits,
             schedule: LineSchedule::default(),
             deltas: ShardCounterDeltas::default(),
-            reported: None,
+            reported: EventTotals::default(),
             last_running: None,
             has_ended: false,
         }
@@ -50,17 +68,12 @@ impl SubscriptionTally {
     }
 
     /// Adds a snapshot to the counts. Returns a CloudWatch metric line if one is due for `trigger`, or if the
-    /// subscription has ended. A line is due at the start, within 5 s, and then once a minute.
-    /// `ReportTrigger::CollectorDropped` means that the collector's task is being dropped, which counts as the end of
-    /// the subscription.
+    /// subscription has ended. A line is due within 5 s, and then once a minute. [`ReportTrigger::TaskDropped`] counts
+    /// as the end of the subscription.
     pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<MetricLine> {
         self.deltas.add(&stats, |shard| [shard.acked, shard.spent]);
-        self.has_ended = trigger == ReportTrigger::CollectorDropped || stats.state == SubscriptionState::Ended;
-        let is_due = match trigger {
-            ReportTrigger::Start => true,
-            ReportTrigger::Tick => self.schedule.tick(),
-            ReportTrigger::BrokerShutdown | ReportTrigger::CollectorDropped => false,
-        };
+        self.has_ended = trigger == ReportTrigger::TaskDropped || stats.state == SubscriptionState::Ended;
+        let is_due = trigger == ReportTrigger::Tick && self.schedule.tick();
         let line = (is_due || self.has_ended).then(|| self.take_line(&stats));
         if stats.state == SubscriptionState::Running {
             self.last_running = Some(stats);
@@ -73,8 +86,7 @@ impl SubscriptionTally {
     /// Once the subscription is closing, the lags and the health come from the last snapshot in which it was running.
     fn take_line(&mut self, stats: &SubscriptionStats) -> MetricLine {
         let totals = EventTotals { losses: stats.errors.loss, leases_given_up: stats.leases.given_up };
-        let is_first = self.reported.is_none();
-        let previous = self.reported.replace(totals).unwrap_or_default();
+        let previous = mem::replace(&mut self.reported, totals);
         let [acked, spent] = self.deltas.take();
 
         let running = match &self.last_running {
@@ -92,18 +104,15 @@ impl SubscriptionTally {
         let held: Vec<_> = running.shards.iter().filter(|shard| is_held(shard, &stats.owner)).collect();
         let leases = if self.has_ended { 0 } else { held.len() as u64 };
 
-        MetricLine::default()
-            .dimension("stream", &stats.stream)
-            .dimension("consumer", &stats.consumer)
+        subscription_line(stats)
             .count("Stalled", u64::from(is_stalled || cannot_read))
             .count("Leases", leases)
             .count("Losses", totals.losses - previous.losses)
             .count("GivenUp", spent)
             .count("Acked", acked)
-            .count("Starts", u64::from(is_first))
+            .count("Starts", 0)
             .seconds("Lag", held.iter().filter_map(|shard| shard.behind).max())
             .seconds("WorkLag", held.iter().filter_map(|shard| shard.work_lag).max())
             .text("health", &health.to_string())
-            .text("owner", &stats.owner)
     }
 }

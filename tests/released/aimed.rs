@@ -7,6 +7,7 @@ mod gateways;
 mod lineage;
 mod loss_order;
 mod losses;
+mod metric_lines;
 mod missing_shards;
 mod postgres;
 mod publishing;

@@ -1,6 +1,7 @@
 //! When lines are written, and what they count.
 
 use futures::SinkExt;
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::{connect, lines_of, second, sum};
@@ -25,7 +26,9 @@ fn a_subscription_that_outlives_its_broker_writes_at_its_start_each_minute_and_a
     });
     let seen: Vec<_> =
         lines.iter().map(|line| format!("{} {} {}", second(line), line["Leases"], line["Lag"])).collect();
-    assert_eq!(seen, ["0 0 null", "5 2 0.0", "65 2 0.0", "125 2 0.0", "151 0 0.0"]);
+    assert_eq!(seen, ["0 null null", "5 2 0.0", "65 2 0.0", "125 2 0.0", "151 0 0.0"]);
+    let metrics = &lines[0]["_aws"]["CloudWatchMetrics"][0]["Metrics"];
+    assert_eq!(*metrics, json!([{ "Name": "Starts", "Unit": "Count" }]));
 }
 
 async fn with_checkpoint() -> Harness {

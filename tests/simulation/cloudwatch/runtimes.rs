@@ -53,8 +53,8 @@ fn a_subscription_on_a_second_runtime_writes_all_its_lines() {
                 }));
                 drop(second);
             });
-            let health: Vec<_> = lines.iter().map(|line| &line["health"]).collect();
-            assert_eq!(health, ["ok", "ok", "ok", "ended"], "{state:?}, {connects_again}");
+            let health: Vec<_> = lines.iter().map(|line| line["health"].as_str().unwrap_or("none")).collect();
+            assert_eq!(health, ["none", "ok", "ok", "ended"], "{state:?}, {connects_again}");
             assert_eq!(sum(&lines, "Acked"), 1);
         }
     }
