@@ -76,14 +76,13 @@ pub(crate) const INITIAL_BATCH_BACKOFF: Duration = Duration::from_millis(100);
 /// The maximum backoff after a refusal.
 pub(crate) const MAX_OVERLOAD_BACKOFF: Duration = Duration::from_secs(4);
 
-/// The minimum time without an accepted call after which a batch step backs off.
-pub(crate) const MIN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The upper bound of the time without an accepted call after which a batch step backs off. The timeout exceeds it only
-/// for a sink that repeatedly takes that long, or that requests such a delay.
-pub(crate) const MAX_PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// The initial interval between retries of refused batches, across the whole step, after its first progress timeout.
-pub(crate) const INITIAL_RETRY_SPACING: Duration = Duration::from_millis(500);
+/// The minimum time over which a batch step measures its throughput, to decide whether to pace its retries.
+pub(crate) const THROUGHPUT_WINDOW: Duration = Duration::from_secs(5);
+/// How long a batch step paces its retries before it measures its throughput without the pace again. Evidence
+/// that the sink needs no pace is kept for as long.
+pub(crate) const MAX_PACE_DURATION: Duration = Duration::from_mins(2);
+/// How long a sink must accept calls without a refusal for a batch step to discard its pace and its measurements.
+pub(crate) const OVERLOAD_END_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum `Retry-After` that is honoured.
 pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_mins(5);
@@ -232,11 +231,8 @@ const _: () = {
     // Early retries do not replace every backoff, and a refused record gets early retries before it stalls its shard.
     assert!(is_shorter(MAX_OVERLOAD_BACKOFF, EARLY_RETRY_INTERVAL));
     assert!(is_shorter(EARLY_RETRY_INTERVAL, OVERLOAD_STALL_LIMIT));
-    // A step backs off before its refused records stall their shards.
-    assert!(
-        is_shorter(INITIAL_RETRY_SPACING, MAX_OVERLOAD_BACKOFF)
-            && is_shorter(MAX_PROGRESS_TIMEOUT, OVERLOAD_STALL_LIMIT)
-    );
+    // A throughput window outlasts any backoff, and a pace is checked before it expires.
+    assert!(is_shorter(MAX_OVERLOAD_BACKOFF, THROUGHPUT_WINDOW) && is_shorter(THROUGHPUT_WINDOW, MAX_PACE_DURATION));
     // The next owner of a shard reports a failure before the previous owner stops reporting it.
     assert!(is_shorter(reported, FAILURE_RETENTION));
     assert!(

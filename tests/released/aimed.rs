@@ -9,6 +9,7 @@ mod loss_order;
 mod losses;
 mod metric_lines;
 mod missing_shards;
+mod pacing;
 mod postgres;
 mod publishing;
 mod recreations;

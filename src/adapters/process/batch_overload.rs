@@ -5,8 +5,8 @@ use tokio::time::{Duration, Instant};
 
 use super::{
     batch_failures::BatchItemOutcome,
-    call_size::{CallSize, SinkCapacity},
-    congestion::SentCall,
+    call_size::{CallSize, KnownFit},
+    retry_pacer::{RetryPacer, StartedCall},
 };
 use crate::{
     adapters::batches::batch::Batch,
@@ -49,67 +49,75 @@ impl SinkAcceptance {
     }
 }
 
+/// What the batches of a step have learned about the limit of their sink.
+#[derive(Debug, Default)]
+pub(super) struct SinkCapacity {
+    known_fit: KnownFit,
+    pub(super) pacer: RetryPacer,
+}
+
 /// The overload state of one batch: its current backoff, and the size of its next call.
 pub(super) struct BatchOverload {
-    pub(super) size: CallSize,
-    call_started_at: Instant,
+    size: CallSize,
+    last_call: Option<StartedCall>,
     /// The current backoff. Set from a refusal until the sink returns another result.
     overload: Option<OverloadBackoff>,
 }
 
 impl BatchOverload {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { size: CallSize::NEW, call_started_at: now, overload: None }
+    pub(super) fn new() -> Self {
+        Self { size: CallSize::NEW, last_call: None, overload: None }
     }
 
-    pub(super) fn on_call_start(&mut self, now: Instant) {
-        self.call_started_at = now;
+    /// Returns the maximum number of items in the batch's next call.
+    pub(super) fn max_items(&self, capacity: &SinkCapacity) -> usize {
+        capacity.pacer.items_per_turn().filter(|_| self.overload.is_some()).unwrap_or(self.size.max_items())
+    }
+
+    pub(super) fn on_call_start(&mut self, capacity: &mut SinkCapacity, now: Instant) {
+        self.last_call = Some(capacity.pacer.on_call_start(self.overload.is_some(), now));
     }
 
     /// Records how much of a call the sink accepted, both for this batch and in the shared `capacity`. Returns the
-    /// backoff before the next call if the sink refused items, unless a smaller fallback call follows immediately.
+    /// delay before the next call if the sink refused items. The delay is zero before an immediate fallback.
     pub(super) fn on_call_result(
         &mut self,
         acceptance: SinkAcceptance,
         capacity: &mut SinkCapacity,
         now: Instant,
     ) -> Option<OverloadDelay> {
-        let started_at = self.call_started_at;
         match acceptance {
             SinkAcceptance::Unknown => self.overload = None,
-            SinkAcceptance::All { sent } => {
-                self.on_accepted(now);
-                self.size.on_accepted(sent, SentCall { items: sent, started_at }, capacity, now);
-            }
+            SinkAcceptance::All { sent } => self.on_accepted(sent, sent, capacity, now),
             SinkAcceptance::ItemsRefused { sent, refused, first, reason, retry_after } => {
-                let call = SentCall { items: sent, started_at };
-                let mut has_new_limits = false;
                 if refused < sent {
-                    self.on_accepted(now);
-                    self.size.on_accepted(sent - refused, call, capacity, now);
+                    self.on_accepted(sent - refused, sent, capacity, now);
                 } else {
-                    has_new_limits = self.size.on_refused(call, retry_after, capacity, now);
+                    self.size.on_refused(sent, retry_after, self.overload.is_some(), &mut capacity.known_fit);
+                    if let Some(call) = self.last_call {
+                        capacity.pacer.on_refused(call, retry_after, now);
+                    }
                 }
                 // The backoff belongs to a shard. A chunk starts with another shard's record once its first shard has
                 // left, and then needs a new backoff.
                 self.overload.take_if(|overload| !overload.is_for_shard(&first));
                 let overload =
                     self.overload.get_or_insert_with(|| OverloadBackoff::start(&first, INITIAL_BATCH_BACKOFF, now));
-                // The step's retry spacing takes over from here. If the batch kept a backoff of several seconds, each
-                // further change of the limits would take that long.
-                if has_new_limits {
-                    overload.restart_backoff();
+                if retry_after.is_zero() && self.size.is_immediate() {
+                    return Some(OverloadDelay { until: now, early_retry_at: now });
                 }
-                if !self.size.is_fallback() {
-                    return Some(overload.on_refusal(&first, reason, retry_after, now));
-                }
+                return Some(overload.on_refusal(&first, reason, retry_after, now));
             }
         }
         None
     }
 
-    /// Ends this batch's overload backoff, if any, because the sink has accepted items of its call.
-    fn on_accepted(&mut self, now: Instant) {
+    /// Records that the sink has accepted `accepted` of the `sent` items of the last call, which ends the backoff.
+    fn on_accepted(&mut self, accepted: usize, sent: usize, capacity: &mut SinkCapacity, now: Instant) {
+        self.size.on_accepted(accepted, sent, &mut capacity.known_fit);
+        if let Some(call) = self.last_call {
+            capacity.pacer.on_accepted(call, accepted, now);
+        }
         if let Some(overload) = self.overload.take() {
             overload.on_accepted(now);
         }

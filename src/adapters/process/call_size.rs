@@ -1,217 +1,255 @@
 //! Chooses the size of a batch's next call after an overloaded sink has refused items (B13). The logic is pure.
 //!
-//! This is the fast path of [`congestion`](super::congestion): it handles the responses that reveal a suitable size
-//! without waiting for a timeout.
-//!
 //! **A sink that refuses whole calls may limit either their size or their rate.** Only small calls get through a size
-//! limit, but they waste a rate limit. So the call after a backoff is large, and if it is refused, a smaller *fallback*
+//! limit, but they waste a rate limit. So the call after a backoff is large, and if it is refused, a halved *fallback*
 //! call follows immediately. If waiting has helped, the large call succeeds. If only the fallback succeeds, the size
-//! was the cause. No fallback is sent after a `Retry-After`.
+//! was the cause. Refusals alone therefore never make the calls small.
+//!
+//! **A refused call may use up the limit,** as a transaction does that is rolled back. So a small call occasionally
+//! follows a backoff in place of the large call: often if the sink has never accepted a call as large as the large one,
+//! and otherwise rarely.
 //!
 //! **A sink that accepts part of a call has shown how many items fit.** The next call has twice that many items, so
 //! that a large batch is not resent in full for every few items that are accepted.
+//!
+//! **With `Retry-After`, each refused call costs a whole backoff.** So once a fallback has been accepted, retries have
+//! the size that is known to fit. A larger *probe* is sent at growing intervals, in case the limit is on the rate.
+//!
+//! **Each batch searches for its own size.** Shards can differ in the weight of their items and in their limits, so the
+//! successes of one shard must not end the search of another.
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Duration;
 
-use super::congestion::{CongestionControl, MAX_GROWTH, SentCall};
+use crate::config::timing::MAX_OVERLOAD_BACKOFF;
 
 /// The number of consecutive large calls that must be refused entirely before each further fallback is halved.
 const REFUSALS_BEFORE_HALVING: u32 = 3;
 
-/// The number of consecutive refusals after which a batch sends a single item, and again at each multiple. This
-/// requires that the sink has accepted `ACCEPTED_PER_SINGLE_CALL` calls of other batches meanwhile. The refused batch
-/// may have heavier items, and the other batches' successes prevent the congestion timeout that would shrink its calls.
+/// From this number of refusals on, every second backoff is followed by a call of a size that is known to fit.
+const REFUSALS_BEFORE_KNOWN_FIT: u32 = 4;
+
+/// The number of consecutive refusals after which a batch sends a single item, and again at each multiple. The items
+/// may have become heavier, or the limit lower.
 const REFUSALS_PER_SINGLE_CALL: u32 = 16;
-/// The number of accepted calls of other batches after which a refused batch counts as starved.
-const ACCEPTED_PER_SINGLE_CALL: u64 = 8;
+
+/// The number of consecutive refusals with `Retry-After` after which a single item tests an unconfirmed fit.
+const REFUSALS_BEFORE_FIRST_TEST: u32 = 3;
+/// The number of refusals before the second such test. It is higher, so that the large call gets a longer wait than the
+/// one after which the first single item was accepted.
+const REFUSALS_BEFORE_SECOND_TEST: u32 = 5;
 
 /// The minimum size of a call after a partial acceptance. A sink that sheds a fraction of each call would otherwise
 /// make the calls ever smaller.
 const MIN_ITEMS_AFTER_PARTIAL_ACCEPT: usize = 16;
 
-/// The estimate of a sink's capacity that all batches of a step share.
-#[derive(Debug)]
-pub(super) struct SinkCapacity {
-    pub(super) congestion: CongestionControl,
-    /// The size of the largest call from which the sink has accepted items. It may be outdated, and is only a hint for
-    /// fallbacks.
-    known_fit: Option<usize>,
-    /// Whether a fallback has been accepted, which shows that the sink limits items or their size, and not only the
-    /// number of calls.
-    has_accepted_fallback: bool,
+/// The factor by which calls grow after a large call was accepted.
+const GROWTH: usize = 4;
+
+/// The maximum number of accepted calls between two probes.
+const MAX_PROBE_INTERVAL: u32 = 16;
+
+/// The call size that a step's sink has accepted. The batches share it, so that a new batch need not search for it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KnownFit {
+    /// The size of the largest call from which the sink has accepted items.
+    items: Option<usize>,
+    /// Whether a retry has ever reached the known fit. If not, the fit may date from before the sink's limit.
+    is_confirmed: bool,
+    /// The number of accepted calls between two probes. `None` until a fallback is accepted, and zero while probes are
+    /// accepted.
+    probe_interval: Option<u32>,
+    calls_until_probe: u32,
     accepted_calls: u64,
-}
-
-impl SinkCapacity {
-    pub(super) fn new() -> Self {
-        Self { congestion: CongestionControl::new(), known_fit: None, has_accepted_fallback: false, accepted_calls: 0 }
-    }
-}
-
-/// The kind of call that a batch makes next, which determines the call's size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NextCallSize {
-    /// The batch has never been refused.
-    NeverRefused,
-    /// The regular call of a batch that has been refused, limited by `large_size` and the congestion window.
-    RegularRetry,
-    /// A fallback of the size that is known to fit.
-    KnownFitFallback(usize),
-    /// A fallback of a size that this batch has found by halving.
-    HalvedFallback(usize),
-    /// A single item, because the sink keeps refusing this batch while it accepts other batches.
-    Single,
 }
 
 /// Chooses the size of one batch's next call from the results of its earlier calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallSize {
-    next: NextCallSize,
     large_size: usize,
-    /// The size of the next halved fallback, before any further halving.
-    halved_size: Option<usize>,
-    /// The number of consecutive calls that were refused entirely, not counting fallbacks.
+    fallback: Fallback,
+    /// The number of consecutive large calls that were refused entirely.
     refusals: u32,
-    /// The step's `accepted_calls` at the first of these refusals, or at the last single-item call.
-    accepted_calls_before: u64,
+    /// Whether the last call was refused entirely.
+    is_refused: bool,
     /// Whether the sink has accepted only part of an earlier call.
     has_partial_accept: bool,
-    /// Whether the last accepted call was a [single](NextCallSize::Single) item.
-    has_accepted_single: bool,
+    /// Whether the last accepted call was a [small call after a backoff](Fallback::AfterBackoff).
+    has_accepted_small_retry: bool,
+    /// The step's `accepted_calls` at the last refusal with `Retry-After`.
+    accepted_calls_before: u64,
+}
+
+/// When a batch sends its smaller call, and with how many items.
+#[derive(Clone, Copy, Debug)]
+enum Fallback {
+    /// The batch has not needed a smaller call yet.
+    None,
+    /// The next call is large. A fallback of this size follows if it is refused.
+    IfRefused(usize),
+    /// The next call is small, and directly follows the refusal of a call with `refused` items.
+    Immediate { items: usize, refused: usize },
+    /// The next call is small, and follows a backoff. Later fallbacks have the `usual` size again.
+    AfterBackoff { items: usize, usual: usize },
 }
 
 impl CallSize {
     pub(super) const NEW: Self = Self {
-        next: NextCallSize::NeverRefused,
         large_size: usize::MAX,
-        halved_size: None,
+        fallback: Fallback::None,
         refusals: 0,
-        accepted_calls_before: 0,
+        is_refused: false,
         has_partial_accept: false,
-        has_accepted_single: false,
+        has_accepted_small_retry: false,
+        accepted_calls_before: 0,
     };
 
-    /// Returns the maximum number of items in the batch's next call. There is no limit until an overloaded sink refuses
-    /// items of the batch. After that, a regular retry (`NextCallSize::RegularRetry`) is capped by the congestion
-    /// window, a fallback (`NextCallSize::KnownFitFallback` or `NextCallSize::HalvedFallback`) is a smaller call that
-    /// directly follows a refusal, and a batch that other batches starve sends a `NextCallSize::Single` item.
-    pub(super) fn max_items(self, capacity: &SinkCapacity) -> usize {
-        match self.next {
-            NextCallSize::NeverRefused => usize::MAX,
-            NextCallSize::RegularRetry => self.large_size.min(capacity.congestion.window()),
-            NextCallSize::KnownFitFallback(items) | NextCallSize::HalvedFallback(items) => items,
-            NextCallSize::Single => 1,
+    /// Returns the maximum number of items in the batch's next call.
+    pub(super) fn max_items(self) -> usize {
+        match self.fallback {
+            Fallback::Immediate { items, .. } | Fallback::AfterBackoff { items, .. } => items,
+            Fallback::None | Fallback::IfRefused(_) => self.large_size,
         }
     }
 
-    /// Returns whether the next call is a fallback, which is sent without a backoff.
-    pub(super) fn is_fallback(self) -> bool {
-        matches!(self.next, NextCallSize::KnownFitFallback(_) | NextCallSize::HalvedFallback(_))
+    /// Returns whether the next call is a fallback that needs no backoff.
+    pub(super) fn is_immediate(self) -> bool {
+        matches!(self.fallback, Fallback::Immediate { .. })
     }
 
-    /// Records that an overloaded sink has accepted `accepted` items of a call, which must be at least 1. Adjusts the
-    /// size of this batch's next call, and the `capacity` estimate that all batches share. A fallback is a smaller call
-    /// that directly follows a refusal, so its success shows that the size was the problem.
-    pub(super) fn on_accepted(&mut self, accepted: usize, call: SentCall, capacity: &mut SinkCapacity, now: Instant) {
-        let is_partial = accepted < call.items;
-        match self.next {
-            NextCallSize::KnownFitFallback(_) | NextCallSize::HalvedFallback(_) => self.large_size = 2 * call.items,
-            NextCallSize::Single if self.has_accepted_single => self.large_size = 2 * call.items,
+    /// Records that the sink has accepted `accepted` of the `sent` items of a call, which must be at least 1.
+    pub(super) fn on_accepted(&mut self, accepted: usize, sent: usize, known: &mut KnownFit) {
+        let is_fallback = matches!(self.fallback, Fallback::Immediate { .. } | Fallback::AfterBackoff { .. });
+        known.on_accepted(sent, is_fallback, self.is_refused);
+        (self.refusals, self.is_refused) = (0, false);
+        match self.fallback {
+            Fallback::Immediate { .. } => self.large_size = 2 * sent,
+            Fallback::AfterBackoff { items, .. } if self.has_accepted_small_retry => {
+                known.items = Some(items);
+                self.large_size = 2 * sent;
+            }
             // Keep the large size: the backoff may have helped, in which case a large call would have succeeded too.
-            NextCallSize::Single => {}
-            _ if !is_partial => self.large_size = self.large_size.max(MAX_GROWTH * call.items),
+            Fallback::AfterBackoff { .. } => {}
+            _ if accepted == sent => self.large_size = self.large_size.max(GROWTH * sent),
             _ if self.has_partial_accept => self.large_size = MIN_ITEMS_AFTER_PARTIAL_ACCEPT.max(2 * accepted),
             // A single partial acceptance may be an outlier, and does not justify splitting the batch into several
             // calls.
             _ => self.has_partial_accept = true,
         }
-        capacity.known_fit = capacity.known_fit.max(Some(call.items));
-        capacity.accepted_calls += 1;
-        capacity.has_accepted_fallback |= self.is_fallback();
-        if is_partial || self.is_fallback() {
-            capacity.congestion.lift_limits();
-        }
-        capacity.congestion.on_accepted(call, now);
-        self.refusals = 0;
-        if self.is_fallback() || self.halved_size.is_some() {
-            self.halved_size = Some(call.items);
-        }
-        self.has_accepted_single = self.next == NextCallSize::Single;
-        if is_partial || self.next != NextCallSize::NeverRefused {
-            self.next = NextCallSize::RegularRetry;
+        self.has_accepted_small_retry = matches!(self.fallback, Fallback::AfterBackoff { .. });
+        if !matches!(self.fallback, Fallback::None) {
+            self.fallback = Fallback::IfRefused(sent);
         }
     }
 
-    /// Records that an overloaded sink has refused a whole call, and chooses the next call: a smaller fallback that
-    /// follows immediately, a large call after a backoff, or a single item if other batches starve this batch. Returns
-    /// whether the step's congestion limits have changed.
-    pub(super) fn on_refused(
-        &mut self,
-        call: SentCall,
-        retry_after: Duration,
-        capacity: &mut SinkCapacity,
-        now: Instant,
-    ) -> bool {
-        let was_spaced = capacity.congestion.spaces_retries();
-        let mut has_new_limits = false;
-        if self.is_fallback() && retry_after.is_zero() {
-            capacity.congestion.on_fallback_refused(now);
+    /// Records that the sink has refused all `sent` items of a call, and chooses the next call. `retry_after` is the
+    /// delay that the sink requested, or zero. `is_retry` is true if the call followed another refusal.
+    pub(super) fn on_refused(&mut self, sent: usize, retry_after: Duration, is_retry: bool, known: &mut KnownFit) {
+        self.is_refused = true;
+        if retry_after.is_zero() {
+            self.advance_search(sent, *known);
+        } else if is_retry {
+            self.on_refused_after_delay(sent, retry_after, known);
         } else {
-            has_new_limits = capacity.congestion.on_refused(call, retry_after, now);
-            if self.refusals == 0 {
-                self.accepted_calls_before = capacity.accepted_calls;
-            }
-            self.refusals = self.refusals.saturating_add(1);
+            self.on_refused_before_delay(sent, *known);
         }
-        let is_starved = capacity.accepted_calls - self.accepted_calls_before >= ACCEPTED_PER_SINGLE_CALL;
-        self.next = if is_starved && !self.is_fallback() && self.refusals.is_multiple_of(REFUSALS_PER_SINGLE_CALL) {
-            self.accepted_calls_before = capacity.accepted_calls;
-            NextCallSize::Single
-        } else if retry_after.is_zero() {
-            self.choose_fallback(call.items, capacity, was_spaced)
-        } else {
-            NextCallSize::RegularRetry
+    }
+
+    /// Moves on to the next call of the search, after the refusal of a call with `sent` items.
+    fn advance_search(&mut self, sent: usize, known: KnownFit) {
+        self.fallback = match self.fallback {
+            Fallback::Immediate { items, refused } => self.after_refused_fallback(items, refused, known),
+            Fallback::AfterBackoff { usual, .. } => Fallback::IfRefused(usual),
+            Fallback::None | Fallback::IfRefused(_) => {
+                self.refusals = self.refusals.saturating_add(1);
+                self.after_refused_large_call(sent, known)
+            }
         };
-        has_new_limits
     }
 
-    /// Chooses the call that follows the refusal of a call with `refused` items: an immediate fallback, or a large call
-    /// after a backoff. `was_spaced` is true if the step was spacing its retries at the time. A fallback is a smaller
-    /// call, which tests whether the size caused the refusal. It has either a size that the sink has accepted before
-    /// (`NextCallSize::KnownFitFallback`), or a size found by halving (`NextCallSize::HalvedFallback`).
-    fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCallSize {
+    /// Handles the first refusal with `Retry-After`. The call did not follow a delay, so its refusal reveals nothing
+    /// about its size. The retry has the size that is known to fit, or is a probe.
+    fn on_refused_before_delay(&mut self, sent: usize, known: KnownFit) {
+        self.accepted_calls_before = known.accepted_calls;
+        let Some(fit) = known.items.filter(|fit| *fit < sent) else { return };
+        self.large_size = match known.probe_interval {
+            None => return,
+            Some(0) => GROWTH * fit,
+            Some(_) if known.calls_until_probe == 0 => fit + fit.div_ceil(4),
+            Some(_) => fit,
+        };
+        self.fallback = Fallback::IfRefused(fit);
+    }
+
+    /// Handles a later refusal with `Retry-After`, which delays a fallback too. The success of such a fallback would
+    /// not show that the size was the cause, so a size that is known to fit is kept.
+    fn on_refused_after_delay(&mut self, sent: usize, retry_after: Duration, known: &mut KnownFit) {
+        let has_fitted = known.items >= Some(sent);
+        // No other batch has used the limit during the delay. So the delay was too short, and small calls do not help.
+        if has_fitted && known.accepted_calls == self.accepted_calls_before && known.probe_interval.is_some() {
+            known.probe_interval = None;
+            self.large_size = usize::MAX;
+        }
+        self.accepted_calls_before = known.accepted_calls;
+        self.advance_search(sent, *known);
+        let Fallback::Immediate { items, refused } = self.fallback else { return };
+        if !has_fitted {
+            return;
+        }
+        // A long delay indicates a quota, of which a single item could waste a whole call.
+        let tests_fit = !known.is_confirmed && retry_after <= MAX_OVERLOAD_BACKOFF && self.is_fit_test_due();
+        self.fallback = if tests_fit {
+            Fallback::AfterBackoff { items: 1, usual: items }
+        } else {
+            self.after_refused_fallback(items, refused, *known)
+        };
+    }
+
+    /// Returns whether to test now if a size that fitted before the sink began to refuse calls has become too large.
+    fn is_fit_test_due(self) -> bool {
+        self.refusals
+            == if self.has_accepted_small_retry { REFUSALS_BEFORE_SECOND_TEST } else { REFUSALS_BEFORE_FIRST_TEST }
+    }
+
+    /// Returns the fallback after the refusal of a large call with `refused` items.
+    fn after_refused_large_call(self, refused: usize, known: KnownFit) -> Fallback {
         let is_halving = self.refusals >= REFUSALS_BEFORE_HALVING;
-        // Halve only every second time. Halving after every refusal of the known fit would make the batches compete
-        // with ever smaller calls.
-        let halves_known_fit = self.refusals > REFUSALS_BEFORE_HALVING && self.refusals.is_multiple_of(2);
-        match (self.next, capacity.known_fit) {
-            (NextCallSize::HalvedFallback(_), _) => return NextCallSize::RegularRetry,
-            (NextCallSize::KnownFitFallback(_), _) if !halves_known_fit => return NextCallSize::RegularRetry,
-            (NextCallSize::NeverRefused | NextCallSize::RegularRetry, Some(fit))
-                if fit < refused && (is_halving || self.halved_size.is_none()) =>
-            {
-                if capacity.has_accepted_fallback {
-                    self.large_size = self.large_size.min(2 * fit);
-                }
-                return NextCallSize::KnownFitFallback(fit);
-            }
-            _ => {}
+        let items = match self.fallback {
+            Fallback::IfRefused(items) if is_halving => items.min(refused).div_ceil(2),
+            Fallback::IfRefused(items) => items,
+            _ if is_halving => refused.div_ceil(2).min(known.items.unwrap_or(refused)),
+            _ => refused,
+        };
+        if items < refused { Fallback::Immediate { items, refused } } else { self.fallback }
+    }
+
+    /// Returns what follows the backoff, once both a large call of `refused` items and its fallback of the `usual` size
+    /// have been refused.
+    fn after_refused_fallback(self, usual: usize, refused: usize, known: KnownFit) -> Fallback {
+        let fit = known.items.unwrap_or(usual);
+        if self.refusals.is_multiple_of(REFUSALS_PER_SINGLE_CALL) {
+            Fallback::AfterBackoff { items: 1, usual }
+        } else if fit < refused && self.refusals >= REFUSALS_BEFORE_KNOWN_FIT && self.refusals.is_multiple_of(2) {
+            Fallback::AfterBackoff { items: fit, usual }
+        } else {
+            Fallback::IfRefused(usual)
         }
-        let mut halved = self.halved_size.unwrap_or(refused);
-        if is_halving {
-            halved = halved.min(refused).div_ceil(2);
+    }
+}
+
+impl KnownFit {
+    /// Records that the sink has accepted items of a call with `sent` items, and schedules the next probe.
+    fn on_accepted(&mut self, sent: usize, is_fallback: bool, is_retry: bool) {
+        self.accepted_calls += 1;
+        self.calls_until_probe = self.calls_until_probe.saturating_sub(1);
+        self.is_confirmed |= is_retry && self.items <= Some(sent);
+        if self.items < Some(sent) {
+            self.items = Some(sent);
+            self.probe_interval = (is_fallback || self.probe_interval.is_some()).then_some(0);
+            self.calls_until_probe = 0;
+        } else if is_fallback && self.calls_until_probe == 0 {
+            self.calls_until_probe = (2 * self.probe_interval.unwrap_or(0)).clamp(1, MAX_PROBE_INTERVAL);
+            self.probe_interval = Some(self.calls_until_probe);
         }
-        if halved >= refused {
-            return NextCallSize::RegularRetry;
-        }
-        self.halved_size = Some(halved);
-        // While retries are spaced, do not go below half the refused size. A sink that counts refused calls towards its
-        // limit has capacity for a tiny call even directly after a refusal, and that success would lift the spacing
-        // that such a sink needs.
-        if was_spaced {
-            halved = halved.max(refused.div_ceil(2));
-        }
-        NextCallSize::HalvedFallback(halved)
     }
 }
 
@@ -219,74 +257,56 @@ impl CallSize {
 mod tests {
     use super::*;
 
+    /// Returns the size of the call after each answer, for a batch that always has 100 items left. The answers are: all
+    /// accepted (a), ten (t), one (o), all refused (r), or refused with a `Retry-After` of 1 s (w) or of 60 s (l).
+    fn sizes_after(answers: &str, mut known: KnownFit) -> Vec<usize> {
+        let mut size = CallSize::NEW;
+        let answer = |answer| {
+            let (sent, is_retry) = (size.max_items().min(100), size.is_refused);
+            match answer {
+                'a' => size.on_accepted(sent, sent, &mut known),
+                't' => size.on_accepted(10, sent, &mut known),
+                'o' => size.on_accepted(1, sent, &mut known),
+                'w' => size.on_refused(sent, Duration::from_secs(1), is_retry, &mut known),
+                'l' => size.on_refused(sent, Duration::from_mins(1), is_retry, &mut known),
+                _ => size.on_refused(sent, Duration::ZERO, is_retry, &mut known),
+            }
+            size.max_items().min(100)
+        };
+        answers.chars().map(answer).collect()
+    }
+
     // B13
     #[test]
-    fn a_fallback_follows_the_large_call_and_only_an_acceptance_makes_that_smaller() {
-        // The known fit. The answers: all accepted (a), ten (t), one (o), all refused (r), or refused with
-        // `Retry-After` (w). Then the size of the call after each, for a batch that always has 100 items left.
-        let table: [(Option<usize>, &str, &[usize]); 8] = [
-            (Some(40), "rrrrrrrrrrr", &[40, 100, 40, 100, 40, 100, 40, 20, 100, 40, 100]),
+    fn only_an_acceptance_makes_the_large_call_smaller() {
+        // The known fit, the answers, and the size of the call after each.
+        let table: [(Option<usize>, &str, &[usize]); 7] = [
+            (Some(40), "rrrrrrrr", &[100, 100, 40, 100, 20, 40, 100, 10]),
             (Some(100), "rrrrrrrra", &[100, 100, 50, 100, 25, 100, 13, 100, 100]),
             (None, "rrrrrarra", &[100, 100, 50, 100, 25, 50, 25, 50, 100]),
-            (Some(5), "raa", &[5, 10, 40]),
-            (Some(5), "wwww", &[100, 100, 100, 100]),
+            (Some(5), "rrraa", &[100, 100, 5, 10, 40]),
+            (Some(1), "wwwwaaa", &[100, 100, 100, 1, 2, 8, 32]),
             (None, "ttoa", &[100, 20, 16, 64]),
             (None, "ttrrrr", &[100, 20, 20, 20, 10, 20]),
-            (None, "a", &[100]),
         ];
-        // The time stands still, so the step has no timeout.
-        let now = Instant::now();
-        for (known_fit, answers, expected) in table {
-            let mut size = CallSize::NEW;
-            let mut capacity = SinkCapacity { known_fit, ..SinkCapacity::new() };
-            let mut call = SentCall { items: 100, started_at: now };
-            for (answer, expected) in answers.chars().zip(expected) {
-                match answer {
-                    'a' => size.on_accepted(call.items, call, &mut capacity, now),
-                    't' => size.on_accepted(10, call, &mut capacity, now),
-                    'o' => size.on_accepted(1, call, &mut capacity, now),
-                    'w' => _ = size.on_refused(call, Duration::from_secs(1), &mut capacity, now),
-                    _ => _ = size.on_refused(call, Duration::ZERO, &mut capacity, now),
-                }
-                call.items = size.max_items(&capacity).min(100);
-                assert_eq!(call.items, *expected, "{answers}");
-            }
+        for (items, answers, expected) in table {
+            assert_eq!(sizes_after(answers, KnownFit { items, ..KnownFit::default() }), expected, "{answers}");
         }
     }
 
     // B13
     #[test]
-    fn the_known_fit_limits_the_large_call_only_once_a_fallback_has_got_through() {
-        let now = Instant::now();
-        for (has_accepted_fallback, expected) in [(false, 100), (true, 10)] {
-            let mut size = CallSize::NEW;
-            let mut capacity = SinkCapacity { known_fit: Some(5), has_accepted_fallback, ..SinkCapacity::new() };
-            for items in [100, 5] {
-                size.on_refused(SentCall { items, started_at: now }, Duration::ZERO, &mut capacity, now);
-            }
-            assert_eq!(size.max_items(&capacity).min(100), expected);
-        }
-    }
-
-    // B13
-    #[test]
-    fn a_batch_that_is_refused_while_others_succeed_tries_single_items() {
-        let now = Instant::now();
-        let mut size = CallSize::NEW;
-        let mut capacity = SinkCapacity::new();
-        for expected_after_single in [100, 2] {
-            for _ in 0..REFUSALS_PER_SINGLE_CALL {
-                assert_eq!(size.max_items(&capacity).min(100), 100);
-                size.on_refused(SentCall { items: 100, started_at: now }, Duration::from_secs(1), &mut capacity, now);
-                capacity.accepted_calls += 1;
-            }
-            assert_eq!(size.max_items(&capacity), 1);
-            size.on_accepted(1, SentCall { items: 1, started_at: now }, &mut capacity, now);
-            assert_eq!(size.max_items(&capacity).min(100), expected_after_single);
-        }
-        for _ in 0..2 * REFUSALS_PER_SINGLE_CALL {
-            size.on_refused(SentCall { items: 2, started_at: now }, Duration::from_secs(1), &mut capacity, now);
-            assert_eq!(size.max_items(&capacity), 2, "no other batch succeeds");
+    fn single_items_test_a_fit_that_no_retry_has_confirmed() {
+        // The answers, and the size of the call after each. The sink has accepted 100 items before.
+        let table: [(&str, &[usize]); 4] = [
+            ("wwwwawwwwwwa", &[100, 100, 100, 1, 100, 100, 100, 100, 100, 100, 1, 2]),
+            ("wwwwwwww", &[100, 100, 100, 1, 100, 100, 100, 100]),
+            ("wawwwwww", &[100; 8]),
+            ("llllllll", &[100; 8]),
+        ];
+        for (answers, expected) in table {
+            let known = KnownFit { items: Some(100), ..KnownFit::default() };
+            assert_eq!(sizes_after(answers, known), expected, "{answers}");
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{
     batch_failures::HandlerResponse,
-    call_size::SinkCapacity,
+    batch_overload::SinkCapacity,
     halving::HalvingThrottle,
     handler_call::{FinishedCall, HandlerCall},
     part_retries::PartRetries,
@@ -79,7 +79,7 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
             id: StepId::unique(),
             timeout: None,
             state: WriterState::Idle,
-            capacity: SinkCapacity::new(),
+            capacity: SinkCapacity::default(),
             halving_throttle: HalvingThrottle::default(),
             retries: PartRetries::new(),
             gate: ShardGate::new(),
@@ -251,7 +251,7 @@ where
             self.retries.add(failed, delay);
         }
         if let Some(delay) = sub_batches.take_overload_delay(&mut self.capacity, now) {
-            return delayed(sub_batches, self.capacity.congestion.retry_time(delay.until));
+            return delayed(sub_batches, self.capacity.pacer.retry_time(delay.until));
         }
         sub_batches.filter_next(|rows| self.gate.admit(rows));
         if sub_batches.is_searching_for_poison()
@@ -259,7 +259,7 @@ where
         {
             return delayed(sub_batches, until);
         }
-        match sub_batches.next_step(usize::MAX, &self.capacity) {
+        match sub_batches.next_step(usize::MAX, &mut self.capacity) {
             SubBatchStep::Call(sub_batch) => {
                 let timeout = self.timeout;
                 WriterState::Calling(Box::pin(HandlerCall::start(

@@ -23,8 +23,7 @@ use tokio::time::Instant;
 
 use super::{
     batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse, SubBatchInfo, decide_batch_action},
-    batch_overload::{BatchOverload, SinkAcceptance},
-    call_size::SinkCapacity,
+    batch_overload::{BatchOverload, SinkAcceptance, SinkCapacity},
     call_start::CallStart,
     halving::PoisonSearch,
     trials::{TrialOutcome, TrialScheduler, TrialStrategy},
@@ -151,7 +150,7 @@ impl<T> SubBatches<T> {
             queued: vec![Buffered::new(batch)],
             has_unsent_remainder: false,
             acceptance: None,
-            overload: BatchOverload::new(Instant::now()),
+            overload: BatchOverload::new(),
             ordered_sink,
             is_halved: false,
             poison_search: PoisonSearch::default(),
@@ -228,12 +227,12 @@ impl<T> SubBatches<T> {
     /// sub-batches. A sub-batch is cut to `max_items`, and to the size that an overloaded sink allows.
     ///
     /// Call this only after [`settle_call`](Self::settle_call) has returned `None` for the previous call.
-    pub(super) fn next_step(&mut self, max_items: usize, capacity: &SinkCapacity) -> SubBatchStep<T> {
+    pub(super) fn next_step(&mut self, max_items: usize, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
         if self.is_next_suspended() {
             return SubBatchStep::Delay(ASSIGNMENT_RECHECK_INTERVAL);
         }
         if let Some(trial) = self.trials.as_mut().and_then(|trials| trials.take_next(&mut self.queued)) {
-            return self.start_call(trial);
+            return self.start_call(trial, capacity);
         }
         let mut sub_batch = match self.retry.take() {
             Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
@@ -260,7 +259,7 @@ impl<T> SubBatches<T> {
             self.nack_rest(sub_batch);
             return SubBatchStep::Done;
         }
-        let overload_limit = self.overload.size.max_items(capacity);
+        let overload_limit = self.overload.max_items(capacity);
         let cut_at = if sink_stores_position(&sub_batch) || sub_batch.len() <= overload_limit {
             split_index(&sub_batch, max_items.min(overload_limit))
         } else {
@@ -274,13 +273,13 @@ impl<T> SubBatches<T> {
             self.queued.push(Buffered::new(sub_batch));
             return SubBatchStep::AwaitEarlier(until);
         }
-        self.start_call(sub_batch)
+        self.start_call(sub_batch, capacity)
     }
 
     /// Records the start of a call, and returns the step that shares `sub_batch` with the handler.
-    fn start_call(&mut self, sub_batch: Batch<T>) -> SubBatchStep<T> {
+    fn start_call(&mut self, sub_batch: Batch<T>, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
         self.call_start = CallStart::now(self.step, &sub_batch.deliveries);
-        self.overload.on_call_start(Instant::now());
+        self.overload.on_call_start(capacity, Instant::now());
         self.in_flight = Arc::new(sub_batch);
         SubBatchStep::Call(Arc::clone(&self.in_flight))
     }
@@ -351,24 +350,9 @@ impl<T> SubBatches<T> {
     }
 
     /// Records in `capacity` how much of the last call the sink accepted. Returns the backoff during which the batch
-    /// has to keep its slot, if the sink refused items and no fallback call follows immediately.
+    /// has to keep its slot, if the sink refused items.
     pub(super) fn take_overload_delay(&mut self, capacity: &mut SinkCapacity, now: Instant) -> Option<OverloadDelay> {
-        let acceptance = self.acceptance.take()?;
-        let is_refused = matches!(acceptance, SinkAcceptance::ItemsRefused { .. });
-        let delay = self.overload.on_call_result(acceptance, capacity, now);
-        if is_refused && delay.is_none() {
-            self.recheck_refused(now);
-        }
-        delay
-    }
-
-    /// Settles the last call immediately, and records its result in `capacity` unless the sink refused items. The
-    /// scheduler calls this after a success and before it retries another, refused batch early, so that the retry
-    /// benefits from any congestion limits that the success relaxes.
-    pub(super) fn record_acceptance(&mut self, capacity: &mut SinkCapacity, now: Instant) {
-        if self.settle_call().is_none() && !self.is_refused() {
-            self.take_overload_delay(capacity, now);
-        }
+        self.overload.on_call_result(self.acceptance.take()?, capacity, now)
     }
 
     /// Records that another call's success has ended the overload backoff early.

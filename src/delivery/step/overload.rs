@@ -29,7 +29,7 @@ pub(crate) struct OverloadBackoff {
     id: OverloadId,
     since: Instant,
     initial_delay: Duration,
-    /// The number of backoffs since the start or the last restart, which determines the length of the next backoff.
+    /// The number of backoffs so far, which determines the length of the next backoff.
     backoff_count: u32,
     early_retry_at: Instant,
     reason: NackReason,
@@ -82,15 +82,10 @@ impl OverloadBackoff {
         OverloadDelay { until, early_retry_at: self.early_retry_at.max(now + requested) }
     }
 
-    /// Reports to the watchdog that the backoff is still in progress. A step's spacing between retries can delay a
-    /// batch beyond its own backoff.
+    /// Reports to the watchdog that the backoff is still in progress. A step that paces its retries can delay a batch
+    /// beyond its own backoff.
     pub(crate) fn extend_delay(&self, now: Instant) {
         lock(&self.shard.state.context.watchdog.overloads).extend_backoff(self.id, now);
-    }
-
-    /// Resets the backoff to its initial delay.
-    pub(crate) fn restart_backoff(&mut self) {
-        self.backoff_count = 0;
     }
 
     /// Returns `true` if `record` is from the same shard as the record at which the refusals started.

@@ -33,6 +33,9 @@ const MIN_PERCENT: u64 = 55;
 /// The name of the shard that is always refused.
 const REFUSED_SHARD: &str = "x";
 
+/// The name of the shard that has the whole backlog.
+const BUSY_SHARD: &str = "y";
+
 const ITEMS: Limit = Limit::WholeCalls { per_second: 40, burst: 40 };
 const COUNTED_ITEMS: Limit = Limit::RolledBack { per_second: 40, burst: 40 };
 const PARTS_OF_CALLS: Limit = Limit::Items { per_second: 40, burst: 40 };
@@ -59,6 +62,8 @@ struct Scenario {
     max_call_size: usize,
     /// The stream has one more shard, which is always refused with this `Retry-After`.
     refused_shard: Option<Duration>,
+    /// One shard has the whole backlog, and the other shards together get one new record a second.
+    has_busy_shard: bool,
     batch_size: usize,
     step: Step,
 }
@@ -71,6 +76,7 @@ impl Scenario {
             free_items: 0,
             max_call_size: usize::MAX,
             refused_shard: None,
+            has_busy_shard: false,
             batch_size: 100,
             step: Step::Process,
         }
@@ -92,6 +98,10 @@ impl Scenario {
         Self { refused_shard: Some(retry_after), ..self }
     }
 
+    fn with_busy_shard(self) -> Self {
+        Self { has_busy_shard: true, ..self }
+    }
+
     /// The most items that the sink can store in a second.
     fn items_per_second(self) -> u64 {
         let call_size = self.batch_size.min(self.max_call_size) as u64;
@@ -107,9 +117,14 @@ impl Scenario {
     /// A stream whose backlog outlasts the measurement.
     fn backlog(self, shards: usize) -> Harness {
         let records = usize::try_from(self.items_per_second() * (MEASURED_UNTIL + 10)).unwrap() + self.free_items;
-        let mut names: Vec<_> = (0..shards).map(|shard| format!("s{shard}-")).collect();
+        let mut names: Vec<_> = (0..shards).map(shard_name).collect();
         names.extend(self.refused_shard.map(|_| REFUSED_SHARD.to_owned()));
+        names.extend(self.has_busy_shard.then(|| BUSY_SHARD.to_owned()));
         let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+        if self.has_busy_shard {
+            harness.kinesis.put(BUSY_SHARD, records);
+            return harness;
+        }
         // Each shard has whole batches, and enough of them to be still busy at the end if it gets twice its share.
         let records_per_shard = (2 * records / shards).min(records).next_multiple_of(self.batch_size);
         for name in &names {
@@ -135,10 +150,22 @@ impl Scenario {
                 table.sink.write(records, insert).boxed()
             }
         };
-        during(written, sleep(seconds(MEASURED_UNTIL))).await;
+        let traffic = async {
+            for (_, shard) in (0..MEASURED_UNTIL).zip((0..shards).cycle()) {
+                if self.has_busy_shard {
+                    harness.kinesis.put(&shard_name(shard), 1);
+                }
+                sleep(seconds(1)).await;
+            }
+        };
+        during(written, traffic).await;
         assert_eq!(dead(&harness).len(), 0, "{self:?}");
         100 * lock(&sink.state).measured_items / (self.items_per_second() * (MEASURED_UNTIL - MEASURED_FROM))
     }
+}
+
+fn shard_name(index: usize) -> String {
+    format!("s{index}-")
 }
 
 /// An accepted call takes 40 ms unless the limit says otherwise, and a refused call takes 5 ms.
@@ -226,7 +253,7 @@ async fn process_keeps_up_with_a_limit_on_items() {
         ("items, counted", counted, [MIN_PERCENT; 3]),
         ("items, counted, Retry-After", counted.with_retry_after(), [64, MIN_PERCENT, MIN_PERCENT]),
         ("items, later", plain.starting_later(), [91, 95, 95]),
-        ("items, later, Retry-After", plain.starting_later().with_retry_after(), [MIN_PERCENT, MIN_PERCENT, 85]),
+        ("items, later, Retry-After", plain.starting_later().with_retry_after(), [64, 74, 78]),
         ("part of a call", Scenario::new(PARTS_OF_CALLS), [95, 95, 95]),
     ])
     .await;
@@ -256,9 +283,10 @@ async fn process_keeps_up_with_a_limit_on_the_size_of_a_call() {
     let calls = Scenario::new(CALLS).with_max_call_size(30);
     check(&[
         ("size and items", items, [95, 95, 95]),
-        ("size and items, Retry-After", items.with_retry_after(), [MIN_PERCENT, 87, 91]),
-        ("size and calls", calls, [MIN_PERCENT; 3]),
-        ("size and calls, Retry-After", calls.with_retry_after(), [66, MIN_PERCENT, MIN_PERCENT]),
+        ("size and items, Retry-After", items.with_retry_after(), [48, 87, 91]),
+        // Each batch searches for its own size, and spends accepted calls on sizes that are too small.
+        ("size and calls", calls, [46, 37, 39]),
+        ("size and calls, Retry-After", calls.with_retry_after(), [66, 47, 30]),
     ])
     .await;
 }
@@ -272,6 +300,23 @@ async fn a_shard_that_is_always_refused_does_not_slow_the_other_shards_down() {
         ("items, a refused shard", items.with_refused_shard(Duration::ZERO), [95, 95, 95]),
         ("items, a shard with Retry-After 60", items.with_refused_shard(seconds(60)), [95, 95, 95]),
         ("calls, a shard with Retry-After 60", Scenario::new(CALLS).with_refused_shard(seconds(60)), [72, 76, 67]),
+    ])
+    .await;
+}
+
+// B13
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn quiet_shards_do_not_starve_a_busy_shard() {
+    let [items, counted] = [ITEMS, COUNTED_ITEMS].map(|limit| Scenario::new(limit).with_busy_shard());
+    check(&[
+        ("busy shard, items", items, [95, 95, 95]),
+        ("busy shard, items, Retry-After", items.with_retry_after(), [63, 63, 63]),
+        ("busy shard, items, later, Retry-After", items.starting_later().with_retry_after(), [MIN_PERCENT; 3]),
+        ("busy shard, size and items, Retry-After", items.with_max_call_size(30).with_retry_after(), [47, 47, 47]),
+        // The new batches of the quiet shards are not paced, and their refusals use up the limit.
+        ("busy shard, items, counted", counted, [MIN_PERCENT, 35, 15]),
+        ("busy shard, items, counted, Retry-After", counted.with_retry_after(), [45, 43, MIN_PERCENT]),
     ])
     .await;
 }

@@ -1,0 +1,372 @@
+//! Paces the retries of a step whose sink counts refused calls against its limit (B13). The logic is pure: callers pass
+//! the time in.
+//!
+//! Normally, each refused batch retries on its own schedule. If a refusal uses up the limit, those retries make each
+//! other fail, and a call is accepted only after a chance *gap* without refusals. The pacer watches for that: an
+//! accepted call whose size and gap, if repeated, would yield much more than the step's measured throughput. It then
+//! adopts that *pace*: refused batches take *turns*, each with a call of that size after that gap.
+//!
+//! **A pace lasts only while it beats the throughput without it.** Under any other kind of limit, the turns are refused
+//! or yield no more, so the batches return to their own schedules, and the pacer waits longer before its next attempt.
+//!
+//! **Only retries are paced,** so the step returns to full speed as soon as the sink does.
+
+use tokio::time::{Duration, Instant};
+
+use crate::config::timing::{
+    INITIAL_BATCH_BACKOFF, MAX_OVERLOAD_BACKOFF, MAX_PACE_DURATION, OVERLOAD_END_DELAY, THROUGHPUT_WINDOW,
+};
+
+/// The factor by which a pace must promise to exceed the measured throughput in order to be adopted.
+const MIN_PROMISED_GAIN: f64 = 1.5;
+/// The factor by which a pace must exceed that throughput in order to be kept.
+const MIN_MEASURED_GAIN: f64 = 1.1;
+/// The minimum number of refusals in a window. Fewer refusals may be a coincidence.
+const MIN_REFUSALS_PER_WINDOW: u32 = 8;
+/// The maximum number of times that failed paces double the window.
+const MAX_WINDOW_DOUBLINGS: u32 = 4;
+
+/// The pacer's view of a call, as of its start.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StartedCall {
+    at: Instant,
+    /// The time since the step's last refusal.
+    gap: Duration,
+    is_retry: bool,
+    /// Whether the call is a paced retry.
+    is_turn: bool,
+}
+
+/// A call size, and the gap without refusals after which the sink has accepted it.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    items: usize,
+    gap: Duration,
+    /// The items per second that repeating the gap and the call would yield.
+    rate: f64,
+}
+
+/// A period of overload in which the throughput is measured.
+#[derive(Clone, Copy, Debug)]
+struct Window {
+    since: Instant,
+    accepted_items: f64,
+    refusals: u32,
+    best: Option<Sample>,
+}
+
+/// How a pace speeds up after an accepted turn. A refused turn moves on to the next phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Doubling the size, because small calls would waste a limit on the number of calls.
+    GrowingCalls,
+    /// Shortening the gap quickly.
+    ShorteningGap,
+    /// Shortening the gap slowly, in case the limit rises.
+    Steady,
+}
+
+/// The size of each turn, and the gap between a refusal and the next turn.
+#[derive(Clone, Copy, Debug)]
+struct Pace {
+    items: usize,
+    gap: Duration,
+    phase: Phase,
+    /// The largest size that the sink has accepted at this pace, and the shortest gap that sufficed for that size.
+    proven_items: usize,
+    proven_gap: Duration,
+    since: Instant,
+    /// The items per second that the step achieved without the pace.
+    baseline: f64,
+}
+
+/// Decides whether the refused batches of a step take turns, and at which pace.
+#[derive(Debug, Default)]
+pub(super) struct RetryPacer {
+    pace: Option<Pace>,
+    window: Option<Window>,
+    /// The number of consecutive paces that did not help. Each doubles the window before the next pace.
+    failed_paces: u32,
+    refused_at: Option<Instant>,
+    /// When the first call after the last refusal was accepted.
+    accepted_at: Option<Instant>,
+    turn_at: Option<Instant>,
+    /// The largest recent call that the sink has accepted directly after a refusal, and when. Calls of that size need
+    /// no gap.
+    accepted_without_gap: Option<(usize, Instant)>,
+}
+
+impl RetryPacer {
+    /// Returns the number of items in a retry, or `None` if retries are not paced.
+    pub(super) fn items_per_turn(&self) -> Option<usize> {
+        self.pace.map(|pace| pace.items)
+    }
+
+    /// Returns when a refused batch may retry, given that its own backoff ends at `backoff_end`.
+    pub(super) fn retry_time(&self, backoff_end: Instant) -> Instant {
+        let gap_end = self.pace.zip(self.refused_at.max(self.turn_at)).map(|(pace, since)| since + pace.gap);
+        gap_end.map_or(backoff_end, |end| end.max(backoff_end))
+    }
+
+    /// Records the start of a call. `is_retry` is true if the batch's previous call was refused.
+    pub(super) fn on_call_start(&mut self, is_retry: bool, now: Instant) -> StartedCall {
+        // A sink that has accepted calls for a while without a refusal is no longer at its limit.
+        if self.accepted_at.is_some_and(|at| now > at + OVERLOAD_END_DELAY) {
+            (self.pace, self.window) = (None, None);
+        }
+        let is_turn = is_retry && self.pace.is_some();
+        if is_turn {
+            self.turn_at = Some(now);
+        }
+        let gap = self.refused_at.map_or(Duration::MAX, |at| now - at);
+        StartedCall { at: now, gap, is_retry, is_turn }
+    }
+
+    /// Records that the sink has accepted `items` items of a call.
+    pub(super) fn on_accepted(&mut self, call: StartedCall, items: usize, now: Instant) {
+        self.accepted_at.get_or_insert(now);
+        if call.gap < INITIAL_BATCH_BACKOFF && items >= self.items_without_gap(now) {
+            self.accepted_without_gap = Some((items, now));
+            self.pace.take_if(|pace| pace.proven_items <= items);
+        }
+        let Some(window) = &mut self.window else { return };
+        let count = f64::from(u32::try_from(items).unwrap_or(u32::MAX));
+        window.accepted_items += count;
+        if call.gap <= MAX_OVERLOAD_BACKOFF {
+            let rate = count / (call.gap + (now - call.at)).as_secs_f64();
+            if window.best.is_none_or(|best| best.rate < rate) {
+                window.best = Some(Sample { items, gap: call.gap, rate });
+            }
+        }
+        if call.is_turn {
+            self.pace = self.pace.map(|pace| pace.after_accepted_turn(call, items));
+        }
+    }
+
+    /// Records that the sink has refused a whole call. `retry_after` is the delay that it requested, or zero.
+    pub(super) fn on_refused(&mut self, call: StartedCall, retry_after: Duration, now: Instant) {
+        self.refused_at = Some(now);
+        self.accepted_at = None;
+        if let Some(pace) = self.pace.filter(|_| call.is_turn) {
+            self.pace = pace.after_refused_turn(call);
+            if self.pace.is_none() {
+                self.abandon_pace();
+            }
+        }
+        let window = self.window.get_or_insert(Window { since: now, accepted_items: 0.0, refusals: 0, best: None });
+        // A pace cannot help a retry that already had the gap that the sink requested.
+        if self.pace.is_some() || retry_after.is_zero() || call.is_retry && call.gap < retry_after {
+            window.refusals = window.refusals.saturating_add(1);
+        }
+        let doublings = if self.pace.is_some() { 0 } else { self.failed_paces.min(MAX_WINDOW_DOUBLINGS) };
+        if now >= window.since + THROUGHPUT_WINDOW * (1 << doublings) && window.refusals >= MIN_REFUSALS_PER_WINDOW {
+            let window = *window;
+            self.end_window(window, now);
+        }
+    }
+
+    /// Adopts, keeps or ends a pace according to the throughput in `window`, and starts the next window.
+    fn end_window(&mut self, window: Window, now: Instant) {
+        let throughput = window.accepted_items / (now - window.since).as_secs_f64();
+        self.window = Some(Window { since: now, accepted_items: 0.0, refusals: 0, best: None });
+        match self.pace {
+            None => {
+                self.pace = window
+                    .best
+                    .filter(|best| best.items > self.items_without_gap(now))
+                    .filter(|best| best.rate >= MIN_PROMISED_GAIN * throughput)
+                    .map(|best| Pace::new(best, throughput, now));
+            }
+            Some(pace) if throughput < MIN_MEASURED_GAIN * pace.baseline => self.abandon_pace(),
+            // The limit may have changed, so measure the baseline again.
+            Some(pace) if now >= pace.since + MAX_PACE_DURATION => (self.pace, self.failed_paces) = (None, 0),
+            Some(_) => {}
+        }
+    }
+
+    /// Returns the size up to which calls have recently needed no gap.
+    fn items_without_gap(&self, now: Instant) -> usize {
+        self.accepted_without_gap.filter(|(_, at)| now < *at + MAX_PACE_DURATION).map_or(0, |(items, _)| items)
+    }
+
+    /// Ends a pace that did not help.
+    fn abandon_pace(&mut self) {
+        (self.pace, self.window) = (None, None);
+        self.failed_paces = self.failed_paces.saturating_add(1);
+    }
+}
+
+impl Pace {
+    fn new(Sample { items, gap, .. }: Sample, baseline: f64, now: Instant) -> Self {
+        Self {
+            items,
+            gap: with_margin(gap),
+            phase: Phase::GrowingCalls,
+            proven_items: items,
+            proven_gap: gap,
+            since: now,
+            baseline,
+        }
+    }
+
+    /// Returns the faster pace that follows an accepted turn of `items` items.
+    fn after_accepted_turn(mut self, call: StartedCall, items: usize) -> Self {
+        // The remainder of a batch may need a shorter gap than a full call.
+        if items < self.proven_items {
+            return self;
+        }
+        // A long `Retry-After` can delay a turn far beyond the gap, and must not become the gap of other batches.
+        let longest_gap = if items > self.proven_items { MAX_OVERLOAD_BACKOFF } else { self.proven_gap };
+        self.proven_gap = call.gap.min(longest_gap);
+        self.proven_items = items;
+        match self.phase {
+            Phase::GrowingCalls if items >= self.items => self.items = 2 * items,
+            Phase::GrowingCalls | Phase::ShorteningGap => self.gap = self.gap * 7 / 8,
+            Phase::Steady => self.gap = self.gap * 127 / 128,
+        }
+        self
+    }
+
+    /// Returns the slower pace that follows a refused turn. Returns `None` if the sink has accepted such a turn before,
+    /// because the gap then does not decide whether a call is accepted.
+    fn after_refused_turn(mut self, call: StartedCall) -> Option<Self> {
+        if self.items > self.proven_items {
+            (self.items, self.phase) = (self.proven_items, Phase::ShorteningGap);
+            self.gap = self.gap.max(self.proven_gap);
+            return Some(self);
+        }
+        if call.gap >= with_margin(self.proven_gap) {
+            return None;
+        }
+        self.gap = (self.gap * 8 / 7).max(self.proven_gap).min(MAX_OVERLOAD_BACKOFF);
+        self.phase = Phase::Steady;
+        Some(self)
+    }
+}
+
+/// Returns a gap that suffices despite jitter in the latency, given that `gap` has sufficed once.
+fn with_margin(gap: Duration) -> Duration {
+    (gap * 17 / 16).min(MAX_OVERLOAD_BACKOFF)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A pacer, and the time at which its last call ended. Calls take no time.
+    struct PacedStep(RetryPacer, Instant);
+
+    impl PacedStep {
+        /// Makes a retry after a gap of `millis`, of which the sink accepts `items`.
+        fn retry(&mut self, millis: u64, items: usize, retry_after: Duration) {
+            self.1 += Duration::from_millis(millis);
+            let call = self.0.on_call_start(true, self.1);
+            match items {
+                0 => self.0.on_refused(call, retry_after, self.1),
+                _ => self.0.on_accepted(call, items, self.1),
+            }
+        }
+
+        /// Plays a window in which `refusals` are spread over 4 s, and 10 items are accepted after a gap of `millis`.
+        fn after_window(refusals: u64, millis: u64, retry_after: Duration) -> Self {
+            let mut step = Self(RetryPacer::default(), Instant::now());
+            step.retry(0, 0, retry_after);
+            (0..refusals).for_each(|_| step.retry(4_000 / refusals, 0, retry_after));
+            step.retry(millis, 10, retry_after);
+            step.retry(1_000, 0, retry_after);
+            step
+        }
+
+        /// Returns the size of a turn and the milliseconds until it, if retries are paced.
+        fn pace(&self) -> Option<(usize, u128)> {
+            Some((self.0.items_per_turn()?, (self.0.retry_time(self.1) - self.1).as_millis()))
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_pace_is_adopted_only_if_many_early_retries_fail_and_a_gap_helps() {
+        // The refusals, the gap before the accepted call and `Retry-After` in milliseconds, and the pace.
+        let table = [
+            (10, 800, 0, Some((10, 850))),
+            (10, 800, 1_000, Some((10, 850))),
+            (10, 800, 400, None),
+            (4, 800, 0, None),
+            (10, 10, 0, None),
+            (10, 4_100, 0, None),
+        ];
+        for row @ (refusals, gap, retry_after, expected) in table {
+            let step = PacedStep::after_window(refusals, gap, Duration::from_millis(retry_after));
+            assert_eq!(step.pace(), expected, "{row:?}");
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_pace_speeds_up_until_a_refusal_and_ends_if_a_proven_turn_is_refused() {
+        // Whether each turn is accepted (a) or refused (r), and the pace afterwards.
+        let table = [
+            ("r", None),
+            ("aa", Some((40, 850))),
+            ("aar", Some((20, 850))),
+            ("aara", Some((20, 743))),
+            ("aarar", Some((20, 850))),
+            ("aararrr", None),
+        ];
+        for (answers, expected) in table {
+            let mut step = PacedStep::after_window(10, 800, Duration::ZERO);
+            for answer in answers.chars() {
+                let (items, gap) = step.pace().unwrap();
+                step.retry(u64::try_from(gap).unwrap(), if answer == 'a' { items } else { 0 }, Duration::ZERO);
+                // The batch's next call follows an accepted turn immediately, and is refused.
+                if answer == 'a' {
+                    let call = step.0.on_call_start(false, step.1);
+                    step.0.on_refused(call, Duration::ZERO, step.1);
+                }
+            }
+            assert_eq!(step.pace(), expected, "{answers}");
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_pace_ends_if_a_call_of_its_size_needs_no_gap() {
+        for (items, is_paced) in [(9, true), (10, false)] {
+            let mut step = PacedStep::after_window(10, 800, Duration::ZERO);
+            step.retry(10, items, Duration::ZERO);
+            assert_eq!(step.pace().is_some(), is_paced, "{items}");
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_late_turn_does_not_lengthen_the_gap_beyond_the_maximum_backoff() {
+        let mut step = PacedStep::after_window(10, 800, Duration::ZERO);
+        step.retry(60_000, 20, Duration::ZERO);
+        step.retry(850, 0, Duration::ZERO);
+        assert_eq!(step.pace(), Some((20, MAX_OVERLOAD_BACKOFF.as_millis())));
+    }
+
+    // B13
+    #[test]
+    fn a_pace_ends_once_the_sink_stops_refusing() {
+        let mut step = PacedStep::after_window(10, 800, Duration::ZERO);
+        for is_paced in [true, true, false] {
+            step.retry(850, 10, Duration::ZERO);
+            assert_eq!(step.pace().is_some(), is_paced);
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_pace_ends_if_it_yields_no_more_than_the_baseline() {
+        let mut step = PacedStep::after_window(10, 800, Duration::ZERO);
+        for _ in 0..MIN_REFUSALS_PER_WINDOW {
+            assert!(step.pace().is_some());
+            step.retry(850, 1, Duration::ZERO);
+            let call = step.0.on_call_start(false, step.1);
+            step.0.on_refused(call, Duration::ZERO, step.1);
+        }
+        assert_eq!(step.pace(), None);
+    }
+}
