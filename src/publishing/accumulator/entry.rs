@@ -56,7 +56,9 @@ pub(super) struct EntryHistory {
     /// When the retry started to wait for a request. [`QueuedEntry::exempt_wait_until`] advances this past the time
     /// that it has already exempted from the delivery timeout.
     pub(super) ready_at: Option<Instant>,
-    /// The maximum size of a request that starts with this entry, set after a larger request has timed out.
+    /// Whether smaller requests appear to have starved an earlier request with this entry.
+    pub(super) was_starved: bool,
+    /// The maximum size of a request that starts with this entry, set once the entry has been starved twice.
     pub(super) max_request_bytes: Option<usize>,
 }
 

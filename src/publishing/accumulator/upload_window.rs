@@ -136,14 +136,20 @@ impl UploadWindow {
 }
 
 /// Returns the maximum size of the requests that retry a request of `bytes` after a gateway timeout, or `None` if its
-/// size is not the likely cause. `largest_concurrent` is the largest request that succeeded in the meantime, or 0.
+/// size is not the likely cause. Other requests with a total of `concurrent_bytes` succeeded in the meantime, and the
+/// largest of them had `largest_concurrent` bytes.
 ///
 /// Concurrent requests share a slow uplink equally, so a steady flow of small requests can starve a large request at
 /// every attempt, while their success keeps the window wide. Spreading the retry over up to `max_requests` requests
 /// gives it the larger share.
-pub(super) fn retry_request_bytes(bytes: usize, largest_concurrent: usize, max_requests: usize) -> Option<usize> {
+pub(super) fn retry_request_bytes(
+    bytes: usize,
+    concurrent_bytes: usize,
+    largest_concurrent: usize,
+    max_requests: usize,
+) -> Option<usize> {
     let limit = largest_concurrent.max(bytes.div_ceil(max_requests));
-    (largest_concurrent > 0 && limit < bytes).then_some(limit)
+    (concurrent_bytes >= bytes && limit < bytes).then_some(limit)
 }
 
 #[cfg(test)]
@@ -165,14 +171,15 @@ mod tests {
 
     // P4
     #[test]
-    fn a_retry_is_split_only_if_smaller_requests_have_succeeded_and_no_others() {
-        for (case, largest_concurrent, expected) in [
-            ("an outage", 0, None),
-            ("tiny requests succeed", 10, Some(100)),
-            ("smaller requests succeed", 300, Some(300)),
-            ("an equal request succeeds", 800, None),
+    fn a_retry_is_split_only_if_smaller_requests_have_carried_as_many_bytes() {
+        for (case, concurrent_bytes, largest_concurrent, expected) in [
+            ("an outage", 0, 0, None),
+            ("a few tiny requests succeed", 790, 10, None),
+            ("many tiny requests succeed", 800, 10, Some(100)),
+            ("smaller requests succeed", 900, 300, Some(300)),
+            ("an equal request succeeds", 900, 800, None),
         ] {
-            assert_eq!(retry_request_bytes(800, largest_concurrent, 8), expected, "{case}");
+            assert_eq!(retry_request_bytes(800, concurrent_bytes, largest_concurrent, 8), expected, "{case}");
         }
     }
 

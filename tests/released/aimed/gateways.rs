@@ -56,3 +56,15 @@ async fn a_service_on_a_slow_line_loses_no_record_after_the_outage_of_a_gateway(
     let results = future::join_all((0..800).map(publish)).await;
     assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_that_meets_a_short_stall_is_retried_in_one_round() {
+    let call = |second, _| (second > 0).then(|| sleep(seconds(3)));
+    let sink = &behind_gateway(PublishTo::new("quakes").delivery_timeout(seconds(45)), 29, call).await;
+    let publish = |key: u32| {
+        let delay = seconds(key.saturating_sub(3_499).into());
+        sleep(delay).then(move |()| sink.publish(Outgoing::new(key.to_string(), vec![0; 50])))
+    };
+    let results = future::join_all((0..3_520).map(publish)).await;
+    assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0);
+}
