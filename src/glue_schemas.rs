@@ -19,7 +19,7 @@ use std::{
 
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    sync::{Semaphore, watch},
     time::{Duration, Instant, timeout, timeout_at},
 };
 
@@ -81,15 +81,8 @@ struct GlueSchemasShared<T> {
 struct SchemaLookupState<T> {
     cache: SchemaCache<T>,
     in_flight: HashMap<SchemaVersionId, InFlightSchemaLookup<T>>,
-}
-
-impl<T> SchemaLookupState<T> {
-    /// Returns whether most permits are held by lookups whose callers have already timed out.
-    fn is_registry_hanging(&self, now: Instant) -> bool {
-        let is_overdue =
-            |(receiver, deadline): &&InFlightSchemaLookup<T>| *deadline <= now && receiver.has_changed().is_ok();
-        self.in_flight.values().filter(is_overdue).count() > MAX_CONCURRENT_LOOKUPS / 2
-    }
+    /// The number of lookups that the registry has answered, which excludes those that ended as `Unavailable`.
+    answers: u64,
 }
 
 /// The receiver for a running lookup's result, and the deadline until which callers wait for that result.
@@ -115,7 +108,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         Self(Arc::new(GlueSchemasShared {
             lookup: Box::new(move |id| lookup(id).map_err(Into::into).boxed()),
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
-            state: Mutex::new(SchemaLookupState { cache: SchemaCache::new(), in_flight: HashMap::new() }),
+            state: Mutex::new(SchemaLookupState { cache: SchemaCache::new(), in_flight: HashMap::new(), answers: 0 }),
         }))
     }
 
@@ -136,12 +129,14 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// | returns `None` | uses an attempt, like any plain error |
     /// | rejects the schema | [rejects](HandlerError::reject) the record |
     ///
-    /// At most 1,000 lookups run concurrently, and further calls wait for their turn. A waiting call checks every 3 s
-    /// whether most of the running lookups have exceeded their 3 s, and if so, fails as `unavailable` too.
+    /// At most 1,000 lookups run concurrently, and further calls wait for their turn. A call fails as `unavailable`
+    /// after 3 s if Glue has answered no lookup of any id since the call began. Otherwise the wait for its turn has no
+    /// limit, and the 3 s start with its lookup.
     ///
-    /// Keep the step's `timeout` above 3 s, or a hung lookup uses up attempts. If the 3 s elapse and an earlier lookup
-    /// of the id has failed, callers get that earlier failure. `map_retrying` uses five attempts in about 3 s, so
-    /// records with an unknown id are soon set aside.
+    /// Keep the step's `timeout` above 3 s, or a hung lookup uses up attempts. If more than 1,000 ids can be missing at
+    /// once, add the wait for a turn. If the 3 s elapse and an earlier lookup of the id has failed, callers get that
+    /// earlier failure. `map_retrying` uses five attempts in about 3 s, so records with an unknown id are soon set
+    /// aside.
     ///
     /// # Cancel safety
     ///
@@ -157,8 +152,22 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         result.map_err(|failure| to_handler_error(&failure, id))
     }
 
-    /// Handles a schema cache miss: joins the in-flight lookup for `id`, or starts a lookup.
+    /// Handles a schema cache miss. Gives up after [`CALLER_TIMEOUT`] if the registry has answered nothing by then,
+    /// because hanging lookups keep their permits for [`LOOKUP_TIMEOUT`]. An unconditional limit would fail a large
+    /// burst of lookups in a working registry.
     async fn wait_for_lookup(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
+        let answers = || lock(&self.0.state).answers;
+        let earlier_answers = answers();
+        let mut lookup = pin!(self.join_or_start_lookup(id));
+        match timeout(CALLER_TIMEOUT, &mut lookup).await {
+            Ok(result) => result,
+            Err(_elapsed) if answers() == earlier_answers => self.result_after_timeout(id),
+            Err(_elapsed) => lookup.await,
+        }
+    }
+
+    /// Joins the in-flight lookup for `id`, or starts a lookup, and waits until the deadline of that lookup.
+    async fn join_or_start_lookup(&self, id: SchemaVersionId) -> SchemaLookupResult<T> {
         let mut permit = None;
         // Only starting a lookup needs a permit. The state can change while waiting for the permit, so check it again
         // afterwards.
@@ -182,30 +191,12 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
                     break in_flight;
                 }
             }
-            permit = self.wait_for_permit().await;
-            if permit.is_none() {
-                return self.result_after_timeout(id);
-            }
+            permit = Arc::clone(&self.0.permits).acquire_owned().await.ok();
         };
         drop(permit);
         _ = timeout_at(lookup_deadline, receiver.changed()).await;
         let result = receiver.borrow().clone();
         result.unwrap_or_else(|| self.result_after_timeout(id))
-    }
-
-    /// Waits for a permit to start a lookup. Returns `None` if the registry hangs, because the running lookups would
-    /// then keep their permits for [`LOOKUP_TIMEOUT`]. The wait has no fixed limit, which would fail a large burst of
-    /// lookups in a working registry.
-    async fn wait_for_permit(&self) -> Option<OwnedSemaphorePermit> {
-        // Reuse the future, so that the caller keeps its place in the queue.
-        let mut acquire = pin!(Arc::clone(&self.0.permits).acquire_owned());
-        loop {
-            match timeout(CALLER_TIMEOUT, &mut acquire).await {
-                Ok(permit) => return permit.ok(),
-                Err(_elapsed) if lock(&self.0.state).is_registry_hanging(Instant::now()) => return None,
-                Err(_elapsed) => {}
-            }
-        }
     }
 
     /// Returns the result for a caller whose deadline has passed: the cached result if another caller's lookup has
@@ -234,6 +225,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         };
         let mut state = lock(&self.0.state);
         state.in_flight.remove(&id);
+        state.answers += u64::from(!matches!(result, Err(SchemaLookupError::Unavailable(_))));
         state.cache.insert(id, result.clone(), Instant::now());
         result_tx.send_replace(Some(result));
     }

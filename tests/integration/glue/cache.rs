@@ -145,6 +145,16 @@ async fn start_a_thousand_lookups(schemas: &GlueSchemas<SchemaVersionId>) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_caller_that_gets_a_permit_from_a_hung_lookup_waits_three_seconds_in_total() {
+    let (schemas, _) = cache(60, KNOWS_ALL);
+    start_a_thousand_lookups(&schemas).await;
+    sleep(Duration::from_millis(12_500)).await;
+    let start = Instant::now();
+    assert!(schemas.get(id(1_000)).await.unwrap_err().is_unavailable());
+    assert_eq!(start.elapsed(), Duration::from_secs(3));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_caller_waits_for_a_permit_unless_the_running_lookups_hang() {
     for (lookup_seconds, waited_seconds, is_found) in [(60, 3, false), (2, 4, true)] {
         let (schemas, _) = cache(lookup_seconds, KNOWS_ALL);

@@ -31,3 +31,13 @@ async fn a_burst_of_lookups_survives_a_pause_in_which_it_is_not_polled() {
     sleep(seconds(10)).await;
     assert_eq!(results.filter(|result| future::ready(result.is_err())).count().await, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn good_ids_are_found_while_a_minority_of_the_lookups_hang() {
+    let schemas = GlueSchemas::new(|id| {
+        let hangs = id.to_string().ends_with(['0', '1', '2', '3']);
+        sleep(seconds(if hangs { 60 } else { 1 })).map(|()| anyhow::Ok(Some(())))
+    });
+    let results = future::join_all((0..4_800).map(|number| get(&schemas, number))).await;
+    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 3_600);
+}
