@@ -96,12 +96,11 @@ impl Collector {
         if !reports_publishing && !has_subscriptions {
             return;
         }
-        // A subscription on another runtime continues, and gets a line here only if it has ended by itself.
-        self.report_subscriptions(
-            |runtime| if runtime == ended { ReportTrigger::TaskDropped } else { ReportTrigger::Shutdown },
-        );
+        let is_main = self.runtimes().is_main(ended);
+        let for_others = if is_main { ReportTrigger::MainRuntimeEnded } else { ReportTrigger::Shutdown };
+        self.report_subscriptions(|runtime| if runtime == ended { ReportTrigger::TaskDropped } else { for_others });
         if reports_publishing {
-            self.report_publishing(ReportTrigger::TaskDropped);
+            self.report_publishing(if is_main { ReportTrigger::MainRuntimeEnded } else { ReportTrigger::TaskDropped });
         }
         self.output.flush();
     }

@@ -73,8 +73,9 @@ impl PublishTally {
     /// Returns one CloudWatch line with the publishing metrics for each stream, and resets the totals. Returns no lines
     /// for a tick at which none are due.
     ///
-    /// On [`ReportTrigger::TaskDropped`], the records in flight count as failed, unless `is_running` is true for the
-    /// runtime of their sender. Such a sender gets later lines, so it is included only if it has new failures.
+    /// On [`ReportTrigger::MainRuntimeEnded`], all records in flight count as failed. On
+    /// [`ReportTrigger::TaskDropped`] they do too, unless `is_running` is true for the runtime of their sender. Such a
+    /// sender gets later lines, so it is included only if it has new failures.
     pub(super) fn take_lines(
         &mut self,
         trigger: ReportTrigger,
@@ -85,14 +86,16 @@ impl PublishTally {
         }
         for (_, sender) in &mut self.senders {
             let stats = (sender.snapshot)();
-            let mut failed = stats.failed;
-            if trigger == ReportTrigger::TaskDropped {
-                if !is_running(sender.runtime) {
-                    failed += stats.in_flight;
-                } else if failed <= sender.reported_failures {
-                    continue;
+            let failed = match trigger {
+                ReportTrigger::TaskDropped if is_running(sender.runtime) => {
+                    if stats.failed <= sender.reported_failures {
+                        continue;
+                    }
+                    stats.failed
                 }
-            }
+                ReportTrigger::TaskDropped | ReportTrigger::MainRuntimeEnded => stats.failed + stats.in_flight,
+                ReportTrigger::Tick | ReportTrigger::Shutdown => stats.failed,
+            };
             let totals = self.streams.entry(Arc::clone(&sender.stream)).or_default();
             totals.failed += failed.saturating_sub(sender.reported_failures);
             totals.oldest = totals.oldest.max(stats.oldest.unwrap_or_default());

@@ -125,7 +125,7 @@ impl CollectorTask {
         let mut retries = LineSchedule::default();
         while self.is_needed() {
             let scheduled_at = ticks.tick().await;
-            if !self.collector.runtimes().claim_tick(scheduled_at) {
+            if !self.collector.runtimes().claim_tick(self.runtime, scheduled_at, Instant::now()) {
                 continue;
             }
             if retries.tick() {

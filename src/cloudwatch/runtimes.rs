@@ -14,9 +14,10 @@ pub(super) const TICK: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Runtimes {
     running: HashSet<runtime::Id>,
-    /// The first of the running runtimes on which the broker connected.
+    /// The runtime on which the broker first connected. It may have ended.
     main: Option<runtime::Id>,
-    last_tick: Option<Instant>,
+    /// The last tick that counted, and the runtime of its task.
+    last_tick: Option<(Instant, runtime::Id)>,
 }
 
 impl Runtimes {
@@ -25,11 +26,13 @@ impl Runtimes {
         self.running.insert(runtime)
     }
 
-    /// Records that the broker has connected on `runtime`, which becomes the main runtime if there is none.
+    /// Records that the broker has connected on `runtime`. The first such runtime is the main runtime.
     pub(super) fn on_connect(&mut self, runtime: runtime::Id) {
-        if self.is_running(runtime) {
-            self.main.get_or_insert(runtime);
-        }
+        self.main.get_or_insert(runtime);
+    }
+
+    pub(super) fn is_main(&self, runtime: runtime::Id) -> bool {
+        self.main == Some(runtime)
     }
 
     /// Removes a runtime whose task has ended. Returns whether that task must write the last lines for publishing.
@@ -38,24 +41,22 @@ impl Runtimes {
     /// for each call would write a line for each call, and wait for it.
     pub(super) fn remove(&mut self, runtime: runtime::Id) -> bool {
         self.running.remove(&runtime);
-        self.main.take_if(|main| *main == runtime);
-        if self.running.is_empty() {
-            // The clock of the next runtime may be behind, if a test has paused and advanced this runtime's clock.
-            self.last_tick = None;
-        }
-        self.main.is_none()
+        // A short-lived runtime has not covered the earlier ticks that an idle runtime has missed, so let those count.
+        self.last_tick.take_if(|(_, owner)| *owner == runtime);
+        self.main.is_none_or(|main| !self.is_running(main))
     }
 
     pub(super) fn is_running(&self, runtime: runtime::Id) -> bool {
         self.running.contains(&runtime)
     }
 
-    /// Returns whether a task's tick that was scheduled for `at` counts. It does not count if another task has already
-    /// covered that second.
-    pub(super) fn claim_tick(&mut self, at: Instant) -> bool {
-        let is_due = self.last_tick.is_none_or(|last_tick| last_tick + TICK <= at);
+    /// Returns whether the tick of `runtime` that was scheduled for `at` counts. It does not count if a running task
+    /// has already covered that second. A last tick after `now` covers nothing, because it comes from another clock,
+    /// which a test has paused and advanced.
+    pub(super) fn claim_tick(&mut self, runtime: runtime::Id, at: Instant, now: Instant) -> bool {
+        let is_due = self.last_tick.is_none_or(|(last_tick, _)| last_tick + TICK <= at || now < last_tick);
         if is_due {
-            self.last_tick = Some(at);
+            self.last_tick = Some((at, runtime));
         }
         is_due
     }
@@ -66,16 +67,18 @@ mod tests {
     use super::*;
 
     // L11
-    #[test]
-    fn the_ticks_of_all_tasks_count_once_a_second() {
-        let start = Instant::now();
+    #[tokio::test]
+    async fn the_ticks_of_all_tasks_count_once_a_second() {
+        let (start, runtime) = (Instant::now(), runtime::Handle::current().id());
         for (case, ticks, expected) in [
             ("one task", &[1_000, 2_000, 3_000][..], &[1_000, 2_000, 3_000][..]),
             ("two tasks", &[1_000, 1_400, 2_000, 2_400], &[1_000, 2_000]),
             ("an idle task catches up", &[1_000, 1_400, 2_400, 3_400, 2_000, 3_000], &[1_000, 2_400, 3_400]),
+            ("another clock is ahead", &[600_000, 1_000, 2_000], &[600_000, 1_000, 2_000]),
         ] {
             let mut runtimes = Runtimes::default();
-            let counts = |millis: &u64| runtimes.claim_tick(start + Duration::from_millis(*millis));
+            let counts =
+                |millis: &u64| runtimes.claim_tick(runtime, start + Duration::from_millis(*millis), start + 4 * TICK);
             assert_eq!(ticks.iter().copied().filter(counts).collect::<Vec<_>>(), expected, "{case}");
         }
     }

@@ -13,6 +13,9 @@ pub(super) enum ReportTrigger {
     Tick,
     /// A broker or another runtime is shutting down, which ends no subscription and cancels no record.
     Shutdown,
+    /// The main runtime is shutting down, so the process may be about to exit. A subscription on another runtime
+    /// reports its counts, but continues in case the process does.
+    MainRuntimeEnded,
     /// A collector task is being dropped, either because it is not needed any more or because its runtime is shutting
     /// down. A runtime shutdown ends the subscriptions on that runtime, and cancels its records in flight.
     TaskDropped,

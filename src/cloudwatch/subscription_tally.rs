@@ -73,7 +73,11 @@ impl SubscriptionTally {
     pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<MetricLine> {
         self.deltas.add(&stats, |shard| [shard.acked, shard.spent]);
         self.has_ended = trigger == ReportTrigger::TaskDropped || stats.state == SubscriptionState::Ended;
-        let is_due = trigger == ReportTrigger::Tick && self.schedule.tick();
+        let is_due = match trigger {
+            ReportTrigger::Tick => self.schedule.tick(),
+            ReportTrigger::MainRuntimeEnded => true,
+            ReportTrigger::Shutdown | ReportTrigger::TaskDropped => false,
+        };
         let line = (is_due || self.has_ended).then(|| self.take_line(&stats));
         if stats.state == SubscriptionState::Running {
             self.last_running = Some(stats);

@@ -146,3 +146,50 @@ fn the_start_of_a_subscription_adds_no_sample_to_the_metrics_of_its_state() {
     assert_eq!(output.values("Leases"), [1, 1, 0]);
     assert_eq!(output.values("Stalled"), [0, 0, 0]);
 }
+
+#[test]
+fn the_end_of_the_main_runtime_reports_a_subscription_on_a_runtime_that_never_ends() {
+    let (main, idle, output) = (runtime(), runtime(), Output::default());
+    let broker = main.block_on(output.reading_broker());
+    let _records = idle.block_on(ack_ten_records(&broker));
+    drop(main);
+    assert_eq!(output.values("Acked").iter().sum::<u64>(), 10);
+}
+
+#[test]
+fn a_runtime_whose_clock_is_ahead_does_not_stop_the_lines() {
+    let (main, output) = (runtime(), Output::default());
+    let publisher = main.block_on(output.refused_broker()).publisher();
+    for (runtime, wait) in [(&runtime(), 600), (&main, 200)] {
+        runtime.block_on(publisher.publish("quakes", record())).unwrap_err();
+        runtime.block_on(async { sleep(seconds(wait)).await });
+    }
+    output.assert_reaches("PublishFailed", 2);
+}
+
+#[test]
+fn the_end_of_the_main_runtime_counts_the_records_in_flight_on_a_runtime_that_never_ends() {
+    let (main, idle, output) = (runtime(), runtime(), Output::default());
+    let broker = main.block_on(output.refused_broker());
+    let mut sink = idle.block_on(async { broker.publisher().sink("quakes") }).unwrap();
+    idle.block_on(futures::SinkExt::feed(&mut sink, record())).unwrap();
+    drop(main);
+    assert_eq!(output.values("PublishFailed"), [1]);
+}
+
+#[test]
+fn a_runtime_that_has_ended_does_not_cancel_the_missed_ticks_of_the_main_runtime() {
+    let (main, output) = (runtime(), Output::default());
+    let publisher = main.block_on(output.refused_broker()).publisher();
+    main.block_on(async { sleep(millis(10)).await });
+    runtime().block_on(async {
+        tokio::time::advance(seconds(30)).await;
+        publisher.publish("quakes", record()).await.unwrap_err();
+        sleep(millis(1_100)).await;
+    });
+    main.block_on(async {
+        tokio::time::advance(seconds(32)).await;
+        sleep(millis(10)).await;
+    });
+    output.assert_reaches("PublishFailed", 1);
+}

@@ -54,7 +54,9 @@ fn a_subscription_on_a_second_runtime_writes_all_its_lines() {
                 drop(second);
             });
             let health: Vec<_> = lines.iter().map(|line| line["health"].as_str().unwrap_or("none")).collect();
-            assert_eq!(health, ["none", "ok", "ok", "ended"], "{state:?}, {connects_again}");
+            // The end of the first runtime adds a line, because the process could exit then.
+            let running = vec!["ok"; 2 + usize::from(state == FirstRuntime::EndsMeanwhile)];
+            assert_eq!(health, [vec!["none"], running, vec!["ended"]].concat(), "{state:?}, {connects_again}");
             assert_eq!(sum(&lines, "Acked"), 1);
         }
     }
@@ -76,7 +78,8 @@ fn a_publisher_that_outlives_the_runtime_of_its_broker_counts_its_failures() {
 // L11
 #[test]
 fn a_sink_on_a_second_runtime_writes_its_lines_whatever_becomes_of_the_first_runtime() {
-    for state in [FirstRuntime::EndsMeanwhile, FirstRuntime::IsIdle] {
+    // The end of the first runtime counts the record in flight as failed, because the process could exit then.
+    for (state, expected) in [(FirstRuntime::EndsMeanwhile, (5, 1)), (FirstRuntime::IsIdle, (4, 0))] {
         let lines = lines_of_runtimes(|metrics| {
             let (first, second) = (paused(), paused());
             let broker = KinesisBroker::on(PutService::kind()).cloudwatch_metrics(metrics);
@@ -87,6 +90,6 @@ fn a_sink_on_a_second_runtime_writes_its_lines_whatever_becomes_of_the_first_run
             second.block_on(async { sleep(seconds(130)).await });
             drop(second);
         });
-        assert_eq!((lines.len(), sum(&lines, "PublishFailed")), (4, 0), "{state:?}");
+        assert_eq!((lines.len(), sum(&lines, "PublishFailed")), expected, "{state:?}");
     }
 }
