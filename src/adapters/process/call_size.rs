@@ -33,10 +33,7 @@ const REFUSALS_BEFORE_KNOWN_FIT: u32 = 4;
 const REFUSALS_PER_SINGLE_CALL: u32 = 16;
 
 /// The number of consecutive refusals with `Retry-After` after which a single item tests an unconfirmed fit.
-const REFUSALS_BEFORE_FIRST_TEST: u32 = 3;
-/// The number of refusals before the second such test. It is higher, so that the large call gets a longer wait than the
-/// one after which the first single item was accepted.
-const REFUSALS_BEFORE_SECOND_TEST: u32 = 5;
+const REFUSALS_BEFORE_FIT_TEST: u32 = 3;
 
 /// The minimum size of a call after a partial acceptance. A sink that sheds a fraction of each call would otherwise
 /// make the calls ever smaller.
@@ -53,8 +50,9 @@ const MAX_PROBE_INTERVAL: u32 = 16;
 pub(super) struct KnownFit {
     /// The size of the largest call from which the sink has accepted items.
     items: Option<usize>,
-    /// Whether a retry has ever reached the known fit. If not, the fit may date from before the sink's limit.
-    is_confirmed: bool,
+    /// Whether a retry has reached the known fit, or a single item has tested it. If not, the fit may date from before
+    /// the sink's limit. The flag is never cleared, because each test wastes a call under a limit on calls.
+    is_tested: bool,
     /// The number of accepted calls between two probes. `None` until a fallback is accepted, and zero while probes are
     /// accepted.
     probe_interval: Option<u32>,
@@ -120,7 +118,8 @@ impl CallSize {
     pub(super) fn on_accepted(&mut self, accepted: usize, sent: usize, known: &mut KnownFit) {
         let is_fallback = matches!(self.fallback, Fallback::Immediate { .. } | Fallback::AfterBackoff { .. });
         known.on_accepted(sent, is_fallback, self.is_refused);
-        (self.refusals, self.is_refused) = (0, false);
+        self.refusals = 0;
+        self.is_refused = false;
         match self.fallback {
             Fallback::Immediate { .. } => self.large_size = 2 * sent,
             Fallback::AfterBackoff { items, .. } if self.has_accepted_small_retry => {
@@ -196,18 +195,14 @@ impl CallSize {
             return;
         }
         // A long delay indicates a quota, of which a single item could waste a whole call.
-        let tests_fit = !known.is_confirmed && retry_after <= MAX_OVERLOAD_BACKOFF && self.is_fit_test_due();
+        let tests_fit =
+            !known.is_tested && retry_after <= MAX_OVERLOAD_BACKOFF && self.refusals == REFUSALS_BEFORE_FIT_TEST;
+        known.is_tested |= tests_fit;
         self.fallback = if tests_fit {
             Fallback::AfterBackoff { items: 1, usual: items }
         } else {
             self.after_refused_fallback(items, refused, *known)
         };
-    }
-
-    /// Returns whether to test now if a size that fitted before the sink began to refuse calls has become too large.
-    fn is_fit_test_due(self) -> bool {
-        self.refusals
-            == if self.has_accepted_small_retry { REFUSALS_BEFORE_SECOND_TEST } else { REFUSALS_BEFORE_FIRST_TEST }
     }
 
     /// Returns the fallback after the refusal of a large call with `refused` items.
@@ -241,7 +236,7 @@ impl KnownFit {
     fn on_accepted(&mut self, sent: usize, is_fallback: bool, is_retry: bool) {
         self.accepted_calls += 1;
         self.calls_until_probe = self.calls_until_probe.saturating_sub(1);
-        self.is_confirmed |= is_retry && self.items <= Some(sent);
+        self.is_tested |= is_retry && self.items <= Some(sent);
         if self.items < Some(sent) {
             self.items = Some(sent);
             self.probe_interval = (is_fallback || self.probe_interval.is_some()).then_some(0);
@@ -296,10 +291,10 @@ mod tests {
 
     // B13
     #[test]
-    fn single_items_test_a_fit_that_no_retry_has_confirmed() {
+    fn a_single_item_tests_once_a_fit_that_no_retry_has_confirmed() {
         // The answers, and the size of the call after each. The sink has accepted 100 items before.
         let table: [(&str, &[usize]); 4] = [
-            ("wwwwawwwwwwa", &[100, 100, 100, 1, 100, 100, 100, 100, 100, 100, 1, 2]),
+            ("wwwwawwwwwwa", &[100, 100, 100, 1, 100, 100, 100, 100, 100, 100, 100, 100]),
             ("wwwwwwww", &[100, 100, 100, 1, 100, 100, 100, 100]),
             ("wawwwwww", &[100; 8]),
             ("llllllll", &[100; 8]),

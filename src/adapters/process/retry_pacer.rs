@@ -9,7 +9,15 @@
 //! **A pace lasts only while it beats the throughput without it.** Under any other kind of limit, the turns are refused
 //! or yield no more, so the batches return to their own schedules, and the pacer waits longer before its next attempt.
 //!
+//! **An outage is no evidence for a pace.** Its last gap and its low throughput say nothing about the limit. So the
+//! measurement omits its longest interval without an accepted call, and the call that ends that interval.
+//!
+//! **A gap that is too long cannot last.** The first turn, and then one turn in every few, *probes* with half the gap.
+//! While probes are accepted, the gap keeps halving, so a wrong gap costs about its own length once a probe is due.
+//!
 //! **Only retries are paced,** so the step returns to full speed as soon as the sink does.
+
+use std::mem;
 
 use tokio::time::{Duration, Instant};
 
@@ -25,6 +33,8 @@ const MIN_MEASURED_GAIN: f64 = 1.1;
 const MIN_REFUSALS_PER_WINDOW: u32 = 8;
 /// The maximum number of times that failed paces double the window.
 const MAX_WINDOW_DOUBLINGS: u32 = 4;
+/// The number of accepted turns between a refused probe and the next probe.
+const TURNS_PER_PROBE: u32 = 8;
 
 /// The pacer's view of a call, as of its start.
 #[derive(Clone, Copy, Debug)]
@@ -46,13 +56,25 @@ struct Sample {
     rate: f64,
 }
 
+/// A period that ends with an accepted call.
+#[derive(Clone, Copy, Debug, Default)]
+struct Interval {
+    duration: Duration,
+    accepted_items: f64,
+    best: Option<Sample>,
+}
+
 /// A period of overload in which the throughput is measured.
 #[derive(Clone, Copy, Debug)]
 struct Window {
     since: Instant,
-    accepted_items: f64,
     refusals: u32,
-    best: Option<Sample>,
+    /// The start of the current interval, in which no call has been accepted yet.
+    interval_since: Instant,
+    /// The longest interval between accepted calls, which may have been an outage.
+    longest: Interval,
+    /// The sum of the other intervals.
+    others: Interval,
 }
 
 /// How a pace speeds up after an accepted turn. A refused turn moves on to the next phase.
@@ -75,6 +97,8 @@ struct Pace {
     /// The largest size that the sink has accepted at this pace, and the shortest gap that sufficed for that size.
     proven_items: usize,
     proven_gap: Duration,
+    /// The number of accepted turns before the next probe.
+    turns_until_probe: u32,
     since: Instant,
     /// The items per second that the step achieved without the pace.
     baseline: f64,
@@ -104,7 +128,7 @@ impl RetryPacer {
 
     /// Returns when a refused batch may retry, given that its own backoff ends at `backoff_end`.
     pub(super) fn retry_time(&self, backoff_end: Instant) -> Instant {
-        let gap_end = self.pace.zip(self.refused_at.max(self.turn_at)).map(|(pace, since)| since + pace.gap);
+        let gap_end = self.pace.zip(self.refused_at.max(self.turn_at)).map(|(pace, since)| since + pace.next_gap());
         gap_end.map_or(backoff_end, |end| end.max(backoff_end))
     }
 
@@ -112,7 +136,8 @@ impl RetryPacer {
     pub(super) fn on_call_start(&mut self, is_retry: bool, now: Instant) -> StartedCall {
         // A sink that has accepted calls for a while without a refusal is no longer at its limit.
         if self.accepted_at.is_some_and(|at| now > at + OVERLOAD_END_DELAY) {
-            (self.pace, self.window) = (None, None);
+            self.pace = None;
+            self.window = None;
         }
         let is_turn = is_retry && self.pace.is_some();
         if is_turn {
@@ -131,13 +156,11 @@ impl RetryPacer {
         }
         let Some(window) = &mut self.window else { return };
         let count = f64::from(u32::try_from(items).unwrap_or(u32::MAX));
-        window.accepted_items += count;
-        if call.gap <= MAX_OVERLOAD_BACKOFF {
+        let sample = (call.gap <= MAX_OVERLOAD_BACKOFF).then(|| {
             let rate = count / (call.gap + (now - call.at)).as_secs_f64();
-            if window.best.is_none_or(|best| best.rate < rate) {
-                window.best = Some(Sample { items, gap: call.gap, rate });
-            }
-        }
+            Sample { items, gap: call.gap, rate }
+        });
+        window.end_interval(count, sample, now);
         if call.is_turn {
             self.pace = self.pace.map(|pace| pace.after_accepted_turn(call, items));
         }
@@ -153,13 +176,16 @@ impl RetryPacer {
                 self.abandon_pace();
             }
         }
-        let window = self.window.get_or_insert(Window { since: now, accepted_items: 0.0, refusals: 0, best: None });
+        let window = self.window.get_or_insert(Window::new(now));
         // A pace cannot help a retry that already had the gap that the sink requested.
         if self.pace.is_some() || retry_after.is_zero() || call.is_retry && call.gap < retry_after {
             window.refusals = window.refusals.saturating_add(1);
         }
-        let doublings = if self.pace.is_some() { 0 } else { self.failed_paces.min(MAX_WINDOW_DOUBLINGS) };
-        if now >= window.since + THROUGHPUT_WINDOW * (1 << doublings) && window.refusals >= MIN_REFUSALS_PER_WINDOW {
+        let is_long_enough = match self.pace {
+            Some(_) => now >= window.since + THROUGHPUT_WINDOW,
+            None => window.others.duration >= THROUGHPUT_WINDOW * (1 << self.failed_paces.min(MAX_WINDOW_DOUBLINGS)),
+        };
+        if is_long_enough && window.refusals >= MIN_REFUSALS_PER_WINDOW {
             let window = *window;
             self.end_window(window, now);
         }
@@ -167,19 +193,22 @@ impl RetryPacer {
 
     /// Adopts, keeps or ends a pace according to the throughput in `window`, and starts the next window.
     fn end_window(&mut self, window: Window, now: Instant) {
-        let throughput = window.accepted_items / (now - window.since).as_secs_f64();
-        self.window = Some(Window { since: now, accepted_items: 0.0, refusals: 0, best: None });
+        self.window = Some(Window::new(now));
         match self.pace {
             None => {
-                self.pace = window
-                    .best
+                let Interval { duration, accepted_items, best } = window.others;
+                let baseline = accepted_items / duration.as_secs_f64();
+                self.pace = best
                     .filter(|best| best.items > self.items_without_gap(now))
-                    .filter(|best| best.rate >= MIN_PROMISED_GAIN * throughput)
-                    .map(|best| Pace::new(best, throughput, now));
+                    .filter(|best| best.rate >= MIN_PROMISED_GAIN * baseline)
+                    .map(|best| Pace::new(best, baseline, now));
             }
-            Some(pace) if throughput < MIN_MEASURED_GAIN * pace.baseline => self.abandon_pace(),
+            Some(pace) if window.throughput(now) < MIN_MEASURED_GAIN * pace.baseline => self.abandon_pace(),
             // The limit may have changed, so measure the baseline again.
-            Some(pace) if now >= pace.since + MAX_PACE_DURATION => (self.pace, self.failed_paces) = (None, 0),
+            Some(pace) if now >= pace.since + MAX_PACE_DURATION => {
+                self.pace = None;
+                self.failed_paces = 0;
+            }
             Some(_) => {}
         }
     }
@@ -191,8 +220,33 @@ impl RetryPacer {
 
     /// Ends a pace that did not help.
     fn abandon_pace(&mut self) {
-        (self.pace, self.window) = (None, None);
+        self.pace = None;
+        self.window = None;
         self.failed_paces = self.failed_paces.saturating_add(1);
+    }
+}
+
+impl Window {
+    fn new(now: Instant) -> Self {
+        let empty = Interval::default();
+        Self { since: now, refusals: 0, interval_since: now, longest: empty, others: empty }
+    }
+
+    /// Ends the current interval with an accepted call.
+    fn end_interval(&mut self, accepted_items: f64, sample: Option<Sample>, now: Instant) {
+        let mut interval = Interval { duration: now - self.interval_since, accepted_items, best: sample };
+        self.interval_since = now;
+        if interval.duration > self.longest.duration {
+            mem::swap(&mut interval, &mut self.longest);
+        }
+        self.others.duration += interval.duration;
+        self.others.accepted_items += interval.accepted_items;
+        self.others.best = self.others.best.into_iter().chain(interval.best).max_by(|a, b| a.rate.total_cmp(&b.rate));
+    }
+
+    /// Returns the accepted items per second over the whole window.
+    fn throughput(&self, now: Instant) -> f64 {
+        (self.longest.accepted_items + self.others.accepted_items) / (now - self.since).as_secs_f64()
     }
 }
 
@@ -204,13 +258,26 @@ impl Pace {
             phase: Phase::GrowingCalls,
             proven_items: items,
             proven_gap: gap,
+            turns_until_probe: 0,
             since: now,
             baseline,
         }
     }
 
+    /// Returns the gap before the next turn.
+    fn next_gap(self) -> Duration {
+        if self.turns_until_probe == 0 { self.gap / 2 } else { self.gap }
+    }
+
+    /// Returns whether a turn was a probe. The batch's own backoff can delay a turn until it is an ordinary one.
+    fn is_probe(self, call: StartedCall) -> bool {
+        self.turns_until_probe == 0 && call.gap < self.gap
+    }
+
     /// Returns the faster pace that follows an accepted turn of `items` items.
     fn after_accepted_turn(mut self, call: StartedCall, items: usize) -> Self {
+        let is_probe = self.is_probe(call);
+        self.turns_until_probe = self.turns_until_probe.saturating_sub(1);
         // The remainder of a batch may need a shorter gap than a full call.
         if items < self.proven_items {
             return self;
@@ -219,6 +286,9 @@ impl Pace {
         let longest_gap = if items > self.proven_items { MAX_OVERLOAD_BACKOFF } else { self.proven_gap };
         self.proven_gap = call.gap.min(longest_gap);
         self.proven_items = items;
+        if is_probe {
+            self.gap = with_margin(call.gap);
+        }
         match self.phase {
             Phase::GrowingCalls if items >= self.items => self.items = 2 * items,
             Phase::GrowingCalls | Phase::ShorteningGap => self.gap = self.gap * 7 / 8,
@@ -230,8 +300,13 @@ impl Pace {
     /// Returns the slower pace that follows a refused turn. Returns `None` if the sink has accepted such a turn before,
     /// because the gap then does not decide whether a call is accepted.
     fn after_refused_turn(mut self, call: StartedCall) -> Option<Self> {
+        if self.is_probe(call) {
+            self.turns_until_probe = TURNS_PER_PROBE;
+            return Some(self);
+        }
         if self.items > self.proven_items {
-            (self.items, self.phase) = (self.proven_items, Phase::ShorteningGap);
+            self.items = self.proven_items;
+            self.phase = Phase::ShorteningGap;
             self.gap = self.gap.max(self.proven_gap);
             return Some(self);
         }
@@ -267,13 +342,23 @@ mod tests {
             }
         }
 
-        /// Plays a window in which `refusals` are spread over 4 s, and 10 items are accepted after a gap of `millis`.
-        fn after_window(refusals: u64, millis: u64, retry_after: Duration) -> Self {
+        /// Plays intervals of the given `seconds`. Each has `refusals`, and then 10 items are accepted after a gap of
+        /// `millis`.
+        fn after_intervals(seconds: &[u64], refusals: u64, millis: u64, retry_after: Duration) -> Self {
             let mut step = Self(RetryPacer::default(), Instant::now());
             step.retry(0, 0, retry_after);
-            (0..refusals).for_each(|_| step.retry(4_000 / refusals, 0, retry_after));
-            step.retry(millis, 10, retry_after);
-            step.retry(1_000, 0, retry_after);
+            for seconds in seconds {
+                (0..refusals).for_each(|_| step.retry(1_000 * seconds / refusals, 0, retry_after));
+                step.retry(millis, 10, retry_after);
+                step.retry(0, 0, retry_after);
+            }
+            step
+        }
+
+        /// Plays a window of two intervals, and a refused probe.
+        fn after_window(refusals: u64, millis: u64, retry_after: Duration) -> Self {
+            let mut step = Self::after_intervals(&[5, 5], refusals, millis, retry_after);
+            step.retry(425, 0, retry_after);
             step
         }
 
@@ -291,13 +376,36 @@ mod tests {
             (10, 800, 0, Some((10, 850))),
             (10, 800, 1_000, Some((10, 850))),
             (10, 800, 400, None),
-            (4, 800, 0, None),
+            (1, 800, 0, None),
             (10, 10, 0, None),
             (10, 4_100, 0, None),
         ];
         for row @ (refusals, gap, retry_after, expected) in table {
             let step = PacedStep::after_window(refusals, gap, Duration::from_millis(retry_after));
             assert_eq!(step.pace(), expected, "{row:?}");
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_single_outage_yields_no_pace() {
+        let table: [(&[u64], bool); 4] = [(&[60], false), (&[60, 1], false), (&[1, 60], false), (&[60, 5], true)];
+        for (seconds, is_paced) in table {
+            let step = PacedStep::after_intervals(seconds, 10, 800, Duration::ZERO);
+            assert_eq!(step.pace().is_some(), is_paced, "{seconds:?}");
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_needless_gap_shrinks_until_the_pace_ends() {
+        let mut step = PacedStep::after_intervals(&[8, 8], 10, 3_600, Duration::ZERO);
+        let began = step.1;
+        while let Some((items, gap)) = step.pace() {
+            step.retry(u64::try_from(gap).unwrap(), items.min(100), Duration::ZERO);
+            let call = step.0.on_call_start(false, step.1);
+            step.0.on_refused(call, Duration::ZERO, step.1);
+            assert!(step.1 < began + THROUGHPUT_WINDOW);
         }
     }
 
@@ -361,7 +469,7 @@ mod tests {
     #[test]
     fn a_pace_ends_if_it_yields_no_more_than_the_baseline() {
         let mut step = PacedStep::after_window(10, 800, Duration::ZERO);
-        for _ in 0..MIN_REFUSALS_PER_WINDOW {
+        for _ in 1..MIN_REFUSALS_PER_WINDOW {
             assert!(step.pace().is_some());
             step.retry(850, 1, Duration::ZERO);
             let call = step.0.on_call_start(false, step.1);

@@ -157,3 +157,37 @@ async fn a_shard_uses_its_limit_on_calls_beside_shards_that_are_always_refused()
     let (stored, _) = run(connect(&[(3_000, 0); 8], "o7-0").await, stream, 270, sink).await;
     assert!(stored >= 2_500, "{stored}");
 }
+
+/// Accepts a call if the last accepted call was at least `interval` ago.
+fn one_call_per(interval: Duration) -> impl Fn(Duration) -> bool {
+    let last = Mutex::new(None);
+    move |now| {
+        let mut last = last.lock().unwrap();
+        let is_accepted = last.is_none_or(|at| now >= at + interval);
+        if is_accepted {
+            *last = Some(now);
+        }
+        is_accepted
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limit_of_one_call_in_four_seconds_is_used_for_full_batches() {
+    let limit = one_call_per(seconds(4));
+    let sink = |_, _, elapsed| refuse_unless(limit(elapsed), 1);
+    let (stored, time) = run(connect(&[(1_000, 0)], "a").await, service::job(), 300, sink).await;
+    assert!(stored == 1_000 && time <= 50, "{stored} records in {time} s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_returns_to_the_rate_of_its_limit_after_an_outage() {
+    let mut times = Vec::new();
+    for owner in ["o0-0", "o1-0", "o2-0", "o3-0", "o4-0", "o5-0"] {
+        let limit = one_call_per(millis(200));
+        let sink = |_, _, elapsed| refuse_unless(elapsed >= seconds(8) && limit(elapsed), 0);
+        let (stored, time) = run(connect(&[(2_500, 0)], owner).await, service::job(), 300, sink).await;
+        assert_eq!(stored, 2_500);
+        times.push(time);
+    }
+    assert!(times.iter().all(|time| *time <= 25), "{times:?}");
+}
