@@ -808,7 +808,7 @@ impl KinesisStream {
     /// new records until fewer are waiting, and its unfinished batches are flushed. The other shards continue, so
     /// several shards together may reach twice the limit.
     ///
-    /// The process needs more memory than this, for example to parse pages: see `docs/performance.md`.
+    /// The process needs more memory than this, for example to parse pages: see `docs/production.md`.
     pub fn max_buffered_bytes(mut self, bytes: usize) -> Self {
         self.settings.max_buffered_bytes = bytes;
         self
