@@ -478,7 +478,7 @@ impl Planner {
         // The other lookups come first, because they can make shards ready.
         self.state.stream.apply_lookups(others, now);
         if !losses.is_empty() && removed::must_defer_losses(self.state.context(local), &self.resets) {
-            for (shard, _) in losses {
+            for (shard, _) in &losses {
                 self.state.stream.warn_of_deferred_loss(shard);
             }
         } else {

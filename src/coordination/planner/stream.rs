@@ -87,8 +87,8 @@ impl StreamState {
     }
 
     /// Warns once that Kinesis no longer has `shard`, and that its children wait until the listings confirm that.
-    pub(super) fn warn_of_deferred_loss(&mut self, shard: ShardId) {
-        if !self.shards.is_takeable(&shard) && self.deferred_losses.insert(shard.clone()) {
+    pub(super) fn warn_of_deferred_loss(&mut self, shard: &ShardId) {
+        if !self.shards.is_takeable(shard) && self.deferred_losses.insert(shard.clone()) {
             tracing::warn!(
                 %shard,
                 "a shard has expired, and its children wait for another listing; a job that ends within 10 s never \
