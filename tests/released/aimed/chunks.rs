@@ -163,9 +163,9 @@ async fn a_hand_over_in_a_short_outage_makes_no_dead_letter() {
         let write = async |rows: Vec<Delivery>| {
             let rows = Batch::from_iter(rows);
             if (10..50).contains(&began.elapsed().as_secs()) {
-                rows.nack_because("503")
+                rows.nack_because("503");
             } else {
-                rows.ack()
+                rows.ack();
             }
             Ok(())
         };
@@ -195,7 +195,10 @@ async fn a_stop_makes_no_lookup_time_out() {
     // A request and its response.
     let look_up = async |row| after(millis(500), after(millis(500), row).await).await;
     let rows = read(&broker, service::live(), 16).await.map(|row| timeout(seconds(3), look_up(row.unwrap())));
-    let write = async |rows: Vec<Delivery>| Ok(Batch::from_iter(after(seconds(4), rows).await).ack());
+    let write = async |rows: Vec<Delivery>| {
+        Batch::from_iter(after(seconds(4), rows).await).ack();
+        Ok(())
+    };
     rows.buffer_unordered(64).try_chunks_timeout(5_000, seconds(60)).try_for_each(write).await.unwrap();
 }
 
@@ -212,7 +215,10 @@ async fn chunks_of_another_stream_ignore_the_consumer_that_ends_them() {
 async fn a_job_whose_result_goes_into_a_chunk_keeps_its_drain() {
     let broker = connect(traffic(1, 100, 0)).await;
     let rows = stream::iter([read(&broker, service::live(), 900).await.take(50)]).flatten();
-    let write = async |rows: Vec<Delivery>| Ok(Batch::from_iter(after(seconds(1), rows).await).ack());
+    let write = async |rows: Vec<Delivery>| {
+        Batch::from_iter(after(seconds(1), rows).await).ack();
+        Ok(())
+    };
     let job = rows.try_chunks_timeout(20, seconds(1)).try_for_each_chunk(write);
     assert!(stream::once(job).chunks_timeout(10, seconds(5)).concat().await[0].is_ok());
     sleep(seconds(5)).await;
