@@ -31,21 +31,24 @@ use crate::{error::KinesisError, util::truncate::truncate};
 /// Starts a collector task on each runtime, and registers subscriptions and senders with the collector.
 pub(crate) struct Reporter {
     metrics: CloudWatchMetrics,
-    /// The collector, or the error for invalid settings.
-    collector: Result<Arc<Collector>, KinesisError>,
+    /// `None` if the settings are invalid. Storing the error here would cost `Publisher` its `UnwindSafe`.
+    collector: Option<Arc<Collector>>,
 }
 
 impl Reporter {
     pub(crate) fn new(metrics: CloudWatchMetrics) -> Arc<Self> {
         let new_collector = |output| Arc::new(Collector::new(Arc::clone(&metrics.namespace), output));
-        Arc::new(Self { collector: metrics.checked_output().map(new_collector), metrics })
+        Arc::new(Self { collector: metrics.checked_output().ok().map(new_collector), metrics })
     }
 
     /// Starts the collector task on the current runtime, on which a broker is connecting. Fails if the settings are
     /// invalid.
     pub(crate) fn start(self: &Arc<Self>) -> Result<(), KinesisError> {
+        self.metrics.checked_output()?;
         let runtime = Handle::current().id();
-        self.running_collector(runtime)?.runtimes().on_connect(runtime);
+        if let Some(collector) = self.running_collector(runtime) {
+            collector.runtimes().on_connect(runtime);
+        }
         Ok(())
     }
 
@@ -61,8 +64,7 @@ impl Reporter {
             );
         }
         let runtime = Handle::current().id();
-        // `connect` has already validated the settings, so an error can be ignored here.
-        if let Ok(collector) = self.running_collector(runtime) {
+        if let Some(collector) = self.running_collector(runtime) {
             collector.watch_subscription(snapshot, self.metrics.health_limits, runtime);
         }
     }
@@ -72,14 +74,14 @@ impl Reporter {
     /// reports.
     pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
         let runtime = Handle::try_current().ok()?.id();
-        let collector = Arc::clone(self.running_collector(runtime).ok()?);
+        let collector = Arc::clone(self.running_collector(runtime)?);
         Some(collector.watch_sender(Arc::clone(stream), snapshot, runtime))
     }
 
     /// Queues the CloudWatch lines for publishing and the last lines of ended subscriptions, and waits a limited time
     /// for them to be written. A broker calls this when it shuts down. The collector keeps running for its clones.
     pub(crate) async fn shutdown(self: Arc<Self>) {
-        if let (Ok(collector), Ok(output)) = (&self.collector, self.metrics.output.clone()) {
+        if let (Some(collector), Ok(output)) = (&self.collector, self.metrics.output.clone()) {
             collector.report(ReportTrigger::Shutdown);
             // `flush` has its own timeout, but it may not start in time if the blocking pool is full.
             _ = timeout(MAX_FLUSH_TIME, spawn_blocking(move || output.flush())).await;
@@ -87,9 +89,9 @@ impl Reporter {
     }
 
     /// Returns the collector, and spawns its task on `runtime`, the current runtime, unless it is already running
-    /// there. Fails if the settings are invalid.
-    fn running_collector(self: &Arc<Self>, runtime: runtime::Id) -> Result<&Arc<Collector>, KinesisError> {
-        let collector = self.collector.as_ref().map_err(KinesisError::clone)?;
+    /// there. Returns `None` if the settings are invalid.
+    fn running_collector(self: &Arc<Self>, runtime: runtime::Id) -> Option<&Arc<Collector>> {
+        let collector = self.collector.as_ref()?;
         // Unlock before spawning: a runtime that is shutting down drops the task immediately, and the task's destructor
         // takes this lock.
         let is_new = collector.runtimes().add(runtime);
@@ -97,7 +99,7 @@ impl Reporter {
             let task = CollectorTask { collector: Arc::clone(collector), reporter: Arc::downgrade(self), runtime };
             tokio::spawn(task.run());
         }
-        Ok(collector)
+        Some(collector)
     }
 }
 
