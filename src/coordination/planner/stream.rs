@@ -92,7 +92,7 @@ impl StreamState {
             tracing::warn!(
                 %shard,
                 "a shard has expired, and its children wait for another listing; a job that ends within 10 s never \
-                 reads them, unless it uses `KinesisStream::reliable` or `tolerant()`"
+                 reads them, unless it uses `KinesisStream::reliable`"
             );
         }
     }
