@@ -17,6 +17,7 @@ mod resharding;
 mod schemas;
 mod services;
 mod threads;
+mod wrapper;
 
 use std::env;
 

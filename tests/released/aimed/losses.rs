@@ -5,14 +5,11 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use kinesis_stream::{
-    Checkpoint, DatabaseSink, Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take,
-    Write, prelude::*,
-};
+use kinesis_stream::{DatabaseSink, MemoryLeaseStore, prelude::*};
 use tokio::time::sleep;
 
 use self::End::{Done, Lost};
-use super::seconds;
+use super::{seconds, wrapper::Wrapper};
 use crate::{
     database::{MemoryDatabase, States},
     retention::{
@@ -158,52 +155,18 @@ async fn a_late_sink_gets_its_loss_if_a_wrapper_has_kept_the_leases() {
     let shard = Shard::new(Continues, every(900));
     let database = MemoryDatabase::default();
     for (at, expected) in [(HOUR, Done), (4 * DAY, Lost)] {
-        assert_eq!(write(shard.connect(at, Wrapper(shard.leases.clone())).await, &database, job()).await.0, expected);
+        assert_eq!(
+            write(shard.connect(at, Wrapper::new(shard.leases.clone())).await, &database, job()).await.0,
+            expected
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_relay_on_a_wrapper_leaves_nothing_to_a_next_start() {
-    let broker = Shard::new(Continues, every(60)).connect(HOUR, Wrapper(MemoryLeaseStore::new())).await;
+    let broker = Shard::new(Continues, every(60)).connect(HOUR, Wrapper::new(MemoryLeaseStore::new())).await;
     let records = broker.subscribe(live()).await.unwrap().close_on(sleep(seconds(5)));
     let outgoing = records.map_ok(|record| (Outgoing::new("key", "data"), Acker::from(record)));
     let result = outgoing.forward(broker.publisher().sink("down").unwrap().sink_err_into()).await;
     assert!(result.is_err());
-}
-
-#[derive(Debug)]
-struct Wrapper(MemoryLeaseStore);
-
-impl LeaseStore for Wrapper {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.0.leases(consumer, stream)
-    }
-
-    fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
-        self.0.take(take)
-    }
-
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.0.renew(held)
-    }
-
-    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        self.0.renew_with(held, renewal)
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.0.checkpoint(held, checkpoint)
-    }
-
-    fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.0.release(held)
-    }
-
-    fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        self.0.ask(key, seen, by)
-    }
-
-    fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        self.0.delete(key, seen)
-    }
 }

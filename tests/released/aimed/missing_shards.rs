@@ -1,9 +1,6 @@
 //! Programs that meet an expired shard, or a shard without a lease row.
 
-use kinesis_stream::{
-    Checkpoint, Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Seen, StoreError, StoreFuture, Take,
-    Write, prelude::*,
-};
+use kinesis_stream::{LeaseStore, MemoryLeaseStore, prelude::*};
 use kinesis_stream_support::Op;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -12,6 +9,7 @@ use super::{
     corrected,
     lineage::{Lineage, NEVER, arrival},
     millis, seconds,
+    wrapper::Wrapper,
 };
 use crate::{
     play,
@@ -99,45 +97,11 @@ async fn a_service_that_restarts_after_five_seconds_still_gets_shard_gone() {
     assert_eq!(items.iter().filter(|item| is_gone(item)).count(), 1);
 }
 
-/// A new table, which throttles the takes of shards 4 and 5 until this time.
-#[derive(Clone, Debug)]
-struct Throttled(MemoryLeaseStore, Instant);
-
-impl LeaseStore for Throttled {
-    fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
-        if take.key.shard.as_str().ends_with(['4', '5']) && Instant::now() < self.1 {
-            return Box::pin(async { Err(StoreError::new("throttled")) });
-        }
-        self.0.take(take)
-    }
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.0.leases(consumer, stream)
-    }
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.0.renew(held)
-    }
-    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        self.0.renew_with(held, renewal)
-    }
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.0.checkpoint(held, checkpoint)
-    }
-    fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.0.release(held)
-    }
-    fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        self.0.ask(key, seen, by)
-    }
-    fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        self.0.delete(key, seen)
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_new_fleet_on_a_resharded_stream_gets_no_old_records() {
     let children = [&[0][..], &[0], &[1], &[1]].map(|parent| (1_000..NEVER, parent));
     let kinesis = Lineage::new(100, [[vec![(0..1_000, &[][..]); 2], children.into()].concat()]);
-    let leases = Throttled(MemoryLeaseStore::new(), Instant::now() + seconds(10_015));
+    let leases = Wrapper::new(MemoryLeaseStore::new()).throttle_takes(&['4', '5'], seconds(10_015));
     let instances = [10_010, 10_011, 10_013].map(|at| serve(&kinesis, at, 15, leases.clone()));
     assert_eq!(future::join_all(instances).await.iter().flatten().flatten().count(), 0);
 }
