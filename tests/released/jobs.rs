@@ -103,7 +103,7 @@ async fn play(schedule: Schedule, pipeline: Pipeline) -> Totals {
         let broker = shard.connect(FIRST_RUN + number * schedule.run_every, shard.leases.clone()).await;
         let records = broker.subscribe(stream.clone()).await.unwrap();
         let stats = records.stats_handle();
-        let result = timeout(Duration::from_secs(600), Box::pin(run(records, pipeline, &write))).await;
+        let result = timeout(Duration::from_mins(10), Box::pin(run(records, pipeline, &write))).await;
         totals.failed_runs += u64::from(result.expect("the job ends").is_err());
         totals.alarms += stats.snapshot().errors.loss;
         broker.shutdown().await;

@@ -3,6 +3,8 @@
 //! `.ci/run released` compiles this file against both. Each build [records](record) its outcomes in a file, and
 //! today's build then [compares](compare) the files.
 
+#![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
+
 mod accepted;
 mod aimed;
 mod case;

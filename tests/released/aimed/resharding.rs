@@ -18,6 +18,7 @@ const SPLIT: u64 = 60;
 const MERGE: u64 = 120;
 
 /// Runs a service from second 30 to `stop`, and again from 20 seconds later to second 200.
+#[expect(clippy::future_not_send, reason = "no test spawns it")]
 async fn catches_up(stream: KinesisStream, stop: u64) {
     let shards = vec![(0..SPLIT, &[][..]), (SPLIT..MERGE, &[0]), (SPLIT..MERGE, &[0]), (MERGE..NEVER, &[1, 2])];
     let (kinesis, leases) = (Lineage::new(1, [shards]), MemoryLeaseStore::new());
