@@ -35,6 +35,8 @@ const MIN_REFUSALS_PER_WINDOW: u32 = 8;
 const MAX_WINDOW_DOUBLINGS: u32 = 4;
 /// The number of accepted turns between a refused probe and the next probe.
 const TURNS_PER_PROBE: u32 = 8;
+/// The number of accepted turns after which a pace tries a larger call again. A refused try wastes a turn.
+const TURNS_PER_GROWTH: u32 = 20;
 
 /// The pacer's view of a call, as of its start.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +79,8 @@ struct Window {
     others: Interval,
 }
 
-/// How a pace speeds up after an accepted turn. A refused turn moves on to the next phase.
+/// How a pace speeds up after an accepted turn. A refused turn moves on to the next phase, and an accepted turn of a
+/// larger size returns to the first phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// Doubling the size, because small calls would waste a limit on the number of calls.
@@ -99,6 +102,8 @@ struct Pace {
     proven_gap: Duration,
     /// The number of accepted turns before the next probe.
     turns_until_probe: u32,
+    /// The number of accepted turns since the size last grew.
+    turns_at_size: u32,
     since: Instant,
     /// The items per second that the step achieved without the pace.
     baseline: f64,
@@ -259,6 +264,7 @@ impl Pace {
             proven_items: items,
             proven_gap: gap,
             turns_until_probe: 0,
+            turns_at_size: 0,
             since: now,
             baseline,
         }
@@ -285,12 +291,22 @@ impl Pace {
         // A long `Retry-After` can delay a turn far beyond the gap, and must not become the gap of other batches.
         let longest_gap = if items > self.proven_items { MAX_OVERLOAD_BACKOFF } else { self.proven_gap };
         self.proven_gap = call.gap.min(longest_gap);
+        if items > self.proven_items {
+            self.phase = Phase::GrowingCalls;
+        }
         self.proven_items = items;
         if is_probe {
             self.gap = with_margin(call.gap);
         }
+        // The limit on the size may have risen, and no shorter gap would reveal that under a limit on calls.
+        self.turns_at_size += 1;
+        let may_grow = self.phase == Phase::GrowingCalls || self.turns_at_size >= TURNS_PER_GROWTH;
+        if may_grow && items >= self.items {
+            self.items = 2 * items;
+            self.turns_at_size = 0;
+            return self;
+        }
         match self.phase {
-            Phase::GrowingCalls if items >= self.items => self.items = 2 * items,
             Phase::GrowingCalls | Phase::ShorteningGap => self.gap = self.gap * 7 / 8,
             Phase::Steady => self.gap = self.gap * 127 / 128,
         }
@@ -306,7 +322,9 @@ impl Pace {
         }
         if self.items > self.proven_items {
             self.items = self.proven_items;
-            self.phase = Phase::ShorteningGap;
+            if self.phase == Phase::GrowingCalls {
+                self.phase = Phase::ShorteningGap;
+            }
             self.gap = self.gap.max(self.proven_gap);
             return Some(self);
         }
@@ -434,6 +452,21 @@ mod tests {
             }
             assert_eq!(step.pace(), expected, "{answers}");
         }
+    }
+
+    // B13
+    #[test]
+    fn a_pace_tries_a_larger_call_again_after_many_accepted_turns() {
+        let turn = |pace: Pace| StartedCall { at: pace.since, gap: pace.gap, is_retry: true, is_turn: true };
+        let sample = Sample { items: 10, gap: Duration::from_millis(800), rate: 12.5 };
+        let mut pace = Pace::new(sample, 1.0, Instant::now());
+        pace = pace.after_accepted_turn(turn(pace), 10);
+        pace = pace.after_refused_turn(turn(pace)).unwrap();
+        for _ in 0..TURNS_PER_GROWTH {
+            assert_eq!(pace.items, 10);
+            pace = pace.after_accepted_turn(turn(pace), 10);
+        }
+        assert_eq!(pace.items, 20);
     }
 
     // B13

@@ -191,3 +191,23 @@ async fn a_job_returns_to_the_rate_of_its_limit_after_an_outage() {
     }
     assert!(times.iter().all(|time| *time <= 25), "{times:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_job_returns_to_full_batches_after_its_sink_was_degraded() {
+    let mut times = Vec::new();
+    for owner in ["o0", "o1", "o2", "o3"] {
+        let (degraded, usual) = (Bucket::new(4), Bucket::new(1));
+        let sink = |_, rows, elapsed| {
+            let fits = if elapsed < seconds(40) { degraded.take(rows, elapsed) } else { usual.take(1, elapsed) };
+            if !fits {
+                *degraded.empty_at.lock().unwrap() = Some(elapsed);
+            }
+            refuse_unless(fits, 1)
+        };
+        let (stored, time) = run(connect(&[(800, 0); 4], owner).await, service::job(), 300, sink).await;
+        assert_eq!(stored, 3_200);
+        times.push(time);
+    }
+    // Small calls that last until the pace expires take over 180 s.
+    assert!(times.iter().all(|time| *time <= 130), "{times:?}");
+}
