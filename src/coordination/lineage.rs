@@ -122,6 +122,11 @@ impl InitialShards {
         }
     }
 
+    /// Returns whether `shard` existed when the subscription started.
+    pub(crate) fn contains(&self, shard: &ShardId) -> bool {
+        self.skip_if_unread.contains_key(shard)
+    }
+
     fn skips_unread(&self, shard: &ShardId) -> bool {
         self.skip_if_unread.get(shard).is_some_and(|skips| *skips)
     }

@@ -104,7 +104,10 @@ impl StreamState {
     pub(super) fn first_position(&self, shard: &ShardId, ancestry: Ancestry) -> OpeningPosition {
         let opens_at_first_start = match self.first_start {
             Some(FirstStart::ThisSubscription) => ancestry == Ancestry::LineageFirstReadInThisRun,
-            Some(FirstStart::Unfinished(_)) => true,
+            // A shard that appears later has no older records, and by then the time may have left the retention period.
+            Some(FirstStart::Unfinished(_)) => {
+                matches!(&self.phase, DiscoveryPhase::Initialized(initial) if initial.contains(shard))
+            }
             Some(FirstStart::At(_) | FirstStart::Unknown) | None => false,
         };
         if opens_at_first_start {

@@ -1,6 +1,6 @@
 //! Programs that meet an expired shard, or a shard without a lease row.
 
-use kinesis_stream::{LeaseStore, MemoryLeaseStore, prelude::*};
+use kinesis_stream::{Checkpoint, LeaseStore, MemoryLeaseStore, prelude::*};
 use kinesis_stream_support::Op;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -104,6 +104,17 @@ async fn a_new_fleet_on_a_resharded_stream_gets_no_old_records() {
     let leases = Wrapper::new(MemoryLeaseStore::new()).throttle_takes(&['4', '5'], seconds(10_015));
     let instances = [10_010, 10_011, 10_013].map(|at| serve(&kinesis, at, 15, leases.clone()));
     assert_eq!(future::join_all(instances).await.iter().flatten().flatten().count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_child_does_not_inherit_the_time_of_an_unfinished_first_start() {
+    let shards = [vec![(0..10_050, &[][..])], vec![(0..NEVER, &[]); 5], vec![(10_050..NEVER, &[0]); 2]];
+    let (kinesis, table) = (Lineage::new(100, [shards.concat()]), MemoryLeaseStore::new());
+    let leases = Wrapper::new(table.clone()).throttle_takes(&['4', '5'], seconds(10_020));
+    future::join(serve(&kinesis, 10_010, 30, leases.clone()), serve(&kinesis, 10_017, 50, leases)).await;
+    // Once that time has expired, a restart would report `CheckpointLost`.
+    let child = table.leases("default", "quakes").await.unwrap().pop().unwrap();
+    assert_eq!(child.checkpoint, Some(Checkpoint::Since(0)), "{child:?}");
 }
 
 /// One open shard with one record. Its parent has expired, and `lookup` is the answer to a request for its iterator.
