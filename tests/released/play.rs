@@ -34,7 +34,7 @@ pub(crate) fn broker(client: SharedHttpClient, leases: impl LeaseStore) -> Kines
         .credentials_provider(SharedCredentialsProvider::new(Credentials::new("test", "test", None, None, "test")))
         .http_client(client)
         .build();
-    // The owner's name seeds the jitter, so a fixed one makes each run the same.
+    // The owner's name seeds a subscription's jitter, so a fixed name makes it repeat. A publisher's jitter is random.
     KinesisBroker::from_config(config).owner_id("test").lease_store(leases)
 }
 

@@ -184,7 +184,8 @@ impl HttpConnector for WithFanOut {
                 let page = lineage.page(iterator.as_str()?)?;
                 Some((frame("SubscribeToShardEvent", &page), (lineage, page["NextShardIterator"].clone())))
             });
-            let frames = stream::iter([frame("initial-response", &json!({}))]).chain(events).map(Ok::<_, Infallible>);
+            let frames =
+                stream::iter([frame("initial-response", &json!({}))]).chain(events.fuse()).map(Ok::<_, Infallible>);
             Ok(HttpResponse::new(200.try_into().unwrap(), SdkBody::from_body_1_x(StreamBody::new(frames))))
         })
     }
