@@ -107,9 +107,13 @@ impl ResolvedStart {
         }
     }
 
-    /// Returns whether this start is `latest` or `ago`, which are relative to the consumer's first start (R5).
-    pub(crate) fn counts_from_first_start(&self) -> bool {
-        matches!(self.time, StartTime::Tip(_) | StartTime::Relative(_)) && self.record.is_none()
+    /// Returns the time in Unix milliseconds if this start is `latest` or `ago`, which are relative to the consumer's
+    /// first start (R5).
+    pub(crate) fn relative_time(&self) -> Option<i64> {
+        match self.time {
+            StartTime::Tip(time) | StartTime::Relative(time) if self.record.is_none() => Some(time),
+            _ => None,
+        }
     }
 
     /// Adapts `latest` or `ago` to a consumer that has started before, so that a shard without a checkpoint goes back

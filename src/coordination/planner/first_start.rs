@@ -15,6 +15,9 @@ use crate::{
     position::Checkpoint,
 };
 
+/// How long a first start can count as unfinished, in milliseconds. The instances of a new fleet join within this time.
+const MAX_UNFINISHED_MILLIS: i64 = 10 * 60 * 1_000;
+
 /// When the consumer first started, according to the lease rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstStart {
@@ -52,6 +55,17 @@ impl FirstStart {
             Some(time) if is_unfinished => Self::Unfinished(time),
             Some(time) => Self::At(time),
             None => Self::Unknown,
+        }
+    }
+
+    /// Returns how a subscription that would itself start at `own_time`, in Unix milliseconds, regards the first start.
+    ///
+    /// A run that ends early leaves its marks behind. Children that have appeared since then must not inherit its time,
+    /// which would expire before their first record does. So an old first start counts as finished.
+    pub(super) fn as_of(self, own_time: i64) -> Self {
+        match self {
+            Self::Unfinished(time) if own_time.saturating_sub(time) > MAX_UNFINISHED_MILLIS => Self::At(time),
+            _ => self,
         }
     }
 }
@@ -95,6 +109,16 @@ mod tests {
             };
             let rows: Vec<Lease> = texts.iter().map(row).collect();
             assert_eq!(FirstStart::from_rows(&Vec::from_iter(&rows)), expected, "{texts:?}");
+        }
+    }
+
+    // R5
+    #[test]
+    fn a_first_start_is_unfinished_for_at_most_ten_minutes() {
+        let table =
+            [(0, FirstStart::Unfinished(5)), (600_005, FirstStart::Unfinished(5)), (600_006, FirstStart::At(5))];
+        for (own_time, expected) in table {
+            assert_eq!(FirstStart::Unfinished(5).as_of(own_time), expected, "{own_time}");
         }
     }
 }

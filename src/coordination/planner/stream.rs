@@ -152,8 +152,10 @@ impl StreamState {
             self.start = ResolvedStart::RECREATED;
         }
         // A sink that stores positions keeps its own record of the first start (Z1).
-        if self.start.counts_from_first_start() && !settings.resumes_from_sink() {
-            let first_start = FirstStart::from_rows(&rows);
+        if let Some(own_time) = self.start.relative_time()
+            && !settings.resumes_from_sink()
+        {
+            let first_start = FirstStart::from_rows(&rows).as_of(own_time);
             self.start = match first_start {
                 FirstStart::ThisSubscription => self.start.clone(),
                 FirstStart::At(time) | FirstStart::Unfinished(time) => self.start.clone().after_first_start(Some(time)),

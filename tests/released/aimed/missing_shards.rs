@@ -111,8 +111,20 @@ async fn a_later_child_does_not_inherit_the_time_of_an_unfinished_first_start() 
     let shards = [vec![(0..10_050, &[][..])], vec![(0..NEVER, &[]); 5], vec![(10_050..NEVER, &[0]); 2]];
     let (kinesis, table) = (Lineage::new(100, [shards.concat()]), MemoryLeaseStore::new());
     let leases = Wrapper::new(table.clone()).throttle_takes(&['4', '5'], seconds(10_020));
-    future::join(serve(&kinesis, 10_010, 30, leases.clone()), serve(&kinesis, 10_017, 50, leases)).await;
+    future::join_all([(10_010, 30), (10_017, 50)].map(|(at, length)| serve(&kinesis, at, length, leases.clone())))
+        .await;
     // Once that time has expired, a restart would report `CheckpointLost`.
+    let child = table.leases("default", "quakes").await.unwrap().pop().unwrap();
+    assert_eq!(child.checkpoint, Some(Checkpoint::Since(0)), "{child:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_does_not_inherit_the_time_of_a_first_start_that_ended_early() {
+    let shards = [vec![(0..15_050, &[][..])], vec![(0..NEVER, &[]); 5], vec![(15_050..NEVER, &[0]); 2]];
+    let (kinesis, table) = (Lineage::new(100, [shards.concat()]), MemoryLeaseStore::new());
+    let leases = Wrapper::new(table.clone()).throttle_takes(&['4', '5'], seconds(10_020));
+    serve(&kinesis, 10_010, 6, leases.clone()).await;
+    serve(&kinesis, 15_060, 15, leases).await;
     let child = table.leases("default", "quakes").await.unwrap().pop().unwrap();
     assert_eq!(child.checkpoint, Some(Checkpoint::Since(0)), "{child:?}");
 }
