@@ -12,7 +12,7 @@ use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
     self,
     fixed_stream::{self, Shards},
-    gone_parent, marks, recreated,
+    gone_parent, marks, modes, recreated,
     sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
     split,
 };
@@ -200,6 +200,15 @@ async fn a_lease_table_resumes_after_a_gone_parent_and_a_skipped_record() {
     let site = Site::new().await;
     restore(&site, gone_parent::RELEASE, "leases", "{table}").await;
     gone_parent::check(site.store, "postgres-leases.sql").await;
+}
+
+// A17, R5
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_lease_table_keeps_its_first_start_and_its_acks_in_either_unit() {
+    let site = Site::new().await;
+    restore(&site, modes::RELEASE, "leases", "{table}").await;
+    modes::check(site.store).await;
 }
 
 // H7, Z1

@@ -141,7 +141,7 @@ pub(super) fn arrival(record: u64) -> u64 {
 }
 
 /// An iterator is the digit of its shard and that of its next record.
-fn answer(shards: Shards, op: Op, request: &Value) -> Value {
+pub(super) fn answer(shards: Shards, op: Op, request: &Value) -> Value {
     match op {
         Op::DescribeStreamSummary => described(STREAM, shards),
         Op::ListShards => {

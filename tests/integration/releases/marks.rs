@@ -40,9 +40,9 @@ pub(super) const RETENTION: u64 = 24 * 60;
 
 /// One of the three streams, so many minutes after its creation. Only the first of its two shards has records.
 #[derive(Clone, Copy)]
-struct Served {
-    name: &'static str,
-    minute: u64,
+pub(super) struct Served {
+    pub(super) name: &'static str,
+    pub(super) minute: u64,
 }
 
 impl Served {
@@ -96,7 +96,7 @@ impl Served {
         }
     }
 
-    fn answer(self, op: Op, request: &Value) -> Value {
+    pub(super) fn answer(self, op: Op, request: &Value) -> Value {
         match op {
             Op::DescribeStreamSummary => described(self.name, Shards::Uneven),
             Op::ListShards => {
