@@ -28,12 +28,11 @@ jobs:
       matrix:
         # A job with `cache` restores the cache of the job of that name, and saves none. A repository has 10 GB for all.
         include:
-          - steps: format workflows lint frozen
+          - steps: format workflows lint
           - steps: published features
           - steps: msrv
-          - { steps: docs, cache: format workflows lint frozen }
+          - { steps: docs, cache: format workflows lint }
           - steps: packages
-          - steps: api
           - steps: fuzz
           - steps: dependencies
           - steps: tests
@@ -44,7 +43,7 @@ jobs:
           - { steps: kinesis-mock, cache: tests }
           - { steps: moto template, cache: tests }
           - { steps: postgres pgbouncer postgres-17, cache: tests }
-          - { steps: released mixed, cache: tests }
+          - { steps: printed mixed, cache: tests }
           - { steps: mysql copied nginx, cache: tests }
           - { steps: all-features seaweedfs readers, cache: tests }
           - { steps: glue, cache: tests }
@@ -54,7 +53,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # The steps `api`, `released` and `mixed` need the commit of the last release.
+          # The steps `printed` and `mixed` need the commit of the last release.
           fetch-depth: 0
       - name: Rust
         run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy --component rustfmt

@@ -71,7 +71,7 @@ async fn the_last_release_and_a_reset_invalidate_remembered_acks() {
         let leases = DynamoDbLeaseStore::new("leases").unwrap().endpoint(table.endpoint()).test_credentials();
         let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().lease_store(leases);
         let broker = broker.consumer("worker").connect().await.unwrap();
-        let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).remember_acks();
+        let orders = KinesisStream::reliable("orders").remember_acks();
 
         let mut before = broker.subscribe(orders.clone()).await.unwrap();
         let all: Vec<Delivery> = before.by_ref().take(6).try_collect().await.unwrap();
