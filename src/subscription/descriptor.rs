@@ -116,9 +116,7 @@ impl KinesisStream {
     ///   again once no new record has failed for 2 min. A longer outage can then turn good records into dead letters,
     ///   even all records of a job. [`unavailable`](crate::Delivery::unavailable) avoids that.
     pub fn reliable(stream: impl Into<String>) -> Self {
-        let mut stream = Self::new(stream).initial_position(KinesisPosition::horizon()).deaggregate().pause_on_outage();
-        stream.settings.is_reliable = true;
-        stream
+        Self::new(stream)
     }
 
     /// Describes a stream with every setting at its default. **New programs should use [`reliable`](Self::reliable),**

@@ -210,7 +210,7 @@ pub(crate) async fn beside_another(
 
 /// The harness's stream, from the tip.
 pub(crate) fn latest() -> KinesisStream {
-    KinesisStream::new(STREAM)
+    KinesisStream::new(STREAM).initial_position(KinesisPosition::latest())
 }
 
 /// The harness's stream, from its oldest record for a new consumer.
