@@ -284,20 +284,19 @@ pub enum KinesisError {
 
     /// The shard contains a record in which the Kinesis Producer Library aggregated several user records.
     ///
-    /// The library does not deliver the record as data. It yields this error at the record's position in the shard.
-    /// Whether the error settles the record follows the same rules as for [`AttemptsSpent`](Self::AttemptsSpent).
+    /// The library does not deliver the record as data. It yields this error at the record's position in the shard. As
+    /// with [`AttemptsSpent`](Self::AttemptsSpent), the record stays unsettled.
     ///
-    /// Set [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate) to receive the user records instead. With
-    /// that setting, this error means that the producer is faulty: a user record refers to a key that is missing from
-    /// the aggregated record. If [dead letters](crate::KinesisStream::dead_letter) are configured, such a record
-    /// becomes a dead letter instead.
+    /// Under [`refuse_aggregates`](crate::KinesisStream::refuse_aggregates), every aggregated record causes this error.
+    /// Otherwise it means that the producer is faulty: a user record refers to a key that is missing from the
+    /// aggregated record. If [dead letters](crate::KinesisStream::dead_letter) are configured, such a record becomes a
+    /// dead letter instead.
     #[error(
         "stream {stream}, shard {shard}, sequence number {sequence_number}: a record aggregated by the Kinesis Producer \
-         Library ({} bytes) {}. {}",
+         Library ({} bytes) {}. The next start reads the record again",
         data.len(),
         if *lacks_keys { "lacks the keys of its user records; correct its producer, and set `dead_letter`" }
-        else { "is not split into its user records; set `deaggregate()` to read them" },
-        restart_hint(*is_skipped)
+        else { "is not split into its user records; remove `refuse_aggregates()` to read them" }
     )]
     #[non_exhaustive]
     AggregatedRecord {
@@ -314,34 +313,21 @@ pub enum KinesisError {
         /// Whether a user record refers to a key that is missing from the aggregate, so that the aggregate cannot be
         /// split.
         lacks_keys: bool,
-        /// Whether yielding this error settles the record. Used only for the error message.
-        #[doc(hidden)]
-        is_skipped: bool,
     },
 
     /// A record exhausted its [`max_attempts`](crate::KinesisStream::max_attempts) or was
     /// [rejected](crate::Delivery::reject), and it cannot become a dead letter. The library does not redeliver the
     /// record, and instead yields this error, which carries it.
     ///
-    /// Under [`reliable`](crate::KinesisStream::reliable), the error never settles the record. The next start delivers
-    /// the record again, and if your program ignores the error, the shard stalls.
-    ///
-    /// With [`new`](crate::KinesisStream::new), whether the error settles the record depends on the pipeline. The error
-    /// message says which case applies:
-    ///
-    /// - If the pipeline leads to [`handle`](crate::DeliveryStreamExt::handle), `process_chunks` or a sink that stores
-    ///   positions, the record is settled only once your program has handled the error and polls the stream again. If
-    ///   the error ends the program instead, the next start delivers the record again.
-    /// - In any other pipeline, yielding the error settles the record, so a restart does not deliver it again once the
-    ///   checkpoint has passed it.
+    /// The error does not settle the record. The next start delivers the record again, and if your program ignores the
+    /// error, the shard stalls.
     #[error(
-        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. {}",
+        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. The next start delivers the record again",
         record.stream(), record.shard(), record.sequence_number(),
         if *rejected { "rejected in" } else { "given up after" },
         crate::util::redacted::redact_values(reason),
         if source.is_some() { "it cannot be a dead letter either" }
-        else { "set `dead_letter` to keep such records and continue" },
-        restart_hint(*is_skipped)
+        else { "set `dead_letter` to keep such records and continue" }
     )]
     #[non_exhaustive]
     AttemptsSpent {
@@ -360,9 +346,6 @@ pub enum KinesisError {
         /// The service's refusal of the dead letter. `None` if no [`dead_letter`](crate::KinesisStream::dead_letter)
         /// stream is set.
         source: Option<ServiceFailure>,
-        /// Whether yielding this error settles the record. Used only for the error message.
-        #[doc(hidden)]
-        is_skipped: bool,
     },
 
     /// A record that exhausted its attempts could not be written to the dead-letter stream. The library retries. Until
@@ -608,16 +591,6 @@ impl fmt::Debug for KinesisError {
     }
 }
 
-/// Returns the sentence for an error message that says whether a restart redelivers the record in the error (A7, Z7).
-/// `is_skipped` means that yielding the error settles the record.
-fn restart_hint(is_skipped: bool) -> &'static str {
-    if is_skipped {
-        "The record is skipped: a restart delivers it again only if the checkpoint has not passed it"
-    } else {
-        "If this error ends the program, the next start delivers the record again"
-    }
-}
-
 impl KinesisError {
     /// Returns the error's class, which indicates whether you need to act.
     ///
@@ -713,7 +686,6 @@ mod tests {
             partition_key: Some("secret".into()),
             data: vec![b'x'; 1 << 20].into(),
             lacks_keys: false,
-            is_skipped: true,
         };
         let debug = format!("{aggregated:?}");
         assert!(debug.starts_with("KinesisError::Record(stream s, shard a, sequence number 5"), "{debug}");

@@ -6,8 +6,7 @@
 //!    subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records from the [`merge`] of all
 //!    shards. [`tolerant`] hides the errors that the library handles, [`coop_yield`] makes a busy task yield, and
-//!    [`final_settle_wait`] ends a bounded read. [`error_records`] decides whether the program has handled an error
-//!    that carries a record.
+//!    [`final_settle_wait`] ends a bounded read.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes a subscription when a future
 //!    completes, and [`signals`] when the process gets a shutdown signal. [`read_control`] is the handle through which
 //!    `batches` sets the read limit.
@@ -19,7 +18,6 @@ pub(crate) mod close;
 mod close_on;
 mod coop_yield;
 pub(crate) mod descriptor;
-mod error_records;
 mod final_settle_wait;
 mod merge;
 pub(crate) mod pause;

@@ -139,7 +139,7 @@ pub(crate) const HALVING_BURST: u32 = 100;
 /// The interval between halving calls, across all shards, once `HALVING_BURST` is used up.
 pub(crate) const HALVING_INTERVAL: Duration = Duration::from_millis(100);
 
-// Sinks that store positions (Z1, Z2, Z7)
+// Sinks that store positions (Z1, Z2)
 
 /// The timeout of one call to the sink.
 pub(crate) const SINK_CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -160,15 +160,6 @@ pub(crate) const DEAD_LETTER_UPDATE_WAIT: Duration = Duration::from_secs(3);
 /// How long after its last claim a conflicting program still counts towards `patience`. The health status stops
 /// reporting the conflict much earlier.
 pub(crate) const CLAIM_CONFLICT_RETENTION: Duration = Duration::from_hours(1);
-
-/// An error that carries a record counts as handled if the program keeps it for this long and continues to poll.
-pub(crate) const RETAINED_ERROR_WAIT: Duration = Duration::from_secs(5);
-
-/// How long an error that carries a record may be queued behind records that are still in the program's steps.
-pub(crate) const MAX_ERROR_QUEUE_TIME: Duration = Duration::from_secs(20);
-
-/// How long an error that carries a record may take to reach the sink once no record is ahead of it.
-pub(crate) const ERROR_TRANSIT_TIME: Duration = Duration::from_millis(20);
 
 // Closing (L9)
 
@@ -209,9 +200,6 @@ const _: () = {
     // A stall is reported within 30 s, and before a bounded read gives up on the record.
     let reported = STALL_LIMIT.saturating_add(WATCHDOG_INTERVAL);
     assert!(is_shorter(reported, Duration::from_secs(30)) && is_shorter(reported, READ_END_GAP_TIMEOUT));
-    // A program that retains an error does not stall its shard.
-    assert!(is_shorter(RETAINED_ERROR_WAIT, ACK_SET_WAIT_LIMIT));
-    assert!(is_shorter(RETAINED_ERROR_WAIT, MAX_ERROR_QUEUE_TIME) && is_shorter(MAX_ERROR_QUEUE_TIME, STALL_LIMIT));
     // A stall is logged as cleared before the next stall begins, so each stall is logged separately.
     assert!(is_shorter(RECOVERY_LOG_DELAY, STALL_LIMIT));
     // The more specific warning comes first.

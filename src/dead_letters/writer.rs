@@ -201,17 +201,9 @@ impl DeadLetterWriter {
     /// Handles a dead letter that the service will never accept. The record is nacked so that the subscription yields
     /// it in an error.
     fn on_rejected(shard: &Shard, nacked: NackedRecord, failure: ServiceFailure) {
-        let (sequence_number, error) = (nacked.record.extended_sequence_number(), failure.to_string());
-        match shard.nack(NackedRecord { dead_letter_error: Some(Box::new(failure)), ..nacked }, Nack::DeadLetterRefused)
-        {
-            Disposition::Stale => shard.log_lost_records(1),
-            // Log a skip only if yielding the error settles the record. With `reliable`, `handle` or a sink that stores
-            // positions, the record stays unsettled (L12, Z7).
-            Disposition::YieldInError if !shard.context.keeps_error_records_unsettled() => tracing::error!(
-                shard = %shard.id, %sequence_number, %error,
-                "a record cannot become a dead letter and is skipped: only the error of the stream carries it"
-            ),
-            _ => {}
+        let refused = NackedRecord { dead_letter_error: Some(Box::new(failure)), ..nacked };
+        if shard.nack(refused, Nack::DeadLetterRefused) == Disposition::Stale {
+            shard.log_lost_records(1);
         }
     }
 

@@ -13,7 +13,6 @@ use crate::{
         failures::{evidence::StepCall, probes::DeliveryFilter},
         progress::{
             assignment::{Assignment, AssignmentStatus},
-            intake::SinkIntake,
             settlement::RecordKey,
             stage::{ResequenceStage, SinkId, StepId},
             tracker::{BlockingRecord, PositionLimit, RecordId},
@@ -248,14 +247,6 @@ impl ShardHandle {
     /// Returns the number of shards that the subscription reads.
     pub(crate) fn shard_count(&self) -> &ShardCount {
         &self.state.context.shard_count
-    }
-
-    /// Registers the `intake` of a resequencer that the subscription's deliveries reach, so that the subscription can
-    /// check whether the sink still takes input (Z7). Does nothing unless a sink stores positions.
-    pub(crate) fn register_intake(&self, intake: &SinkIntake) {
-        if self.settings().position_sink != PositionSink::None {
-            self.state.context.set_intake(intake.watch());
-        }
     }
 
     /// Returns `true` if deliveries can still be settled, because the subscription is running or draining.

@@ -69,7 +69,6 @@ pub(crate) use crate::{
         failures::{evidence::StepCall, nack::Nack, panics::PanicPayload},
         progress::{
             assignment::{Assignment, AssignmentStatus},
-            intake::SinkIntake,
             settlement::{OutcomeWatch, RecordKey, RecordOutcome, TrackedOutcome},
             stage::{ResequenceStage, SinkId, StepId},
             tracker::{BlockingRecord, RecordId, RecordPosition},

@@ -39,7 +39,7 @@ use crate::{
         },
         lifecycle::{CloseCause, Lifecycle},
         pauses::ShardPauses,
-        progress::{intake::SinkIntakeWatch, stage::ResequenceStage},
+        progress::stage::ResequenceStage,
         queues::{dead_letter_queue::DeadLetterQueue, events::SubscriptionEvents, wakeups::Wakeups},
         service::{
             fan_out_state::FanOutState, key_distribution::KeyDistribution, lease_reads::LeaseReadTimeout,
@@ -383,15 +383,6 @@ impl SubscriptionContext {
         }
     }
 
-    /// Stores a watch on the intake of the resequencer that deliveries are reaching.
-    pub(crate) fn set_intake(&self, intake: SinkIntakeWatch) {
-        *lock(&self.pipeline.intake) = Some(intake);
-    }
-
-    pub(crate) fn intake(&self) -> Option<SinkIntakeWatch> {
-        lock(&self.pipeline.intake).clone()
-    }
-
     /// Returns the pipeline's last known resequencing stage.
     ///
     /// A sink that stores positions counts as a stage even before any record has reached it.
@@ -473,15 +464,7 @@ impl SubscriptionContext {
 
     /// Returns whether a close or a hand-over waits for pending dead letters, as it does for deliveries in flight (A7).
     pub(crate) fn drain_awaits_dead_letters(&self) -> bool {
-        self.settings.resumes_from_sink() || self.pipeline.protects_given_up_records()
-    }
-
-    /// Returns whether a record that is yielded inside an error stays unsettled, either permanently under `reliable`
-    /// (L12) or until the program has handled the error (Z7). Otherwise yielding the error settles the record.
-    pub(crate) fn keeps_error_records_unsettled(&self) -> bool {
-        self.settings.is_reliable
-            || self.settings.position_sink != PositionSink::None
-            || self.pipeline.protects_given_up_records()
+        self.settings.resumes_from_sink() || self.pipeline.awaits_dead_letters()
     }
 
     /// Returns whether the lease rows are kept only in memory, and so end with the process. Returns `false` until the

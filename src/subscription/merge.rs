@@ -21,7 +21,6 @@ use futures::{
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::error_records::ErrorRecords;
 use crate::{
     delivery::Delivery,
     error::KinesisError,
@@ -85,7 +84,6 @@ pub(super) struct Merge {
     /// The number of records delivered in the last turn that ended by parking its page. Reset to zero when a turn is
     /// extended, so that it is extended only once.
     last_turn_records: usize,
-    pub(super) error_records: ErrorRecords,
 }
 
 impl Merge {
@@ -99,7 +97,6 @@ impl Merge {
             finished_first_until: None,
             current: None,
             last_turn_records: 0,
-            error_records: ErrorRecords::default(),
         }
     }
 
@@ -108,13 +105,11 @@ impl Merge {
         self.current.is_some()
     }
 
-    /// Returns whether every shard's page stream has ended and is fully delivered, and no record is waiting for its
-    /// error to be handled. A bounded read can end only then.
+    /// Returns whether every shard's page stream has ended and is fully delivered. A bounded read can end only then.
     pub(super) fn is_empty(&self) -> bool {
         self.current.is_none()
             && self.page_finished.0.is_empty()
             && self.page_unfinished.0.is_empty()
-            && self.error_records.is_empty()
     }
 
     /// Gives the turn to the next shard that has a page ready, and parks the rest of the current page. Returns
@@ -225,17 +220,15 @@ impl Merge {
                 Poll::Pending
             }
             PageEntry::Aggregated { record, lacks_keys } => {
-                let (stream, shard_id) = (Arc::from(&*shard.context.stream), shard.id.clone());
-                let is_skipped = self.error_records.track(Arc::clone(&shard), record_id, None, &stream);
+                shard.leave_unresolved(record_id, None);
                 let partition_key = record.partition_key().map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
-                    stream,
-                    shard: shard_id,
+                    stream: Arc::clone(&shard.context.stream),
+                    shard: shard.id.clone(),
                     sequence_number: record.sequence_number,
                     partition_key,
                     data: record.payload,
                     lacks_keys,
-                    is_skipped,
                 };
                 shard.context.count_error(&error);
                 Poll::Ready(Some(Err(error)))

@@ -208,7 +208,6 @@ impl Subscription {
             return Poll::Pending;
         }
         if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {
-            self.merge.error_records.check_error_dropped();
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -335,11 +334,7 @@ impl Subscription {
             Poll::Ready(None) => {
                 self.end = Some(StreamEnd::now(self.context.lifecycle.has_reached_stop()));
             }
-            Poll::Ready(Some(Err(error))) => {
-                self.last_error = Some(error.class());
-                // The error may carry a record, so make the next poll check whether that record can be settled.
-                self.check_events_at = Some(Instant::now());
-            }
+            Poll::Ready(Some(Err(error))) => self.last_error = Some(error.class()),
             // Records that an earlier owner left unsettled are likely to fail again, so their first delivery does not
             // count: the probe continues to the first record after them.
             Poll::Ready(Some(Ok(delivery)))
@@ -369,7 +364,6 @@ impl Subscription {
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
-        self.merge.error_records.settle_handled(&self.shards, now);
         let may_redeliver =
             filter.allows_redeliveries && !(self.has_redelivered && filter.allows_new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
@@ -397,8 +391,7 @@ impl Subscription {
                 }
             }
         }
-        let next_due = if may_redeliver { self.context.events.next_due() } else { Some(now) };
-        self.check_events_at = next_due.into_iter().chain(self.merge.error_records.due_at()).min();
+        self.check_events_at = if may_redeliver { self.context.events.next_due() } else { Some(now) };
         Poll::Pending
     }
 
@@ -428,7 +421,7 @@ impl Subscription {
                 None
             }
             (DeliveryDecision::Granted(..), Redelivery::Exhausted(exhausted)) => {
-                Some(Err(self.attempts_spent_error(shard, exhausted)))
+                Some(Err(self.attempts_spent_error(&shard, exhausted)))
             }
             (DeliveryDecision::NotNow, redelivery) => {
                 shard.postpone_redelivery(redelivery, now);
@@ -438,9 +431,8 @@ impl Subscription {
         }
     }
 
-    /// Builds the `AttemptsSpent` error for a record that has exhausted its attempts, and passes the record to
-    /// `ErrorRecords`, which decides when it is settled.
-    fn attempts_spent_error(&mut self, shard: Arc<Shard>, exhausted: NackedRecord) -> KinesisError {
+    /// Builds the `AttemptsSpent` error for a record that has exhausted its attempts. The record stays unsettled.
+    fn attempts_spent_error(&self, shard: &Shard, exhausted: NackedRecord) -> KinesisError {
         let NackedRecord {
             record_id,
             shard: id,
@@ -454,8 +446,8 @@ impl Subscription {
         } = exhausted;
         let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), id));
         let (reason, source) = (reason.to_string().into(), dead_letter_error.map(|failure| *failure));
-        let is_skipped = self.merge.error_records.track(shard, record_id, settlement, &reason);
-        let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source, is_skipped };
+        shard.leave_unresolved(record_id, settlement);
+        let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source };
         self.context.count_error(&error);
         error
     }

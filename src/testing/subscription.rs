@@ -142,7 +142,6 @@ pub fn error(class: ErrorClass) -> KinesisError {
             partition_key: Some("key".into()),
             data: Bytes::from_static(b"made by a test"),
             lacks_keys: false,
-            is_skipped: true,
         },
         ErrorClass::Fatal => {
             KinesisError::StreamGone { stream, source: failure(Action::DescribeStreamSummary, FailureKind::NotFound) }

@@ -119,11 +119,6 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
             if let Some(call) = this.call.as_mut().as_pin_mut()
                 && let Poll::Ready(result) = poll_scope::with_cleared_scope(|| call.try_poll(cx))
             {
-                // Prefer the source's error: it may hold the only copy of a skipped record, which a restart does not
-                // deliver again (A7).
-                if result.is_err() && buffer.input.has_skipped_record() {
-                    buffer.take_failure()?;
-                }
                 result?;
                 this.call.set(None);
             }

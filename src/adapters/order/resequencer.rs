@@ -20,7 +20,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{
         Delivery,
-        step::{Buffered, ResequenceStage, SinkIntake, StageArrival, next_recheck, wait_after_input_end},
+        step::{Buffered, ResequenceStage, StageArrival, next_recheck, wait_after_input_end},
     },
     util::timer::Timer,
 };
@@ -70,9 +70,6 @@ pub(crate) struct Resequencer<T> {
     /// The lanes whose first record may be able to pass.
     lanes_to_check: Vec<LaneKey>,
     input: ResequencerInput,
-    intake: SinkIntake,
-    /// The serial number of the last shard with whose subscription `intake` was registered.
-    last_input_shard: Option<usize>,
     /// When a record was last added to a lane. `None` until the next poll reads the clock.
     last_held_at: Option<Instant>,
     /// When to next recheck all lanes. `None` means at the next poll.
@@ -90,8 +87,6 @@ impl<T> Resequencer<T> {
             lanes: BTreeMap::new(),
             lanes_to_check: Vec::new(),
             input: ResequencerInput::Open,
-            intake: SinkIntake::default(),
-            last_input_shard: None,
             last_held_at: None,
             recheck_at: None,
             timer: Timer::default(),
@@ -161,14 +156,9 @@ impl<T> Resequencer<T> {
                 return Poll::Ready(Some(Ok(OrderedRecord::Parts(parts))));
             }
             if self.input == ResequencerInput::Open {
-                self.intake.mark_waiting();
                 match source.as_mut().poll_next(cx) {
-                    Poll::Ready(Some(Err(error))) => {
-                        self.intake.mark_stopped();
-                        return Poll::Ready(Some(Err(error)));
-                    }
+                    Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                     Poll::Ready(Some(Ok(mut delivery))) => {
-                        self.intake.mark_item_taken();
                         let Some(arrival) = self.advance_stage(&mut delivery) else {
                             return Poll::Ready(Some(Ok(OrderedRecord::Single(delivery))));
                         };
@@ -176,7 +166,6 @@ impl<T> Resequencer<T> {
                         continue;
                     }
                     Poll::Ready(None) => {
-                        self.intake.mark_stopped();
                         (self.input, self.recheck_at) = (ResequencerInput::Ended(Instant::now()), None);
                         continue;
                     }
@@ -205,17 +194,13 @@ impl<T> Resequencer<T> {
     /// no longer keeps later records waiting. Returns `None` if the delivery can pass immediately, because it is in
     /// order or out of scope. Otherwise returns the arrival to pass to [`hold`](Self::hold).
     #[inline]
-    fn advance_stage(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
+    fn advance_stage(&self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
             ResequenceScope::ResumeFromOnly => matches!(delivery.handle().settings().position_sink, PositionSink::User),
             ResequenceScope::All => true,
         };
         if !is_ordered {
             return None;
-        }
-        let shard = delivery.handle().key().shard;
-        if self.last_input_shard.replace(shard) != Some(shard) {
-            delivery.handle().register_intake(&self.intake);
         }
         let arrival =
             delivery.move_to_stage(if self.feeds_sink { ResequenceStage::SINK } else { delivery.stage().next() });

@@ -24,8 +24,8 @@ pub struct ParallelDecodeEach<S, T, U, E, F> {
     jobs: DecodeJobs<T, U, F>,
     #[pin]
     pub(in crate::adapters) source: S,
-    /// An error of the source, to be yielded after the records in `jobs`. The source is not polled meanwhile, because
-    /// the subscription would take a poll to mean that the program has handled the error (Z7).
+    /// An error of the source, to be yielded after the records in `jobs`. The source is not polled meanwhile, so that
+    /// later records do not overtake the error.
     error: Option<E>,
     input: StepInput,
 }

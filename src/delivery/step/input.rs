@@ -243,11 +243,6 @@ impl StepInput {
         }
     }
 
-    /// Returns `true` if a subscription has settled a record that survives only in the error that carries it (A7).
-    pub(crate) fn has_skipped_record(&self) -> bool {
-        self.contexts().any(|context| context.pipeline.has_skipped_record.load(Relaxed))
-    }
-
     /// Adds the subscriptions that registered with this step in the poll scope to `sources`, and marks them as polled.
     /// Since the step's polls reach a subscription, the input is not a channel.
     #[cold]

@@ -179,7 +179,6 @@ impl StepRegistration {
     pub(crate) fn register(&mut self, context: &Arc<SubscriptionContext>) {
         if let Some(poller) = POLLING_STEP.get().filter(|poller| self.0 != Some(*poller)) {
             self.0 = Some(poller);
-            // Set these flags before the first item, which may be an error that carries a record (Z7).
             context.pipeline.ends_in_handle.fetch_or(poller.is_for_handle, Relaxed);
             context.pipeline.ends_in_process_chunks.fetch_or(poller.last_role == StepRole::ProcessChunks, Relaxed);
             SCOPE_LISTS.with_borrow_mut(|lists| lists.discovered.push((poller.step, Arc::clone(context))));

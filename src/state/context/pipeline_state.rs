@@ -10,7 +10,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::state::{
     lifecycle::{abandoned_deliveries::AbandonedDeliveries, input_end::InputEnd},
-    progress::intake::SinkIntakeWatch,
     waiting_shards::WaitingShards,
 };
 
@@ -37,8 +36,6 @@ pub(crate) struct PipelineState {
     pub(crate) input_end: Arc<InputEnd>,
     /// Whether the pipeline contains a `split_each`.
     pub(crate) has_split_each: AtomicBool,
-    /// Whether a record was settled by yielding it inside an error, so that a restart will not deliver it again.
-    pub(crate) has_skipped_record: AtomicBool,
     /// Whether an error has overtaken parts that `split_each` was holding back.
     pub(crate) has_overtaken_parts: AtomicBool,
     /// Whether the last record went into a batch and the stream will be polled again immediately, with no user code in
@@ -48,8 +45,6 @@ pub(crate) struct PipelineState {
     pub(crate) awaits_next_poll: AtomicBool,
     /// The highest resequencing stage that any delivery has reached.
     pub(super) last_stage: AtomicU8,
-    /// A watch on the intake of the resequencer that a delivery reached most recently.
-    pub(super) intake: Mutex<Option<SinkIntakeWatch>>,
     /// The serial number of the stream's last flush request.
     pub(crate) flush_request: AtomicU64,
     /// The serial number of the shard whose `AckSet` most recently advanced a checkpoint, and when it did. `None` if an
@@ -58,11 +53,8 @@ pub(crate) struct PipelineState {
 }
 
 impl PipelineState {
-    /// Returns whether the last step guarantees that no given-up record is lost.
-    ///
-    /// If so, a drain waits for dead letters (A7), and a record yielded inside an error stays unsettled until the
-    /// program has handled the error (Z7).
-    pub(crate) fn protects_given_up_records(&self) -> bool {
+    /// Returns whether the last step guarantees that its dead letters are written, so that a drain waits for them (A7).
+    pub(crate) fn awaits_dead_letters(&self) -> bool {
         self.ends_in_handle.load(Ordering::Relaxed) || self.ends_in_process_chunks.load(Ordering::Relaxed)
     }
 }

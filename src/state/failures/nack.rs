@@ -75,8 +75,7 @@ pub(crate) enum Disposition {
     Redeliver(Duration),
     /// The record is settled once its dead letter is written.
     DeadLetter,
-    /// The stream yields the record inside an error. That settles the record, unless
-    /// `SubscriptionContext::keeps_error_records_unsettled` applies.
+    /// The stream yields the record inside an error, and the record stays unsettled.
     YieldInError,
     /// The record is settled immediately.
     Skip,

@@ -559,18 +559,6 @@ impl Tracker {
         self.entries.iter().any(awaits)
     }
 
-    /// Returns whether any record that was first delivered at or before `until` is still in flight, and has not reached
-    /// the first resequencer. The subscription checks this before it assumes that an error which it has yielded has
-    /// reached the sink.
-    pub(crate) fn has_unstaged_records(&self, until: Instant) -> bool {
-        self.entries.iter().any(|entry| match entry.state {
-            RecordState::Open { delivered_at, nacked, stage, .. } => {
-                !nacked && stage == ResequenceStage::DELIVERED && delivered_at <= until
-            }
-            RecordState::Settled => false,
-        })
-    }
-
     /// Returns an upper bound on the records from `first` to `last` that the sink has accepted or may still accept.
     /// `given_up` is the number of given-up records in that range. The watchdog uses it to decide whether nearly all
     /// records of the range were given up.

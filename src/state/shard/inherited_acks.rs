@@ -57,16 +57,6 @@ impl Shard {
         is_settled.then_some(DeliveryDecision::AlreadyAcked)
     }
 
-    /// Keeps a record out of the `acks/1` mark, which lists the records that the next owner skips. Called before a
-    /// record is settled without an ack, because only an error has carried it.
-    pub(super) fn exclude_from_ack_mark(&self, record_id: RecordId) {
-        self.with_lock(|inner| {
-            if let Some(acks) = inner.current_term(record_id.generation()).and_then(|term| term.acks.as_mut()) {
-                acks.error_offsets.insert(record_id.offset());
-            }
-        });
-    }
-
     /// Schedules the removal of the remembered acks from the lease row, so that the next owner repeats all records
     /// after the checkpoint.
     pub(crate) fn withdraw_acks(&self) {

@@ -2,9 +2,8 @@
 //! module applies it.
 //!
 //! **Without a dead-letter stream, an exhausted or rejected record is yielded in an error,** like the record in
-//! `KinesisError::AggregatedRecord`. It counts as settled once the stream has yielded its error, or, where Z7 applies,
-//! once the program has handled that error. Under `reliable` it stays unsettled. Each such record gets a separate error
-//! that carries it, and a newer error never replaces that error.
+//! `KinesisError::AggregatedRecord`. It stays unsettled (L12). Each such record gets a separate error that carries it,
+//! and a newer error never replaces that error.
 
 use tokio::time::{Duration, Instant};
 
@@ -146,19 +145,13 @@ impl Shard {
         })
     }
 
-    /// Marks a record as given up, but leaves it unsettled, because the stream yields it in an error. The record is not
-    /// in flight, so a drain does not wait for it.
-    pub(crate) fn mark_awaiting_error(&self, record_id: RecordId) {
+    /// Leaves a record unsettled for the rest of its generation and logs a warning, because the stream yields the
+    /// record in an error (L12). The record is not in flight, so a drain does not wait for it.
+    pub(crate) fn leave_unresolved(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
         self.with_lock_and_wake(|inner| {
             inner.tracker.mark_given_up(record_id);
             inner.tracker.nack(record_id);
         });
-    }
-
-    /// Leaves a record unsettled for the rest of its generation and logs a warning, because a reliable subscription
-    /// yields the record in an error (L12).
-    pub(crate) fn leave_unresolved(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
-        self.mark_awaiting_error(record_id);
         let (number, is_current) = self.with_lock(|inner| {
             inner.unresolved.insert(record_id, settlement);
             (
@@ -187,9 +180,8 @@ impl Shard {
     }
 
     /// Returns whether the shard's unsettled records would prevent the shard, or a bounded read, from ending (L12).
-    /// That is not the case while a bounded read waits for new records before a stop time in the future. Under
-    /// `reliable`, `true` means that an outage exempts the failed attempts of these records from `max_attempts` only
-    /// for a grace period.
+    /// That is not the case while a bounded read waits for new records before a stop time in the future. `true` means
+    /// that an outage exempts the failed attempts of these records from `max_attempts` only for a grace period.
     pub(crate) fn is_ending(&self) -> bool {
         let is_bounded = self.context.settings.stop_at.is_some();
         self.with_lock(|inner| {
@@ -201,32 +193,6 @@ impl Shard {
     /// Returns whether the record is open: of the current generation, not settled, and not in an `AckSet`.
     pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| inner.tracker.is_open(record_id))
-    }
-
-    /// Returns whether any record that was first delivered at or before `until` is still in flight in the user's steps,
-    /// upstream of any resequencer.
-    pub(crate) fn has_unstaged_records(&self, until: Instant) -> bool {
-        self.with_lock(|inner| inner.tracker.has_unstaged_records(until))
-    }
-
-    /// Settles a record that only an error carries, and logs a warning that the record is skipped.
-    pub(crate) fn skip_error_record(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
-        let (number, context) =
-            (self.with_lock(|inner| inner.tracker.sequence_number(record_id).cloned()), &self.context);
-        self.exclude_from_ack_mark(record_id);
-        self.settle_given_up(record_id, settlement);
-        let Some(number) = number else { return };
-        let message = if context.keeps_error_records_unsettled() {
-            "the sink skips a record, because the program has handled its error"
-        } else {
-            "a record is skipped, and only its error carries it: a restart delivers the record again only if the \
-             checkpoint has not passed it. The error says what to set"
-        };
-        log_failure!(
-            context.warnings.severity(WarningCause::for_message(message)),
-            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number,
-            "{message}"
-        );
     }
 
     /// Postpones a redelivery by one second, because the shard is paused or its lease has expired.

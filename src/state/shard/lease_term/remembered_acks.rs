@@ -1,8 +1,6 @@
 //! The `remember_acks` state of one generation: the inherited acks, and the mark to write to the lease row (A17). This
 //! module does no I/O.
 
-use std::collections::BTreeSet;
-
 use crate::{
     lease::QuietMark,
     state::progress::{
@@ -38,9 +36,6 @@ pub(crate) struct RememberedAcks {
     pub(crate) inherited: AckMark,
     /// Whether no acks are listed, because the shard is about to be read again from its checkpoint.
     pub(super) is_withdrawn: bool,
-    /// The offsets of the records that were settled only by yielding them in an error. The checkpoint may pass these
-    /// records, but they were never acknowledged.
-    pub(crate) error_offsets: BTreeSet<u64>,
     /// The runs at the time of a rewind. Once set, they are used instead of the tracker's runs.
     frozen: Option<Vec<AckRun<'static>>>,
     sent: AckMarkSnapshot,
@@ -71,18 +66,15 @@ impl RememberedAcks {
     /// Returns the runs of settled and unsettled records to encode in the `acks/1` mark: the tracker's runs, followed
     /// by the previous owner's runs that lie beyond them. The list ends before the first record that was given up
     /// without a dead letter being written.
-    fn runs<'a>(&mut self, tracker: &'a Tracker) -> Vec<AckRun<'a>> {
+    fn runs<'a>(&self, tracker: &'a Tracker) -> Vec<AckRun<'a>> {
         if let Some(frozen) = &self.frozen {
             return frozen.clone();
         }
         let mut runs = tracker.ack_runs().collect::<Vec<_>>();
         runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
-        self.error_offsets =
-            self.error_offsets.split_off(&tracker.watermark().map_or(0, |watermark| watermark.end_offset));
         // Later records with the same key can proceed once a record is given up. If that record is delivered again, the
         // later records must be repeated after it, so they are not listed.
-        let first_given_up = tracker.given_up().next().map(RecordId::offset);
-        let given_up = self.error_offsets.first().copied().into_iter().chain(first_given_up).min();
+        let given_up = tracker.given_up().next().map(RecordId::offset);
         runs.retain(|run| given_up.is_none_or(|offset| run.end <= offset));
         runs
     }
