@@ -2,15 +2,13 @@
 //!
 //! Unlike [`batches`](super::batches), which takes only deliveries, these adapters take items of any type, so they can
 //! follow a `map`. Each adapter fills an [`open_chunk`], which the [`flush_schedule`] flushes early when a shard is
-//! waiting for its records, if the [`flush_policy`] allows that. [`for_each`] and
-//! [`process_chunks`](super::process::process_chunks) end a pipeline with a call for each chunk, and queue the next
-//! chunks in a [`buffer`].
+//! waiting for its records. [`for_each`] and [`process_chunks`](super::process::process_chunks) end a pipeline with a
+//! call for each chunk, and queue the next chunks in a [`buffer`].
 //!
 //! **The item type is a separate type parameter.** With `S::Item` in a field, the compiler cannot prove that a stream
 //! over an async closure is `Send`, so a pipeline with these adapters after such a closure could not be spawned.
 
 pub(super) mod buffer;
-mod flush_policy;
 mod flush_schedule;
 pub(crate) mod for_each;
 mod open_chunk;

@@ -73,8 +73,8 @@ pub(crate) use crate::{
             stage::{ResequenceStage, SinkId, StepId},
             tracker::{BlockingRecord, RecordId, RecordPosition},
         },
-        shard::{BlockageCause, ChunkFit},
-        waiting_shards::{Drain, ShardWait},
+        shard::ChunkFit,
+        waiting_shards::ShardWait,
         watchdog::{chunk_calls::CallLimit, waits::WaitingAdapter},
     },
 };

@@ -57,7 +57,7 @@ mod watchdog_side;
 mod write_failure;
 
 pub(crate) use crate::state::shard::{
-    blockage::{Blockage, BlockageCause, ChunkFit, DeliveryProgress},
+    blockage::{Blockage, ChunkFit, DeliveryProgress},
     consumer_side::{ClockReading, DeliveryDecision, PendingCommit, UnsettledSummary},
     counts::ShardCounts,
     inner::{GenerationOver, Shard, ShardOpening},

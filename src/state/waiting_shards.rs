@@ -10,11 +10,11 @@ use std::{
 };
 
 use futures::task::AtomicWaker;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::{
-    state::shard::{Blockage, BlockageCause, ChunkFit, DeliveryProgress, Shard},
+    state::shard::{Blockage, ChunkFit, DeliveryProgress, Shard},
     util::mutex::lock,
 };
 
@@ -43,21 +43,6 @@ pub(crate) struct ShardWait {
     /// The time of the shard's last progress.
     pub(crate) since: Instant,
     pub(crate) fit: ChunkFit,
-    pub(crate) cause: BlockageCause,
-    /// Whether an unsettled record of the shard has failed.
-    pub(crate) has_failed_record: bool,
-    pub(crate) work_lag: Option<Duration>,
-}
-
-/// The drain of a shard that is being handed over or closed.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Drain {
-    /// The subscription's `drain_timeout`.
-    pub(crate) timeout: Duration,
-    /// Whether the whole subscription is closing.
-    pub(crate) is_close: bool,
-    /// Whether a record has failed, and no call has succeeded since.
-    pub(crate) is_sink_failing: bool,
 }
 
 impl BlockedShard {
@@ -136,13 +121,7 @@ impl WaitingShards {
             let Some(blockage) = shard.blockage() else { return false };
             known.update(blockage, now);
             if let Some(fit) = blockage.chunk_fit(chunk_len) {
-                waits.push(ShardWait {
-                    since: known.since,
-                    fit,
-                    cause: blockage.cause,
-                    has_failed_record: shard.has_failed_record(),
-                    work_lag: shard.work_lag(now),
-                });
+                waits.push(ShardWait { since: known.since, fit });
             }
             true
         });

@@ -8,8 +8,7 @@ use std::mem;
 
 use tokio::time::{Duration, Instant};
 
-use super::flush_policy::{FlushPolicy, TimeoutCost, lag_of_waiting_shards};
-use crate::delivery::step::{ChunkFit, Drain, ShardWait, StepInput};
+use crate::delivery::step::{ChunkFit, ShardWait, StepInput};
 
 /// The maximum number of flushes within one `drain_timeout`. A single flush would miss the lookups that are still
 /// running, and a flush for each lookup result would flood the sink with tiny writes.
@@ -85,33 +84,14 @@ pub(super) struct FlushSchedule {
     next_scan: Option<Instant>,
     /// When the step's last call ended. That call may have kept the shards from filling the open chunk.
     call_ended_at: Option<Instant>,
-    timeout_cost: TimeoutCost,
-    /// The lag of the shards that waited for the timeout of the open chunk, once that timeout has elapsed.
-    lag_at_timeout: Option<Duration>,
 }
 
 impl FlushSchedule {
-    fn policy(&self, input: &StepInput) -> FlushPolicy {
-        FlushPolicy {
-            role: input.role,
-            is_reliable: input.settings().any(|settings| settings.is_reliable),
-            is_bounded: input.settings().all(|settings| settings.stop_at.is_some()),
-            has_fallen_behind: self.timeout_cost == TimeoutCost::FellBehind,
-        }
-    }
-
-    /// Returns when to flush the open chunk for a draining shard. Returns `None` if there is no `drain`, or if the
-    /// drain does not flush a chunk with this `chunk_timeout`.
-    pub(super) fn check_drain(
-        &mut self,
-        drain: Option<Drain>,
-        chunk_timeout: Duration,
-        input: &StepInput,
-        now: Instant,
-    ) -> Option<Instant> {
-        let drain = drain.filter(|drain| self.policy(input).flushes_for_drain(*drain, chunk_timeout));
-        self.drain_timeout = drain.map(|drain| drain.timeout);
-        drain.map(|_| self.next_drain_flush.unwrap_or(now))
+    /// Returns when to flush the open chunk for a draining shard, or `None` if no shard is draining. `drain_timeout` is
+    /// that of the shard's subscription.
+    pub(super) fn check_drain(&mut self, drain_timeout: Option<Duration>, now: Instant) -> Option<Instant> {
+        self.drain_timeout = drain_timeout;
+        drain_timeout.map(|_| self.next_drain_flush.unwrap_or(now))
     }
 
     /// Returns `now` if the open chunk, which has `len` items, has to be flushed for a blocked shard, or else the time
@@ -127,10 +107,6 @@ impl FlushSchedule {
         if !input.may_have_blocked_shards() {
             return None;
         }
-        let policy = self.policy(input);
-        if !policy.may_flush_for_blocked_shards() {
-            return None;
-        }
         self.last_growth.take_if(|(earlier_len, _)| *earlier_len != len);
         let (_, last_item_at) = *self.last_growth.get_or_insert((len, now));
         let call_ended_at = self.call_ended_at.unwrap_or(first_item_at);
@@ -144,8 +120,7 @@ impl FlushSchedule {
         if now < scan_at {
             return Some(scan_at);
         }
-        let is_due = |wait| policy.flushes_for(wait) && times.flush_time_for(wait) <= now;
-        if input.shard_waits(len, now).into_iter().any(is_due) {
+        if input.shard_waits(len, now).into_iter().any(|wait| times.flush_time_for(wait) <= now) {
             self.is_flushing = true;
             return Some(now);
         }
@@ -159,20 +134,12 @@ impl FlushSchedule {
         self.call_ended_at = Some(now);
     }
 
-    /// Records that the `timeout` of the open chunk, which has `len` items, has elapsed.
-    pub(super) fn on_timeout(&mut self, len: usize, timeout: Duration, input: &StepInput, now: Instant) {
-        if input.may_have_blocked_shards() && !self.policy(input).is_eager() {
-            self.lag_at_timeout = lag_of_waiting_shards(&input.shard_waits(len, now), timeout, now);
-        }
-    }
-
     /// Records that the open chunk was taken, for whatever reason, and schedules the next flush of an ongoing drain.
     pub(super) fn on_chunk_taken(&mut self, now: Instant) {
         self.previous_chunk_at = Some(now);
         self.was_previous_flushed = mem::take(&mut self.is_flushing);
         self.next_drain_flush = self.drain_timeout.take().map(|drain| now + drain / FLUSHES_PER_DRAIN);
         self.last_growth = None;
-        self.timeout_cost = self.timeout_cost.after_chunk(self.lag_at_timeout.take(), now);
     }
 }
 
@@ -182,7 +149,6 @@ mod tests {
         ChunkFit::{Enough, TooFew},
         *,
     };
-    use crate::delivery::step::BlockageCause;
 
     // B16
     #[test]
@@ -209,8 +175,7 @@ mod tests {
                 previous_chunk_at: previous.map(at),
                 follows_flush,
             };
-            let cause = BlockageCause::MaxInFlight;
-            let wait = ShardWait { since: at(blocked), fit, cause, has_failed_record: false, work_lag: None };
+            let wait = ShardWait { since: at(blocked), fit };
             assert_eq!(times.flush_time_for(wait), at(expected), "{row:?}");
             assert!(times.earliest_flush() <= at(expected), "{row:?}");
         }

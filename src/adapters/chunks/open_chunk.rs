@@ -104,10 +104,8 @@ impl<T> OpenChunk<T> {
         let timeout_at = first_item_at.checked_add(self.timeout);
         while !self.is_flush_requested {
             let now = Instant::now();
-            let drain = input.poll_drain(cx);
-            let drain_flush_at = self.schedule.check_drain(drain, self.timeout, input, now);
+            let drain_flush_at = self.schedule.check_drain(input.poll_drain(cx), now);
             if timeout_at.is_some_and(|at| at <= now) {
-                self.schedule.on_timeout(self.items.len(), self.timeout, input, now);
                 break;
             }
             let check_at =

@@ -29,7 +29,7 @@ use crate::{
         context::SubscriptionContext,
         lifecycle::{CloseCause, input_end::InputEndGuard},
         progress::stage::StepId,
-        waiting_shards::{Drain, ShardWait},
+        waiting_shards::ShardWait,
         watchdog::chunk_calls::CallLimit,
     },
     util::timer::Timer,
@@ -168,27 +168,19 @@ impl StepInput {
         }
     }
 
-    /// Returns the drain of a subscription in which a close or a hand-over is waiting for outcomes, or `None` if no
-    /// shard is draining. Steps that work on chunks use this to flush early, or to nack rows that wait for a retry.
+    /// Returns the `drain_timeout` of a subscription in which a close or a hand-over is waiting for outcomes, or `None`
+    /// if no shard is draining. Steps that work on chunks use this to flush early, or to nack rows that wait for a
+    /// retry.
     ///
     /// Also registers the caller to be woken when the next shard starts to drain or becomes blocked (B16).
-    pub(crate) fn poll_drain(&mut self, cx: &Context<'_>) -> Option<Drain> {
+    pub(crate) fn poll_drain(&mut self, cx: &Context<'_>) -> Option<Duration> {
         for source in &mut self.sources {
             source.listen_for_waiting_shards(cx);
         }
         let draining = self
             .contexts()
             .find(|context| context.pipeline.waiting_shards.has_draining() && !context.lifecycle.is_over());
-        draining.map(|context| Drain {
-            timeout: context.settings.drain_timeout,
-            is_close: !context.lifecycle.is_running(),
-            is_sink_failing: context.breaker.awaits_success(),
-        })
-    }
-
-    /// Returns the settings of the subscriptions behind the input.
-    pub(crate) fn settings(&self) -> impl Iterator<Item = &Settings> {
-        self.contexts().map(|context| &context.settings)
+        draining.map(|context| context.settings.drain_timeout)
     }
 
     /// Forgets the subscriptions of an input that has ended, so that the step does not keep their settings alive. These

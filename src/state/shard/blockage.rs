@@ -73,13 +73,6 @@ impl Shard {
         self.with_lock(|inner| inner.watch.failed_records.any_open(&inner.tracker))
     }
 
-    /// Returns the shard's [`ShardStats::work_lag`](crate::ShardStats::work_lag).
-    pub(crate) fn work_lag(&self, now: Instant) -> Option<Duration> {
-        let slack = self.context.response_slack();
-        let service_time = self.context.service_clock.lower_bound(now);
-        self.with_lock(|inner| inner.work_lag(now, slack, service_time))
-    }
-
     /// Returns the blockage if the shard, or its children, cannot deliver until records are settled: the shard has
     /// reached `max_in_flight` or its end. Steps that fill chunks use it to decide whether to flush early.
     ///
