@@ -195,7 +195,6 @@ impl Coordinator {
             sightings: mem::take(&mut *lock(&self.sightings)),
             take_delay: health.backoff(),
             is_read_probe_due: health.is_read_probe_due(now),
-            is_tolerant: self.context.pipeline.is_tolerant.load(Ordering::Relaxed),
             other_streams: LeaseShares::new(),
             schedule_origin: siblings.interval_origin(),
             failures: self

@@ -470,20 +470,9 @@ impl Planner {
         }
     }
 
-    /// Applies the lookups of unlisted shards, and continues the pass. A lookup that shows a loss is ignored if the
-    /// loss must be deferred, so the shard stays until the listings remove it.
+    /// Applies the lookups of unlisted shards, and continues the pass.
     fn on_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, local: &LocalState, now: Instant) {
-        let (losses, others): (Vec<_>, Vec<_>) =
-            lookups.into_iter().partition(|(shard, lookup)| removed::is_loss(&self.state.table, shard, *lookup));
-        // The other lookups come first, because they can make shards ready.
-        self.state.stream.apply_lookups(others, now);
-        if !losses.is_empty() && removed::must_defer_losses(self.state.context(local), &self.resets) {
-            for (shard, _) in &losses {
-                self.state.stream.warn_of_deferred_loss(shard);
-            }
-        } else {
-            self.state.stream.apply_lookups(losses, now);
-        }
+        self.state.stream.apply_lookups(lookups, now);
         self.act_on_rows(local, now);
     }
 

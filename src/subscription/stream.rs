@@ -395,11 +395,6 @@ impl Subscription {
         Poll::Pending
     }
 
-    /// Records whether the subscription is wrapped in a `Tolerant`.
-    pub(super) fn set_tolerant(&self, is_tolerant: bool) {
-        self.context.pipeline.is_tolerant.store(is_tolerant, Ordering::Relaxed);
-    }
-
     /// Turns a due redelivery into an item: a `Delivery` for a retry, or an `AttemptsSpent` error for a record that has
     /// exhausted its attempts. Returns `None` if the record is superseded or its shard no longer allows deliveries, if
     /// the redelivery is postponed, or if the record is too old.

@@ -57,7 +57,6 @@ impl Subscription {
     /// }
     /// ```
     pub fn tolerant_with<F: FnMut(&KinesisError)>(self, hidden: F) -> Tolerant<F> {
-        self.set_tolerant(true);
         Tolerant { subscription: self, on_hidden: hidden }
     }
 }
@@ -71,7 +70,6 @@ impl<F> Tolerant<F> {
     /// Returns the underlying subscription, which yields all its errors again unless it is
     /// [`reliable`](crate::KinesisStream::reliable).
     pub fn into_inner(self) -> Subscription {
-        self.subscription.set_tolerant(false);
         self.subscription
     }
 

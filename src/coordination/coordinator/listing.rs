@@ -38,9 +38,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Checks whether each of `shards` exists in Kinesis, by requesting an iterator for it. The planner requests this for
 /// shards that are missing from the last listing, to tell an expired shard from an incomplete listing.
 ///
-/// For a `reliable` subscription, a shard is omitted from the result if its call fails transiently or times out, and
-/// the next planner pass looks it up again. For any other subscription, that lookup is inconclusive. Most unlisted
-/// parents expired long ago, and a short job would end while their children wait for the retry.
+/// A shard is omitted from the result if its call fails transiently or times out, and the next planner pass looks it up
+/// again.
 pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, LookupResult)> {
     let look_up = |shard: ShardId| async move {
         let Err(failure) = context.service.get_shard_iterator(&context.stream, &shard, &Origin::Latest).await else {
@@ -55,14 +54,9 @@ pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>)
             _ => None,
         }
     };
-    let lookups = stream::iter(shards.clone()).map(look_up).buffer_unordered(MAX_CONCURRENT_CALLS).filter_map(ready);
+    let lookups = stream::iter(shards).map(look_up).buffer_unordered(MAX_CONCURRENT_CALLS).filter_map(ready);
     let deadline = timeout(LOOKUP_TIMEOUT, context.lifecycle.wait_closing());
-    let mut results: BTreeMap<ShardId, LookupResult> = lookups.take_until(deadline).collect().await;
-    if !context.settings.is_reliable {
-        for shard in shards {
-            results.entry(shard).or_insert(LookupResult::Inconclusive);
-        }
-    }
+    let results: BTreeMap<ShardId, LookupResult> = lookups.take_until(deadline).collect().await;
     results.into_iter().collect()
 }
 

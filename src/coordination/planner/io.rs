@@ -72,8 +72,6 @@ pub(crate) struct LocalState {
     /// read (R10).
     pub(crate) take_delay: Option<Duration>,
     pub(crate) is_read_probe_due: bool,
-    /// Whether the program has called `tolerant` or `tolerant_with` on the subscription.
-    pub(crate) is_tolerant: bool,
     /// Each instance's share, summed over the consumer's other streams that this instance reads (E7).
     pub(crate) other_streams: LeaseShares,
     /// The common origin from which the subscriptions to all these streams schedule their routine passes, so that they

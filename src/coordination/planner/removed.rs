@@ -10,11 +10,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{io::PlannerAction, pass_context::PassContext, resets::PendingResets, table::LeaseTable};
+use super::{io::PlannerAction, pass_context::PassContext, resets::PendingResets};
 use crate::{
     coordination::{
         lineage::ShardReadiness,
-        shard_list::{LookupResult, RemovedShard},
+        shard_list::RemovedShard,
     },
     error::{KinesisError, chain::ErrorChain},
     lease::Lease,
@@ -37,25 +37,6 @@ pub(super) fn shards_to_look_up(ctx: PassContext<'_>, resets: &PendingResets) ->
         Some(ShardReadiness::Unreadable) | None => false,
     };
     stream.shards.missing().filter(is_needed).cloned().collect()
-}
-
-/// Returns whether the lookup of `shard` shows that the shard expired before the consumer had read it to its end.
-pub(super) fn is_loss(table: &LeaseTable, shard: &ShardId, lookup: LookupResult) -> bool {
-    lookup == LookupResult::NotFound && table.row(shard).is_some_and(|row| !row.is_ended())
-}
-
-/// Returns whether a loss that a lookup has found must wait until two listings have omitted the shard (H6).
-///
-/// `ShardGone` precedes the records of the lost shard's children, and a job may exit on that error. Such a job must
-/// first receive the records of its other shards, or these records expire too. A `reliable` or tolerant subscription
-/// hides the error, and a bounded read has its own rule (H7).
-pub(super) fn must_defer_losses(ctx: PassContext<'_>, resets: &PendingResets) -> bool {
-    let PassContext { stream, table, local, settings, .. } = ctx;
-    if settings.is_reliable || local.is_tolerant || settings.stop_at.is_some() {
-        return false;
-    }
-    let readiness = stream.readiness(table, local, resets.progress_overrides(ctx)).unwrap_or_default();
-    stream.shards.takeable().any(|shard| matches!(readiness.get(&shard.id), Some(ShardReadiness::Ready(_))))
 }
 
 /// Returns the actions for a shard that was removed from the stream: stop reading it, and report `ShardGone` if its row

@@ -42,8 +42,6 @@ pub(super) struct StreamState {
     /// The shards found to be removed since the last pass. Their rows determine whether the subscription must report a
     /// loss.
     pub(super) removed: Vec<RemovedShard>,
-    /// The expired shards for which `warn_of_deferred_loss` has logged its warning.
-    deferred_losses: BTreeSet<ShardId>,
     /// The shards that other instances held at initialization (E5).
     pub(super) held_by_others: BTreeSet<ShardId>,
     /// The shards whose end is missing from the sink (Z1). Each counts as unread until its row's epoch exceeds the
@@ -73,7 +71,6 @@ impl StreamState {
             first_start: None,
             shards,
             removed: Vec::new(),
-            deferred_losses: BTreeSet::new(),
             held_by_others,
             reopened: BTreeMap::new(),
             phase: DiscoveryPhase::Unlisted,
@@ -84,17 +81,6 @@ impl StreamState {
     pub(super) fn apply_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, now: Instant) {
         let removed = self.shards.apply_lookups(lookups, now);
         self.removed.extend(removed);
-    }
-
-    /// Warns once that Kinesis no longer has `shard`, and that its children wait until the listings confirm that.
-    pub(super) fn warn_of_deferred_loss(&mut self, shard: &ShardId) {
-        if !self.shards.is_takeable(shard) && self.deferred_losses.insert(shard.clone()) {
-            tracing::warn!(
-                %shard,
-                "a shard has expired, and its children wait for another listing; a job that ends within 10 s never \
-                 reads them, unless it uses `KinesisStream::reliable`"
-            );
-        }
     }
 
     /// Returns where `shard` opens if it has no checkpoint (R5).

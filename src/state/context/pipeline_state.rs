@@ -25,8 +25,6 @@ pub(crate) struct PipelineState {
     pub(crate) pending_work: AtomicUsize,
     /// Whether the most recently taken lease is kept only in memory, and so ends with the process.
     pub(crate) leases_in_memory: AtomicBool,
-    /// Whether the subscription is wrapped in a `Tolerant`, so that no `Loss` error can end the program.
-    pub(crate) is_tolerant: AtomicBool,
     /// Whether the pipeline ends in `handle`.
     pub(crate) ends_in_handle: AtomicBool,
     /// Whether the pipeline ends in `process_chunks`.
